@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import tracemalloc
+import gc
 from dataclasses import dataclass
 from itertools import pairwise
 from math import inf, nan
@@ -17,6 +17,7 @@ from flwr_gossip.server_free.plans import VACANT, Plan
 from flwr_gossip.server_free.schedules import AllActive, Teleport
 from flwr_gossip.server_free.simulation.network.availability import OnlineTrace
 from flwr_gossip.server_free.simulation.network.distributions import LogNormal, uniforms
+from flwr_gossip.server_free.simulation.network.jobs import Job, Node
 from flwr_gossip.server_free.simulation.network.networks import Network
 from flwr_gossip.server_free.simulation.network.timeline import Step, Timeline
 from flwr_gossip.server_free.topologies import Topology
@@ -317,17 +318,20 @@ def test_a_nodes_numbers_do_not_depend_on_how_many_there_are() -> None:
 
 
 def test_of_a_hundred_thousand_nodes_only_those_that_work_are_kept() -> None:
+    # Objects are counted, since bytes also depend on Python's caches and on other threads.
+    def count(kind: type) -> int:
+        gc.collect()
+        return sum(type(one) is kind for one in gc.get_objects())
+
+    nodes, jobs = count(Node), count(Job)
     plan = teleporting("one-peer-exponential", 100_000, 16, 200)
     timeline = Timeline(Network.home(compute_s=LogNormal(1, 0.5)), plan, SIZE)
-    timeline.play(1)  # imports modules, whose memory is not to be counted
-    tracemalloc.start()
-    for round in range(2, 201):
+    for round in range(1, 201):
         step = timeline.play(round)
-    current, _ = tracemalloc.get_traced_memory()
-    tracemalloc.stop()
     assert len(step.arrivals) == 32
-    # Python's caches make it 2 to 3 MB; a dictionary with an entry per node takes more than 10 MB.
-    assert current < 6_000_000
+    # There were 3,200 jobs on nearly as many nodes. The clock keeps up to 1,024 spare nodes.
+    assert count(Node) - nodes < 1_200
+    assert count(Job) - jobs < 1_200
 
 
 # --- the way it is asked ------------------------------------------------------------------------
