@@ -100,7 +100,7 @@ def by_dirichlet(targets: IntArray, num_nodes: int, alpha: float, seed: int) -> 
         seed=seed,
     )
     partitioner.dataset = Table.from_dict({"label": targets, "row": np.arange(len(targets))})
-    parts = [np.asarray(partitioner.load_partition(i)["row"], int) for i in range(num_nodes)]
+    parts = [np.asarray(partitioner.load_partition(i)[:]["row"], int) for i in range(num_nodes)]
     for node, part in enumerate(parts):
         if (lacking := _LEAST - len(part)) > 0:
             largest = max(range(num_nodes), key=lambda i: len(parts[i]))

@@ -97,7 +97,7 @@ def train(training: Training, *, evaluate_nodes: bool = False) -> Outcome:
     """Run one training in the vectorized simulator.
 
     With Teleportation, ``worst`` and ``mean`` are those of the k active nodes' models, or of all n
-    nodes' newest models with ``evaluate_nodes``.
+    nodes' newest models with ``evaluate_nodes``. That takes long, so it is only done at the end.
     """
     import torch
 
@@ -129,7 +129,7 @@ def train(training: Training, *, evaluate_nodes: bool = False) -> Outcome:
         local_steps=training.local_steps,
         seed=training.seed,
         test_data=data.test if training.on_test else held_out,
-        evaluate_every=None if training.on_test else rounds,
+        evaluate_every=None if training.on_test and not evaluate_nodes else rounds,
         evaluate_nodes=evaluate_nodes,
         progress=False,
     )

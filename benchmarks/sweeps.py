@@ -64,9 +64,10 @@ def tuned(
 ) -> list[tuple[Job, list[Outcome]]]:
     """Return the best job of each group, and its outcomes on the test set.
 
-    Jobs are frozen dataclasses. All run once, and the two with the highest scores run again with
-    two more seeds, since a high learning rate may diverge with some seeds only. The one with the
-    highest mean then runs with ``on_test=True`` and each of ``num_seeds`` seeds.
+    Jobs are frozen dataclasses, and run on validation data. The one with the highest score runs
+    again with two more seeds, since a high learning rate may diverge with some seeds only. If one
+    of its scores is at most half of another, the next best job is tried. The chosen job then runs
+    with ``on_test=True`` and each of ``num_seeds`` seeds, and all these runs count.
     """
 
     def scores(jobs: Iterable[Job]) -> dict[Job, float]:
@@ -74,18 +75,21 @@ def tuned(
         found = sweep(work, different, "tuning", workers)
         return dict(zip(different, map(score, found), strict=True))
 
-    first = scores(job for group in groups for job in group)
-    finalists = [sorted(group, key=lambda job: -first[job])[:2] for group in groups]
-    repeats = {
-        job: [replace(job, seed=job.seed + more) for more in (1, 2)]
-        for pair in finalists
-        for job in pair
-    }
-    again = scores(job for jobs in repeats.values() for job in jobs)
-    best = [
-        max(pair, key=lambda job: first[job] + sum(again[repeat] for repeat in repeats[job]))
-        for pair in finalists
-    ]
+    def repeats(job: Job) -> list[Job]:
+        return [replace(job, seed=job.seed + more) for more in (1, 2)]
+
+    def diverges(job: Job) -> bool:
+        own = [known[one] for one in (job, *repeats(job))]
+        return min(own) <= max(own) / 2
+
+    known = scores(job for group in groups for job in group)
+    undecided = rankings = [sorted(group, key=lambda job: -known[job]) for group in groups]
+    while undecided:
+        known |= scores(job for ranked in undecided for job in repeats(ranked[0]))
+        undecided = [ranked for ranked in undecided if len(ranked) > 1 and diverges(ranked[0])]
+        for ranked in undecided:
+            del ranked[0]
+    best = [ranked[0] for ranked in rankings]
     final = [replace(job, seed=seed, on_test=True) for job in best for seed in range(num_seeds)]
     outcomes = iter(sweep(work, final, "testing", workers))
     return [(job, list(islice(outcomes, num_seeds))) for job in best]

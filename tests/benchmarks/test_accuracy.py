@@ -30,11 +30,11 @@ def test_finished_trainings_are_not_repeated(monkeypatch, tmp_path):
     rows = accuracy.methods(16, "digits", alpha=1.0, rounds=2)
     rows = {name: rows[name] for name in ("FedAvg", "D-SGD, ring")}
     first = table(num_seeds=1)
-    assert len(trained) == 2 * (2 + 4 + 1)
+    assert len(trained) == 2 * (2 + 2 + 1)
     assert table(num_seeds=1) == first
-    assert len(trained) == 2 * (2 + 4 + 1)
+    assert len(trained) == 2 * (2 + 2 + 1)
     table(num_seeds=2)
-    assert [(job.seed, job.on_test) for job in trained[14:]] == [(1, True)] * 2
+    assert [(job.seed, job.on_test) for job in trained[10:]] == [(1, True)] * 2
 
 
 @dataclass(frozen=True)
@@ -52,3 +52,11 @@ def test_a_learning_rate_at_which_some_runs_diverge_is_not_chosen():
     groups = [[Job(1.0), Job(3.0), Job(2.5)], [Job(1.0)]]
     found = sweeps.tuned(score, groups, float, num_seeds=2, workers=1)
     assert found == [(Job(2.5), [2.5, 2.5]), (Job(1.0), [1.0, 1.0])]
+
+
+def test_results_on_the_test_set_do_not_affect_the_choice():
+    def work(job: Job) -> float:
+        return 0.0 if job == Job(3.0, seed=1, on_test=True) else job.rate
+
+    found = sweeps.tuned(work, [[Job(1.0), Job(3.0)]], float, num_seeds=2, workers=1)
+    assert found == [(Job(3.0), [3.0, 0.0])]
