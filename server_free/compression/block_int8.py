@@ -34,6 +34,7 @@ class BlockInt8:
 
     name: ClassVar[str] = "block-int8"
     dtype: ClassVar[np.dtype[np.generic]] = np.dtype(np.uint8)
+    unit: ClassVar[int] = BLOCK
     has_error_floor: ClassVar[bool] = True
     description: ClassVar[str] = (
         f"each number moves by up to 0.8 % of the largest of the {BLOCK} in its block"

@@ -8,6 +8,7 @@ tensor is not compressed.
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any, Protocol
@@ -21,6 +22,7 @@ from ..files import to_json
 from ..models import Model, ReadOnlyModel, TensorSpec, metadata_of, signature, with_metadata
 from ..rng import Words, random_words
 from ..serialization import MAX_DIMENSIONS
+from .half import WORD
 from .quantizers import Quantizer, get_quantizer
 
 Array = NDArray[Any]
@@ -85,14 +87,7 @@ def compress(
             continue
         old = _counterpart(base, name, array.shape, array.dtype)
         values = _flat(array) if old is None else _wide(array) - _wide(old)
-        try:
-            tensors[name] = quantizer.encode(values, bits)
-        except OverflowError as error:
-            raise ModelError(
-                f"tensor {name!r} has numbers above {error}, the maximum of codec "
-                f"{quantizer.name}. Use another codec, or a smaller learning rate if the training "
-                "diverges."
-            ) from None
+        tensors[name] = _encoded(name, values, quantizer, bits)
         label = quantizer.name if old is None else f"+{quantizer.name}"
         entries.append((label, array.dtype.name, array.shape))
     return with_metadata(tensors, **{COMPRESSION: to_json(entries).decode()})
@@ -122,6 +117,23 @@ def claimed_signature(model: Model) -> tuple[TensorSpec, ...]:
         else TensorSpec(name, entry.shape, entry.dtype.name)
         for name, array, entry in _described(model)
     )
+
+
+def as_decoded(name: str, rows: Array, quantizer: Quantizer, streams: Sequence[Words]) -> Array:
+    """Return what readers see of a tensor of many models, (m, count), each with its random words.
+
+    The result is that of :func:`compress` and :func:`decompress` for each row. For many small
+    tensors it is much faster.
+    """
+    count, unit = rows.shape[1], quantizer.unit
+    if not _would_shrink(rows[0], quantizer):
+        return rows
+    padded = np.zeros((len(rows), -(-count // unit) * unit), rows.dtype)
+    padded[:, :count] = rows
+    words = [stream(padded.shape[1] // WORD) for stream in streams]
+    coded = _encoded(name, padded.reshape(-1), quantizer, _joined(words))
+    decoded = quantizer.decode(coded, padded.size, rows.dtype)
+    return decoded.reshape(padded.shape)[:, :count]
 
 
 def decompress(model: Model, base: Model | None = None) -> ReadOnlyModel:
@@ -155,6 +167,28 @@ def _described(model: Model) -> list[tuple[str, Array, _Entry | None]]:
                 f"{entry.quantizer.dtype}"
             )
     return described
+
+
+def _encoded(name: str, values: Array, quantizer: Quantizer, bits: Words | None) -> Array:
+    try:
+        return quantizer.encode(values, bits)
+    except OverflowError as error:
+        raise ModelError(
+            f"tensor {name!r} has numbers above {error}, the maximum of codec {quantizer.name}. "
+            "Use another codec, or a smaller learning rate if the training diverges."
+        ) from None
+
+
+def _joined(words: Sequence[NDArray[np.uint64]]) -> Words:
+    """Return one stream with all these random words."""
+    left = np.concatenate(words)
+
+    def take(count: int) -> NDArray[np.uint64]:
+        nonlocal left
+        taken, left = left[:count], left[count:]
+        return taken
+
+    return take
 
 
 def _would_shrink(array: Array, quantizer: Quantizer) -> bool:
@@ -232,6 +266,11 @@ class Compressor(Protocol):
         """Return the model in a message; raises ``WireError`` if it is invalid."""
 
 
+def coding_words(seed: int, round: int, slot: int) -> Words:
+    """Return the random words with which the model of a slot is rounded."""
+    return random_words(seed, round, f"coding {slot}")
+
+
 class Direct:
     """Sends each model independently of earlier ones: unchanged, or with stochastic rounding.
 
@@ -247,7 +286,7 @@ class Direct:
         """Return the compressed model, and the model that readers will see."""
         if self._quantizer is None:
             return h, h
-        message = compress(h, self._quantizer, random_words(self._seed, round, f"coding {slot}"))
+        message = compress(h, self._quantizer, coding_words(self._seed, round, slot))
         return message, decompress(message)
 
     def decode(self, slot: int, round: int, message: Model) -> Model:

@@ -20,6 +20,9 @@ Array = NDArray[np.generic]
 PIECE = 1 << 15
 """Numbers that are converted at a time, few enough for the processor's cache."""
 
+WORD = 4
+"""Numbers that are rounded with the bits of one random word."""
+
 
 class Float16:
     """IEEE binary16: 11 significant bits, magnitudes up to 65504.
@@ -30,6 +33,7 @@ class Float16:
 
     name: ClassVar[str] = "fp16"
     dtype: ClassVar[np.dtype[np.generic]] = np.dtype("<f2")
+    unit: ClassVar[int] = WORD
     has_error_floor: ClassVar[bool] = False
     description: ClassVar[str] = "each number moves by up to 0.1 % of itself"
 
@@ -67,6 +71,7 @@ class BFloat16:
 
     name: ClassVar[str] = "bf16"
     dtype: ClassVar[np.dtype[np.generic]] = np.dtype("<u2")
+    unit: ClassVar[int] = WORD
     has_error_floor: ClassVar[bool] = False
     description: ClassVar[str] = "each number moves by up to 0.8 % of itself"
 
@@ -103,7 +108,7 @@ def pieces(count: int) -> Iterator[slice]:
 
 def sixteen_bits(bits: Words, count: int) -> NDArray[np.uint16]:
     """Return (count,) random 16-bit numbers, four from each word."""
-    return bits(-(-count // 4)).astype("<u8", copy=False).view("<u2")[:count]
+    return bits(-(-count // WORD)).astype("<u8", copy=False).view("<u2")[:count]
 
 
 def _as_words(values: Array) -> NDArray[np.uint32]:

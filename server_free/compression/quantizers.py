@@ -24,6 +24,9 @@ class Quantizer(Protocol):
         Name of the format, also in messages.
     dtype : numpy dtype
         Dtype of the encoded array.
+    unit : int
+        Numbers that are encoded together, independently of others: with a common scale, or with the
+        bits of the same random word.
     has_error_floor : bool
         Whether the rounding errors are so large that training stops improving at some error. Users
         must accept this explicitly.
@@ -33,6 +36,7 @@ class Quantizer(Protocol):
 
     name: ClassVar[str]
     dtype: ClassVar[np.dtype[np.generic]]
+    unit: ClassVar[int]
     has_error_floor: ClassVar[bool]
     description: ClassVar[str]
 

@@ -18,6 +18,7 @@ from torch.nn.parameter import is_lazy
 from torch.random import fork_rng
 
 from ...errors import ModelError
+from ...models import Signature, TensorSpec
 from ...rng import random_words, uniforms
 
 Function = Callable[..., Any]
@@ -156,6 +157,15 @@ class Layout:
     def num_bytes(self) -> int:
         """Size of one model in bytes, without gaps."""
         return self.size * self.dtype.itemsize
+
+    @property
+    def signature(self) -> Signature:
+        """Names, shapes and dtypes, as clients send them."""
+        dtype = str(self.dtype).removeprefix("torch.")
+        return tuple(
+            TensorSpec(name, tuple(shape), dtype)
+            for name, shape in zip(self.names, self.shapes, strict=True)
+        )
 
     def views(self, rows: Tensor) -> tuple[Tensor, ...]:
         """Return each parameter of all rows, (c, *shape), sharing memory with ``rows``."""

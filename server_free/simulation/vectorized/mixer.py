@@ -6,10 +6,10 @@ It is computed in the dtype of the parameters, float32 or float64.
 from __future__ import annotations
 
 import warnings
-from collections.abc import Collection, Iterable, Mapping
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache, partial
-from typing import Any
 
 import numpy as np
 import torch
@@ -17,9 +17,8 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from ... import parts
-from ...compression import Codec, Direct
+from ...compression import Codec, as_decoded, coded_bytes, coding_words
 from ...mixing import kept_parts
-from ...models import signature
 from ...parts import Part
 from ...plans import VACANT, Plan
 from ...topologies import Topology
@@ -27,6 +26,9 @@ from ..network.timeline import MissingEdge
 from .batched import Layout
 
 Ints = NDArray[np.int64]
+
+_CACHE_NUMBERS = 1 << 20
+"""Numbers that are compressed at a time."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -102,7 +104,7 @@ class Mixer:
 
 
 class Compression:
-    """Compresses the models that slots publish, as clients do.
+    """Compresses the models that slots publish, as clients do, but all slots at once.
 
     Parameters
     ----------
@@ -114,16 +116,17 @@ class Compression:
         Of a model, and of each further array that is mixed beside it.
     whole_bytes : int (default: 0)
         Size of a model without compression, if nodes average in parts where they can.
+
+    Attributes
+    ----------
+    model_bytes : int
+        What a slot publishes for a model.
     """
 
     def __init__(self, codec: Codec, seed: int, layout: Layout, whole_bytes: int = 0) -> None:
-        self._compressor, self._layout = Direct(codec.quantizer, seed), layout
-        self._is_lossy, self._whole_bytes = codec.quantizer is not None, whole_bytes
-
-    def size(self, h: Tensor) -> int:
-        """Return the bytes that a slot publishes; h is (1, width)."""
-        message, _ = self._compressor.encode(0, 1, self._tensors(h), whole=True)
-        return sum(array.nbytes for array in message.values())
+        self._quantizer, self._seed, self._layout = codec.quantizer, seed, layout
+        self._whole_bytes, self._whole = whole_bytes, layout.signature
+        self.model_bytes = coded_bytes(parts.empty(self._whole), codec.quantizer)
 
     def apply(self, h: Tensor, slots: Ints, round: int, plan: Plan) -> None:
         """Replace the rows of these slots in h, (k, width), by the models that readers see.
@@ -131,66 +134,90 @@ class Compression:
         Models that are no longer finite stay as they are. Raises ``ModelError`` if a number is too
         large for the codec.
         """
-        for slot in slots.tolist() if self._is_lossy else ():
-            in_parts = self._parts(h, slot, round, plan)
-            messages = [(part.number(slot, plan.num_slots), part) for part in in_parts]
-            self._encode(h, slot, round, messages or [(slot, None)])
+        by_size = defaultdict[int, list[int]](list)
+        for slot in slots.tolist() if self._quantizer else ():
+            by_size[len(self._group(slot, round, plan))].append(slot)
+        for size, rows in by_size.items():
+            in_parts = [Part(self._whole, size, place) for place in range(size)]
+            numbers = [[part.number(slot, plan.num_slots) for slot in rows] for part in in_parts]
+            self._compress(h, rows, round, in_parts or [None], numbers or [rows])
 
     def apply_to_averages(self, z: Tensor, round: int, plan: Plan) -> None:
         """Replace the rows of z, (k, width), that groups have averaged in parts.
 
         Each part is compressed by the node that averages it, and all of the group see the result.
         """
-        done = set[int]()
-        for slot in range(plan.num_slots) if self._is_lossy else ():
-            if slot not in done and (in_parts := self._parts(z, slot, round, plan)):
-                group = plan.group(slot, round)
-                self._encode(z, slot, round, zip(group, in_parts, strict=True))
-                z[list(group)] = z[slot].clone()
-                done.update(group)
+        slots = range(plan.num_slots) if self._quantizer else ()
+        by_size = defaultdict[int, list[tuple[int, ...]]](list)
+        for group in sorted({self._group(slot, round, plan) for slot in slots} - {()}):
+            by_size[len(group)].append(group)
+        for size, groups in by_size.items():
+            in_parts = [Part(self._whole, size, place) for place in range(size)]
+            first, *_ = numbers = list(zip(*groups, strict=True))
+            self._compress(z, first, round, in_parts, numbers)
+            for group in groups:
+                z[list(group)] = z[group[0]].clone()
 
     def apply_to_own(self, own: Mapping[str, Tensor], round: int, plan: Plan) -> None:
         """Compress the arrays that slots take along, each (k, width), if their holders change."""
-        for slot, node in enumerate(plan.active(round)) if self._is_lossy and own else ():
-            next_holder = plan.next_holder(slot, round)
-            if node != next_holder and VACANT not in (node, next_holder):
-                row = torch.cat([array[slot : slot + 1] for array in own.values()], dim=1)
-                self._encode(row, 0, round, [(~slot, None)])
-                for array, part in zip(
-                    own.values(), torch.split(row, self._layout.width, dim=1), strict=True
-                ):
-                    array[slot] = part[0]
+        moving = [
+            slot
+            for slot, node in enumerate(plan.active(round) if self._quantizer and own else ())
+            if VACANT not in (node, holder := plan.next_holder(slot, round)) and node != holder
+        ]
+        if moving:
+            rows = torch.cat([array[moving] for array in own.values()], dim=1)
+            numbers = [~slot for slot in moving]
+            self._compress(rows, range(len(moving)), round, [None], [numbers])
+            arrays = torch.split(rows, self._layout.width, dim=1)
+            for array, seen in zip(own.values(), arrays, strict=True):
+                array[moving] = seen
 
-    def _parts(self, rows: Tensor, slot: int, round: int, plan: Plan) -> list[Part]:
-        """Return the parts in which the model of a slot is averaged; empty if it is not."""
-        group = parts.group(plan, slot, round, self._whole_bytes)
-        whole = signature(self._tensors(rows[:1].cpu())) if group else ()
-        return [Part(whole, len(group), place) for place in range(len(group))]
+    def _group(self, slot: int, round: int, plan: Plan) -> tuple[int, ...]:
+        """Return the slots with which a slot averages in parts; empty if it does not."""
+        return parts.group(plan, slot, round, self._whole_bytes)
 
-    def _encode(
-        self, rows: Tensor, place: int, round: int, messages: Iterable[tuple[int, Part | None]]
+    def _compress(
+        self,
+        matrix: Tensor,
+        places: Sequence[int],
+        round: int,
+        messages: Sequence[Part | None],
+        numbers: Sequence[Sequence[int]],
     ) -> None:
-        """Replace a row by what is decoded from its messages.
+        """Replace rows of a matrix by what is decoded from their messages.
 
-        Each message has a number, which selects its random bits, and is a part of the row or all.
+        A message is a part of a row, or all of it. It has a number for each row, which selects the
+        random bits.
         """
-        row = rows[place : place + 1].cpu()  # shares its memory with the rows on the CPU
-        if row.isfinite().all():
-            tensors = self._tensors(row)
-            for number, part in messages:
-                content = tensors if part is None else part.of(tensors)
-                _, seen = self._compressor.encode(number, round, content, whole=True)
-                for name, array in content.items():
-                    array[...] = seen[name]
-            rows[place : place + 1] = row
+        if self._quantizer is None:
+            return
+        # Much faster than isfinite() of each number, and the extremes are NaN if any number is.
+        is_finite = (matrix.amin(dim=1).isfinite() & matrix.amax(dim=1).isfinite()).tolist()
+        finite = [place for place, row in enumerate(places) if is_finite[row]]
+        # A few rows at a time, so that the temporary arrays are small.
+        step = max(1, _CACHE_NUMBERS // matrix.shape[1])
+        for some in (finite[start : start + step] for start in range(0, len(finite), step)):
+            rows = [places[place] for place in some]
+            values = matrix[rows].cpu().numpy()
+            for part, of_all in zip(messages, numbers, strict=True):
+                streams = [coding_words(self._seed, round, of_all[place]) for place in some]
+                for name, columns in self._columns(matrix.shape[1], part):
+                    seen = as_decoded(name, values[:, columns], self._quantizer, streams)
+                    values[:, columns] = seen
+            matrix[rows] = torch.from_numpy(values).to(matrix.device)
 
-    def _tensors(self, row: Tensor) -> dict[str, NDArray[Any]]:
-        """Return the parameters of the model and of the other arrays, sharing memory."""
-        return {
-            f"{place}/{name}" if place else name: view[0].numpy()
-            for place, part in enumerate(torch.split(row, self._layout.width, dim=1))
-            for name, view in zip(self._layout.names, self._layout.views(part), strict=True)
-        }
+    def _columns(self, width: int, part: Part | None) -> Iterator[tuple[str, slice]]:
+        """Yield the name and the columns of each tensor in a message."""
+        layout = self._layout
+        first = dict(zip(layout.names, layout.offsets, strict=True))
+        if part is not None:
+            for name, of_tensor in part.slices():
+                yield name, slice(first[name] + of_tensor.start, first[name] + of_tensor.stop)
+            return
+        for start in range(0, width, layout.width):
+            for name, shape in zip(layout.names, layout.shapes, strict=True):
+                yield name, slice(start + first[name], start + first[name] + shape.numel())
 
 
 @lru_cache(maxsize=4)

@@ -216,9 +216,8 @@ def simulate(
     whole_bytes = batched.layout.num_bytes if in_parts else 0
     codec = _codec(strategy, has_network=network is not None)
     compression = Compression(codec, rounding_seed, batched.layout, whole_bytes)
-    start = batched.start[None].cpu()
-    model_bytes = compression.size(start.repeat(1, 1 + len(plan.algorithm.mixed)))
-    slot_bytes = len(plan.algorithm.own) * compression.size(start)
+    model_bytes = (1 + len(plan.algorithm.mixed)) * compression.model_bytes
+    slot_bytes = len(plan.algorithm.own) * compression.model_bytes
     if optimizer.momentum and momentum_travels:
         slot_bytes += batched.layout.num_bytes
     check_number("peer_timeout", peer_timeout)

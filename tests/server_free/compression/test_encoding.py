@@ -13,7 +13,7 @@ from hypothesis.extra import numpy as hnp
 
 from flwr_gossip.server_free import serialization as codecs
 from flwr_gossip.server_free.compression import Direct, NoBase, compress, decompress, get_quantizer
-from flwr_gossip.server_free.compression.encoding import COMPRESSION
+from flwr_gossip.server_free.compression.encoding import COMPRESSION, as_decoded, coding_words
 from flwr_gossip.server_free.errors import ModelError, WireError
 from flwr_gossip.server_free.models import Model, num_bytes, signature, with_metadata
 from flwr_gossip.server_free.rng import random_words
@@ -180,3 +180,18 @@ def test_random_descriptions_raise_wire_errors_only(text: Any, raw: bytes, dtype
             decompress(described(text, w=array), {"w": np.zeros(4, np.float32)})
     except WireError:
         return
+
+
+@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("dtype", ["float32", "float64"])
+def test_many_models_at_once_are_rounded_like_single_ones(name: str, dtype: str) -> None:
+    rng, quantizer = np.random.default_rng(0), get_quantizer(name)
+    sizes = (1, 0, 7, 256, 40_001, 300)
+    tensors = {str(size): rng.normal(size=(3, size)).astype(dtype) for size in sizes}
+    streams = [coding_words(5, 2, slot) for slot in range(3)]
+    together = {key: as_decoded(key, rows, quantizer, streams) for key, rows in tensors.items()}
+    for slot in range(3):
+        model = {key: rows[slot] for key, rows in tensors.items()}
+        _, seen = Direct(quantizer, 5).encode(slot, 2, model, whole=True)
+        for key, rows in together.items():
+            np.testing.assert_array_equal(rows[slot], seen[key])
