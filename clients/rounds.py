@@ -10,7 +10,7 @@ import json
 import sys
 import time
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from logging import INFO, WARNING
 from pathlib import Path
 from typing import Any
@@ -249,6 +249,8 @@ class _Runner:
         session.gatherer.latest = None  # it is part of the mixed model now
         self._measure(round - 1, algorithm, state)
         self.current_round = round = session.gatherer.next_round
+        if (masses := session.plan.masses(round)) is not None:
+            state = replace(state, mass=float(masses[slot]))
         start, kept = algorithm.before_training(state)
         if budget.is_used_up():
             return _half_step(algorithm, start, beside, kept)

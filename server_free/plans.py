@@ -16,6 +16,8 @@ from operator import attrgetter, itemgetter, lt
 from typing import Any, TypeVar
 
 import msgspec
+import numpy as np
+from numpy.typing import NDArray
 
 from . import topologies
 from .algorithms import DSGD, Algorithm, get_algorithm, name_of, options_of
@@ -82,7 +84,8 @@ class _PlanCache:
 
     active: BoundedCache[tuple[int, ...]] = field(default_factory=BoundedCache)
     slots: BoundedCache[dict[int, int]] = field(default_factory=BoundedCache)
-    topologies: dict[int, Topology] = field(default_factory=dict)  # by live list
+    # live list -> its topology, and the round in which that one starts
+    topologies: dict[int, tuple[Topology, int]] = field(default_factory=dict)
     rows: BoundedCache[tuple[Source, ...]] = field(default_factory=BoundedCache)
     groups: BoundedCache[tuple[int, ...]] = field(default_factory=BoundedCache)
     readers: BoundedCache[tuple[int, ...]] = field(default_factory=BoundedCache)
@@ -196,21 +199,26 @@ class Plan:
     def topology_in(self, round: int) -> tuple[Topology, int]:
         """Return the topology over the slots that have a holder in ``round``, and its own round.
 
-        If all slots have one, these are :attr:`topology` and ``round``. Otherwise the topology is
-        :func:`.topologies.restricted` to the others, and starts with the live list.
+        If all slots have one, these are :attr:`topology` with the algorithm's weights, and
+        ``round``. Otherwise the topology is :func:`.topologies.restricted` to the others, and
+        starts with the live list.
         """
         place = bisect_right(self.live, round, key=itemgetter(0))
-        if place == 0:
-            return self.topology, round
-        if (topology := self._cache.topologies.get(place)) is None:
-            held = [slot for slot, node in enumerate(self.active(round)) if node != VACANT]
-            topology = self.topology
+        if (found := self._cache.topologies.get(place)) is None:
+            active = self.active(round) if place else ()
+            held = [slot for slot, node in enumerate(active) if node != VACANT]
             if 0 < len(held) < self.num_slots:
-                topology = topologies.restricted(topology, held)
-            self._cache.topologies[place] = topology
-        if topology is self.topology:
-            return topology, round
-        return topology, round - self.live[place - 1][0] + 1
+                found = topologies.restricted(self.topology, held), self.live[place - 1][0]
+            else:
+                found = self.algorithm.reweighted(self.topology), 1
+            self._cache.topologies[place] = found
+        topology, first = found
+        return topology, round - first + 1
+
+    def masses(self, round: int) -> NDArray[np.float64] | None:
+        """Return how much each slot counts during ``round``, (k,); None if all count alike."""
+        topology, own_round = self.topology_in(round)
+        return topology.masses_of(topology.phase(own_round)) if topology.masses_of else None
 
     def slot(self, node: int, round: int) -> int | None:
         """Return the slot that ``node`` holds in ``round``, or None if the node is not active."""

@@ -11,7 +11,7 @@ from typing import Any, TypedDict
 
 from flwr.app import ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 
-from ..server_free.algorithms import DSGD, Algorithm, Momentum, get_algorithm
+from ..server_free.algorithms import DSGD, Algorithm, Momentum, PushSum, get_algorithm
 from ..server_free.compression import Codec
 from ..server_free.errors import ModelError, PlanError
 from ..server_free.flower_internals import from_record
@@ -143,8 +143,9 @@ class Settings:
         Seconds to wait for ``min_available_nodes``.
     algorithm : str or Algorithm (default: "d-sgd")
         What the nodes exchange. "exact-diffusion" and "gradient-tracking" correct the drift that
-        comes from different data at the nodes; docs/algorithms.md compares them. An object of your
-        own subclass of :class:`flwr_gossip.server_free.algorithms.Algorithm` works too.
+        comes from different data at the nodes, and "push-sum" is for directed graphs;
+        docs/algorithms.md compares them. An object of your own subclass of
+        :class:`flwr_gossip.server_free.algorithms.Algorithm` works too.
     momentum : float (default: 0.0)
         Quasi-global momentum, from 0 to 0.999, in addition to that of your optimizer. It follows
         the movement of the averaged models, and works with any topology. Only for "d-sgd".
@@ -299,9 +300,14 @@ class Settings:
             return Momentum(self.momentum)
         return get_algorithm(self.algorithm)
 
+    def _corrects(self) -> bool:
+        """Return whether the algorithm has corrections that rely on W being applied as planned."""
+        method = self.method
+        return bool(method.mixed) or method.needs_same_node or isinstance(method, PushSum)
+
     def _check_robust(self) -> None:
-        method = self.method  # raises an error for an invalid one
-        if self.robust and (self.travelling or method.mixed or method.needs_same_node):
+        corrects = self._corrects()  # raises an error for an invalid algorithm
+        if self.robust and (self.travelling or corrects):
             other, why = "algorithm", "whose corrections false models can disturb"
             if self.travelling:
                 other, why = "travelling", "which nothing protects from false neighbours"
@@ -313,11 +319,10 @@ class Settings:
     def _check_staleness(self) -> None:
         if not self.max_staleness:
             return
-        corrects = bool(self.method.needs_same_node or self.method.mixed)
         for name, refused, why in (
             ("robust", self.robust > 0, "but a lying neighbour could make a node skip rounds"),
             ("codec", Codec(self.codec).feeds_back, "which needs the models of all rounds"),
-            ("algorithm", corrects, "which needs the models of all rounds"),
+            ("algorithm", self._corrects(), "which needs the models of all rounds"),
         ):
             if refused:
                 raise PlanError(

@@ -11,7 +11,7 @@ from flwr_gossip.server_free.compression import Codec, compress, decompress
 from flwr_gossip.server_free.models import Model
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.rng import random_words
-from reference import Code, Train, Vector, choco, dense
+from reference import Code, Train, Vector, choco, dense, with_algorithm
 
 __all__ = ["reference"]
 
@@ -28,10 +28,12 @@ def reference(
     tensors: Callable[[Vector], Model],
     changes: Mapping[int, str] | None = None,
 ) -> Vector:
-    """Return Z from ``dense`` or ``choco``; ``tensors`` converts a vector into a model.
+    """Return Z of the dense reference; ``tensors`` converts a vector into a model.
 
     ``changes`` has other codecs by the first round in which they are used.
     """
+    if codec == "none" and not changes:
+        return with_algorithm(plan, x0, train, num_rounds, missing)
     code = _code({0: codec, **(changes or {})}, seed, tensors)
     if Codec(codec).feeds_back:
         return choco(plan, x0, train, num_rounds, code, missing)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
+from dataclasses import asdict
 from functools import cache
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from flwr_gossip.server_free.algorithms import State
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.messages import StaleModel
 from flwr_gossip.server_free.plans import VACANT, Plan
@@ -20,6 +20,8 @@ Train = Callable[[Vector, int, int], ArrayLike]
 """``(z, node, round) -> h``, both of shape (d,)."""
 Code = Callable[[Vector, int, int], ArrayLike]
 """``(h, slot, round) -> h`` after compression and decompression, (d,)."""
+Missing = Collection[tuple[int, int, int]]
+"""The models that did not arrive, as (reader's slot, round, slot)."""
 
 
 def dense(
@@ -27,7 +29,7 @@ def dense(
     x0: ArrayLike,
     train: Train,
     num_rounds: int,
-    missing: Collection[tuple[int, int, int]] = (),
+    missing: Missing = (),
     code: Code | None = None,
 ) -> Vector:
     """Return the mixed models Z, (k, d) float64, after round ``num_rounds``.
@@ -110,59 +112,88 @@ def clipped(w: Vector, h: Vector, liars: int) -> Vector:
     return z
 
 
-def with_algorithm(plan: Plan, x0: ArrayLike, train: Train, num_rounds: int) -> Vector:
-    """Return the models, (k, d) float64, that ``plan.algorithm`` has after round ``num_rounds``."""
-    algorithm = plan.algorithm
-    slots = range(plan.num_slots)
-    states = [algorithm.init(np.asarray(x0, np.float64)) for _ in slots]
-    for round in range(1, num_rounds + 1):
-        nodes, w = plan.active(round), plan.topology.matrix(round)
-        for slot in slots:
-            start, kept = algorithm.before_training(states[slot])
-            trained = np.asarray(train(start.copy(), nodes[slot], round))
-            states[slot] = algorithm.after_training(trained, kept)
-        models = w @ np.stack([state.model for state in states])
-        mixed = {
-            name: w @ np.stack([state.mixed[name] for state in states]) for name in algorithm.mixed
-        }
-        states = [
-            State(models[s], {name: rows[s] for name, rows in mixed.items()}, states[s].own)
-            for s in slots
-        ]
-    return np.stack([algorithm.model(state) for state in states])
+def with_algorithm(
+    plan: Plan, x0: ArrayLike, train: Train, num_rounds: int, missing: Missing = ()
+) -> Vector:
+    """Return Z as :func:`dense` does, by the formula of ``plan.algorithm``.
+
+    Except with D-SGD, at least one model of each row must arrive.
+    """
+    formula = {
+        "d-sgd": dense,
+        "momentum": momentum,
+        "exact-diffusion": exact_diffusion,
+        "gradient-tracking": gradient_tracking,
+        "push-sum": push_sum,
+    }[plan.algorithm.name]
+    return formula(plan, x0, train, num_rounds, missing=missing, **asdict(plan.algorithm))
 
 
-def momentum(plan: Plan, x0: ArrayLike, train: Train, num_rounds: int, beta: float) -> Vector:
+def momentum(
+    plan: Plan, x0: ArrayLike, train: Train, num_rounds: int, beta: float, missing: Missing = ()
+) -> Vector:
     """Return Z with quasi-global momentum: p = h + b v; z' = W p; v <- b v + (1 - b) (z' - z)."""
     z = np.tile(np.asarray(x0, np.float64), (plan.num_slots, 1))
     v = np.zeros_like(z)
     for round in range(1, num_rounds + 1):
-        mixed = plan.topology.matrix(round) @ (_trained(plan, z, train, round) + beta * v)
-        v, z = beta * v + (1 - beta) * (mixed - z), mixed
+        w = weights(plan, round, missing)
+        mixed = w @ (_trained(plan, z, train, round) + beta * v)
+        v, z = _has_own(w) * (beta * v + (1 - beta) * (mixed - z)), mixed
     return z
 
 
 def exact_diffusion(
-    plan: Plan, x0: ArrayLike, train: Train, num_rounds: int, keep: float
+    plan: Plan, x0: ArrayLike, train: Train, num_rounds: int, keep: float, missing: Missing = ()
 ) -> Vector:
     """Return Z with exact diffusion: p = h + c; z' = W p; c <- keep (z' - h)."""
     z = np.tile(np.asarray(x0, np.float64), (plan.num_slots, 1))
     c = np.zeros_like(z)
     for round in range(1, num_rounds + 1):
-        h = _trained(plan, z, train, round)
-        z = plan.topology.matrix(round) @ (h + c)
-        c = keep * (z - h)
+        w, h = weights(plan, round, missing), _trained(plan, z, train, round)
+        z = w @ (h + c)
+        c = _has_own(w) * keep * (z - h)
     return z
 
 
-def gradient_tracking(plan: Plan, x0: ArrayLike, train: Train, num_rounds: int) -> Vector:
+def gradient_tracking(
+    plan: Plan, x0: ArrayLike, train: Train, num_rounds: int, missing: Missing = ()
+) -> Vector:
     """Return Z with gradient tracking: u = h - z; p = z + u + c; c <- W (c + u) - u."""
     z = np.tile(np.asarray(x0, np.float64), (plan.num_slots, 1))
     c = np.zeros_like(z)
     for round in range(1, num_rounds + 1):
-        w, u = plan.topology.matrix(round), _trained(plan, z, train, round) - z
-        z, c = w @ (z + u + c), w @ (c + u) - u
+        w, u = weights(plan, round, missing), _trained(plan, z, train, round) - z
+        z, c = w @ (z + u + c), w @ (c + u) - _has_own(w) * u
     return z
+
+
+def push_sum(
+    plan: Plan, x0: ArrayLike, train: Train, num_rounds: int, missing: Missing = ()
+) -> Vector:
+    """Return Z with push-sum: z = x / w; x <- P (x + h - z); w <- P w.
+
+    The mass of a missing model arrives with the reader's own model instead or, without that one,
+    with the mean of the others. Rounds with vacant slots are those of D-SGD.
+    """
+    x = np.tile(np.asarray(x0, np.float64), (plan.num_slots, 1))
+    w = np.ones((plan.num_slots, 1))
+    for round in range(1, num_rounds + 1):
+        edges = plan.topology.matrix(round) > 0
+        split, plain = edges / edges.sum(axis=0), weights(plan, round, missing)
+        h = _trained(plan, x / w, train, round)
+        if VACANT in plan.active(round):
+            x = (split @ w) * (plain @ h)
+        else:
+            p, arrived = x + h - x / w, split * (plain > 0)
+            instead = np.where(_has_own(plain), p / w, (arrived @ p) / (arrived @ w))
+            x = arrived @ p + ((split - arrived) @ w) * instead
+        w = split @ w
+    return x / w
+
+
+def _has_own(w: Vector) -> NDArray[np.bool_]:
+    """Return which slots got their own model, (k, 1). The others lose what travels with it."""
+    return np.diag(w)[:, None] > 0
 
 
 def _trained(plan: Plan, z: Vector, train: Train, round: int) -> Vector:
@@ -175,7 +206,7 @@ def choco(
     train: Train,
     num_rounds: int,
     code: Code,
-    missing: Collection[tuple[int, int, int]] = (),
+    missing: Missing = (),
 ) -> Vector:
     """Return Z as :func:`dense` does, but for CHOCO: nodes send compressed differences.
 
@@ -215,7 +246,7 @@ def doubly_stochastic(w: Vector) -> Vector:
     return w
 
 
-def weights(plan: Plan, round: int, missing: Collection[tuple[int, int, int]] = ()) -> Vector:
+def weights(plan: Plan, round: int, missing: Missing = ()) -> Vector:
     """Return the weights that the round applies, (k, k). A row is 0 if none of its models arrived.
 
     If some slots have no holder, the others use the same topology for their number, from its

@@ -11,6 +11,7 @@ from .dsgd import DSGD
 from .exact_diffusion import ExactDiffusion
 from .gradient_tracking import GradientTracking
 from .momentum import Momentum
+from .push_sum import PushSum
 from .registry import ALGORITHMS, check_algorithm, get_algorithm, name_of, options_of
 
 __all__ = [
@@ -20,6 +21,7 @@ __all__ = [
     "ExactDiffusion",
     "GradientTracking",
     "Momentum",
+    "PushSum",
     "State",
     "Tensors",
     "check_algorithm",

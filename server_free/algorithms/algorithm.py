@@ -32,11 +32,15 @@ class State:
         Averaged with W as well, such as the tracker of gradient tracking.
     own : mapping of str to Vector
         Handed to the slot's next holder without mixing, such as a momentum.
+    mass : float, or a column with one for each slot (default: 1.0)
+        How much the model counts in the mean over the slots. The runtime sets it before a training;
+        it is 1 unless :meth:`Algorithm.reweighted` says otherwise.
     """
 
     model: Vector
     mixed: Mapping[str, Vector] = field(default_factory=dict)
     own: Mapping[str, Vector] = field(default_factory=dict)
+    mass: Any = 1.0
 
 
 class Algorithm(ABC):
@@ -70,6 +74,13 @@ class Algorithm(ABC):
 
     def fit(self, topology: Topology) -> Topology:
         """Return the topology to use instead of this one; raise ``PlanError`` if none fits."""
+        return topology
+
+    def reweighted(self, topology: Topology) -> Topology:
+        """Return the same graph with the weights to use while all slots have a holder.
+
+        Unlike the result of :meth:`fit`, it is not sent to the clients: each computes it.
+        """
         return topology
 
     def init(self, model: Vector) -> State:

@@ -17,9 +17,10 @@ from .dsgd import DSGD
 from .exact_diffusion import ExactDiffusion
 from .gradient_tracking import GradientTracking
 from .momentum import Momentum
+from .push_sum import PushSum
 
 ALGORITHMS: dict[str, type[Algorithm]] = {
-    one.name: one for one in (DSGD, Momentum, ExactDiffusion, GradientTracking)
+    one.name: one for one in (DSGD, Momentum, ExactDiffusion, GradientTracking, PushSum)
 }
 
 
@@ -36,10 +37,9 @@ def get_algorithm(name: object, options: Mapping[str, Any] | None = None) -> Alg
     if kind is None:
         module, colon, attribute = str(name).partition(":")
         if not colon:
-            hint = " Directed graphs need no push-sum: leave it out." if "push" in str(name) else ""
             raise PlanError(
                 f"algorithm is {name!r}, allowed are {', '.join(ALGORITHMS)} and an object of your "
-                f"own subclass of flwr_gossip.server_free.algorithms.Algorithm.{hint}"
+                "own subclass of flwr_gossip.server_free.algorithms.Algorithm."
             )
         try:
             kind = getattr(import_module(module), attribute)

@@ -85,6 +85,9 @@ class Topology:
         The rows of all phases if the topology is not given by a formula; see :func:`from_bytes`.
     modes_of : callable, optional
         ``phase -> Modes``, if the spectrum is known in closed form.
+    masses_of : callable, optional
+        Only for the W of push-sum, whose columns do not sum to 1. ``phase -> (n,) float64``: how
+        much each node counts in the weighted mean that W preserves.
     """
 
     spec: str
@@ -96,6 +99,9 @@ class Topology:
     symmetric: bool
     payload: bytes = field(default=b"", repr=False)
     modes_of: Callable[[int], Modes] | None = field(default=None, repr=False, compare=False)
+    masses_of: Callable[[int], NDArray[np.float64]] | None = field(
+        default=None, repr=False, compare=False
+    )
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "num_nodes", check_num_nodes(self.spec, self.num_nodes))

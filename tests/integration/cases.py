@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 from safetensors.numpy import load_file
 
 from coded import reference as coded_reference
+from flwr_gossip.server_free.algorithms import get_algorithm
 from flwr_gossip.server_free.messages import MissingModel
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.runs.reader import read_run
@@ -57,12 +58,15 @@ class Case:
 
     def plan(self, num_nodes: int) -> Plan:
         """Return the expected plan, created with public names only, as a user would."""
+        algorithm = get_algorithm(self.options.get("algorithm", "d-sgd"))
         if self.strategy == "gossip":
             topology = from_spec(self.options["topology"], num_nodes=num_nodes)
-            return Plan(topology, AllActive(num_nodes), self.rounds)
+            return Plan(topology, AllActive(num_nodes), self.rounds, algorithm=algorithm)
         active, seed = self.options["num_active"], self.options["seed"]
         topology = from_spec(self.options["topology"], num_nodes=active)
-        return Plan(topology, Teleport(num_nodes, active, seed=seed), self.rounds)
+        return Plan(
+            topology, Teleport(num_nodes, active, seed=seed), self.rounds, algorithm=algorithm
+        )
 
 
 @dataclass(frozen=True, slots=True)

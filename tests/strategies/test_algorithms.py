@@ -88,6 +88,15 @@ CASES: dict[str, Case] = {
         partial(Teleportation, 4, "ring", seed=2, algorithm="gradient-tracking"),
         reference.gradient_tracking,
     ),
+    "push-sum": (partial(Gossip, "star", algorithm="push-sum"), reference.push_sum),
+    "push-sum, directed graph": (
+        partial(Gossip, DIRECTED, algorithm="push-sum"),
+        reference.push_sum,
+    ),
+    "push-sum, Teleportation": (
+        partial(Teleportation, 4, "star", seed=2, algorithm="push-sum"),
+        reference.push_sum,
+    ),
     "the user's own": (partial(Gossip, "ring", algorithm=Damped(0.5)), damped),
 }
 each_case = pytest.mark.parametrize(("make", "formula"), CASES.values(), ids=CASES)
@@ -115,6 +124,16 @@ def test_in_one_process(make: Callable[..., Decentralized], formula: Callable[..
 
 
 @each_case
+@pytest.mark.parametrize(("dtype", "tolerance"), [("float32", 1e-5), ("float16", 2e-2)])
+def test_with_less_precision(
+    make: Callable[..., Decentralized], formula: Callable[..., Any], dtype: str, tolerance: float
+) -> None:
+    result = play(make(), quadratic_app(), NODES, ROUNDS, initial(dtype))
+    assert {array.dtype for array in result.arrays.values()} == {dtype}
+    np.testing.assert_allclose(to_vector(result.arrays), expected(make(), formula), atol=tolerance)
+
+
+@each_case
 def test_over_grpc_in_segments(
     make: Callable[..., Decentralized], formula: Callable[..., Any], peers: list[PeerHost]
 ) -> None:
@@ -128,7 +147,7 @@ def test_over_grpc_in_segments(
     np.testing.assert_allclose(to_vector(result.arrays), expected(strategy, formula), **CLOSE)
 
 
-@pytest.mark.parametrize("name", ["momentum", "exact diffusion", "gradient tracking"])
+@pytest.mark.parametrize("name", ["momentum", "exact diffusion", "gradient tracking", "push-sum"])
 def test_a_single_node(name: str) -> None:
     make, formula = CASES[name]
     result = play(make(), quadratic_app(), 1, ROUNDS, initial("float64"))
@@ -153,7 +172,8 @@ def test_arithmetic_changes_only_the_weights() -> None:
     ("options", "message"),
     [
         ({"algorithm": "sgd"}, r"algorithm is 'sgd', allowed are d-sgd, momentum"),
-        ({"algorithm": "push-sum"}, "allowed are d-sgd.* Directed graphs need no push-sum"),
+        ({"algorithm": "push-sum", "robust": 1}, "robust is 1 and algorithm 'push-sum'"),
+        ({"algorithm": "push-sum", "max_staleness": 2}, "and algorithm 'push-sum'"),
         ({"algorithm": 3}, "algorithm is 3"),
         ({"momentum": 1.0}, "momentum is 1.0, allowed is a number from 0 to 0.999"),
         ({"momentum": "0.9"}, "momentum is '0.9', allowed is a number from 0"),
@@ -173,6 +193,21 @@ def test_exact_diffusion_says_where_it_works() -> None:
         Gossip(DIRECTED, algorithm="exact-diffusion").plan(NODES, 1)
     with pytest.raises(PlanError, match="in Teleportation that node changes"):
         Teleportation(4, algorithm="exact-diffusion")
+
+
+def test_push_sum_refuses_a_new_graph_in_each_round() -> None:
+    with pytest.raises(PlanError, match="needs a graph that is fixed or repeats"):
+        Gossip("random-regular:2", algorithm="push-sum").plan(8, 1)
+
+
+def test_the_masses_of_push_sum_in_any_round() -> None:
+    phases = [from_spec(spec, 40).matrix(1) for spec in ("chain", "chain", "binary-tree")]
+    plan = Gossip(from_matrix(phases), algorithm="push-sum").plan(40, 300)
+    masses = [np.ones(40)]
+    for w in phases * 100:
+        masses.append((w > 0) / (w > 0).sum(axis=0) @ masses[-1])
+    for round in (200, 1, 65, 64, 66, 300, 129):
+        np.testing.assert_allclose(plan.masses(round), masses[round - 1], **CLOSE)
 
 
 def test_an_algorithm_that_a_client_lacks_is_explained() -> None:

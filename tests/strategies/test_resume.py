@@ -57,7 +57,15 @@ def single(**options: Any) -> Teleportation:
     return Teleportation(1, "alone", algorithm="gradient-tracking", **COMMON, **options)
 
 
-MAKERS = [gossip, coded, teleportation, with_momentum, single]
+def diffusing(**options: Any) -> Gossip:
+    return Gossip("ring", algorithm="exact-diffusion", **COMMON, **options)
+
+
+def pushing(**options: Any) -> Gossip:
+    return Gossip("chain", algorithm="push-sum", **COMMON, **options)
+
+
+MAKERS = [gossip, coded, teleportation, with_momentum, single, diffusing, pushing]
 
 
 def dying(at: int | None) -> Callable[[int, ArrayRecord], MetricRecord]:

@@ -7,6 +7,7 @@ import math
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import nullcontext
+from dataclasses import replace
 
 import numpy as np
 import torch
@@ -180,7 +181,10 @@ class Trainer:
         held = np.flatnonzero(nodes != VACANT)
         if self._newest is not None:
             self._newest[torch.from_numpy(nodes[held])] = self.mixed()[torch.from_numpy(held)]
-        start, kept = self.plan.algorithm.before_training(self._state(z))
+        state = self._state(z)
+        if (masses := self.mixer.plan.masses(round)) is not None:
+            state = replace(state, mass=z.new_tensor(masses[:, None]))
+        start, kept = self.plan.algorithm.before_training(state)
         if kept is not None:
             start = start.clone()  # the training changes it in place
         rate = self.optimizer.rate(round)

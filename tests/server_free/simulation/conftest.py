@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from flwr_gossip.server_free.plans import Plan
-from reference import dense, with_algorithm
+from reference import with_algorithm
 
 
 @dataclass(frozen=True)
@@ -75,8 +75,7 @@ class Problem:
 
         x0 = self.x0
         try:
-            oracle = dense if plan.algorithm.name == "d-sgd" else with_algorithm
-            return oracle(plan, x0, train, plan.num_rounds)
+            return with_algorithm(plan, x0, train, plan.num_rounds)
         finally:
             self.load(x0)
 

@@ -44,6 +44,7 @@ STRATEGIES = [
     Teleportation(4, "ring", seed=2, algorithm="gradient-tracking"),
     Gossip(DIRECTED),
     Gossip(DIRECTED, momentum=0.5),
+    Gossip(DIRECTED, algorithm="push-sum"),
     Gossip(robust=1),
     Gossip(UNEQUAL, robust=1),
 ]
