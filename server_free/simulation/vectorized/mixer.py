@@ -41,6 +41,8 @@ class Exchange:
         Each row sums to 1, or is empty if all of its models are missing.
     empty : (e,) int64
         The empty rows. These slots keep their h of the previous round.
+    without_own : (m,) int64
+        The slots whose own model is missing, or that had no holder.
     receivers, senders : (terms,) int64
         The receiving and the sending slot of each entry, in the order of :meth:`Plan.row`.
     weights : (terms,) float64
@@ -49,6 +51,7 @@ class Exchange:
 
     matrix: Tensor
     empty: Ints
+    without_own: Ints
     receivers: Ints
     senders: Ints
     weights: NDArray[np.float64]
@@ -251,8 +254,9 @@ def _exchange(
         weights[is_own] += 1.0 - sums[senders[is_own]]
         weights = weights / np.bincount(receivers, weights, num_slots)[receivers]
     empty = np.flatnonzero(np.bincount(receivers, minlength=num_slots) == 0)
+    without_own = np.setdiff1d(np.arange(num_slots), receivers[receivers == senders])
     matrix = _matrix(num_slots, receivers, senders, torch.tensor(weights, dtype=dtype))
-    return Exchange(matrix.to(device), empty, receivers, senders, weights)
+    return Exchange(matrix.to(device), empty, without_own, receivers, senders, weights)
 
 
 def _matrix(num_slots: int, receivers: Ints, senders: Ints, weights: Tensor) -> Tensor:

@@ -208,7 +208,7 @@ class Trainer:
     def _exchange(self, round: int) -> Record:
         """Mix the models of a round, and return how much was sent, and how long it took."""
         if self.timeline is None or self._step is None:
-            self.mixer.mix(self._h, round, self._z)
+            self._mix(round)
             transfers, moved = self.mixer.transfers(round)
             size = transfers * self.model_bytes + moved * self.slot_bytes
             return {"transfers": transfers, "bytes": size}
@@ -219,7 +219,7 @@ class Trainer:
         # With max_staleness, older models replace those that were not trained.
         untrained = frozenset() if self.timeline.max_staleness else before.absent_edges
         missing = untrained | step.missing.keys()
-        self.mixer.mix(self._h, round, self._z, missing)
+        self._mix(round, missing)
         if step.stale:
             self._mix_older(step.stale, round, missing)
         if not (is_last or missing):
@@ -235,6 +235,14 @@ class Trainer:
             "missing": len(step.missing),
             "offline": len(before.offline | step.offline),
         }
+
+    def _mix(self, round: int, missing: Collection[MissingEdge] = ()) -> None:
+        """Mix the models. As at a client, a slot's own arrays restart if its model is missing."""
+        self.mixer.mix(self._h, round, self._z, missing)
+        if self._own and len(slots := self.mixer.exchange(round, missing).without_own):
+            rows = torch.from_numpy(slots).to(self._z.device)
+            fresh = self.plan.algorithm.init(self._state(self._z).model[rows]).own
+            self._own = {name: self._own[name].index_copy(0, rows, fresh[name]) for name in fresh}
 
     def _mix_older(
         self, stale: Mapping[MissingEdge, int], round: int, missing: Collection[MissingEdge]
