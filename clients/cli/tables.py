@@ -19,6 +19,7 @@ from rich.measure import Measurement
 from rich.table import Table
 from rich.text import Text
 
+from ...server_free.algorithms import ALGORITHMS
 from ...server_free.errors import PlanError
 from ...server_free.files import read_text
 from ...server_free.forecast import duration_text
@@ -129,6 +130,7 @@ def facts(topology: Topology, gammas: Sequence[float]) -> dict[str, Any]:
         "max_degree": topology.max_degree,
         "period": topology.period,
         "symmetric": topology.symmetric,
+        "algorithms": [name for name, kind in ALGORITHMS.items() if kind().works_with(topology)],
         "spectral_gap": _known(lambda: spectral_gap(topology)),
         "consensus_rate": _known(lambda: consensus_rate(topology)),
         "effective_neighbors": [
@@ -183,6 +185,7 @@ def print_topology(
     for name in ("spectral_gap", "consensus_rate"):
         summary.add_row(name.replace("_", " "), _number(known[name], ".4g"))
     print_whole(console, summary)
+    console.print(Text(f"algorithms: {', '.join(known['algorithms'])}"))
     console.print()
     entries = known["effective_neighbors"]
     neighbors = table("effective neighbours, gamma", *(f"{entry['gamma']:g}" for entry in entries))
@@ -264,7 +267,7 @@ def advice_facts(found: Recommendation, top: int | None) -> dict[str, Any]:
         }
         for one in found.candidates[:top]
     ]
-    return {**asdict(found), "best": listed[0], "candidates": listed}
+    return {**asdict(found), "code": found.code, "best": listed[0], "candidates": listed}
 
 
 def print_advice(console: Console, found: Recommendation, top: int, explain: bool = False) -> None:

@@ -72,6 +72,10 @@ class Algorithm(ABC):
     own: ClassVar[tuple[str, ...]] = ()
     needs_same_node: ClassVar[bool] = False
 
+    def works_with(self, topology: Topology) -> bool:
+        """Return whether :meth:`fit` accepts this topology."""
+        return True
+
     def fit(self, topology: Topology) -> Topology:
         """Return the topology to use instead of this one; raise ``PlanError`` if none fits."""
         return topology

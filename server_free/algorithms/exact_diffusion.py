@@ -50,9 +50,13 @@ class ExactDiffusion(Algorithm):
     def __post_init__(self) -> None:
         check_number("keep", self.keep, 1e-3, 1.0)
 
+    def works_with(self, topology: Topology) -> bool:
+        """Return whether W is constant and symmetric."""
+        return topology.period == 1 and topology.symmetric
+
     def fit(self, topology: Topology) -> Topology:
         """Return the topology, with W = (I + W) / 2 if its smallest eigenvalue is too small."""
-        if topology.period != 1 or not topology.symmetric:
+        if not self.works_with(topology):
             raise PlanError(
                 "algorithm 'exact-diffusion' needs neighbours that stay the same and weigh each "
                 f"other equally, which topology {topology.spec!r} does not have; use 'ring' or "

@@ -40,9 +40,13 @@ class PushSum(Algorithm):
 
     name: ClassVar[str] = "push-sum"
 
+    def works_with(self, topology: Topology) -> bool:
+        """Return whether the graphs repeat. Else a client would have to draw all earlier ones."""
+        return topology.period is not None
+
     def fit(self, topology: Topology) -> Topology:
-        """Refuse a new graph in each round: for w, a client would have to draw all earlier ones."""
-        if topology.period is None:
+        """Return the topology as it is."""
+        if not self.works_with(topology):
             raise PlanError(
                 "algorithm 'push-sum' needs a graph that is fixed or repeats, but topology "
                 f"{topology.spec!r} draws a new one each round; use another topology, or leave "

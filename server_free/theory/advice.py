@@ -14,6 +14,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from math import inf
 
+from ..algorithms import ExactDiffusion
 from ..errors import PlanError
 from ..forecast import duration_text
 from ..topologies import from_spec
@@ -36,6 +37,10 @@ _QUADRATICS = (
 _MOMENTUM = (
     "The predictions are for plain averaging. momentum=0.9 makes Gossip more accurate if the "
     "nodes' data differ, and sends nothing more."
+)
+_EXACT_DIFFUSION = (
+    'With fixed neighbours like these, algorithm="exact-diffusion" is often better than momentum, '
+    "as long as models are rarely missing."
 )
 _SPEED = (
     "Times are for nodes and links that are all equally fast. simulate(..., network=Network(...)) "
@@ -362,6 +367,10 @@ def _prediction_notes(
     notes = [_QUADRATICS]
     if heterogeneity and best.strategy == "Gossip" and best.num_active > 1:
         notes.append(_MOMENTUM)
+        topology = from_spec(best.spec, best.num_active)
+        # On a complete graph, the corrections of exact diffusion cancel out.
+        if best.spec != "complete" and ExactDiffusion().works_with(topology):
+            notes.append(_EXACT_DIFFUSION)
     if heterogeneity == 0.0 or best.strategy == "Teleportation":
         notes.append(_TIME_PER_ROUND)
     least = min(ranked, key=_total)

@@ -416,3 +416,9 @@ def test_candidates_are_ranked_by_time_over_slow_links() -> None:
     assert given[0]["code"] == 'Gossip(topology="complete")'
     assert given[0]["seconds"] == given[0]["rounds"] * (2 + 2 * 0.5 + 2 * 7 / 8 * 4)
     assert re.search(r"rounds +time +per node", run("--nodes", "8", *links))
+
+
+def test_a_topology_lists_the_algorithms_that_work_with_it() -> None:
+    assert "exact-diffusion, gradient-tracking, push-sum" in run("ring", "--nodes", "8")
+    listed = run_json("random-regular:3", "--nodes", "8")["algorithms"]
+    assert listed == ["d-sgd", "momentum", "gradient-tracking"]

@@ -427,3 +427,21 @@ def test_rounds_without_a_duration_are_ranked_by_their_number() -> None:
 def test_lists_are_needed(options: dict[str, Any], message: str) -> None:
     with pytest.raises(PlanError, match=message):
         recommend(8, **options)
+
+
+@pytest.mark.parametrize(
+    ("spec", "heterogeneity", "advised"),
+    [
+        ("hypercube", 1.0, ["momentum", "exact-diffusion"]),
+        ("one-peer-exponential", 1.0, ["momentum"]),
+        ("complete", 1.0, ["momentum"]),
+        ("hypercube", 0.0, []),
+    ],
+)
+def test_the_algorithms_that_help_are_named(
+    spec: str, heterogeneity: float, advised: list[str]
+) -> None:
+    found = recommend(8, candidates=[spec], heterogeneity=heterogeneity, num_active=[])
+    notes = " ".join(found.notes)
+    assert [name for name in ("momentum", "exact-diffusion") if name in notes] == advised
+    assert ("momentum=0.9" in found.code) == bool(advised)
