@@ -141,6 +141,7 @@ class RunRecorder:
             node_bytes=dict(sorted(costs.bytes.items())),
             node_seconds={node: round(s, 4) for node, s in sorted(costs.seconds.items())},
             epsilon=result.epsilon,
+            outliers=result.outliers(training.plan, training.last),
         )
         self._emit([*rows, segment])
         self.first, self.written_s = training.last + 1, self.seconds()

@@ -19,7 +19,7 @@ from ..server_free.logs import brief
 from ..server_free.messages import MissingModel, PrivacySpent, StaleModel
 from ..server_free.plans import Plan
 from ..server_free.reachability import Unreachable
-from ..server_free.runs.display import epsilon_text
+from ..server_free.runs.display import epsilon_text, outlier_text
 from ..server_free.runs.rows import Metrics
 
 METRICS = (
@@ -175,24 +175,23 @@ class GossipResult(Result):
         if self.unreachable:
             count = len(self.unreachable)
             lines.append(f"Pairs of nodes that cannot connect: {count}; see result.unreachable")
-        return lines + self._outliers()
+        outliers = self.outliers(self.plan, self.plan.num_rounds) if self.plan else {}
+        return lines + [outlier_text(node, *counts) for node, counts in outliers.items()]
 
-    def _outliers(self) -> list[str]:
-        """Return a line for each node of which the neighbours have clipped most models.
+    def outliers(self, plan: Plan, num_rounds: int) -> dict[int, tuple[int, int]]:
+        """Return the nodes of which neighbours have clipped most models in ``num_rounds`` rounds.
+
+        The values are (models clipped, models sent).
 
         Honest nodes stay below that: at most 27 % of their models were clipped in measurements with
         very different data. Lying neighbours cannot accuse one either, since they are a minority.
         """
-        if self.plan is None:
-            return []
-        topology, num_mixed = self.plan.topology, self.plan.num_rounds - 1
-        sent = {node: len(topology.readers(node, 1)) * num_mixed for node in sorted(self.clipped)}
-        return [
-            f"Node {node} differs from its neighbours: they clipped {self.clipped[node]} of the "
-            f"{count} models that it sent them by more than half. Check its data and its code."
-            for node, count in sent.items()
-            if 2 * self.clipped[node] > count
-        ]
+        found = {}
+        for node, clipped in sorted(self.clipped.items()):
+            sent = len(plan.topology.readers(node, 1)) * (num_rounds - 1)
+            if 2 * clipped > sent:
+                found[node] = clipped, sent
+        return found
 
 
 def take_new(counts: dict[str, int], name: str, entries: Collection[T]) -> list[T]:

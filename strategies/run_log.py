@@ -72,6 +72,9 @@ class RunLog:
             rounds = range(max(self._last + 1, training.planner.resumed), done + 1)
             evaluated = [round for round in rounds if round in nodes or round in server]
             num_silent = done - self._last
+            has_idle = training.plan.num_slots < training.plan.num_nodes
+            if has_idle and training.planner.settings.fraction_evaluate and not self._before[0]:
+                log(INFO, "Until the end, only active nodes evaluate; others have older models.")
         for round in evaluated:
             cells = _evaluation_cells(nodes.get(round, {}), server.get(round, {}))
             self._add(round, cells | self._cost_cells(round, now))

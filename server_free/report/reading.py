@@ -94,6 +94,16 @@ class Reading:
         """Mechanism -> node -> its epsilon; empty if the nodes train without noise."""
         return self.run.segments[-1].epsilon if self.run.segments else {}
 
+    @property
+    def outliers(self) -> Mapping[int, tuple[int, int]]:
+        """Node -> its models (clipped, sent), if robust mixing clipped most of them."""
+        return self.run.segments[-1].outliers if self.run.segments else {}
+
+    @property
+    def has_idle_nodes(self) -> bool:
+        """True if only some nodes have a current model in a round, as in Teleportation."""
+        return self.plan is not None and self.plan.num_slots < self.plan.num_nodes
+
     def last(self, metric: str) -> Evaluation | None:
         """Return the last evaluation with this metric."""
         return next((e for e in reversed(self.evaluations) if metric in e.metrics), None)

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ..logs import listed, node_list
+from ..runs.display import outlier_text
 from .reading import Evaluation, Reading, is_finite, is_loss, plain
 from .sites import baseline, overall, sites, summary
 
@@ -81,6 +82,8 @@ def _problems(reading: Reading) -> Iterator[str]:
         first, last = min(one.rounds[0] for one in group), max(one.rounds[-1] for one in group)
         when = f"rounds {first} to {last}" if last > first else f"round {first}"
         yield f"{nodes} failed {f'{times:,} times' if times > 1 else 'once'}, in {when}: {cause}"
+    for node, counts in reading.outliers.items():
+        yield outlier_text(node, *counts)
 
 
 def odd_nodes(reading: Reading, metric: str) -> dict[int, str]:
@@ -89,7 +92,7 @@ def odd_nodes(reading: Reading, metric: str) -> dict[int, str]:
     below = nodes_below(last.nodes, metric) if last else []
     # If all nodes evaluated the same model, only their data can make the difference.
     odd = dict.fromkeys(below, OTHER_DATA if reading.has_one_model else BELOW)
-    odd |= dict.fromkeys(_slow_nodes(reading), "slow")
+    odd |= dict.fromkeys(_slow_nodes(reading), "slow") | dict.fromkeys(reading.outliers, "clipped")
     return odd | {failure.node: "failed" for failure in failures(reading)}
 
 

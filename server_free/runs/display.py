@@ -173,6 +173,14 @@ def _spread(metrics: Metrics, name: str, mean: float) -> str:
     return f"mean {mean:.4g}{shown}"
 
 
+def outlier_text(node: int, clipped: int, sent: int) -> str:
+    """Return the warning about a node of which robust mixing has clipped most models."""
+    return (
+        f"Node {node} differs from its neighbours: they clipped {clipped} of the {sent} models "
+        "that it sent them by more than half. Check its data and its code."
+    )
+
+
 def size_text(count: float) -> str:
     """Return a number of bytes with a suitable unit, such as ``"1.5 MB"``."""
     units = ("B", "kB", "MB", "GB", "TB", "PB")

@@ -64,6 +64,8 @@ class SegmentRow(msgspec.Struct, frozen=True, tag_field="kind", tag="segment"):
         Node -> wall time of its rounds in this segment.
     epsilon : dict of str to dict
         "LocalDpMod" or "Opacus" -> node -> its epsilon since the start of the run.
+    outliers : dict of int to (int, int)
+        Node -> its models (clipped, sent) since the start, if robust mixing clipped most of them.
     """
 
     first: int
@@ -78,6 +80,7 @@ class SegmentRow(msgspec.Struct, frozen=True, tag_field="kind", tag="segment"):
     node_bytes: dict[int, tuple[int, int]] = {}
     node_seconds: dict[int, float] = {}
     epsilon: dict[str, dict[int, float]] = {}
+    outliers: dict[int, tuple[int, int]] = {}
 
 
 class EvaluationRow(msgspec.Struct, frozen=True, tag_field="kind", tag="evaluation"):

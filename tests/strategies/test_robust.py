@@ -21,6 +21,7 @@ from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, TeleportationSearch
 from reference import dense
+from report_pages import page_of
 
 NODES, ROUNDS, LIAR = 8, 12, 5
 HONEST = [node for node in range(NODES) if node != LIAR]
@@ -108,6 +109,17 @@ def test_a_resumed_run_remembers_who_was_clipped(tmp_path: Path) -> None:
     first = play(Gossip(robust=1, checkpoint=tmp_path), app, NODES, 4)
     again = play(Gossip(robust=1, resume=tmp_path), app, NODES, 4)
     assert first.clipped[LIAR] == again.clipped[LIAR] == 3 * 4
+
+
+def test_the_report_names_who_was_clipped_and_how_often(tmp_path: Path) -> None:
+    app = quadratic_app(
+        update=lambda z, node, t: noise(z, t) if node == LIAR else similar(z, node, t)
+    )
+    play(Gossip(robust=1, folder=tmp_path / "run"), app, NODES, ROUNDS)
+    text = page_of(tmp_path / "run").words()
+    assert "Node 5 differs from its neighbours: they clipped 44 of the 44 models" in text
+    assert "node 5 clipped" in text
+    assert text.count("differs") == 1
 
 
 def test_error_feedback_works_over_a_fixed_topology() -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -12,6 +13,7 @@ from flwr.app import MetricRecord
 
 from apps import play, quadratic_app
 from flwr_gossip.strategies import Gossip, Teleportation, TeleportationSearch, run_log
+from report_pages import page_of
 
 ROUNDS = 20
 WIDTH = 80 - len("INFO :      ")
@@ -54,6 +56,15 @@ def test_a_row_for_each_evaluation(log: pytest.LogCaptureFixture) -> None:
     assert any(re.fullmatch(r"Finished in .*, with accuracy 87\.6%\.", m) for m in log.messages)
     assert re.match(r"To see more: flwr-gossip report /.*gossip", log.messages[-1])
     assert result.evaluate_metrics_clientapp.keys() == {5, 10, 15, 20}
+
+
+@pytest.mark.parametrize("num_active", [2, 4])
+def test_log_and_report_say_if_idle_nodes_are_left_out(
+    num_active: int, log: pytest.LogCaptureFixture, tmp_path: Path
+) -> None:
+    play(Teleportation(num_active, folder=tmp_path / "run"), quadratic_app(), 4, ROUNDS)
+    assert log.text.count("only active nodes evaluate") == (num_active < 4)
+    assert page_of(tmp_path / "run").words().count("only its active nodes") == (num_active < 4)
 
 
 def test_the_mean_model_has_a_column(log: pytest.LogCaptureFixture) -> None:
