@@ -156,14 +156,19 @@ def exact_diffusion(
 
 
 def gradient_tracking(
-    plan: Plan, x0: ArrayLike, train: Train, num_rounds: int, missing: Missing = ()
+    plan: Plan,
+    x0: ArrayLike,
+    train: Train,
+    num_rounds: int,
+    keep: float = 1.0,
+    missing: Missing = (),
 ) -> Vector:
-    """Return Z with gradient tracking: u = h - z; p = z + u + c; c <- W (c + u) - u."""
+    """Return Z with gradient tracking: u = h - z; p = z + u + c; c <- keep (W (c + u) - u)."""
     z = np.tile(np.asarray(x0, np.float64), (plan.num_slots, 1))
     c = np.zeros_like(z)
     for round in range(1, num_rounds + 1):
         w, u = weights(plan, round, missing), _trained(plan, z, train, round) - z
-        z, c = w @ (z + u + c), w @ (c + u) - _has_own(w) * u
+        z, c = w @ (z + u + c), keep * (w @ (c + u) - _has_own(w) * u)
     return z
 
 

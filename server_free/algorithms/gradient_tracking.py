@@ -8,6 +8,8 @@ the slot trains h and publishes p and a tracker y::
     u = h - z;   y <- W y + u - u_before;   p = z + y;   z' = W p;   y = u_before = 0 at first
 
 The trackers always sum to the sum of the updates, whatever W is, so it may change over time.
+A missing model or a node that leaves breaks this for good. To let such errors fade, the correction
+W y - u_before can be multiplied by a factor keep < 1.
 """
 
 from __future__ import annotations
@@ -15,16 +17,28 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar
 
+from ..validation import check_number
 from .algorithm import Algorithm, State, Vector
 
 
 @dataclass(frozen=True)
 class GradientTracking(Algorithm):
-    """Gradient tracking on the updates of local training; sends twice as many bytes as D-SGD."""
+    """Gradient tracking on the updates of local training; sends twice as many bytes as D-SGD.
+
+    Parameters
+    ----------
+    keep : float (default: 1.0)
+        The part of the correction that is kept in each round. Use 0.99 if nodes or links may fail.
+    """
+
+    keep: float = 1.0
 
     name: ClassVar[str] = "gradient-tracking"
     mixed: ClassVar[tuple[str, ...]] = ("tracker",)
     own: ClassVar[tuple[str, ...]] = ("update",)
+
+    def __post_init__(self) -> None:
+        check_number("keep", self.keep, 1e-3, 1.0)
 
     def init(self, model: Vector) -> State:
         """Return the state before the first update."""
@@ -33,7 +47,8 @@ class GradientTracking(Algorithm):
 
     def before_training(self, state: State) -> tuple[Vector, tuple[Vector, Vector]]:
         """Keep z and the tracker without the previous update."""
-        return state.model, (state.model, state.mixed["tracker"] - state.own["update"])
+        correction = self.keep * (state.mixed["tracker"] - state.own["update"])
+        return state.model, (state.model, correction)
 
     def after_training(self, trained: Vector, kept: tuple[Vector, Vector]) -> State:
         """Publish the mixed model, moved by the tracked average update."""

@@ -13,6 +13,7 @@ import pytest
 
 from apps import SIZE, Calls, initial, play, quadratic_app, to_vector
 from flwr_gossip.clients.gatherer import Gatherer
+from flwr_gossip.server_free.algorithms import GradientTracking
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import Missing, ModelId
 from flwr_gossip.server_free.plans import Plan
@@ -36,7 +37,7 @@ Make = Callable[..., Decentralized]
 GOSSIP = {
     "momentum": partial(Gossip, "ring", momentum=0.9),
     "exact diffusion": partial(Gossip, "ring", algorithm="exact-diffusion"),
-    "gradient tracking": partial(Gossip, "ring", algorithm="gradient-tracking"),
+    "gradient tracking": partial(Gossip, "ring", algorithm=GradientTracking(keep=0.9)),
     "push-sum": partial(Gossip, DIRECTED, algorithm="push-sum"),
 }
 ALL = GOSSIP | {
@@ -51,7 +52,7 @@ def update(z: Vector, node: int, round: int) -> Vector:
 
 def vectorized(plan: Plan, **options: Any) -> Vector:
     data = [(np.zeros((1, 1)), target[None]) for target in TARGETS]
-    options |= {"num_rounds": ROUNDS, "learning_rate": RATE}
+    options |= {"num_rounds": plan.num_rounds, "learning_rate": RATE}
     return simulate(Point(x=X0), half_square, data, plan, **options).models.numpy()
 
 
@@ -123,3 +124,12 @@ def test_a_client_that_fails_and_returns(make: Make) -> None:
     result = play(make(), app, NODES, ROUNDS, initial("float64"))
     assert (1, ROUNDS) in calls.given
     check_clients(result, calls)
+
+
+def test_the_error_of_an_absence_fades_if_gradient_tracking_forgets() -> None:
+    def error(keep: float) -> float:
+        plan = Gossip("ring", algorithm=GradientTracking(keep)).plan(NODES, 200)
+        plan = plan.with_live(20, [0, 2, 3, 4]).with_live(21, range(NODES))
+        return float(np.abs(vectorized(plan).mean(axis=0) - TARGETS.mean(axis=0)).max())
+
+    assert error(keep=0.95) < 1e-3 < 0.1 < error(keep=1.0)
