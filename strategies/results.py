@@ -179,7 +179,7 @@ class GossipResult(Result):
         return lines + [outlier_text(node, *counts) for node, counts in outliers.items()]
 
     def outliers(self, plan: Plan, num_rounds: int) -> dict[int, tuple[int, int]]:
-        """Return the nodes of which neighbours have clipped most models in ``num_rounds`` rounds.
+        """Return the nodes whose models were mostly clipped in ``num_rounds`` rounds.
 
         The values are (models clipped, models sent).
 

@@ -45,6 +45,7 @@ class RunLog:
         self._began = self._written = time.monotonic()
         self._widths: dict[str, int] = {}  # column -> characters, as in the last header
         self._num_rows = 0
+        self._evaluates_early = False  # before the last round
         self._last = 0  # the round of the newest row
         self._before = (0, 0.0, 0)  # round, seconds and bytes at the end of the previous segment
 
@@ -53,6 +54,7 @@ class RunLog:
         size = size_text(sum(len(array.data) for array in initial.values()))
         text = f"{self.num_rounds} rounds, a model of {size}"
         if every and self.num_rounds:
+            self._evaluates_early = every < self.num_rounds
             rounds = [*range(every, self.num_rounds, every), self.num_rounds]
             shown = rounds if len(rounds) < 5 else [*rounds[:3], "...", self.num_rounds]
             listed = ", ".join(map(str, shown))
@@ -73,8 +75,8 @@ class RunLog:
             evaluated = [round for round in rounds if round in nodes or round in server]
             num_silent = done - self._last
             has_idle = training.plan.num_slots < training.plan.num_nodes
-            if has_idle and training.planner.settings.fraction_evaluate and not self._before[0]:
-                log(INFO, "Until the end, only active nodes evaluate; others have older models.")
+            if has_idle and training.evaluates and self._evaluates_early and not self._before[0]:
+                log(INFO, "During training, only active nodes evaluate. Others lag behind.")
         for round in evaluated:
             cells = _evaluation_cells(nodes.get(round, {}), server.get(round, {}))
             self._add(round, cells | self._cost_cells(round, now))

@@ -11,7 +11,7 @@ from typing import Any, TypedDict
 
 from flwr.app import ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 
-from ..server_free.algorithms import DSGD, Algorithm, Momentum, PushSum, get_algorithm
+from ..server_free.algorithms import DSGD, Algorithm, Momentum, get_algorithm
 from ..server_free.compression import Codec
 from ..server_free.errors import ModelError, PlanError
 from ..server_free.flower_internals import from_record
@@ -143,7 +143,7 @@ class Settings:
         Seconds to wait for ``min_available_nodes``.
     algorithm : str or Algorithm (default: "d-sgd")
         What the nodes exchange. "exact-diffusion" and "gradient-tracking" correct the drift that
-        comes from different data at the nodes, and "push-sum" is for directed graphs;
+        comes from different data at the nodes, and "push-sum" is a published baseline;
         docs/algorithms.md compares them. An object of your own subclass of
         :class:`flwr_gossip.server_free.algorithms.Algorithm` works too.
     momentum : float (default: 0.0)
@@ -303,7 +303,8 @@ class Settings:
     def _corrects(self) -> bool:
         """Return whether the algorithm has corrections that rely on W being applied as planned."""
         method = self.method
-        return bool(method.mixed) or method.needs_same_node or isinstance(method, PushSum)
+        reweights = type(method).reweighted is not Algorithm.reweighted
+        return bool(method.mixed) or method.needs_same_node or reweights
 
     def _check_robust(self) -> None:
         corrects = self._corrects()  # raises an error for an invalid algorithm

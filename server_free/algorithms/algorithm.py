@@ -10,6 +10,7 @@ from typing import Any, ClassVar, Self
 import numpy as np
 from numpy.typing import NDArray
 
+from ..errors import PlanError
 from ..topologies import Topology
 
 Vector = Any
@@ -33,7 +34,7 @@ class State:
     own : mapping of str to Vector
         Handed to the slot's next holder without mixing, such as a momentum.
     mass : float, or a column with one for each slot (default: 1.0)
-        How much the model counts in the mean over the slots. The runtime sets it before a training;
+        The slot's weight in the sum that mixing preserves. The runtime sets it before a training;
         it is 1 unless :meth:`Algorithm.reweighted` says otherwise.
     """
 
@@ -78,6 +79,11 @@ class Algorithm(ABC):
 
     def fit(self, topology: Topology) -> Topology:
         """Return the topology to use instead of this one; raise ``PlanError`` if none fits."""
+        if not self.works_with(topology):
+            raise PlanError(
+                f"algorithm {self.name or type(self).__name__!r} does not work with topology "
+                f"{topology.spec!r}; use a fixed graph such as 'ring', or leave algorithm out."
+            )
         return topology
 
     def reweighted(self, topology: Topology) -> Topology:

@@ -17,21 +17,17 @@ w were sent, each missing model would reduce it for good, and the steps would gr
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from functools import cache, lru_cache
-from typing import TYPE_CHECKING, ClassVar
+from functools import lru_cache
+from typing import ClassVar
 
 import numpy as np
 from numpy.typing import NDArray
 
-from ..errors import PlanError
 from ..topologies import Topology
 from .algorithm import Algorithm, State, Vector
 
-if TYPE_CHECKING:
-    from scipy.sparse import csr_array
-
 _STRIDE = 64
-"""The masses are stored after every so many rounds, and recomputed for the rounds in between."""
+"""Number of rounds between stored masses. The others are recomputed."""
 
 
 @dataclass(frozen=True)
@@ -41,33 +37,22 @@ class PushSum(Algorithm):
     name: ClassVar[str] = "push-sum"
 
     def works_with(self, topology: Topology) -> bool:
-        """Return whether the graphs repeat. Else a client would have to draw all earlier ones."""
+        """Return whether the graphs repeat; otherwise w would require drawing all earlier ones."""
         return topology.period is not None
-
-    def fit(self, topology: Topology) -> Topology:
-        """Return the topology as it is."""
-        if not self.works_with(topology):
-            raise PlanError(
-                "algorithm 'push-sum' needs a graph that is fixed or repeats, but topology "
-                f"{topology.spec!r} draws a new one each round; use another topology, or leave "
-                "algorithm out."
-            )
-        return topology
 
     def reweighted(self, topology: Topology) -> Topology:
         """Return the same graph with the W and the masses of each round."""
+        from scipy.sparse import csr_array, identity
+
+        given = [topology.sparse(phase + 1) for phase in range(topology.period or 0)]
+        edges = [csr_array(w + identity(topology.num_nodes) > 0, dtype=float) for w in given]
+        num_shares = [np.bincount(one.indices) for one in edges]
+        if all(
+            np.allclose(w.data * n[w.indices], 1.0, rtol=0.0, atol=1e-12)
+            for w, n in zip(given, num_shares, strict=True)
+        ):
+            return topology  # P is its W, so w stays 1; runtimes cache a W that repeats
         stored = {0: np.ones(topology.num_nodes)}
-
-        @cache
-        def edges(phase: int) -> csr_array:
-            from scipy.sparse import csr_array, identity
-
-            found = topology.sparse(phase + 1) + identity(topology.num_nodes)
-            return csr_array(found > 0, dtype=np.float64)
-
-        @cache
-        def num_shares(phase: int) -> NDArray[np.intp]:
-            return np.bincount(edges(phase).indices)
 
         @lru_cache(maxsize=4)
         def masses(after: int) -> NDArray[np.float64]:
@@ -76,7 +61,7 @@ class PushSum(Algorithm):
             w = stored[start]
             for round in range(start + 1, after + 1):
                 phase = topology.phase(round)
-                w = edges(phase) @ (w / num_shares(phase))
+                w = edges[phase] @ (w / num_shares[phase])
                 if round % _STRIDE == 0:
                     stored[round] = w
             return w
@@ -84,7 +69,7 @@ class PushSum(Algorithm):
         # Without a period, the phase of a round is the number of rounds before it.
         def row(node: int, before: int) -> dict[int, float]:
             senders = sorted({node, *topology.weights(node, before + 1)})
-            shares = masses(before)[senders] / num_shares(topology.phase(before + 1))[senders]
+            shares = masses(before)[senders] / num_shares[topology.phase(before + 1)][senders]
             return dict(zip(senders, (shares / masses(before + 1)[node]).tolist(), strict=True))
 
         return replace(
@@ -102,5 +87,5 @@ class PushSum(Algorithm):
         return state.model, state
 
     def after_training(self, trained: Vector, kept: State) -> State:
-        """Publish z + (h - z) / w, written such that all but the weights is from ``trained``."""
+        """Publish z + (h - z) / w; everything except the weights comes from ``trained``."""
         return State(trained + (1.0 / kept.mass - 1.0) * (trained - kept.model))

@@ -174,7 +174,7 @@ def _spread(metrics: Metrics, name: str, mean: float) -> str:
 
 
 def outlier_text(node: int, clipped: int, sent: int) -> str:
-    """Return the warning about a node of which robust mixing has clipped most models."""
+    """Return the warning about a node whose models were mostly clipped."""
     return (
         f"Node {node} differs from its neighbours: they clipped {clipped} of the {sent} models "
         "that it sent them by more than half. Check its data and its code."

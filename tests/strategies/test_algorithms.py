@@ -196,7 +196,7 @@ def test_exact_diffusion_says_where_it_works() -> None:
 
 
 def test_push_sum_refuses_a_new_graph_in_each_round() -> None:
-    with pytest.raises(PlanError, match="needs a graph that is fixed or repeats"):
+    with pytest.raises(PlanError, match="'push-sum' does not work with topology 'random-regular:2"):
         Gossip("random-regular:2", algorithm="push-sum").plan(8, 1)
 
 

@@ -140,10 +140,12 @@ class Compression:
         by_size = defaultdict[int, list[int]](list)
         for slot in slots.tolist() if self._quantizer else ():
             by_size[len(self._group(slot, round, plan))].append(slot)
+        if whole := by_size.pop(0, None):  # these slots are in no group
+            self._compress(h, whole, round, [None], [whole])
         for size, rows in by_size.items():
             in_parts = [Part(self._whole, size, place) for place in range(size)]
             numbers = [[part.number(slot, plan.num_slots) for slot in rows] for part in in_parts]
-            self._compress(h, rows, round, in_parts or [None], numbers or [rows])
+            self._compress(h, rows, round, in_parts, numbers)
 
     def apply_to_averages(self, z: Tensor, round: int, plan: Plan) -> None:
         """Replace the rows of z, (k, width), that groups have averaged in parts.
