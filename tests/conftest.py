@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import ast
 import gc
 import logging
 import os
+import threading
 import time
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import pytest
 from hypothesis import settings
@@ -85,3 +88,21 @@ def _runs_thrown_away(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path
         del os.environ["FLWR_GOSSIP_RUNS"]
     else:
         os.environ["FLWR_GOSSIP_RUNS"] = before
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _thread_safe_parser() -> Iterator[None]:
+    """Let one thread at a time call ``ast.parse``, which numpy uses to read Flower's arrays.
+
+    In early releases of CPython 3.11 and 3.12, concurrent calls can raise a ``SystemError``
+    (python/cpython#106905). Many tests run clients in threads, where a deployment has processes.
+    """
+    lock, parse = threading.RLock(), ast.parse
+
+    def locked(*args: Any, **kwargs: Any) -> Any:
+        with lock:
+            return parse(*args, **kwargs)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(ast, "parse", locked)
+        yield

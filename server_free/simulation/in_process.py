@@ -43,7 +43,8 @@ class InProcessGrid(Grid):
         train function spends most of its time outside Python, as large torch models do, and if
         there are idle cores: with updates of 5 ms, two workers were no faster than one. If there
         are fewer workers than active nodes, a message must carry a single round; the strategies
-        take care of that.
+        take care of that. Use a current patch release of Python: with 3.11.7, for example, reading
+        arrays in several threads occasionally raises a ``SystemError`` (python/cpython#106905).
     progress : bool, optional
         Whether the strategies of this package display the progress of the run; by default, if
         stderr is a terminal. Flower's own strategies log their rounds instead.
