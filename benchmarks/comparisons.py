@@ -40,17 +40,20 @@ def comparison(
         [replace(row, learning_rate=rate) for rate in learning_rates] for row in rows.values()
     ]
     results = tuned(work, groups, lambda outcome: outcome.mean, num_seeds, workers)
-    table = Table(
-        title=f"{title}, {num_seeds} seeds", caption="mean ± standard deviation over the seeds"
-    )
+    caption = "mean ± standard deviation over the seeds that did not diverge"
+    table = Table(title=f"{title}, {num_seeds} seeds", caption=caption)
     table.add_column("method")
-    for name in (*columns, "lr", "mean model", "mean over nodes", "worst node"):
+    for name in (*columns, "lr", "mean model", "mean over nodes", "worst node", "diverged"):
         table.add_column(name, justify="right")
     for name, (training, outcomes) in zip(rows, results, strict=True):
+        # A diverged run has an accuracy of 0, which would hide what the method reaches otherwise.
+        finished = [outcome for outcome in outcomes if outcome.mean]
+        shown = finished or outcomes
         accuracies = [
-            spread([getattr(outcome, kind) for outcome in outcomes])
+            spread([getattr(outcome, kind) for outcome in shown])
             for kind in ("served", "mean", "worst")
         ]
-        more = [text(training, outcomes[0]) for text in columns.values()]
-        table.add_row(name, *more, f"{training.learning_rate:g}", *accuracies)
+        more = [text(training, shown[0]) for text in columns.values()]
+        diverged = str(len(outcomes) - len(finished))
+        table.add_row(name, *more, f"{training.learning_rate:g}", *accuracies, diverged)
     return table

@@ -4,7 +4,7 @@
 
 64 nodes train a network of about 85,000 parameters for 15 simulated minutes. Each sends and
 receives 100 kB/s, and needs 20 ms for a local step. A round has five of these, and then the
-exchange, which takes much longer. So the methods make between 129 and 553 rounds. In Teleportation,
+exchange, which takes much longer. So the methods make between 37 and 556 rounds. In Teleportation,
 16 nodes are active.
 
 The learning rate of each row is tuned on training data that are held out from all nodes. The table
@@ -194,7 +194,7 @@ def main() -> None:
     parser.add_argument("--folder", type=Path, default=Path("runs/slow-links"))
     arguments = parser.parse_args()
     arguments.folder.mkdir(parents=True, exist_ok=True)
-    console = Console(width=None if sys.stdout.isatty() else 120)
+    console = Console(width=None if sys.stdout.isatty() else 130)
     file = arguments.folder / "results.jsonl"
     for data in DATA[:1] if arguments.quick else DATA:
         rows, rates, seeds = methods(data), LEARNING_RATES, arguments.seeds

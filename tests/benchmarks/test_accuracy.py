@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 import accuracy
+import comparisons
 import pytest
 import sweeps
 from rich.console import Console
@@ -60,3 +61,13 @@ def test_results_on_the_test_set_do_not_affect_the_choice():
 
     found = sweeps.tuned(work, [[Job(1.0), Job(3.0)]], float, num_seeds=2, workers=1)
     assert found == [(Job(3.0), [3.0, 0.0])]
+
+
+def test_diverged_runs_are_counted_and_not_averaged():
+    def work(training):
+        return accuracy.Outcome(*[0.0 if training.seed == 1 else 0.6] * 3)
+
+    rows = {"FedAvg": accuracy.methods(16, "digits", alpha=1.0, rounds=2)["FedAvg"]}
+    table = comparisons.comparison("title", work, rows, {}, [0.1], num_seeds=3, workers=1)
+    cells = {column.header: next(iter(column.cells)) for column in table.columns}
+    assert (cells["worst node"], cells["diverged"]) == ("60.0 ± 0.0", "1")
