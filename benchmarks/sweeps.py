@@ -67,7 +67,7 @@ def tuned(
     Jobs are frozen dataclasses, and run on validation data. The one with the highest score runs
     again with two more seeds, since a high learning rate may diverge with some seeds only. If one
     of its scores is at most half of another, the next best job is tried. The chosen job then runs
-    with ``on_test=True`` and each of ``num_seeds`` seeds, and all these runs count.
+    with ``on_test=True`` and each of ``num_seeds`` seeds.
     """
 
     def scores(jobs: Iterable[Job]) -> dict[Job, float]:

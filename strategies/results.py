@@ -183,7 +183,7 @@ class GossipResult(Result):
 
         The values are (models clipped, models sent).
 
-        Honest nodes stay below that: at most 27 % of their models were clipped in measurements with
+        Honest nodes are not listed: at most 27 % of their models were clipped in measurements with
         very different data. Lying neighbours cannot accuse one either, since they are a minority.
         """
         found = {}

@@ -45,13 +45,14 @@ class PushSum(Algorithm):
         from scipy.sparse import csr_array, identity
 
         given = [topology.sparse(phase + 1) for phase in range(topology.period or 0)]
-        edges = [csr_array(w + identity(topology.num_nodes) > 0, dtype=float) for w in given]
+        edges = [csr_array(one + identity(topology.num_nodes) > 0, dtype=float) for one in given]
         num_shares = [np.bincount(one.indices) for one in edges]
+        # If the topology splits evenly already, w stays 1. Keep its period, so that caches work.
         if all(
-            np.allclose(w.data * n[w.indices], 1.0, rtol=0.0, atol=1e-12)
-            for w, n in zip(given, num_shares, strict=True)
+            np.allclose(matrix.data * count[matrix.indices], 1.0, rtol=0.0, atol=1e-12)
+            for matrix, count in zip(given, num_shares, strict=True)
         ):
-            return topology  # P is its W, so w stays 1; runtimes cache a W that repeats
+            return topology
         stored = {0: np.ones(topology.num_nodes)}
 
         @lru_cache(maxsize=4)

@@ -120,7 +120,7 @@ def claimed_signature(model: Model) -> tuple[TensorSpec, ...]:
 
 
 def as_decoded(name: str, rows: Array, quantizer: Quantizer, streams: Sequence[Words]) -> Array:
-    """Return what readers see of a tensor of many models, (m, count), each with its random words.
+    """Round one tensor of m models, (m, count). Each row has its own stream of random words.
 
     The result is that of :func:`compress` and :func:`decompress` for each row. For many small
     tensors it is much faster.

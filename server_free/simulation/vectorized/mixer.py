@@ -123,7 +123,7 @@ class Compression:
     Attributes
     ----------
     model_bytes : int
-        What a slot publishes for a model.
+        Size of a model after compression.
     """
 
     def __init__(self, codec: Codec, seed: int, layout: Layout, whole_bytes: int = 0) -> None:
@@ -158,8 +158,8 @@ class Compression:
             by_size[len(group)].append(group)
         for size, groups in by_size.items():
             in_parts = [Part(self._whole, size, place) for place in range(size)]
-            first, *_ = numbers = list(zip(*groups, strict=True))
-            self._compress(z, first, round, in_parts, numbers)
+            numbers = list(zip(*groups, strict=True))
+            self._compress(z, numbers[0], round, in_parts, numbers)
             for group in groups:
                 z[list(group)] = z[group[0]].clone()
 
