@@ -1,13 +1,13 @@
 """``make demo``: compare four strategies on 16 simulated nodes, in less than three minutes.
 
 Runs examples/quickstart in Flower's simulation with Teleportation, Gossip, every node alone, and
-Flower's FedAvg. All use the same data and the same number of local updates.
+Flower's FedAvg. All use the same data and the same number of local updates, of five SGD steps each.
+Topologies and algorithms are the defaults of the strategies.
 
-The learning rates are the best of .1 .2 .3 .4 .6 .8 1 1.2 by mean accuracy on the common test set
-over five seeds, in plain torch: 0.6 for Teleportation, and 0.8 for alone and FedAvg (for which 1.2
-is within the noise of the seeds). Over those seeds Teleportation reached .948, FedAvg .947, FedAvg
-with 4 nodes per round .954, and nodes alone .261. Gossip uses the rate of FedAvg, which is also the
-best of .1 .2 .4 .8 over four seeds. It reached .920.
+The learning rates are the best of .2 .4 .6 .8 1.2 on the nodes' own test data, over five other
+seeds: 0.6 for Teleportation, and 0.8 for Gossip and FedAvg. Nodes alone use 0.8 too. Over the seeds
+0 to 4, the mean accuracy on the common test set is .972 with Teleportation, .952 with FedAvg, .916
+with Gossip, and .951 with ``Gossip(momentum=0.9)``.
 """
 
 from __future__ import annotations
@@ -38,8 +38,9 @@ LESSONS = """\
 What this shows:
 - With Teleportation and Gossip, only the initial and the final models go through the server. All
   others go directly from client to client.
-- With Teleportation every node is as accurate as with FedAvg, and with Gossip nearly so, after the
-  same number of local updates.
+- With Teleportation every node is as accurate as with FedAvg, after the same number of local
+  updates. Gossip is some points behind on such uneven data; Gossip(momentum=0.9) makes up for most
+  of that.
 What this does not show:
 - That FedAvg needs more updates. With 4 nodes per round it does as well as Teleportation, which
   saves traffic through the server, not updates.
