@@ -22,6 +22,7 @@ settings.register_profile("tests", deadline=None, max_examples=50)  # a busy mac
 settings.load_profile("tests")
 
 LONGEST_FIRST = (
+    "integration/test_formulas.py",
     "integration/test_machines.py",
     "integration/test_secure_deployment.py",
     "integration/test_deployment.py",

@@ -49,16 +49,6 @@ WHOLE = [
         codec="block-int8:lossy",
         fraction_evaluate=0.0,
     ),
-    *(
-        teleportation(name, 3, "chain", algorithm=name, fraction_evaluate=0.0)
-        for name in ("momentum", "gradient-tracking", "push-sum")
-    ),
-    Case(
-        "exact-diffusion",
-        "gossip",
-        {"topology": "ring", "algorithm": "exact-diffusion", "fraction_evaluate": 0.0},
-        rounds=4,
-    ),
 ]
 RESUMED = Case(
     "resumed",

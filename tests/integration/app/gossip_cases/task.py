@@ -17,15 +17,18 @@ PROBE = 11
 
 
 def initial(size: int) -> ArrayRecord:
-    """Return the initial float32 model of a case, with ``size`` elements (at least ``PROBE``)."""
+    """Return the initial model of a case, with ``size`` elements (at least ``PROBE``)."""
     return to_record(np.random.default_rng(7).normal(size=size))
 
 
 def to_record(vector: Vector) -> ArrayRecord:
-    """Return a matrix, a scalar, a tensor without elements and a body, all float32."""
+    """Return a matrix, a scalar, a tensor without elements and a body.
+
+    The matrix is float64, and the others are float32.
+    """
     flat = vector.astype(np.float32)
     tensors = {
-        "matrix": flat[:6].reshape(2, 3),
+        "matrix": vector[:6].astype(np.float64).reshape(2, 3),
         "scale": flat[6:7].reshape(()),
         "empty": flat[:0].reshape(0, 2),
         "body": flat[7:],
