@@ -303,8 +303,7 @@ class Settings:
     def _corrects(self) -> bool:
         """Return whether the algorithm has corrections that rely on W being applied as planned."""
         method = self.method
-        reweights = type(method).reweighted is not Algorithm.reweighted
-        return bool(method.mixed) or method.needs_same_node or reweights
+        return bool(method.mixed) or method.needs_same_node or method.needs_planned_weights
 
     def _check_robust(self) -> None:
         corrects = self._corrects()  # raises an error for an invalid algorithm

@@ -66,12 +66,16 @@ class Algorithm(ABC):
         The names in ``State.mixed`` and ``State.own``.
     needs_same_node : bool
         Whether a slot must stay at one node, so that the algorithm does not work in Teleportation.
+    needs_planned_weights : bool
+        Whether models must be mixed as planned, which rules out ``robust`` and ``max_staleness``.
+        Both ``mixed`` arrays and ``needs_same_node`` imply this.
     """
 
     name: ClassVar[str] = ""
     mixed: ClassVar[tuple[str, ...]] = ()
     own: ClassVar[tuple[str, ...]] = ()
     needs_same_node: ClassVar[bool] = False
+    needs_planned_weights: ClassVar[bool] = False
 
     def works_with(self, topology: Topology) -> bool:
         """Return whether :meth:`fit` accepts this topology."""

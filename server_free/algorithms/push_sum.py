@@ -35,6 +35,7 @@ class PushSum(Algorithm):
     """Stochastic gradient push. It uses the edges of a topology, but not its weights."""
 
     name: ClassVar[str] = "push-sum"
+    needs_planned_weights: ClassVar[bool] = True
 
     def works_with(self, topology: Topology) -> bool:
         """Return whether the graphs repeat; otherwise w would require drawing all earlier ones."""
