@@ -177,7 +177,7 @@ def outlier_text(node: int, clipped: int, sent: int) -> str:
     """Return the warning about a node whose models were mostly clipped."""
     return (
         f"Node {node} differs from its neighbours: they clipped {clipped} of the {sent} models "
-        "that it sent them by more than half. Check its data and its code."
+        "that it sent. Check its data and its code."
     )
 
 
