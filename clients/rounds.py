@@ -116,6 +116,7 @@ class _Runner:
     ``current_round`` is the round in progress, or 0. ``collected`` is the mixed model for the
     ServerApp, if it asked for one. ``ready_at`` is when the newest round had all its models, and
     ``mixing`` the traffic without that for the mean model. ``privacy`` is the field of the report.
+    ``unevaluated`` is a mixed model that is evaluated after its training.
     """
 
     request: SegmentRequest
@@ -133,6 +134,7 @@ class _Runner:
     stale: list[StaleModel] = field(default_factory=list)
     sketches: dict[int, bytes] = field(default_factory=dict)
     evaluations: dict[int, dict[str, Any]] = field(default_factory=dict)
+    unevaluated: Model | None = None
     evaluation_failure: str = ""
     evaluation_traceback: str = ""
     collected: ArrayRecord | None = None
@@ -166,6 +168,9 @@ class _Runner:
                 slot = session.plan.slot(request.node, round)
                 if slot is not None and round > newest:
                     newest = self._run_round(session, budget, round, slot)
+                if self.unevaluated is not None:
+                    self._evaluate(round - 1, self.unevaluated)
+                    self.unevaluated = None
             self._mix_last_round(session)
         finally:
             self.privacy = budget.report(session.plan.num_rounds - request.last)
@@ -240,8 +245,8 @@ class _Runner:
         Without a privacy budget for another round, h is the mixed model. It reveals nothing new
         about this node's data, and the neighbours need not wait for a model that never comes.
 
-        While the user's function runs, only its message refers to a model, unless the algorithm
-        or a maximum of the budget needs one. So the function can free the memory of its input.
+        While the user's function runs, only its message refers to a model, unless the algorithm,
+        an evaluation or a maximum of the budget needs one. So the function can free its input.
         """
         algorithm = session.plan.algorithm
         state, beside = _mixed_state(session, slot, round - 1, trains=True)
@@ -282,8 +287,13 @@ class _Runner:
         """Sketch and evaluate the mixed model of ``round``, if the ServerApp asks for it."""
         if round in self.request.sketch_after:
             self.sketches[round] = self._sketch(algorithm.model(state))
-        if round in self.request.evaluate_after:
+        will_idle = round in self.request.evaluate_idle
+        # The training replaces private layers, so their evaluation cannot be put off.
+        has_private = isinstance(self.adapter, PrivateLayers)
+        if round in self.request.evaluate_after or (will_idle and has_private):
             self._evaluate(round, algorithm.model(state))
+        elif will_idle:
+            self.unevaluated = algorithm.model(state)
 
     def _sketch(self, model: Model) -> bytes:
         return sketch(model, self.request.seed).astype("<f4").tobytes()

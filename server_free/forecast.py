@@ -117,7 +117,12 @@ def finish_times(
     """Return node -> the seconds from the start of the clients until it has finished all rounds.
 
     With ``evaluate_every``, nodes evaluate the models of its multiples before they train them.
+    A node that will be idle at that point evaluates at the end of its last turn.
     """
+    last_turns: set[tuple[int, int]] = set()
+    if evaluate_every and plan.has_idle_nodes:
+        for round in plan.next_evaluations(first, last, evaluate_every):
+            last_turns.update(plan.last_turns(round, evaluate_every).items())
     reading, sending = speed.lines()
     free: dict[int, float] = {}  # node -> when it has finished its latest round
     ready: dict[int, float] = {}  # node -> when it has published its model of the previous round
@@ -133,8 +138,10 @@ def finish_times(
                     transfer_s = speed.links.get((node, holder), slower)
                     began = max(began, asks + transfer_s, ready.get(holder, 0.0) + transfer_s)
             work_s = speed.round_s[node] if node in free else speed.first_s[node]
-            finished[node] = now = began + work_s + evaluates * speed.evaluation_s[node]
-        free, ready = free | finished, finished
+            finished[node] = began + work_s + evaluates * speed.evaluation_s[node]
+            afterwards_s = speed.evaluation_s[node] if (node, round) in last_turns else 0.0
+            free[node] = now = finished[node] + afterwards_s
+        ready = finished
     return free
 
 

@@ -39,7 +39,7 @@ BUDGET_RECORD = "flwr-gossip.budget"
 EVALUATION_RECORD = "flwr-gossip.evaluation"
 """Key of the user's evaluate config in a segment's message, and of the metrics in its reply."""
 
-PROTOCOL = 13
+PROTOCOL = 14
 """Protocol version; increase it when a message, the plan or the sampling changes."""
 
 
@@ -166,7 +166,8 @@ class SegmentRequest(Request, frozen=True, kw_only=True):
     ``digest`` is ``Plan.digest`` of these rounds as computed by the ServerApp.
 
     ``evaluate_after`` and ``sketch_after`` are rounds. The client evaluates the mixed model of each
-    of them, or returns a count-sketch of it, before it trains that model in the next round.
+    of them, or returns a count-sketch of it, before it trains that model in the next round. It
+    evaluates those of ``evaluate_idle`` after that training: it is idle then, so nobody waits.
 
     If ``slot`` is set, the client mixes once more after the last round, for this slot. It returns a
     count-sketch of the mixed model (``sketch``) or the model itself (``collect``), or offers it to
@@ -185,6 +186,7 @@ class SegmentRequest(Request, frozen=True, kw_only=True):
     last: int
     digest: str
     evaluate_after: list[int] = []
+    evaluate_idle: list[int] = []
     sketch_after: list[int] = []
     slot: int = -1
     sketch: bool = False

@@ -152,6 +152,11 @@ class Plan:
         """Number of slots k."""
         return self.schedule.num_slots
 
+    @property
+    def has_idle_nodes(self) -> bool:
+        """True if only some nodes are active in a round, as in Teleportation."""
+        return self.num_slots < self.num_nodes
+
     def live_in(self, round: int) -> tuple[int, ...] | None:
         """Return the live nodes of a round, sorted; None means all nodes."""
         place = bisect_right(self.live, round, key=itemgetter(0))
@@ -229,6 +234,28 @@ class Plan:
             held = {node: slot for slot, node in enumerate(self.active(round))}
             slots = self._cache.slots.keep(key, held)
         return slots.get(node)
+
+    def next_evaluations(self, first: int, last: int, every: int) -> range:
+        """Return the evaluation rounds from ``first`` up to the first one at or after ``last``.
+
+        The last round of the run is left out.
+        """
+        return range(first + -first % every, min(last + every, self.num_rounds), every)
+
+    def last_turns(self, round: int, every: int) -> dict[int, int]:
+        """Return node -> the last round that it trained, for the nodes idle after ``round``.
+
+        Nodes are left out if they have got no new model since the previous evaluation, which was
+        ``every`` rounds earlier.
+        """
+        first = round - every + 2 if round > every else 1
+        unseen = set(self.live_in(round) or range(self.num_nodes)) - set(self.active(round + 1))
+        turns: dict[int, int] = {}
+        while unseen and round >= first:
+            turns |= dict.fromkeys(unseen.intersection(self.active(round)), round)
+            unseen.difference_update(self.active(round))
+            round -= 1
+        return turns
 
     def row(self, slot: int, round: int) -> tuple[Source, ...]:
         """Return the terms of ``z = sum_r W_round[slot, r] h_round[r]``, sorted by slot.

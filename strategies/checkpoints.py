@@ -41,7 +41,7 @@ from ..server_free.plans import Plan
 from ..server_free.runs.writer import RunFolder
 from ..server_free.serialization import decode, encode
 from .joining import Member, reassemble
-from .results import METRICS, GossipResult, TrafficTotal, take_new
+from .results import METRICS, GossipResult, NodeEvaluation, TrafficTotal, take_new
 from .roster import Roster
 from .run import TrainingRun
 from .settings import Settings
@@ -71,6 +71,7 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
     privacy: dict[int, PrivacySpent] = {}
     stale_models: list[StaleModel] = []
     codecs: dict[int, str] = {}
+    node_evaluations: dict[int, NodeEvaluation | None] = {}  # None: the entry was deleted
 
     @staticmethod
     def of(last: int, result: GossipResult, written: dict[str, int]) -> SavedSegment:
@@ -107,6 +108,8 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
         for node, reasons in self.failures.items():
             result.failures.setdefault(node, []).extend(reasons)
         result.consensus_distance |= self.consensus_distance
+        evaluations = result.node_evaluations | self.node_evaluations
+        result.node_evaluations = {node: one for node, one in evaluations.items() if one}
         for name, entries in self.metrics.items():
             getattr(result, name).update({t: MetricRecord(one) for t, one in entries.items()})
 
@@ -236,9 +239,11 @@ class Checkpoint:
         self._journal = Journal(folder / _JOURNAL)
         self._written: dict[str, int] = {}  # entries of the result in the journal
         self._plan = ""  # as last written: it can be large, so only changes are written
+        self._evaluations: dict[int, NodeEvaluation] = {}  # likewise
         self.saved = self._load() if self._journal.records else None
         if self.saved is not None:
             SavedSegment.of(0, self.saved.result, self._written)  # counts what is in the journal
+            self._evaluations = dict(self.saved.result.node_evaluations)
 
     def close(self) -> None:
         """Close the journal."""
@@ -288,11 +293,15 @@ class Checkpoint:
             plan = training.plan.to_json()
             segment = SavedSegment.of(last, result, written)
             segment.plan = "" if plan == self._plan else plan
+            now, before = dict(result.node_evaluations), self._evaluations
+            changed = (node for node in before | now if now.get(node) is not before.get(node))
+            segment.node_evaluations = {node: now.get(node) for node in changed}
             self._journal.append(msgspec.to_builtins(segment, str_keys=True))
         except OSError as error:
             log(WARNING, "could not write the checkpoint after round %d: %s", last, error)
             return
-        self._plan, self._written = plan, written  # else the next segment writes them again
+        # After an error, the next segment writes these changes again.
+        self._plan, self._written, self._evaluations = plan, written, now
         # Only now that the journal names the new model can the old one go.
         for path in self.folder.glob(_served("*")):
             if path.name != _served(result.served_round):

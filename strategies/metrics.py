@@ -25,6 +25,13 @@ def evaluate_metrics(records: list[RecordDict], weighted_by_key: str) -> MetricR
     return train_metrics(records, weighted_by_key, spread=True)
 
 
+def active_metrics(records: list[RecordDict], weighted_by_key: str) -> MetricRecord:
+    """Return each metric as ``key-active``, the mean over the ``records`` of the active nodes."""
+    nodes = list(map(metrics_of, records))
+    means, names = aggregate(nodes, weighted_by_key), set[str]().union(*nodes)
+    return MetricRecord({f"{name}-active": means[name] for name in means if name in names})
+
+
 def missing_metrics(records: Sequence[RecordDict], weighted_by_key: str) -> str:
     """Return a warning if the nodes return no metrics, or none to weight them by; else ""."""
     nodes = list(map(metrics_of, records))

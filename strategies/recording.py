@@ -161,13 +161,15 @@ class RunRecorder:
         return [RoundRow(*entry) for entry in self._new("train_metrics_clientapp")]
 
     def _evaluations(self) -> list[Row]:
-        own = self.training.per_node.metrics
-        nodes = self._new("evaluate_metrics_clientapp")
+        rows: list[Row] = []
+        for round, seconds, metrics in self._new("evaluate_metrics_clientapp"):
+            idle = self.training.idle_after(round)
+            active = self.training.per_node.metrics.get(round, {})
+            nodes = {node: one.metrics for node, one in idle.items()} | active
+            older = {node: one.round for node, one in idle.items()}
+            rows.append(EvaluationRow(round, seconds, metrics, dict(sorted(nodes.items())), older))
         server = self._new("evaluate_metrics_serverapp")
-        return [
-            *(EvaluationRow(t, s, m, dict(sorted(own.get(t, {}).items()))) for t, s, m in nodes),
-            *(ServerEvaluationRow(*entry) for entry in server),
-        ]
+        return [*rows, *(ServerEvaluationRow(*entry) for entry in server)]
 
     def _new_failures(self) -> dict[int, str]:
         """Return node -> its first new failure since the last call."""

@@ -173,7 +173,7 @@ def read_reply(
     last = request.get("last", request.get("round"))
     asked = {
         "rounds": range(request.get("first", last + 1), last + 1),
-        "evaluated": request.get("evaluate_after", ()),
+        "evaluated": [*request.get("evaluate_after", ()), *request.get("evaluate_idle", ())],
         "sketched": [*request.get("sketch_after", ()), *([last] if request.get("sketch") else ())],
         "averaged": request.get("average", ()),
     }

@@ -8,7 +8,7 @@ from collections.abc import Collection
 from dataclasses import astuple, dataclass, field
 from itertools import islice
 from operator import add
-from typing import TypeVar
+from typing import Any, TypeVar
 from warnings import warn
 
 from flwr.app import MetricRecord
@@ -60,6 +60,14 @@ class TrafficTotal:
         return TrafficTotal(*map(add, astuple(self), astuple(other)))
 
 
+@dataclass(frozen=True, slots=True)
+class NodeEvaluation:
+    """The metrics that one node has measured for its model, which was mixed after ``round``."""
+
+    round: int
+    metrics: dict[str, Any]
+
+
 @dataclass(repr=False)
 class GossipResult(Result):
     """Flower's ``Result`` with additional fields for decentralized training.
@@ -80,6 +88,9 @@ class GossipResult(Result):
     consensus_distance : dict of int to float
         Round -> estimate of (1/k) sum ||z_i - mean z||^2 over the k mixed models z_i. It comes
         from count-sketches and has a relative error of about 4.4 %.
+    node_evaluations : dict of int to NodeEvaluation
+        In Teleportation with idle nodes: node -> the round and the metrics of the model that it has
+        now, if it has evaluated that model.
     missing_models : list of MissingModel
         Every model that did not arrive in time, with its reader, its holder, the reason, and what
         was used instead.
@@ -115,6 +126,7 @@ class GossipResult(Result):
     digest: str = ""
     served_round: int = 0
     consensus_distance: dict[int, float] = field(default_factory=dict)
+    node_evaluations: dict[int, NodeEvaluation] = field(default_factory=dict)
     missing_models: list[MissingModel] = field(default_factory=list)
     stale_models: list[StaleModel] = field(default_factory=list)
     codecs: dict[int, str] = field(default_factory=dict)

@@ -49,10 +49,11 @@ from ..server_free.sketches import estimate
 from ..server_free.topologies import num_parts, resized
 from ..server_free.unsupported import why_unsupported
 from .client_errors import lacks_evaluate, reason_of
+from .idle_nodes import IdleNodes
 from .joining import AWAY
 from .metrics import per_round
 from .replies import PendingMessages, Reported, read_reply
-from .results import GossipResult
+from .results import GossipResult, NodeEvaluation
 from .roster import Roster
 from .segments import SegmentPlanner, SegmentScheduler, Task
 
@@ -130,6 +131,8 @@ class TrainingRun:
         The rounds whose mixed models the nodes evaluate within the current segment.
     evaluates : bool
         False if the nodes do not evaluate, because of the settings or of the ClientApp.
+    idle : IdleNodes, optional
+        The evaluations of idle nodes, if there are such nodes.
     reasons : list of str
         The failures in the newest exchange of messages, in the order of arrival.
     served : dict of tuple of int to Model
@@ -164,6 +167,7 @@ class TrainingRun:
     mean_holder: int | None = None
     per_node: PerNode = field(default_factory=PerNode)
     evaluates: bool = field(init=False)
+    idle: IdleNodes | None = None
     reasons: list[str] = field(default_factory=list)
     measured: dict[int, list[Measured]] = field(default_factory=dict)
     checks_transfers: bool = field(init=False)
@@ -177,6 +181,9 @@ class TrainingRun:
         self.known_missing = set(self.result.missing_models)  # not empty in a resumed run
         wanted = self.planner.settings.fraction_evaluate > 0
         self.evaluates = wanted and bool(self.roster.evaluating)
+        every = self.scheduler.evaluate_every
+        if self.evaluates and every and self.plan.has_idle_nodes:
+            self.idle = IdleNodes(self.planner, every, self.result.node_evaluations)
 
     @property
     def is_over(self) -> bool:
@@ -295,7 +302,15 @@ class TrainingRun:
                 for node in self.plan.active(round + 1):
                     if node != VACANT:
                         tasks[node].setdefault("sketch_after", []).append(round)
+        if self.idle and self.evaluates:
+            idle = self.idle.tasks(self.plan, first, self.last, self._rounds_left())
+            for node, rounds in idle.items():
+                tasks[node]["evaluate_idle"] = rounds
         return dict(tasks)
+
+    def idle_after(self, round: int) -> dict[int, NodeEvaluation]:
+        """Return idle node -> its evaluation. After the last round, no node has an older model."""
+        return self.idle.after.get(round, {}) if self.idle and round < self.plan.num_rounds else {}
 
     def _plan_without_absent(self, first: int) -> None:
         """Leave absent nodes out of the plan from round ``first`` on; warn if the rest falls apart.
@@ -321,15 +336,19 @@ class TrainingRun:
                 parts,
             )
 
+    def _rounds_left(self) -> dict[int, int]:
+        """Return node -> the number of rounds that its privacy budget allows, if it has a limit."""
+        spent = self.result.privacy
+        return {n: one.rounds_left for n, one in spent.items() if one.rounds_left is not None}
+
     def _last_trained(self, first: int, last: int) -> int:
         """Return the round up to ``last`` after which all active nodes lack a privacy budget.
 
         If only some lack it, they pass on the mixed models until the end of the segment.
         """
-        spent = self.result.privacy
-        if self.planner.settings.max_epsilon is not None and not spent:
+        if self.planner.settings.max_epsilon is not None and not self.result.privacy:
             last = min(last, first + 1)  # a short segment shows what a round costs
-        left = {n: one.rounds_left for n, one in spent.items() if one.rounds_left is not None}
+        left = self._rounds_left()
         for round in range(first, last + 1) if left else ():
             training = [n for n in self.plan.active(round) if n != VACANT and left.get(n, 1) > 0]
             if not training:
@@ -503,6 +522,8 @@ class TrainingRun:
             self.measured.setdefault(node, []).append(reported.measured)
         if evaluating:
             self.per_node.add_metrics(self.last, node, reply.content.get("metrics"))
+            if self.idle:
+                self.idle.add(node, self.last, reply.content)
         self.result.traffic.bytes_between_clients += report.bytes_fetched
         self.result.traffic.bytes_relayed += report.bytes_relayed
         if report.clipped:
@@ -593,7 +614,7 @@ class TrainingRun:
         text = "The slowest node trains for %s, and a transfer takes %s: %s."
         log(INFO, text, duration_text(training_s), duration_text(transfer_s), outcome)
 
-    def evaluations(self, replies: Iterable[Message]) -> dict[int, list[Message]]:
+    def evaluations(self, first: int, replies: Iterable[Message]) -> dict[int, list[Message]]:
         """Return round -> the nodes' replies to an evaluation, for those due in this segment.
 
         A node reports all evaluations at the end of the segment. They are split here into one reply
@@ -601,6 +622,8 @@ class TrainingRun:
         """
         own = {self.roster.node_of(reply.metadata.src_node_id): reply for reply in replies}
         found = self.metrics_by_round(own.values(), evaluating=True)
+        if self.idle:
+            self.idle.add_segment(self.plan, first, self.last, found)
         split: dict[int, list[Message]] = {}
         for round in self.evaluations_due:
             split[round] = []

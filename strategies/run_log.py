@@ -74,9 +74,8 @@ class RunLog:
             rounds = range(max(self._last + 1, training.planner.resumed), done + 1)
             evaluated = [round for round in rounds if round in nodes or round in server]
             num_silent = done - self._last
-            has_idle = training.plan.num_slots < training.plan.num_nodes
-            if has_idle and training.evaluates and self._evaluates_early and not self._before[0]:
-                log(INFO, "During training, only active nodes evaluate. Others lag behind.")
+            if training.idle and self._evaluates_early and not self._before[0]:
+                log(INFO, "Idle nodes count in the metrics too, with their older models.")
         for round in evaluated:
             cells = _evaluation_cells(nodes.get(round, {}), server.get(round, {}))
             self._add(round, cells | self._cost_cells(round, now))
@@ -171,6 +170,8 @@ def _metric_cells(metrics: Mapping[str, Any]) -> Cells:
     label = "accuracy" if accuracy else "loss" if loss else brief(other, 16)
     worst, best = ("-max", "-min") if main == loss else ("-min", "-max")
     columns = {label: main, "worst": f"{main}{worst}", "best": f"{main}{best}"}
+    if f"{main}-active" in numbers:  # instead of the best node, so that a row fits into 80 columns
+        columns = {label: main, "worst": f"{main}{worst}", "active": f"{main}-active"}
     found = {column: numbers[name] for column, name in columns.items() if name in numbers}
     is_share = main == accuracy and max(found.values()) <= 1.0
     cells = {name: f"{v:.1%}" if is_share else _digits(v) for name, v in found.items()}

@@ -181,6 +181,7 @@ class TeleportationSearch(Decentralized):
         with self._open_run(roster, one.plan, arguments) as training:
             # Only the best candidate's models are fetched, see _run_evaluation.
             training.serves = "never"
+            training.idle = None  # all nodes evaluate the current models of each candidate
             training.scheduler.pauses = training.waits_for_metrics = True
             training.result = self._result = result = SearchResult(
                 arrays=arguments.initial, learning_rate=rate, failures=roster.failures

@@ -250,10 +250,14 @@ class SegmentPlanner:
                 node: held[node % len(held)] if active[slot] == VACANT else slot
                 for node, slot in wanted.items()
             }
-        nodes = sorted(holders.keys() & self.roster.live & self.roster.evaluating)
+        return {node: holders[node] for node in self.sampled(holders, round)}
+
+    def sampled(self, candidates: Iterable[int], round: int) -> list[int]:
+        """Return ``fraction_evaluate`` of the candidates that can evaluate, at least one."""
+        nodes = sorted(set(candidates) & self.roster.live & self.roster.evaluating)
         count = max(1, int(self.settings.fraction_evaluate * len(nodes) + 0.5)) if nodes else 0
         chosen = sample(self.settings.seed, round, len(nodes), count, purpose="evaluation")
-        return {nodes[place]: holders[nodes[place]] for place in sorted(chosen)}
+        return [nodes[place] for place in sorted(chosen)]
 
     def evaluation_messages(
         self,
@@ -342,7 +346,7 @@ class SegmentPlanner:
             values = kind(**shared, **pairs, **fields, node=node).to_values()
             template = template or Template.of(RECORD, values)
             records: dict[str, Any] = {self.settings.configrecord_key: config}
-            if fields.get("evaluate_after"):
+            if fields.get("evaluate_after") or fields.get("evaluate_idle"):
                 records[EVALUATION_RECORD] = self.evaluate_config
             if deployed and is_new:
                 records[INITIAL_RECORD] = self.initial.shared  # once, with the node's first message

@@ -122,7 +122,7 @@ class Settings:
         about ten evaluations per run.
     fraction_evaluate : float (default: 1.0)
         Fraction of the nodes that evaluate; 0 turns evaluation at the nodes off. During a run, a
-        node evaluates the model that it trains next. After the last round, all nodes evaluate.
+        node evaluates the newest mixed model that it has. That of an idle node is older.
     min_available_nodes : int, optional
         Number of nodes to wait for. Default: ``num-partitions`` in the nodes' config if it is set,
         else 2.
@@ -216,7 +216,7 @@ class Settings:
     train_metrics_aggr_fn, evaluate_metrics_aggr_fn : callable, optional
         ``(list[RecordDict], weighted_by_key) -> MetricRecord`` over the nodes of one round.
         Default: mean over the nodes; also ``-weighted`` by examples, and in evaluations
-        ``-min`` and ``-max`` over the nodes.
+        ``-min`` and ``-max`` over the nodes, and ``-active``, the mean without idle nodes.
     """
 
     seed: int = 0

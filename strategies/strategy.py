@@ -17,7 +17,7 @@ from dataclasses import dataclass, replace
 from logging import DEBUG, INFO, WARNING
 from typing import Unpack
 
-from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
+from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result, Strategy
 
@@ -32,7 +32,7 @@ from .checkpoints import Checkpoint, SavedRun, open_checkpoint
 from .client_errors import NO_EVALUATE, why_unevaluated
 from .initial import InitialModel
 from .joining import assemble
-from .metrics import evaluate_metrics, missing_metrics, train_metrics
+from .metrics import active_metrics, evaluate_metrics, missing_metrics, train_metrics
 from .recording import Recording
 from .rehearsal import MOST_ROUNDS, Rehearsal
 from .results import GossipResult
@@ -282,7 +282,10 @@ class Decentralized(Strategy):
     def aggregate_evaluate(
         self, server_round: int, replies: Iterable[Message]
     ) -> MetricRecord | None:
-        """Return the mean, weighted mean, minimum and maximum of each metric over the nodes."""
+        """Return the mean, weighted mean, minimum and maximum of each metric over the nodes.
+
+        Idle nodes count too. They have evaluated earlier, so they are not among the ``replies``.
+        """
         training = self._current
         answered = [reply.content for reply in replies if not reply.has_error()]
         contents = [
@@ -293,7 +296,11 @@ class Decentralized(Strategy):
         if not contents:
             return None
         aggregate = self.settings.evaluate_metrics_aggr_fn or evaluate_metrics
-        metrics = aggregate(contents, self.settings.weighted_by_key)
+        key, idle = self.settings.weighted_by_key, training.idle_after(server_round).values()
+        older = [RecordDict({"metrics": MetricRecord(one.metrics)}) for one in idle]
+        metrics = aggregate(contents + older, key)
+        if training.idle and aggregate is evaluate_metrics:
+            metrics.update(active_metrics(contents, key))
         training.result.evaluate_metrics_clientapp[server_round] = metrics
         return metrics
 
@@ -485,7 +492,7 @@ class Decentralized(Strategy):
             training.choose_codec()
             self.aggregate_train(first, replies)
             training.roster.check_alive()
-            for round, evaluations in training.evaluations(replies).items():
+            for round, evaluations in training.evaluations(first, replies).items():
                 self._add_evaluation(training, round, evaluations)
             if training.pauses:
                 training.fetch_models(arguments.train)
@@ -514,8 +521,9 @@ class Decentralized(Strategy):
         """End the run with the current round: fetch and evaluate the models as after the last."""
         if training.is_over:
             return
-        # Without should_stop, a pause is only for the server's evaluation.
-        evaluated = training.pauses and training.waits_for_metrics
+        # Without should_stop, a pause is only for the server's evaluation. Idle nodes have not
+        # evaluated the models of this round in any case.
+        evaluated = training.pauses and training.waits_for_metrics and not training.idle
         if not self.settings.rehearsal:
             log(INFO, "Stopping early after round %d", training.last)
         training.plan = replace(training.plan, num_rounds=training.last)
@@ -531,6 +539,8 @@ class Decentralized(Strategy):
         arrays, config = training.result.arrays, arguments.evaluate
         if training.is_over and training.has_final_model and training.roster.saving:
             training.readmit()  # so that nodes that came back save the final model too
+        if training.is_over:
+            training.result.node_evaluations.clear()  # the final models replace the older ones
         if training.is_over or training.waits_for_metrics:
             messages = list(self.configure_evaluate(round, arrays, config, grid))
             if messages:

@@ -100,9 +100,16 @@ class Reading:
         return self.run.segments[-1].outliers if self.run.segments else {}
 
     @property
-    def has_idle_nodes(self) -> bool:
-        """True if only some nodes have a current model in a round, as in Teleportation."""
-        return self.plan is not None and self.plan.num_slots < self.plan.num_nodes
+    def idle_note(self) -> str:
+        """A sentence that says if the metrics include idle nodes, or "" if there are none."""
+        if self.plan is None or not self.plan.has_idle_nodes:
+            return ""
+        simulated = set[str]().union(*self.run.simulated)
+        if "nodes_loss" in simulated or any(row.idle for row in self.run.evaluations):
+            return "Idle nodes of Teleportation count with their older models."
+        if "test_loss" in simulated:
+            return "Runs of simulate() without evaluate_nodes show only the active nodes."
+        return ""
 
     def last(self, metric: str) -> Evaluation | None:
         """Return the last evaluation with this metric."""
@@ -199,7 +206,8 @@ def _reading(run: Run, weighted: bool) -> Reading:
         *((e.round, e.seconds - start, e.metrics, {}, _SERVED) for e in run.server_evaluations),
     ]
     for record in run.simulated:
-        for prefix, suffix in (("test_", ""), ("served_", _SERVED)):
+        models = "nodes_" if "nodes_loss" in record else "test_"  # of all nodes, or of the slots
+        for prefix, suffix in ((models, ""), ("served_", _SERVED)):
             own = {k.removeprefix(prefix): v for k, v in record.items() if k.startswith(prefix)}
             own = {re.sub("_(min|max)$", r"-\1", name): value for name, value in own.items()}
             rows.append((int(record["round"]), record.get("seconds", math.nan), own, {}, suffix))
@@ -237,7 +245,8 @@ def _spreads(
     """Return each metric over the nodes, without those that are not finite."""
     found = {}
     names = dict.fromkeys(re.sub("-(weighted|min|max)$", "", name) for name in values)
-    for name in islice(names, MAX_SETTINGS):
+    of_active_nodes = {f"{name}-active" for name in names}
+    for name in islice((name for name in names if name not in of_active_nodes), MAX_SETTINGS):
         kinds = (f"{name}-weighted", name) if weighted else (name, f"{name}-weighted")
         mean = next((values[kind] for kind in kinds if kind in values), None)
         if is_finite(mean) and name.replace("_", "-") != "num-examples":

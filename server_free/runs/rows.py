@@ -84,12 +84,16 @@ class SegmentRow(msgspec.Struct, frozen=True, tag_field="kind", tag="segment"):
 
 
 class EvaluationRow(msgspec.Struct, frozen=True, tag_field="kind", tag="evaluation"):
-    """The evaluation on the nodes after a round: aggregated metrics, and those of each node."""
+    """The evaluation on the nodes after a round: aggregated metrics, and those of each node.
+
+    ``idle`` is node -> the round of its model, for the nodes whose models are older.
+    """
 
     round: int
     seconds: Seconds
     metrics: Metrics
     nodes: dict[int, Metrics] = {}
+    idle: dict[int, int] = {}
 
 
 class ServerEvaluationRow(msgspec.Struct, frozen=True, tag_field="kind", tag="server-evaluation"):

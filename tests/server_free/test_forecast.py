@@ -54,6 +54,13 @@ def test_the_first_round_of_a_message_and_evaluations_take_longer() -> None:
     assert finish_times(plan, speed, 3, 3, evaluate_every=2) == {0: 105}
 
 
+def test_nobody_waits_for_the_evaluation_of_an_idle_node() -> None:
+    plan = Plan(from_spec("alone", 1), Teleport(100, 1, seed=0), 4)
+    speed = MeasuredSpeed([1.0] * 100, [1.0] * 100, [10.0] * 100)
+    assert list(finish_times(plan, speed, 1, 4, evaluate_every=2).values()) == [11, 12, 13, 14]
+    assert max(finish_times(plan, replace(speed, sequential=True), 1, 4, 2).values()) == 34
+
+
 def test_one_node_after_another_takes_the_sum() -> None:
     speed = MeasuredSpeed([1.0, 2.0, 3.0], [1.0, 2.0, 3.0], [0.0] * 3, sequential=True)
     assert max(finish_times(gossip("ring", 3), speed, 1, 4).values()) == 24

@@ -389,3 +389,19 @@ def test_the_folder_of_a_run_has_it(tmp_path: Path) -> None:
     shown, epsilon = page([reading]), f"{result.epsilon['LocalDpMod'][0]:.3g}"
     assert f'title="largest epsilon" class="number">{epsilon} (LocalDpMod)</td>' in shown
     assert shown.count(f'<td class="number">{epsilon}</td>') == NODES
+
+
+@pytest.mark.parametrize("workers", [1, 8], ids=["one by one", "concurrent"])
+def test_idle_nodes_without_a_budget_still_count_in_the_metrics(workers: int) -> None:
+    seen: set[int] = set()
+
+    def check(round: int, result: GossipResult) -> None:
+        assert result.without_budget <= result.node_evaluations.keys()
+        if not result.served_round:
+            seen.update(result.without_budget)
+
+    limit = opacus_epsilon(110)  # enough for five rounds
+    strategy = Teleportation(2, max_epsilon=limit, evaluate_every=50, rounds_per_message=3)
+    app = noisy(reports(lambda node: OPACUS))
+    play(strategy, app, 8, 100, on_round=check, grid={"max_workers": workers})
+    assert len(seen) > 2

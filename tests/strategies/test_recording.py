@@ -57,7 +57,9 @@ def test_a_run_leaves_all_its_numbers_and_the_model(runs: Path) -> None:
     assert [row.round for row in run.evaluations] == [5, 10, 12]
     assert dict(run.evaluations[0].metrics) == dict(result.evaluate_metrics_clientapp[5])
     own = {
-        (node, row.round): row.nodes[node]["first"] for row in run.evaluations for node in row.nodes
+        (node, row.idle.get(node, row.round)): row.nodes[node]["first"]
+        for row in run.evaluations
+        for node in row.nodes
     }
     assert own == {key: z[0] for key, z in calls.evaluated.items()}
     assert run.evaluations[0].nodes[2]["num-examples"] == 3

@@ -59,12 +59,13 @@ def test_a_row_for_each_evaluation(log: pytest.LogCaptureFixture) -> None:
 
 
 @pytest.mark.parametrize("num_active", [2, 4])
-def test_log_and_report_say_if_idle_nodes_are_left_out(
+def test_log_and_report_say_that_idle_nodes_count(
     num_active: int, log: pytest.LogCaptureFixture, tmp_path: Path
 ) -> None:
     play(Teleportation(num_active, folder=tmp_path / "run"), quadratic_app(), 4, ROUNDS)
-    assert log.text.count("only active nodes evaluate") == (num_active < 4)
-    assert page_of(tmp_path / "run").words().count("only its active nodes") == (num_active < 4)
+    assert log.text.count("Idle nodes count") == (num_active < 4)
+    assert len(re.findall(r"worst +active", log.text)) == (num_active < 4)
+    assert page_of(tmp_path / "run").words().count("their older models") == (num_active < 4)
 
 
 def test_the_mean_model_has_a_column(log: pytest.LogCaptureFixture) -> None:

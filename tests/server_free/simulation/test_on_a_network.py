@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import networkx as nx
 import numpy as np
 import pytest
@@ -10,6 +12,7 @@ from torch import Tensor
 
 from flwr_gossip.server_free.compression import Codec, Direct
 from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.report.reading import read_all
 from flwr_gossip.server_free.simulation import (
     LogNormal,
     Network,
@@ -25,6 +28,7 @@ from flwr_gossip.strategies import Gossip, Teleportation
 from flwr_gossip.strategies.strategy import Decentralized
 from points import Point, half_square
 from reference import weights
+from report_pages import page_of
 
 N, ROUNDS, RATE = 7, 9, 0.4
 TARGETS = np.random.default_rng(0).normal(size=(N, 3))
@@ -153,6 +157,18 @@ def test_momentum_that_travels_is_sent_to_the_next_holder() -> None:
                 result.plan.active(t) != result.plan.active(t + 1) for t in range(1, ROUNDS)
             ] + [False]
             assert [r["bytes"] for r in result.history] == [size * parts * m for m in moves]
+
+
+@pytest.mark.parametrize("evaluate_nodes", [False, True])
+def test_the_report_says_if_idle_nodes_count(evaluate_nodes: bool, tmp_path: Path) -> None:
+    test, folder = (np.zeros((1, 1)), TARGETS[:1]), tmp_path / "run"
+    result = run(Teleportation(2), test_data=test, evaluate_nodes=evaluate_nodes, folder=folder)
+    words = page_of(folder).words()
+    assert ("their older models" in words) == evaluate_nodes
+    assert ("only the active nodes" in words) != evaluate_nodes
+    (reading,) = read_all([folder])
+    worst = result.history[-1]["nodes_loss_max" if evaluate_nodes else "test_loss_max"]
+    assert reading.evaluations[-1].metrics["loss"].worst == worst
 
 
 def test_the_models_of_idle_nodes_are_evaluated() -> None:
