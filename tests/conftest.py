@@ -22,7 +22,6 @@ settings.register_profile("tests", deadline=None, max_examples=50)  # a busy mac
 settings.load_profile("tests")
 
 LONGEST_FIRST = (
-    "integration/test_formulas.py",
     "integration/test_machines.py",
     "integration/test_secure_deployment.py",
     "integration/test_deployment.py",
@@ -31,6 +30,7 @@ LONGEST_FIRST = (
     "integration/test_simulation.py",
     "integration/test_faults.py",
     "integration/test_examples.py",
+    "integration/test_formulas.py",  # not beside the first three, which it would slow down
 )
 """The slowest files, which mostly wait for other processes. If they started last, they would run
 alone at the end."""
