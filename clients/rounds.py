@@ -116,7 +116,7 @@ class _Runner:
     ``current_round`` is the round in progress, or 0. ``collected`` is the mixed model for the
     ServerApp, if it asked for one. ``ready_at`` is when the newest round had all its models, and
     ``mixing`` the traffic without that for the mean model. ``privacy`` is the field of the report.
-    ``unevaluated`` is a mixed model that is evaluated after its training.
+    ``unevaluated`` is the mixed model of the current round, if its evaluation was postponed.
     """
 
     request: SegmentRequest

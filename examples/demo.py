@@ -4,8 +4,8 @@ Runs examples/quickstart in Flower's simulation with Teleportation, Gossip, ever
 Flower's FedAvg. All use the same data and the same number of local updates, of five SGD steps each.
 Topologies and algorithms are the defaults of the strategies.
 
-The learning rates are the best of .2 .4 .6 .8 1.2 on the nodes' own test data, over five other
-seeds: 0.6 for Teleportation, and 0.8 for Gossip and FedAvg. Nodes alone use 0.8 too. Over the seeds
+The learning rates are the best of .2 .4 .6 .8 1.2 on the nodes' own test data, over the seeds
+1 to 5: 0.6 for Teleportation, 0.8 for Gossip and FedAvg. Nodes alone use 0.8 too. Over the seeds
 0 to 4, the mean accuracy on the common test set is .972 with Teleportation, .952 with FedAvg, .916
 with Gossip, and .951 with ``Gossip(momentum=0.9)``.
 """

@@ -240,7 +240,8 @@ class Plan:
 
         The last round of the run is left out.
         """
-        return range(first + -first % every, min(last + every, self.num_rounds), every)
+        start = (first + every - 1) // every * every
+        return range(start, min(last + every, self.num_rounds), every)
 
     def last_turns(self, round: int, every: int) -> dict[int, int]:
         """Return node -> the last round that it trained, for the nodes idle after ``round``.
@@ -248,13 +249,16 @@ class Plan:
         Nodes are left out if they have got no new model since the previous evaluation, which was
         ``every`` rounds earlier.
         """
-        first = round - every + 2 if round > every else 1
+        # The previous evaluation covered the models that were trained in the round after it.
+        covered = round - every + 1 if round > every else 0
         unseen = set(self.live_in(round) or range(self.num_nodes)) - set(self.active(round + 1))
         turns: dict[int, int] = {}
-        while unseen and round >= first:
-            turns |= dict.fromkeys(unseen.intersection(self.active(round)), round)
-            unseen.difference_update(self.active(round))
-            round -= 1
+        for turn in range(round, covered, -1):
+            if not unseen:  # evaluations may be millions of rounds apart
+                break
+            found = unseen.intersection(self.active(turn))
+            turns |= dict.fromkeys(found, turn)
+            unseen -= found
         return turns
 
     def row(self, slot: int, round: int) -> tuple[Source, ...]:

@@ -1,8 +1,9 @@
 """The evaluation of idle nodes, which have older models than the active ones.
 
-An idle node still has the mixed model from which it trained last. The plan tells in advance which
-turn of a node is its last one before an evaluation. The node evaluates its model in that turn, and
-the metrics count until it trains again. So idle nodes need no messages and store no models.
+A node's turn is a round in which it is active. An idle node still has the mixed model from which it
+started its last turn. The plan tells in advance which turn is the last one before an evaluation.
+The node evaluates its model in that turn, and the metrics count until it trains again. So idle
+nodes need no messages and store no models.
 """
 
 from __future__ import annotations
@@ -29,15 +30,16 @@ class IdleNodes:
     every : int
         The number of rounds between two evaluations.
     newest : dict of int to NodeEvaluation
-        Node -> the evaluation of the model that it has now.
-    after : dict of int to dict
+        Node -> the evaluation of the model that it has now. This is the dict of the result, so that
+        checkpoints include it.
+    snapshots : dict of int to dict
         Round -> idle node -> its evaluation, for the evaluation rounds of the latest segment.
     """
 
     planner: SegmentPlanner
     every: int
     newest: dict[int, NodeEvaluation]
-    after: dict[int, dict[int, NodeEvaluation]] = field(default_factory=dict)
+    snapshots: dict[int, dict[int, NodeEvaluation]] = field(default_factory=dict)
     # Many short segments ask about the same evaluation, so the latest answer is cached.
     _cached: tuple[object, Mapping[int, int]] = (None, {})
 
@@ -71,8 +73,9 @@ class IdleNodes:
         self, plan: Plan, first: int, last: int, found: Mapping[int, Mapping[int, RecordDict]]
     ) -> None:
         """Record the evaluations of rounds first..last; ``found`` is round -> node -> metrics."""
-        self.after = {}
-        self._keep_idle(plan, first - 1)
+        self.snapshots = {}
+        # The active nodes report the evaluation of the previous round with this segment.
+        self._take_snapshot(plan, first - 1)
         for turn in range(first, last + 1):
             # Without a new evaluation, a node is left out: its old one is of another model.
             for node in plan.active(turn):
@@ -80,14 +83,14 @@ class IdleNodes:
                     del self.newest[node]
             for node, content in found.get(turn - 1, {}).items():
                 self.add(node, turn - 1, content)
-            self._keep_idle(plan, turn)
+            self._take_snapshot(plan, turn)
 
     def add(self, node: int, round: int, content: RecordDict) -> None:
         """Record a node's evaluation of a model of ``round``."""
         if metrics := metrics_of(content):
             self.newest[node] = NodeEvaluation(round, metrics)
 
-    def _keep_idle(self, plan: Plan, round: int) -> None:
+    def _take_snapshot(self, plan: Plan, round: int) -> None:
         if round % self.every == 0:
             idle = self.planner.roster.live - set(plan.active(round + 1))
-            self.after[round] = {n: self.newest[n] for n in sorted(idle & self.newest.keys())}
+            self.snapshots[round] = {n: self.newest[n] for n in sorted(idle & self.newest.keys())}

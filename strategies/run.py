@@ -310,7 +310,9 @@ class TrainingRun:
 
     def idle_after(self, round: int) -> dict[int, NodeEvaluation]:
         """Return idle node -> its evaluation. After the last round, no node has an older model."""
-        return self.idle.after.get(round, {}) if self.idle and round < self.plan.num_rounds else {}
+        if self.idle is None or round >= self.plan.num_rounds:
+            return {}
+        return self.idle.snapshots.get(round, {})
 
     def _plan_without_absent(self, first: int) -> None:
         """Leave absent nodes out of the plan from round ``first`` on; warn if the rest falls apart.

@@ -171,7 +171,8 @@ def _metric_cells(metrics: Mapping[str, Any]) -> Cells:
     worst, best = ("-max", "-min") if main == loss else ("-min", "-max")
     columns = {label: main, "worst": f"{main}{worst}", "best": f"{main}{best}"}
     if f"{main}-active" in numbers:  # instead of the best node, so that a row fits into 80 columns
-        columns = {label: main, "worst": f"{main}{worst}", "active": f"{main}-active"}
+        del columns["best"]
+        columns["active"] = f"{main}-active"
     found = {column: numbers[name] for column, name in columns.items() if name in numbers}
     is_share = main == accuracy and max(found.values()) <= 1.0
     cells = {name: f"{v:.1%}" if is_share else _digits(v) for name, v in found.items()}

@@ -122,7 +122,7 @@ class Settings:
         about ten evaluations per run.
     fraction_evaluate : float (default: 1.0)
         Fraction of the nodes that evaluate; 0 turns evaluation at the nodes off. During a run, a
-        node evaluates the newest mixed model that it has. That of an idle node is older.
+        node evaluates the newest mixed model that it has. Idle nodes have older ones.
     min_available_nodes : int, optional
         Number of nodes to wait for. Default: ``num-partitions`` in the nodes' config if it is set,
         else 2.

@@ -70,6 +70,7 @@ def test_before_and_after_a_model_is_missing(played: Played, case: Case) -> None
     assert (1, FAILS_IN, 0) in outcome.missing
     assert {round for _, round in outcome.given} == set(range(1, ROUNDS + 1))
     check_numbers(case, outcome, outcome.plan, outcome.missing)
+    # The case must be one in which plain averaging would fail this test.
     plain = dense(
         outcome.plan, to_vector(initial(case.size)), local_update, ROUNDS, outcome.missing
     )

@@ -12,6 +12,8 @@ from apps import Calls, play, quadratic_app
 from flwr_gossip.server_free.runs.reader import read_run
 from flwr_gossip.strategies import GossipResult, Teleportation
 
+pytestmark = pytest.mark.usefixtures("running_clock")
+
 NODES, ACTIVE, ROUNDS = 9, 2, 14
 
 
