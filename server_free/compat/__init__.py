@@ -1,0 +1,1 @@
+"""Names and arguments of earlier releases, which keep working."""

@@ -1,0 +1,1 @@
+"""Upgrades of data that earlier releases stored."""
