@@ -43,7 +43,7 @@ from ..server_free.runs.writer import (
     now,
     recorded_settings,
 )
-from .results import METRICS, SearchResult, take_new
+from .results import METRICS, take_new
 from .run import PerNode, TrainingRun
 from .settings import Settings
 
@@ -58,14 +58,14 @@ _EVERY_S = 0.5
 class RunRecorder:
     """Converts the new entries of a run's result into rows.
 
-    The metrics of a search are those of the best candidate, which are known only at the end.
-
     Parameters
     ----------
     training : TrainingRun
         The run whose result is read.
     sinks : list of callables
         They get all rows, except for the last one.
+    metrics_at_end : bool
+        Write the metrics only when the run ends.
     began : float
         Start of the run on the monotonic clock, in seconds.
     is_due : bool
@@ -82,6 +82,7 @@ class RunRecorder:
 
     training: TrainingRun
     sinks: list[Show]
+    metrics_at_end: bool = False
     began: float = field(default_factory=time.monotonic)
     is_due: bool = False
     written_s: float = -_EVERY_S
@@ -110,7 +111,7 @@ class RunRecorder:
         self.is_due = bool(evaluated) or now_s - self.written_s >= _EVERY_S
         if self.is_due:
             self.marks.append((training.last, now_s))
-            if not isinstance(self.training.result, SearchResult):
+            if not self.metrics_at_end:
                 self._emit(self._rounds())
 
     def add_segment(self) -> None:
@@ -118,7 +119,7 @@ class RunRecorder:
         training, result = self.training, self.training.result
         if not self.is_due and not training.is_over:
             return
-        rows = [] if isinstance(result, SearchResult) else self._evaluations()
+        rows = [] if self.metrics_at_end else self._evaluations()
         missing = self._new_failures()
         num_before = self.counts["missing_models"]
         missing_models = take_new(self.counts, "missing_models", result.missing_models)
@@ -151,7 +152,8 @@ class RunRecorder:
         cross_site = self.training.result.cross_site.items()
         rows = (CrossSiteRow(owner, self.seconds(), nodes) for owner, nodes in cross_site)
         self._emit([*self._rounds(), *self._evaluations(), *rows])
-        return EndRow(self.training.last, self.seconds(), status, error)
+        left_out = max(0, self.counts["missing_models"] - MAX_MISSING_ROWS)
+        return EndRow(self.training.last, self.seconds(), status, error, left_out)
 
     def _emit(self, rows: list[Row]) -> None:
         for sink in self.sinks:
@@ -230,7 +232,11 @@ class Recording:
 
     @contextmanager
     def record(
-        self, training: TrainingRun, strategy: Mapping[str, Any], train_config: ConfigRecord
+        self,
+        training: TrainingRun,
+        strategy: Mapping[str, Any],
+        train_config: ConfigRecord,
+        metrics_at_end: bool,
     ) -> Iterator[None]:
         """Record and show a run until the end of the block; see :class:`RunRecorder`."""
         config = _config(training, strategy, train_config)
@@ -238,7 +244,7 @@ class Recording:
         writer = None
         with ExitStack() as stack:
             sinks: list[Show] = []
-            self.recorder = RunRecorder(training, sinks)
+            self.recorder = RunRecorder(training, sinks, metrics_at_end)
             if folder:
                 stack.callback(folder.release)
                 log(INFO, "The run's folder: %s", folder.path)

@@ -9,7 +9,6 @@ from dataclasses import astuple, dataclass, field
 from itertools import islice
 from operator import add
 from typing import Any, TypeVar
-from warnings import warn
 
 from flwr.app import MetricRecord
 from flwr.serverapp.strategy import Result
@@ -21,6 +20,7 @@ from ..server_free.plans import Plan
 from ..server_free.reachability import Unreachable
 from ..server_free.runs.display import epsilon_text, outlier_text
 from ..server_free.runs.rows import Metrics
+from .compat import OldResult, old_result_fields, old_search_fields
 
 METRICS = (
     "train_metrics_clientapp",
@@ -68,8 +68,9 @@ class NodeEvaluation:
     metrics: dict[str, Any]
 
 
+@old_result_fields
 @dataclass(repr=False)
-class GossipResult(Result):
+class GossipResult(Result, OldResult):
     """Flower's ``Result`` with additional fields for decentralized training.
 
     Attributes
@@ -154,12 +155,6 @@ class GossipResult(Result):
         """The nodes that train no more, since another round would exceed ``max_epsilon``."""
         return {node for node, spent in self.privacy.items() if spent.rounds_left == 0}
 
-    @property
-    def losses(self) -> list[MissingModel]:
-        """The former name of :attr:`missing_models`; it will be removed in the next release."""
-        warn("result.losses is now called result.missing_models", DeprecationWarning, stacklevel=2)
-        return self.missing_models
-
     def __repr__(self) -> str:
         """Return Flower's representation, followed by the fields of this class."""
         distances = ", ".join(f"{t}: {d:.4e}" for t, d in self.consensus_distance.items())
@@ -231,6 +226,7 @@ class Trial:
     evaluate_metrics: dict[int, MetricRecord] = field(default_factory=dict)
 
 
+@old_search_fields
 @dataclass(repr=False)
 class SearchResult(GossipResult):
     """The result of the best candidate of a search, with the list of all candidates.

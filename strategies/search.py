@@ -72,6 +72,8 @@ class TeleportationSearch(Decentralized):
         print(result.num_active, result.trials)
     """
 
+    metrics_at_end = True  # they are those of the best candidate
+
     def __init__(
         self,
         topology: str = "one-peer-exponential",

@@ -108,6 +108,9 @@ class Decentralized(Strategy):
     records_itself = True
     """``flwr-gossip simulate`` writes a run folder for all strategies without this attribute."""
 
+    metrics_at_end = False
+    """If true, the metrics are recorded when the run ends, because they can change until then."""
+
     def __init__(self, **options: Unpack[Options]) -> None:
         self.settings = Settings.of(options)
         self._training: TrainingRun | None = None
@@ -458,7 +461,9 @@ class Decentralized(Strategy):
                 "settings": self.settings.plain(),
             }
             try:
-                with arguments.recording.record(training, about, arguments.train):
+                with arguments.recording.record(
+                    training, about, arguments.train, self.metrics_at_end
+                ):
                     yield training
             finally:
                 training.result.plan = training.plan

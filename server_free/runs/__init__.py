@@ -2,6 +2,28 @@
 
 from __future__ import annotations
 
-from .reader import Run, RunConfig, read_run
+from .reader import (
+    CONFIG,
+    FORMAT,
+    METRICS,
+    MODEL,
+    Run,
+    RunConfig,
+    Tail,
+    read_config,
+    read_run,
+    sorted_rows,
+)
 
-__all__ = ["Run", "RunConfig", "read_run"]
+__all__ = [
+    "CONFIG",
+    "FORMAT",
+    "METRICS",
+    "MODEL",
+    "Run",
+    "RunConfig",
+    "Tail",
+    "read_config",
+    "read_run",
+    "sorted_rows",
+]

@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 
 from ..algorithms import DSGD
+from ..compat.runs import OldRun, OldRunConfig, old_run_fields
 from ..errors import RunError
 from ..files import to_json
 from ..messages import MissingModel
@@ -43,7 +44,7 @@ STOP = "stop"
 
 
 @dataclass(frozen=True, slots=True)
-class RunConfig:
+class RunConfig(OldRunConfig):
     """The description and status of a run: the content of ``config.json``.
 
     Attributes
@@ -116,8 +117,9 @@ class _Head(msgspec.Struct):
     version: str = "?"
 
 
+@old_run_fields
 @dataclass(frozen=True, slots=True)
-class Run:
+class Run(OldRun):
     """The content of a run folder.
 
     Attributes
@@ -131,6 +133,8 @@ class Run:
         :class:`.MissingModel`, and ``simulated`` the history records of the vectorized runtime.
     end : EndRow or None
         The last row; None while the run is active, or if it was killed.
+    missing_left_out : int
+        Number of further missing models, which have no row because there were too many.
     """
 
     folder: Path
@@ -143,6 +147,7 @@ class Run:
     missing_models: tuple[MissingModel, ...] = ()
     simulated: tuple[dict[str, float], ...] = ()
     end: EndRow | None = None
+    missing_left_out: int = 0
 
     @property
     def last_round(self) -> int:
@@ -197,6 +202,18 @@ def read_config(folder: Path) -> RunConfig:
     path = folder / CONFIG
     try:
         content = path.read_bytes()
+    except (FileNotFoundError, NotADirectoryError):
+        raise RunError(
+            f"{folder} is not a run folder: it has no {CONFIG}. {_nearby(folder)}"
+        ) from None
+    except OSError as error:
+        raise RunError(f"{path} cannot be read: {error.strerror}.") from error
+    return parse_config(content, path)
+
+
+def parse_config(content: bytes, path: Path) -> RunConfig:
+    """Return the configuration in a ``config.json`` of any release; errors name ``path``."""
+    try:
         head = msgspec.json.decode(content, type=_Head)
         if head.format != FORMAT:
             raise RunError(
@@ -204,12 +221,6 @@ def read_config(folder: Path) -> RunConfig:
                 f"by flwr-gossip {head.version}."
             )
         return msgspec.json.decode(content, type=RunConfig)
-    except (FileNotFoundError, NotADirectoryError):
-        raise RunError(
-            f"{folder} is not a run folder: it has no {CONFIG}. {_nearby(folder)}"
-        ) from None
-    except OSError as error:
-        raise RunError(f"{path} cannot be read: {error.strerror}.") from error
     except msgspec.MsgspecError as error:
         raise RunError(f"{path} is damaged: {error}.") from None
 
@@ -264,4 +275,5 @@ def sorted_rows(folder: Path, config: RunConfig, rows: Iterable[Row]) -> Run:
         missing_models=tuple(row.missing for row in found[MissingModelRow]),
         simulated=tuple(row.record for row in found[SimulatedRow]),
         end=next(reversed(found[EndRow]), None),
+        missing_left_out=sum(row.missing_left_out for row in found[EndRow]),
     )

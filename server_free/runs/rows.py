@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal, get_args
 
 import msgspec
 
+from ..compat.runs import OldMissingModelRow, OldRow, OldSegmentRow
 from ..errors import RunError
 from ..files import to_json
 from ..messages import MissingModel
@@ -29,7 +30,7 @@ else:  # as in the file, with null for NaN
 Status = Literal["running", "finished", "failed"]
 
 
-class RoundRow(msgspec.Struct, frozen=True, tag_field="kind", tag="round"):
+class RoundRow(msgspec.Struct, OldRow, frozen=True, tag_field="kind", tag="round"):
     """The training metrics of a round, aggregated over the nodes that trained.
 
     In all kinds of rows, ``seconds`` is the wall time from the start of the run to the moment when
@@ -41,7 +42,7 @@ class RoundRow(msgspec.Struct, frozen=True, tag_field="kind", tag="round"):
     train: Metrics
 
 
-class SegmentRow(msgspec.Struct, frozen=True, tag_field="kind", tag="segment"):
+class SegmentRow(msgspec.Struct, OldSegmentRow, frozen=True, tag_field="kind", tag="segment"):
     """The nodes and the cost of a segment, written when it has ended.
 
     Attributes
@@ -83,7 +84,7 @@ class SegmentRow(msgspec.Struct, frozen=True, tag_field="kind", tag="segment"):
     outliers: dict[int, tuple[int, int]] = {}
 
 
-class EvaluationRow(msgspec.Struct, frozen=True, tag_field="kind", tag="evaluation"):
+class EvaluationRow(msgspec.Struct, OldRow, frozen=True, tag_field="kind", tag="evaluation"):
     """The evaluation on the nodes after a round: aggregated metrics, and those of each node.
 
     ``idle`` is node -> the round of its model, for the nodes whose models are older.
@@ -96,7 +97,9 @@ class EvaluationRow(msgspec.Struct, frozen=True, tag_field="kind", tag="evaluati
     idle: dict[int, int] = {}
 
 
-class ServerEvaluationRow(msgspec.Struct, frozen=True, tag_field="kind", tag="server-evaluation"):
+class ServerEvaluationRow(
+    msgspec.Struct, OldRow, frozen=True, tag_field="kind", tag="server-evaluation"
+):
     """The metrics of the mean model after a round, from ``evaluate_fn``."""
 
     round: int
@@ -112,25 +115,31 @@ class CrossSiteRow(msgspec.Struct, frozen=True, tag_field="kind", tag="cross-sit
     nodes: dict[int, Metrics]
 
 
-class MissingModelRow(msgspec.Struct, frozen=True, tag_field="kind", tag="missing-model"):
+class MissingModelRow(
+    msgspec.Struct, OldMissingModelRow, frozen=True, tag_field="kind", tag="missing-model"
+):
     """A model that did not arrive."""
 
     missing: MissingModel
 
 
-class SimulatedRow(msgspec.Struct, frozen=True, tag_field="kind", tag="simulated"):
+class SimulatedRow(msgspec.Struct, OldRow, frozen=True, tag_field="kind", tag="simulated"):
     """A round of the vectorized runtime, as a record of its history."""
 
     record: dict[str, float]
 
 
-class EndRow(msgspec.Struct, frozen=True, tag_field="kind", tag="end"):
-    """The end of the run: its last round, and the status "finished" or "failed"."""
+class EndRow(msgspec.Struct, OldRow, frozen=True, tag_field="kind", tag="end"):
+    """The end of the run: its last round, and the status "finished" or "failed".
+
+    ``missing_left_out`` counts the missing models that have no row, because there were too many.
+    """
 
     round: int
     seconds: Seconds
     status: Status
     error: str | None = None
+    missing_left_out: int = 0
 
 
 Row = (
