@@ -205,6 +205,8 @@ class TopologyOptions:
     model_bytes: Annotated[
         str | None, typer.Option(metavar="SIZE", help="Size of the model, such as 4MB.")
     ] = None
+    # The old way to give --model-bytes, in float32 parameters.
+    model_parameters: Annotated[int | None, typer.Option(hidden=True)] = None
     bandwidth: Annotated[
         str | None,
         typer.Option(
@@ -255,10 +257,12 @@ class TopologyOptions:
     def __post_init__(self) -> None:
         if self.gamma is not None and not 0 <= self.gamma <= 1 - 1e-9:
             raise PlanError(f"--gamma is {self.gamma}, allowed is 0 <= gamma < 1, at most 1-1e-9.")
-        for name in ("nodes", "top"):
+        if self.model_bytes is not None and self.model_parameters is not None:
+            raise PlanError("--model-bytes and --model-parameters say the same; give one of them.")
+        for name in ("nodes", "top", "model_parameters"):
             value = getattr(self, name)
             if value is not None and value < 1:
-                raise PlanError(f"--{name} is {value}, allowed is 1 or more.")
+                raise PlanError(f"--{name.replace('_', '-')} is {value}, allowed is 1 or more.")
         if self.matrix and self.spec is None:
             raise PlanError("--matrix draws one topology; name it: flwr-gossip topology ring ...")
         if self.losses is not None and self.gamma is not None:

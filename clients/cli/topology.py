@@ -98,6 +98,8 @@ def _advise(options: TopologyOptions, console: Console) -> Callable[[], Figure]:
     if options.losses is not None:
         complete, topologies = read_losses(options.losses, options.nodes)
     limit, size, rate = options.max_bytes, options.model_bytes, options.bandwidth
+    if options.model_parameters is not None:
+        size = str(4 * options.model_parameters)  # float32
     try:
         with Console(stderr=True).status("Comparing topologies ..."):
             found = recommend(

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from ..compat.members import OldCodec
 from ..errors import PlanError
 from ..models import Model
 from .encoding import coded_bytes
@@ -32,7 +33,7 @@ are never compressed: that would take about as long as it saves."""
 
 
 @dataclass(frozen=True, slots=True)
-class Codec:
+class Codec(OldCodec):
     """The compression of exchanged models, parsed from the ``codec`` argument.
 
     Parameters

@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 from ..errors import PlanError
 from ..topologies import Topology
 from .neighbors import effective_neighbors
-from .variances import noise_variance
+from .variances import Mode, noise_variance
 
 Floats = NDArray[np.float64]
 
@@ -73,6 +73,7 @@ class Calibration:
 def fit_gamma(
     complete_losses: Mapping[int, float],
     losses: Mapping[Topology, float] | Sequence[tuple[Topology, float]],
+    mode: Mode = "mean",
 ) -> Calibration:
     """Return the gamma in (0, 1) at which the topologies' losses lie on the complete graphs' curve.
 
@@ -84,6 +85,8 @@ def fit_gamma(
         learning rate will do.
     losses : mapping of Topology to float, or (topology, loss) pairs
         At least one topology whose n_W depends on gamma (not "complete", not "alone").
+    mode : "mean" or "worst" (default: "mean")
+        As in :func:`effective_neighbors`.
 
     Raises
     ------
@@ -112,7 +115,7 @@ def fit_gamma(
         )
     pieces = PchipInterpolator(np.log(workers), np.asarray(values, dtype=np.float64))
     measured = np.array([loss for _, loss in pairs])
-    variances = [noise_variance(topology) for topology, _ in pairs]
+    variances = [noise_variance(topology, mode) for topology, _ in pairs]
 
     def fitted(time: float) -> tuple[Floats, Floats]:
         """Return n_W at gamma = 1 - exp(-time), and the losses there, constant beyond the ends."""

@@ -113,14 +113,19 @@ class Problem:
     def moments(self, learning_rate: float, num_rounds: int) -> Moments:
         """Return the moments of rounds 0..num_rounds."""
         num_rounds = check_int("num_rounds", num_rounds, least=0)
-        if not 0.0 < learning_rate < 2.0:
-            raise PlanError(
-                f"learning_rate is {learning_rate}, allowed is 0 < learning_rate < 2: beyond, the "
-                "iteration diverges on f(x) = 1/2 |x - b|^2."
-            )
+        check_learning_rate(learning_rate)
         rounds, rates = np.arange(num_rounds + 1), np.array([learning_rate], np.float64)
         errors = self.errors(response(self.topology, num_rounds), rounds, rates)
         return Moments(errors[:, 0], self.mean_errors(rounds, rates)[:, 0])
+
+
+def check_learning_rate(learning_rate: float) -> None:
+    """Raise ``PlanError`` unless the iteration converges with this rate."""
+    if not 0.0 < learning_rate < 2.0:
+        raise PlanError(
+            f"learning_rate is {learning_rate}, allowed is 0 < learning_rate < 2: beyond, the "
+            "iteration diverges on f(x) = 1/2 |x - b|^2."
+        )
 
 
 def gossip_moments(

@@ -16,11 +16,13 @@ from math import ceil, pi, sqrt
 
 import numpy as np
 
+from ..compat.arguments import old_arguments
 from ..errors import PlanError
 from ..topologies import Topology
 from .variances import Estimate, Mode, Variance, check_gamma, noise_variance
 
 
+@old_arguments(method="auto", seed=0)
 def effective_neighbors(topology: Topology | Variance, gamma: float, mode: Mode = "mean") -> float:
     """Return the effective number of neighbors n_W(gamma), from 1 to n.
 
@@ -45,6 +47,7 @@ def effective_neighbors(topology: Topology | Variance, gamma: float, mode: Mode 
     return effective_neighbors_estimate(topology, gamma, mode).value
 
 
+@old_arguments(method="auto", seed=0)
 def effective_neighbors_estimate(
     topology: Topology | Variance, gamma: float, mode: Mode = "mean"
 ) -> Estimate:

@@ -22,6 +22,7 @@ from __future__ import annotations
 
 from math import exp, log, sqrt
 
+from ..compat.arguments import old_arguments
 from ..errors import PlanError
 from ..topologies import Topology
 from ..validation import check_number
@@ -43,6 +44,7 @@ def noise_ratio(dimension: int, batch_size: int) -> float:
     return (1 + batch_size + dimension) / batch_size
 
 
+@old_arguments(method="fixed-point", mode=None)
 def quadratic_rate(
     topology: Topology | Variance, noise_ratio: float, learning_rate: float
 ) -> float:
@@ -88,6 +90,7 @@ def quadratic_rate(
     return 1.0 - (noise_ratio - 1.0) * learning_rate**2 * variance(gamma).value  # (2)
 
 
+@old_arguments(mode=None)
 def best_learning_rate(topology: Topology | Variance, noise_ratio: float) -> float:
     """Return the learning rate in (0, 1] with the largest :func:`quadratic_rate`.
 
@@ -98,6 +101,7 @@ def best_learning_rate(topology: Topology | Variance, noise_ratio: float) -> flo
     return _best(topology, noise_ratio)[0]
 
 
+@old_arguments(mode=None)
 def best_rate(topology: Topology | Variance, noise_ratio: float) -> float:
     """Return the largest :func:`quadratic_rate`, which is the one at :func:`best_learning_rate`."""
     return _best(topology, noise_ratio)[1]

@@ -1,6 +1,6 @@
 """Deprecated: the order of convergence bounds for D-SGD and Teleportation.
 
-This module will be removed in the next release. Use :func:`rounds_to_reach`,
+These functions stay for the programs that use them. Prefer :func:`rounds_to_reach`,
 :func:`best_num_active` and :func:`recommend`, which predict rounds instead of the order of a bound.
 
 For L-smooth, possibly non-convex objectives after T rounds with a tuned constant learning rate, the
@@ -90,8 +90,7 @@ def balancing_num_active(
 
 def _warn_deprecated(name: str, instead: str) -> None:
     warnings.warn(
-        f"theory.{name} is deprecated and will be removed in the next release; use "
-        f"theory.{instead} instead.",
+        f"theory.{name} is deprecated; use theory.{instead} instead.",
         DeprecationWarning,
         stacklevel=3,
     )

@@ -8,7 +8,7 @@ of 1 + a reduces the initial error as much as 1 - a does, but adds more noise.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from math import ceil, log10
 from typing import Unpack
@@ -18,7 +18,7 @@ import numpy as np
 from ..errors import PlanError
 from ..topologies import Topology, from_spec
 from ..validation import check_int, check_number
-from .moments import Problem, Quadratics
+from .moments import Problem, Quadratics, check_learning_rate
 from .responses import response
 
 _RATES_PER_DECADE = 10  # of the first grid
@@ -50,6 +50,7 @@ def rounds_to_reach(
     topology: Topology,
     *,
     num_nodes: int | None = None,
+    learning_rates: Sequence[float] | None = None,
     max_rounds: int = 100_000,
     **quadratics: Unpack[Quadratics],
 ) -> Tuned:
@@ -63,6 +64,8 @@ def rounds_to_reach(
         Over the n nodes for D-SGD, or over the k slots for Teleportation.
     num_nodes : int, optional
         The number of nodes n if the method is Teleportation. By default the method is D-SGD.
+    learning_rates : sequence of float, optional
+        The only rates to try, each between 0 and 2. By default the rate is tuned.
     max_rounds : int (default: 100_000)
         Upper limit of the search.
 
@@ -80,6 +83,12 @@ def rounds_to_reach(
     max_rounds = check_int("max_rounds", max_rounds, least=0)
     slots, period = topology.num_nodes, topology.period or 1
     problem = Problem(topology, num_nodes, **quadratics)
+    allowed = None if learning_rates is None else np.array(learning_rates, np.float64, ndmin=1)
+    if allowed is not None:
+        if not allowed.size:
+            raise PlanError("learning_rates is empty, allowed is one or more; or leave it out.")
+        for rate in allowed:
+            check_learning_rate(rate)
     if problem.start < target:
         return Tuned(0, None, slots)
     responds = response(topology, max_rounds)
@@ -88,8 +97,9 @@ def rounds_to_reach(
         """Yield the smallest error and its rate on a grid, then on finer grids around that rate."""
         # The first grid begins with the smallest rate that can reduce the start to the target.
         low = max(1.0 - (target / problem.start) ** (0.5 / round), 1e-4 / round)
-        rates = np.geomspace(low, 1.0, 2 + ceil(_RATES_PER_DECADE * log10(1.0 / low)))
-        for _ in range(_NUM_GRIDS):
+        grid = np.geomspace(low, 1.0, 2 + ceil(_RATES_PER_DECADE * log10(1.0 / low)))
+        rates = grid if allowed is None else allowed
+        for _ in range(_NUM_GRIDS if allowed is None else 1):
             errors = problem.errors(responds, np.array([round]), rates)[0]
             least = int(errors.argmin())
             yield float(errors[least]), float(rates[least])

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
+from ..compat.arguments import old_arguments, old_variance
 from ..errors import PlanError
 from ..topologies import Topology
 from ..topologies.base import Modes
@@ -66,6 +67,7 @@ class Estimate:
     method: str
 
 
+@old_variance
 @dataclass(frozen=True, slots=True, eq=False)
 class Variance:
     """Var z of the random walk as a function of gamma: the mean over the nodes, or the maximum.
@@ -85,6 +87,7 @@ class Variance:
         return self.compute(gamma)
 
 
+@old_arguments(method="auto", seed=0)
 def noise_variance(topology: Topology, mode: Mode = "mean") -> Variance:
     """Return the random walk's variance as a function that can be evaluated for many gammas.
 
@@ -103,15 +106,18 @@ def noise_variance(topology: Topology, mode: Mode = "mean") -> Variance:
     PlanError
         If the mode is unknown or the topology is too large.
     """
-    if mode not in ("mean", "worst"):
-        raise PlanError(f"mode is {mode!r}, allowed are 'mean' and 'worst'.")
-    modes = all_modes(topology)
-    if modes is not None and (mode == "mean" or all(one.vertex_transitive for one in modes)):
-        return _mode_variance([one.energies for one in modes], "closed form")
+    check_mode(mode)
+    return choose_variance(topology, mode)
+
+
+def choose_variance(topology: Topology, mode: Mode, seed: int = 0) -> Variance:
+    """Return the variance by the most exact method that is fast enough; probes use ``seed``."""
+    if closed := closed_variance(topology, mode):
+        return closed
     limit = _FAST_DENSE if mode == "mean" else DENSE_LIMIT
     if topology.period is None or topology.num_nodes > limit:
         if mode == "mean":
-            return probed_variance(topology)
+            return probed_variance(topology, seed=seed)
         raise PlanError(
             f"mode 'worst' needs the variance of each of the {topology.num_nodes} nodes of "
             f"{topology.spec!r}, and thus an (n, n) matrix. Allowed are periodic topologies of up "
@@ -119,12 +125,31 @@ def noise_variance(topology: Topology, mode: Mode = "mean") -> Variance:
         )
     if topology.period > 1 or not topology.symmetric:
         return product_variance(topology, mode)
+    return symmetric_variance(topology, mode)
+
+
+def closed_variance(topology: Topology, mode: Mode) -> Variance | None:
+    """Return the variance from eigenvalues in closed form, or None if they do not determine it."""
+    modes = all_modes(topology)
+    if modes is not None and (mode == "mean" or all(one.vertex_transitive for one in modes)):
+        return _mode_variance([one.energies for one in modes], "closed form")
+    return None
+
+
+def symmetric_variance(topology: Topology, mode: Mode) -> Variance:
+    """Return the variance under one symmetric W, from its dense spectrum."""
     matrix = topology.sparse(1).toarray()
     if mode == "worst":
         return _node_variance(matrix)
     values = np.linalg.eigvalsh(matrix)
     values[-1] = 1.0  # the constant vector's; a rounding error would matter for gamma near 1
     return _mode_variance([values**2], "spectrum")
+
+
+def check_mode(mode: str) -> None:
+    """Raise ``PlanError`` for an unknown mode."""
+    if mode not in ("mean", "worst"):
+        raise PlanError(f"mode is {mode!r}, allowed are 'mean' and 'worst'.")
 
 
 def check_gamma(gamma: float) -> None:
@@ -248,7 +273,7 @@ def product_variance(topology: Topology, mode: Mode, num_products: int = _NUM_PR
 
 
 def probed_variance(
-    topology: Topology, num_probes: int | None = None, max_rounds: int = _MAX_ROUNDS
+    topology: Topology, num_probes: int | None = None, max_rounds: int = _MAX_ROUNDS, seed: int = 0
 ) -> Variance:
     """Return the mean variance, estimated with random probes (Hutchinson, 1990).
 
@@ -260,7 +285,7 @@ def probed_variance(
     phases, n = matrices(topology), topology.num_nodes
     if num_probes is None:
         num_probes = min(max(_PROBED_NUMBERS // n, 32), 128)
-    rng, per_phase = np.random.default_rng(0), max(ceil(num_probes / len(phases)), 2)
+    rng, per_phase = np.random.default_rng(seed), max(ceil(num_probes / len(phases)), 2)
     probes = [rng.choice([-1.0, 1.0], (n, per_phase)) for _ in phases]
     found = [
         _energies(phases, start, signs, max_rounds, axis=0, negligible=1e-4) / n

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 from numpy.typing import NDArray
 
+from ..compat.members import OldModes
 from ..errors import PlanError
 from ..validation import check_int
 
@@ -29,7 +30,7 @@ _TOLERANCE = 1e-9
 
 
 @dataclass(frozen=True, slots=True)
-class Modes:
+class Modes(OldModes):
     """The spectrum of W in one phase, in closed form.
 
     The values refer to an orthonormal basis that all phases of the topology share.

@@ -53,6 +53,11 @@ class Stragglers:
             raise PlanError(f"Stragglers: share is {self.share!r}, allowed is 0 to 1.")
         check_number("Stragglers: factor", self.factor, 1.0)
 
+    def factors(self, nodes: Ints, round: int, seed: int) -> Floats:
+        """Return the factor of each node's compute time in a round, (m,) float64."""
+        drawn, _ = uniforms(seed, "stragglers", nodes, round if self.each_round else 0)
+        return np.where(drawn < self.share, self.factor, 1.0)
+
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
 class Network:
@@ -140,9 +145,8 @@ class Network:
         if self.compute_jitter is not None:
             factors = self.compute_jitter.draw(*uniforms(self.seed, "compute-jitter", nodes, round))
             seconds = seconds * _checked("compute_jitter", factors, nodes)
-        if (slow := self.stragglers) is not None:
-            drawn, _ = uniforms(self.seed, "stragglers", nodes, round if slow.each_round else 0)
-            seconds = seconds * np.where(drawn < slow.share, slow.factor, 1.0)
+        if self.stragglers is not None:
+            seconds = seconds * self.stragglers.factors(nodes, round, self.seed)
         return seconds
 
     def latency(self, senders: Ints, receivers: Ints, round: int) -> Floats:

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from math import ceil, inf, isnan, nan
 
@@ -23,6 +23,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ... import parts
+from ...compat.members import OldStep
 from ...errors import NoNodesLeft, PlanError
 from ...plans import VACANT, Plan
 from ...topologies import Topology
@@ -36,7 +37,7 @@ MissingEdge = tuple[int, int, int]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Step:
+class Step(OldStep):
     """The outcome of a round t. All times are simulated seconds since the start of the run.
 
     Parameters
@@ -79,7 +80,7 @@ class Step:
     sent: Mapping[int, int]
     received: Mapping[int, int]
     offline: frozenset[int]
-    stale: Mapping[MissingEdge, int]
+    stale: Mapping[MissingEdge, int] = field(default_factory=dict)
 
     @property
     def bytes(self) -> int:

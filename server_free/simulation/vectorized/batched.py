@@ -17,6 +17,7 @@ from torch.func import functional_call, grad_and_value, vmap
 from torch.nn.parameter import is_lazy
 from torch.random import fork_rng
 
+from ...compat.members import OldLayout
 from ...errors import ModelError
 from ...models import Signature, TensorSpec
 from ...rng import random_words, uniforms
@@ -111,7 +112,7 @@ _ALIGNMENT = 64  # bytes: one cache line, and the widest vector instructions
 
 
 @dataclass(frozen=True, slots=True)
-class Layout:
+class Layout(OldLayout):
     """Names, shapes and positions of the trained parameters in a row.
 
     Every parameter begins at a multiple of 64 bytes. Vectorized kernels then group its numbers in

@@ -1,0 +1,73 @@
+"""Old members of the objects that strategies, topologies and simulations return."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+
+
+class OldStep:
+    """Old members of ``Step``."""
+
+    __slots__ = ()
+
+    @property
+    def median_s(self: Any) -> float:
+        """Time at which half of the slots had finished training; ``seconds`` if none trained."""
+        done = self.finish[np.isfinite(self.finish)]
+        return float(np.median(done) if done.size else self.seconds)
+
+    @property
+    def absent_rows(self: Any) -> frozenset[tuple[int, int, int]]:
+        """The old name of ``absent_edges``."""
+        return frozenset(self.absent_edges)
+
+
+class OldModes:
+    """Old members of ``Modes``."""
+
+    __slots__ = ()
+
+    @property
+    def alike(self: Any) -> bool:
+        """The old name of ``vertex_transitive``."""
+        return bool(self.vertex_transitive)
+
+
+class OldCodec:
+    """Old members of ``Codec``."""
+
+    __slots__ = ()
+
+    @property
+    def numbers(self: Any) -> Any:
+        """The old name of ``quantizer``."""
+        return self.quantizer
+
+    def describe(self: Any) -> str:
+        """Return one line about the codec's effect on the models."""
+        if self.quantizer is None:
+            return "none (exact)" if self.text == "none" else str(self.text)
+        feedback = "differences with error feedback"
+        return f"{self.text} ({feedback if self.feeds_back else self.quantizer.description})"
+
+
+class OldLayout:
+    """Old members of the ``layout`` of a simulation's result."""
+
+    __slots__ = ()
+
+    def row_of(self: Any, model: Any) -> Any:
+        """Return the trained parameters of a torch module as one row, (width,)."""
+        trained = [one.detach() for one in model.parameters() if one.requires_grad]
+        row = trained[0].new_zeros(self.width, dtype=self.dtype)
+        for offset, one in zip(self.offsets, trained, strict=True):
+            row[offset : offset + one.numel()] = one.flatten()
+        return row
+
+    def unpacked(self: Any, row: Any) -> dict[str, Any]:
+        """Return name -> parameter, as views of a row without gaps, (d,)."""
+        parts = row.split([shape.numel() for shape in self.shapes])
+        found = zip(self.names, self.shapes, parts, strict=True)
+        return {name: part.view(shape) for name, shape, part in found}
