@@ -20,22 +20,24 @@ from typing import Any
 
 from flwr.app import ConfigRecord, Context, Message, MessageType, RecordDict
 
-from ..server_free.errors import GossipError, ModError
+from ..server_free.errors import GossipError, ModError, PlanMismatch
 from ..server_free.flower_internals import ClientAppCallable, Placement, find_placement
 from ..server_free.logs import log
 from ..server_free.messages import (
     MAX_SECONDS,
     RECORD,
+    SERVER,
     EvaluationRequest,
     JoinReply,
     JoinRequest,
     Payload,
     Report,
     SegmentRequest,
+    mixed_versions,
     read,
 )
 from ..server_free.peers.client.connect import describe as describe_peer
-from ..server_free.peers.types import TlsFiles
+from ..server_free.peers.types import WIRE_VERSION, TlsFiles
 from ..server_free.unsupported import why_unsupported
 from .adapters import adapter_for
 from .records import record_of, records_of
@@ -72,9 +74,6 @@ def _log_once() -> None:
     )
 
 
-_SERVER = "the ServerApp"
-
-
 def gossip_mod(msg: Message, ctxt: Context, call_next: ClientAppCallable) -> Message:
     """Make a ClientApp decentralized (a Flower mod): ``ClientApp(mods=[gossip_mod])``.
 
@@ -99,10 +98,10 @@ def gossip_mod(msg: Message, ctxt: Context, call_next: ClientAppCallable) -> Mes
         adapter = adapter_for(placement, values, msg.content, ctxt.state)
         if values.get("kind") == EvaluationRequest.KIND:
             return run_evaluation(
-                read(EvaluationRequest, values, _SERVER), adapter, msg, ctxt, call_next
+                read(EvaluationRequest, values, SERVER), adapter, msg, ctxt, call_next
             )
         evaluate = placement.evaluate_function(call_next)
-        segment = read(SegmentRequest, values, _SERVER)
+        segment = read(SegmentRequest, values, SERVER)
         return run_segment(segment, adapter, msg, ctxt, call_next, evaluate)
     except GossipError as error:
         log(ERROR, "gossip_mod: %s", error)
@@ -117,7 +116,7 @@ def _identify(values: dict[str, Any], placement: Placement, ctxt: Context) -> Jo
     try:
         _check_outermost(placement)
         _check_mods(placement)
-        read(JoinRequest, values, _SERVER)
+        read(JoinRequest, values, SERVER)
         for field, value in numbers.items():
             if type(value) is not int:
                 raise ModError(
@@ -125,6 +124,9 @@ def _identify(values: dict[str, Any], placement: Placement, ctxt: Context) -> Jo
                 )
         if local := str(config.get("gossip-peer", "")):
             info = describe_peer(local)
+            if info.protocol != WIRE_VERSION:
+                sides = ("its peer", info.version, info.protocol, "its ClientApp", WIRE_VERSION)
+                raise PlanMismatch(f"{mixed_versions(*sides)}, and restart it.")
             address, saves = info.address, bool(info.save_models)
             ends = _certificate_ends(info.tls_files)
     except GossipError as error:

@@ -26,6 +26,8 @@ from ..server_free.errors import ModError, PeerError
 from ..server_free.files import to_json
 from ..server_free.flower_internals import Mod, from_record, to_record
 from ..server_free.messages import BUDGET_RECORD, LOCAL_DP, OPACUS, Mechanism, PrivacySpent
+from ..server_free.migrations import PRIVACY_COUNT
+from ..server_free.models import metadata_of, with_metadata
 from ..server_free.peers.client.connect import PeerClient
 from ..server_free.peers.types import FetchTimeouts, Missing, ModelId
 from ..server_free.validation import check_number
@@ -130,7 +132,8 @@ class PrivacyBudget:
                 name: np.array([[*release, count] for release, count in rounds.items()])
                 for name, rounds in spent.items()
             }
-            self.link.publish(ModelId.account(self.node), arrays, ())
+            account = with_metadata(arrays, format=str(PRIVACY_COUNT.number))
+            self.link.publish(ModelId.account(self.node), account, ())
             self.state[self.key] = to_record(arrays)
             self.spent = spent
         return True
@@ -177,6 +180,9 @@ class PrivacyBudget:
                     raise PeerError(f"the privacy budget cannot be read: {found.reason}")
                 record = self.state.get(self.key)
                 found = from_record(record) if isinstance(record, ArrayRecord) else {}
+            else:
+                where = f"the privacy count of node {self.node}"
+                found = PRIVACY_COUNT.upgrade(found, metadata_of(found).get("format"), where)
             self.spent = {
                 name: {Release(*row[:-1]): int(row[-1]) for row in found[name].tolist()}
                 for name in _INSTALL

@@ -11,7 +11,7 @@ import shutil
 import tempfile
 import time
 import zlib
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
@@ -28,6 +28,9 @@ TEMPORARY = ".part"
 
 LOCK_FILE = ".lock"
 POLL_S = 0.05
+
+_BINARY = getattr(os, "O_BINARY", 0)
+"""Without this flag, Windows changes the line endings in all that is written."""
 
 
 def to_json(record: Any) -> bytes:
@@ -96,7 +99,7 @@ def write_whole(
         If it cannot be written. The old file is then unchanged.
     """
     beside = path.with_name(f"{path.name}.{secrets.token_hex(4)}{TEMPORARY}")
-    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | _BINARY
     try:
         with open(os.open(beside, flags, mode), "wb") as file:
             file.writelines(parts)
@@ -108,12 +111,18 @@ def write_whole(
         with suppress(OSError):
             beside.unlink()
         raise
-    if durable:  # the new name too
+    if durable and hasattr(os, "O_DIRECTORY"):  # the new name too; Windows cannot open folders
         folder = os.open(path.parent, os.O_RDONLY)
         try:
             os.fsync(folder)
         finally:
             os.close(folder)
+
+
+def delete_unfinished(folder: Path) -> None:
+    """Delete what a killed :func:`write_whole` left in a folder; nobody may be writing there."""
+    for path in folder.glob(f"*.{'[0-9a-f]' * 8}{TEMPORARY}"):
+        path.unlink(missing_ok=True)
 
 
 def private_folder(folder: Path, field: str) -> Path:
@@ -125,6 +134,11 @@ def private_folder(folder: Path, field: str) -> Path:
         If it is no folder, this user cannot write in it, or other users can; ``field`` names it in
         the message.
     """
+    if not hasattr(os, "geteuid"):
+        raise ValueError(
+            f"{field} is {str(folder)!r}, which needs the file locks and permissions of Linux or "
+            "macOS. Leave it out, or use WSL on Windows"
+        )
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         found = folder.stat()
@@ -157,11 +171,12 @@ class FolderLock:
     ------
     FolderInUse
         If another process, or another lock in this process, still holds it.
+    OSError
+        If the system or the file system has no locks.
     """
 
     def __init__(self, folder: Path, wait_s: float = 0.0) -> None:
-        flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
-        self._file = os.open(folder / LOCK_FILE, flags, 0o600)
+        self._file = os.open(folder / LOCK_FILE, os.O_RDWR | os.O_CREAT, 0o600)
         try:
             self._acquire(folder, time.monotonic() + wait_s)
         except BaseException:
@@ -169,8 +184,10 @@ class FolderLock:
             raise
 
     def _acquire(self, folder: Path, deadline: float) -> None:
-        import fcntl  # missing on Windows, which matters only if something is stored on disk
-
+        try:
+            import fcntl
+        except ImportError:  # Windows
+            raise OSError(errno.ENOLCK, "this system has no file locks") from None
         while True:
             try:
                 fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -180,8 +197,9 @@ class FolderLock:
                     holder = os.pread(self._file, 20, 0).decode(errors="replace").strip()
                     raise FolderInUse(f"{folder} is in use by process {holder}") from None
             time.sleep(POLL_S)
-        os.ftruncate(self._file, 0)
-        os.pwrite(self._file, f"{os.getpid()}\n".encode(), 0)
+        with suppress(OSError):  # only for the message above; a full disk must still be readable
+            os.ftruncate(self._file, 0)
+            os.pwrite(self._file, f"{os.getpid()}\n".encode(), 0)
 
     def release(self) -> None:
         """Release the lock; call it only once."""
@@ -226,7 +244,7 @@ class TemporaryFolder:
         for file in parent.glob(f"{prefix}*.tmp/{LOCK_FILE}"):
             with suppress(OSError):  # its owner is alive, or another process has just deleted it
                 # Another user could have put a link to one of our files in place of the lock.
-                if file.parent.lstat().st_uid == os.geteuid():
+                if hasattr(os, "geteuid") and file.parent.lstat().st_uid == os.geteuid():
                     FolderLock(file.parent).release()
                     delete(file.parent)
         new = Path(tempfile.mkdtemp(prefix=prefix, dir=parent))
@@ -241,7 +259,7 @@ class TemporaryFolder:
         self._delete(self.path)
 
 
-Record = Mapping[str, Any]
+Record = dict[str, Any]
 
 
 class Journal:
@@ -256,7 +274,7 @@ class Journal:
 
     Attributes
     ----------
-    records : tuple of mappings
+    records : tuple of dict
         The records that were in the file when it was opened.
 
     Raises
@@ -268,12 +286,9 @@ class Journal:
     """
 
     def __init__(self, path: Path) -> None:
-        self._file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        try:
-            self.records, self._end = _read(path)
-        except BaseException:
-            self.close()
-            raise
+        self._path = path
+        os.close(os.open(path, os.O_RDWR | os.O_CREAT, 0o600))
+        self.records, self._end = _read(path)
 
     def append(self, record: Record) -> None:
         """Append a record, which survives a power failure once this returns.
@@ -283,20 +298,26 @@ class Journal:
         OSError
             If it cannot be written. The next record then overwrites what was written of it.
         """
-        # Not with msgspec, which writes NaN as null: a metric that is NaN must be read back so.
-        text = json.dumps(record, separators=(",", ":")).encode()
-        line = memoryview(b"%08x %s\n" % (zlib.crc32(text), text))
-        os.ftruncate(self._file, self._end)  # a failed write may have left part of a record
-        at = self._end
-        while line:
-            written = os.pwrite(self._file, line, at)
-            line, at = line[written:], at + written
-        os.fsync(self._file)
-        self._end = at
+        line = _line(record)
+        with self._path.open("r+b") as file:
+            file.truncate(self._end)  # a failed write may have left part of a record
+            file.seek(self._end)
+            file.write(line)
+            file.flush()
+            os.fsync(file.fileno())
+        self._end += len(line)
 
-    def close(self) -> None:
-        """Close the file; call it only once."""
-        os.close(self._file)
+    def replace(self, records: Iterable[Record]) -> None:
+        """Replace all records atomically; raises ``OSError`` as :func:`write_whole` does."""
+        lines = [_line(record) for record in records]
+        write_whole(self._path, lines, durable=True)
+        self._end = sum(map(len, lines))
+
+
+def _line(record: Record) -> bytes:
+    # Not with msgspec, which writes NaN as null: a metric that is NaN must be read back so.
+    text = json.dumps(record, separators=(",", ":")).encode()
+    return b"%08x %s\n" % (zlib.crc32(text), text)
 
 
 def _read(path: Path) -> tuple[tuple[Record, ...], int]:
@@ -305,7 +326,8 @@ def _read(path: Path) -> tuple[tuple[Record, ...], int]:
     for number, line in enumerate(content.splitlines(keepends=True), start=1):
         checksum, _, text = line.removesuffix(b"\n").partition(b" ")
         if not line.endswith(b"\n") or checksum != b"%08x" % zlib.crc32(text):
-            if end + len(line) < len(content):
+            # A whole first line that is no record may be somebody else's file.
+            if end + len(line) < len(content) or (number == 1 and line.endswith(b"\n")):
                 raise CheckpointError(
                     f"{path} is damaged at line {number}: its CRC-32 differs. Restore it from a "
                     "copy, or start a new run with another folder."

@@ -39,9 +39,10 @@ BUDGET_RECORD = "flwr-gossip.budget"
 EVALUATION_RECORD = "flwr-gossip.evaluation"
 """Key of the user's evaluate config in a segment's message, and of the metrics in its reply."""
 
-PROTOCOL = 14
+PROTOCOL = 15
 """Protocol version; increase it when a message, the plan or the sampling changes."""
 
+SERVER = "the ServerApp"
 
 MAX_COUNT = 2**63 - 1
 Count = Annotated[int, msgspec.Meta(ge=0, le=MAX_COUNT)]
@@ -58,6 +59,22 @@ def plugin_version() -> str:
         return _installed_version("flwr-gossip")
     except PackageNotFoundError:
         return "unknown"
+
+
+def mixed_versions(other: str, version: object, theirs: object, own: str, ours: int) -> str:
+    """Return a sentence about two sides with different protocols, which names the one to upgrade.
+
+    ``other`` has stated its ``version`` and the protocol ``theirs``. This side is called ``own``,
+    and has the protocol ``ours``.
+    """
+    there = brief(str(version or "?"), 40)
+    is_newer = isinstance(theirs, int) and theirs > ours
+    older, wanted = (own, there) if is_newer else (other, plugin_version())
+    return (
+        f"{other} runs flwr-gossip {there} (protocol {brief(str(theirs), 20)}), but {own} runs "
+        f"{plugin_version()} (protocol {ours}); install the same version on both: upgrade {older} "
+        f"to {wanted}"
+    )
 
 
 class Payload(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -99,6 +116,8 @@ class Request(Payload, frozen=True, kw_only=True):
         The round after which an earlier run is resumed, or 0.
     run_no : int
         The number of earlier runs of this training. Peers refuse a run if they know a later one.
+    checkpointed : bool
+        Whether the run writes a checkpoint, for which the peers must keep their models.
     signature : bytes
         The names, shapes and dtypes of the initial arrays, from ``dump_signature``.
     model_bytes, model_tensors : int
@@ -158,6 +177,7 @@ class Request(Payload, frozen=True, kw_only=True):
     max_staleness: Count = 0
     in_parts: bool = False
     measures: bool = False
+    checkpointed: bool = False
 
 
 class SegmentRequest(Request, frozen=True, kw_only=True):
@@ -497,11 +517,9 @@ def read(kind: type[T], values: Mapping[str, Any], sender: str) -> T:
     is missing or invalid.
     """
     if values.get("protocol") != PROTOCOL:
-        raise PlanMismatch(
-            f"{sender} runs flwr-gossip {values.get('version', '?')} (protocol "
-            f"{values.get('protocol', '?')}), this side {plugin_version()} (protocol {PROTOCOL}); "
-            "install the same version on both."
-        )
+        own = SERVER if kind in (JoinReply, Report) else "this ClientApp"
+        text = mixed_versions(sender, values.get("version"), values.get("protocol"), own, PROTOCOL)
+        raise PlanMismatch(f"{text}.")
     if values.get("kind") != kind.KIND:
         raise PlanError(f"{sender} sent a {values.get('kind')!r}, expected is {kind.KIND!r}.")
     try:

@@ -6,6 +6,9 @@ each run that resumes the training appends its number. In a simulation the folde
 models of the nodes, in ``peer``.
 
 The training itself continues from the nodes' own models. In a deployment their peers keep these.
+
+A resume writes nothing until its settings and nodes are accepted. It then records its number, and
+everything else stays until its first segment is saved.
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ from __future__ import annotations
 import hashlib
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from logging import INFO, WARNING
 from pathlib import Path
@@ -24,8 +27,16 @@ from flwr.app import ArrayRecord, MetricRecord
 from flwr.serverapp import Grid
 
 from ..server_free.algorithms import name_of, options_of
-from ..server_free.errors import CheckpointError, ModelError, RunError, WireError
-from ..server_free.files import FolderInUse, FolderLock, Journal, private_folder, write_whole
+from ..server_free.errors import CheckpointError, ModelError, PeerError, RunError, WireError
+from ..server_free.files import (
+    FolderInUse,
+    FolderLock,
+    Journal,
+    Record,
+    delete_unfinished,
+    private_folder,
+    write_whole,
+)
 from ..server_free.flower_internals import from_record, to_record
 from ..server_free.logs import log
 from ..server_free.messages import (
@@ -35,6 +46,7 @@ from ..server_free.messages import (
     StaleModel,
     plugin_version,
 )
+from ..server_free.migrations import CHECKPOINT
 from ..server_free.model_files import read_model, to_parts
 from ..server_free.models import Model, check_signature, signature
 from ..server_free.plans import Plan
@@ -48,7 +60,6 @@ from .settings import Settings
 
 _JOURNAL = "run.jsonl"
 _INITIAL = "initial.model"
-_FORMAT = 3
 _WHAT_TO_DO = "Resume it with the same settings, or start a new run with another folder."
 _WAIT_S = 10.0
 """Seconds to wait for the lock of the folder, since processes of a killed run may still exit."""
@@ -131,6 +142,8 @@ class RunHead(msgspec.Struct):
         The settings that must not change: see :func:`_run_identity`.
     roster : tuple of JoinReply
         The join replies of the nodes, by node number.
+    whole_models : bool
+        True if the training never exchanges models in parts.
     """
 
     version: str
@@ -138,7 +151,8 @@ class RunHead(msgspec.Struct):
     run: dict[str, Any]
     roster: tuple[JoinReply, ...]
     plan: str
-    format: int = _FORMAT
+    whole_models: bool = False
+    format: int = CHECKPOINT.number
 
 
 @dataclass(slots=True)
@@ -240,14 +254,11 @@ class Checkpoint:
         self._written: dict[str, int] = {}  # entries of the result in the journal
         self._plan = ""  # as last written: it can be large, so only changes are written
         self._evaluations: dict[int, NodeEvaluation] = {}  # likewise
+        self._upgraded: list[Record] = []  # the records, if the journal has an older format
         self.saved = self._load() if self._journal.records else None
         if self.saved is not None:
             SavedSegment.of(0, self.saved.result, self._written)  # counts what is in the journal
             self._evaluations = dict(self.saved.result.node_evaluations)
-
-    def close(self) -> None:
-        """Close the journal."""
-        self._journal.close()
 
     # ----- writing
 
@@ -270,6 +281,9 @@ class Checkpoint:
         """
         saved.run_no += 1
         with self._required():
+            delete_unfinished(self.folder)
+            if self._upgraded:
+                self._journal.replace(self._upgraded)
             self._journal.append(msgspec.to_builtins(Resumption(saved.run_no)))
         return saved.run_no
 
@@ -304,7 +318,8 @@ class Checkpoint:
         self._plan, self._written, self._evaluations = plan, written, now
         # Only now that the journal names the new model can the old one go.
         for path in self.folder.glob(_served("*")):
-            if path.name != _served(result.served_round):
+            round = path.stem.partition("-")[2]
+            if round.isdecimal() and int(round) != result.served_round:
                 path.unlink(missing_ok=True)
 
     def _write_model(self, name: str, model: Model) -> None:
@@ -313,13 +328,14 @@ class Checkpoint:
     # ----- reading
 
     def _load(self) -> SavedRun:
-        first, *others = self._journal.records
-        if first.get("format") != _FORMAT:
-            raise CheckpointError(
-                f"the checkpoint in {self.folder} has format {first.get('format')}, written by "
-                f"flwr-gossip {first.get('version')}. This installation ({plugin_version()}) reads "
-                f"format {_FORMAT}: resume with the version that wrote it, or start a new run."
-            )
+        records = list(self._journal.records)
+        number = records[0].get("format")
+        where = f"the checkpoint in {self.folder}"
+        records = CHECKPOINT.upgrade(records, number, where, records[0].get("version"))
+        if number != CHECKPOINT.number:
+            records[0]["version"] = plugin_version()
+            self._upgraded = records
+        first, *others = records
         head = msgspec.convert(first, RunHead, str_keys=True)
         entries = msgspec.convert(others, list[SavedSegment | Resumption], str_keys=True)
         plans = [one.plan for one in entries if isinstance(one, SavedSegment) and one.plan]
@@ -341,6 +357,8 @@ class Checkpoint:
             return decode(read_model(self.folder / name)[0])
         except (OSError, WireError) as error:
             raise CheckpointError(f"{self.folder / name} cannot be read: {error}.") from error
+        except PeerError as error:
+            raise CheckpointError(str(error)) from error
 
 
 @contextmanager
@@ -385,7 +403,7 @@ def open_checkpoint(
             ) from None
         except (ValueError, OSError) as error:
             raise CheckpointError(f"{error}.") from None
-        checkpoint = stack.enter_context(closing(Checkpoint(folder)))
+        checkpoint = Checkpoint(folder)
         saved = checkpoint.saved
         if settings.resume and saved is None:
             raise CheckpointError(

@@ -26,7 +26,7 @@ class Gossip(Decentralized):
         A spec such as "ring" or "torus:4x8", or a topology object. "auto" is the one-peer
         exponential graph, which is more accurate than a ring and sends half as much. It is a ring
         if another option needs fixed neighbours, and with ``robust`` a random graph with enough
-        neighbours.
+        neighbours. With ``resume``, it is the topology of the checkpoint.
     **options
         See :class:`flwr_gossip.strategies.Settings`.
 
@@ -40,7 +40,8 @@ class Gossip(Decentralized):
 
     def __init__(self, topology: str | Topology = "auto", **options: Unpack[Options]) -> None:
         super().__init__(**options)
-        self.topology = check_topology(self._default() if topology == "auto" else topology)
+        self._is_auto = topology == "auto"
+        self.topology = check_topology(self._default() if self._is_auto else topology)
         spec = self.topology if isinstance(self.topology, str) else self.topology.spec
         if spec == "alone" and self.settings.compare != "none":
             raise PlanError(
@@ -53,6 +54,12 @@ class Gossip(Decentralized):
             return _robust_spec(self.settings.robust)
         needs_fixed = self.codec.feeds_back or self.settings.method.needs_same_node
         return "ring" if needs_fixed else "one-peer-exponential"
+
+    def _follow(self, earlier: Plan) -> None:
+        # The default may have been another one when the checkpoint was written.
+        if self._is_auto and not earlier.has_idle_nodes:
+            topology = earlier.topology
+            self.topology = topology if topology.payload else topology.spec
 
     def plan(self, num_nodes: int, num_rounds: int) -> Plan:
         """Return a plan in which all nodes are active in every round."""

@@ -7,7 +7,7 @@ replies contain an identity, and the nodes are numbered 0..n-1 in the order of t
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from logging import INFO
 
@@ -16,7 +16,7 @@ from flwr.serverapp import Grid
 
 from ..server_free.errors import ModError, RosterError
 from ..server_free.flower_internals import ErrorCode, is_simulation
-from ..server_free.logs import WaitLog, log
+from ..server_free.logs import WaitLog, brief, log
 from ..server_free.messages import RECORD, JoinReply, JoinRequest, read
 from ..server_free.peers.addresses import parse_host_port
 from .client_errors import NO_MOD, at_first_contact
@@ -81,7 +81,7 @@ def read_join_reply(reply: Message) -> Member | None:
     # Without the mod there is no reply record, or the app sends our own request back.
     if answer.get("kind", JoinRequest.KIND) == JoinRequest.KIND:
         raise ModError(f"{node} answered without gossip_mod. {NO_MOD}")
-    member = Member(reply.metadata.src_node_id, read(JoinReply, answer, node))
+    member = Member(reply.metadata.src_node_id, read(JoinReply, answer, _site(node, answer)))
     if member.join_reply.peer:  # other nodes will connect to it
         try:
             parse_host_port(member.join_reply.peer, f"the peer address of {node}")
@@ -91,6 +91,15 @@ def read_join_reply(reply: Message) -> Member | None:
         known = "" if member.identity == _NAMELESS else f" ({member.identity})"
         raise RosterError(f"{node}{known} cannot take part: {member.join_reply.failure}")
     return member
+
+
+def _site(node: str, answer: Mapping[str, object]) -> str:
+    """Return ``node`` with the identity in its reply, which may have any version's protocol."""
+    if name := answer.get("name"):
+        return f"{node} (peer-name {brief(str(name))!r})"
+    partition = answer.get("partition")
+    is_known = isinstance(partition, int) and partition >= 0
+    return f"{node} (partition-id {partition})" if is_known else node
 
 
 def assemble(grid: Grid, minimum: int | None, timeout_s: float) -> list[Member]:

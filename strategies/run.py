@@ -505,6 +505,11 @@ class TrainingRun:
             return
         report, self.reports[node] = reported.report, reported
         if reported.privacy:
+            if self.planner.resumed and not self.result.privacy:
+                text = (
+                    "The checkpoint has no privacy count, so epsilon may leave out rounds 1 to %d."
+                )
+                log(WARNING, text, self.planner.resumed)
             before = self.result.privacy.get(node, reported.privacy).epsilon
             if any(reported.privacy.epsilon.get(name, 0.0) < before[name] for name in before):
                 text = (
@@ -575,10 +580,14 @@ class TrainingRun:
         reset = {one.reader_slot for one in missing if one.used == FROM_SCRATCH}
         held = {slot for slot, node in enumerate(self.plan.active(resumed + 1)) if node != VACANT}
         if resumed and held <= reset:
+            advice = "Restore the folder 'peer' in the checkpoint from a copy, or start a new run."
+            if self.planner.runtime.deployed:
+                advice = (
+                    "A peer that is restarted keeps its models only with --store DIR. Start a new "
+                    "run, or restore the peers' stores."
+                )
             raise CheckpointError(
-                f"no peer has a model of round {resumed} any more: {missing[0].reason}. A "
-                "peer that is restarted keeps its models only with --store DIR. Start a new run, "
-                "or restore the peers' stores."
+                f"no peer has a model of round {resumed} any more: {missing[0].reason}. {advice}"
             )
 
     def segment_s(self) -> float:

@@ -160,6 +160,10 @@ class SegmentPlanner:
         The last round of the earlier run that this run resumes; 0 for a new run.
     run_no : int (default: 0)
         The number of earlier runs of this training.
+    checkpointed : bool (default: False)
+        Whether the run writes a checkpoint, for which the peers must keep their models.
+    whole_models : bool (default: False)
+        Whether the training never exchanges models in parts, as its checkpoint may demand.
     signing_key : Ed25519PrivateKey
         Signs the final model.
     codec : str
@@ -178,6 +182,8 @@ class SegmentPlanner:
     timeout_s: float
     resumed: int = 0
     run_no: int = 0
+    checkpointed: bool = False
+    whole_models: bool = False
     signing_key: Ed25519PrivateKey = field(default_factory=Ed25519PrivateKey.generate)
     started: set[int] = field(default_factory=set)  # nodes that have got a message of this run
     signature: Signature = ()
@@ -201,7 +207,7 @@ class SegmentPlanner:
         """
         settings = self.settings
         needs_whole = settings.max_staleness or settings.travelling or Codec(self.codec).feeds_back
-        return self.runtime.deployed and not needs_whole
+        return self.runtime.deployed and not (needs_whole or self.whole_models)
 
     def segment_messages(
         self, plan: Plan, first: int, last: int, config: ConfigRecord, tasks: Mapping[int, Task]
@@ -306,6 +312,7 @@ class SegmentPlanner:
             "local": host.local_address if host else "",
             "resumed": self.resumed,
             "run_no": self.run_no,
+            "checkpointed": self.checkpointed,
             "signature": dump_signature(self.signature),
             "model_bytes": self.model_bytes,
             "model_tensors": len(self.initial.shared),

@@ -197,15 +197,17 @@ class Decentralized(Strategy):
             log(WARNING, text, list(self.settings.private))
         evaluating = self.settings.fraction_evaluate > 0 or evaluate_fn is not None
         every = self._evaluate_every(num_rounds) if evaluating else None
-        self.summary()
         run_log = RunLog(num_rounds)
-        run_log.start(initial_arrays, every)
         settings = self.settings
         if settings.rehearsal:
             settings = replace(settings, folder="", tensorboard=False, checkpoint=None)
         recording = Recording(type(self).__name__, settings)
         try:
             with closing(recording), open_checkpoint(settings, recording.folder) as checkpoint:
+                if checkpoint and checkpoint.saved:
+                    self._follow(checkpoint.saved.plan)
+                self.summary()
+                run_log.start(initial_arrays, every)
                 arguments = StartArguments(
                     initial=initial_arrays,
                     num_rounds=num_rounds,
@@ -327,6 +329,9 @@ class Decentralized(Strategy):
 
     # --- the run ----------------------------------------------------------------------------
 
+    def _follow(self, earlier: Plan) -> None:
+        """Take what the user has left open from the plan of the run to resume."""
+
     def _finished_result(self, arguments: StartArguments) -> GossipResult | None:
         """Return the result of the run to resume if that run is complete, else None.
 
@@ -438,6 +443,8 @@ class Decentralized(Strategy):
                     timeout_s=timeout_s,
                     resumed=resumed,
                     run_no=run_no,
+                    checkpointed=checkpoint is not None,
+                    whole_models=saved is not None and saved.head.whole_models,
                 ),
                 scheduler=SegmentScheduler(
                     plan.num_rounds, every, fixed, timeout_s, pauses, resumed

@@ -25,7 +25,7 @@ from ...server_free.logs import brief, listed
 from ...server_free.models import short
 from ...server_free.runs.display import Show, line_printer, run_display
 from ...server_free.runs.reader import ALONE, CONFIG, METRICS, STOP, Tail, read_config
-from ...server_free.runs.rows import EndRow, parse_row
+from ...server_free.runs.rows import EndRow
 from ...server_free.runs.saved_models import list_models
 from ...server_free.runs.writer import RUNS_VARIABLE, is_held
 
@@ -307,6 +307,8 @@ def _ended_early(folder: Path) -> bool:
     try:
         with (folder / METRICS).open("rb") as file:
             first = file.readline()
+            return not first.endswith(b"\n") or json.loads(first)["kind"] == "end"
     except OSError:
         return True
-    return not first.endswith(b"\n") or isinstance(parse_row(first, str(folder)), EndRow)
+    except (ValueError, LookupError, TypeError, RecursionError):
+        return False  # reading it gives a clear error

@@ -127,6 +127,7 @@ class InProcessPeerClient(PeerClient):
             context.final,
             context.resumed,
             context.run_no,
+            context.checkpointed,
         )
         self._attachment: Attachment | None = None
         if context.segment:

@@ -16,10 +16,11 @@ The ServerApp signs the final model, so no other node can replace it.
 from __future__ import annotations
 
 import hashlib
+import math
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from logging import getLogger
 from pathlib import Path
 from secrets import SystemRandom
@@ -31,6 +32,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from ..errors import PeerError, one_line
 from ..files import to_json, write_whole
+from ..migrations import AWAITED_MODEL
 from ..models import Model, content_digest, metadata_of, short
 from ..runs.saved_models import ModelInfo, save_model
 from .client.connect import connect
@@ -82,10 +84,20 @@ class AwaitedModel:
     run: str
     key: bytes
 
+    @staticmethod
+    def read(path: Path) -> AwaitedModel:
+        """Return the content of a file; raises ``PeerError`` if this release cannot read it."""
+        try:
+            fields = msgspec.json.decode(path.read_bytes(), type=dict)
+            fields = AWAITED_MODEL.upgrade(fields, fields.get("format"), "it")
+            return msgspec.convert(fields, AwaitedModel, str_keys=True)
+        except msgspec.MsgspecError as error:
+            raise PeerError(f"it cannot be read: {error}") from None
+
     def write(self, folder: Path) -> None:
         """Write the file, or replace it. Only this user can read it, since it has the run's key."""
         context = replace(self.context, segment="", first=0, last=0, known={})
-        text = to_json(replace(self, context=context))
+        text = to_json({"format": AWAITED_MODEL.number, **asdict(replace(self, context=context))})
         write_whole(awaited_path(folder, context.training, context.node), [text])
 
     def info_of(self, model: Model) -> ModelInfo:
@@ -153,14 +165,10 @@ class LateModels:
             return
         age_s = time.time() - path.stat().st_mtime
         try:
-            awaited = msgspec.json.decode(path.read_bytes(), type=AwaitedModel)
-        except msgspec.MsgspecError:
-            text = (
-                "gossip peer: deleted %s, which cannot be read (maybe written by another version)"
-            )
-            log.warning(text, path)
-            path.unlink()
-            return
+            awaited = AwaitedModel.read(path)
+        except PeerError:
+            self._attempts[path] = math.inf, pause_s  # warn once; another release may read it
+            raise
         if age_s > MAX_AGE_S:
             log.warning("gossip peer: gave up on a final model that no node had: %s", path)
             path.unlink()

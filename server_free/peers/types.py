@@ -10,7 +10,7 @@ from ..errors import PeerError
 from ..reachability import Relayed
 from ..serialization import ModelBuffer
 
-WIRE_VERSION = 5
+WIRE_VERSION = 6
 """Version of the protocol between peers; peers with different versions refuse each other."""
 KEY_BYTES = 32
 MAX_TENSORS = 1 << 17
@@ -122,6 +122,8 @@ class RunContext:
         The largest model that another node may send; 0 for the memory limit of the own peer.
     max_tensors : int (default: MAX_TENSORS)
         The most tensors that it may have. Each costs time when its header is read.
+    checkpointed : bool (default: False)
+        Whether the run writes a checkpoint. A store then keeps its models for good.
     """
 
     training: str
@@ -140,6 +142,7 @@ class RunContext:
     relayed: tuple[Relayed, ...] = ()
     max_bytes: int = 0
     max_tensors: int = MAX_TENSORS
+    checkpointed: bool = False
 
     def __post_init__(self) -> None:
         if not self.training:

@@ -16,6 +16,7 @@ import numpy as np
 from ..errors import PlanError, RunError
 from ..plans import Plan
 from ..runs.reader import ALONE, CONFIG, Run, RunConfig, read_run
+from ..runs.single_file import read_single_file
 from ..topologies.live import num_parts
 
 MAX_SETTINGS = 100
@@ -163,7 +164,7 @@ def read_all(paths: Sequence[Path]) -> list[Reading]:
         if places[place] in places[:place]:
             raise RunError(f"{path} is named twice; name each run once.")
     baselines = [path / ALONE for path in places if (path / ALONE / CONFIG).is_file()]
-    runs = [read_run(path) for path in dict.fromkeys([*places, *baselines])]
+    runs = [_read(path) for path in dict.fromkeys([*places, *baselines])]
     # A result that Flower has aggregated only has means weighted by examples. Other runs have both
     # kinds, so they are compared by these.
     weighted = any(
@@ -175,6 +176,11 @@ def read_all(paths: Sequence[Path]) -> list[Reading]:
     readings = [_reading(run, weighted) for run in runs]
     names = _names([reading.settings for reading in readings])
     return [replace(r, name=name) for r, name in zip(readings, names, strict=True)]
+
+
+def _read(path: Path) -> Run:
+    is_file = path.suffix.lower() == ".jsonl" and not path.is_dir()
+    return read_single_file(path) if is_file else read_run(path)
 
 
 def _names(settings: Sequence[dict[str, str]]) -> list[str]:

@@ -7,8 +7,10 @@ model.
 
 from __future__ import annotations
 
+import json
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
@@ -20,6 +22,7 @@ from ..compat.runs import OldRun, OldRunConfig, old_run_fields
 from ..errors import RunError
 from ..files import to_json
 from ..messages import MissingModel
+from ..migrations import RUN_CONFIG, RUN_ROWS
 from ..plans import Plan
 from .rows import (
     CrossSiteRow,
@@ -35,7 +38,7 @@ from .rows import (
     parse_row,
 )
 
-FORMAT = 2
+FORMAT = RUN_CONFIG.number
 ALONE = "alone"
 """The folder inside a run's folder with the run in which each node trained alone."""
 CONFIG, METRICS, MODEL = "config.json", "metrics.jsonl", "model.safetensors"
@@ -110,11 +113,6 @@ class RunConfig(OldRunConfig):
     def to_json(self) -> bytes:
         """Return the content of ``config.json``."""
         return msgspec.json.format(to_json({"format": FORMAT, **asdict(self)}), indent=1) + b"\n"
-
-
-class _Head(msgspec.Struct):
-    format: int = 0
-    version: str = "?"
 
 
 @old_run_fields
@@ -193,8 +191,23 @@ class Tail:
         *whole, half = content.split(b"\n")
         self.offset += len(content) - len(half)
         first, self.lines = self.lines + 1, self.lines + len(whole)
-        rows = (parse_row(one, f"{self.path} line {n}") for n, one in enumerate(whole, first))
-        return [row for row in rows if row is not None]
+        if not whole:
+            return []
+        return parse_rows(RUN_ROWS.upgrade(whole, self._format(), self.path), self.path, first)
+
+    def _format(self) -> object:
+        """Return the format that the configuration beside the file states, None without one."""
+        with suppress(OSError, ValueError, LookupError, TypeError):
+            if self.path.name == METRICS:
+                return json.loads(self.path.with_name(CONFIG).read_bytes())["format"]
+        return None
+
+
+def parse_rows(lines: Iterable[bytes], path: Path, first: int = 1) -> list[Row]:
+    """Return the rows of known kinds in the lines of a file, which begin with line ``first``."""
+    numbered = ((number, line) for number, line in enumerate(lines, first) if line.strip())
+    rows = (parse_row(line, f"{path} line {number}") for number, line in numbered)
+    return [row for row in rows if row is not None]
 
 
 def read_config(folder: Path) -> RunConfig:
@@ -214,14 +227,12 @@ def read_config(folder: Path) -> RunConfig:
 def parse_config(content: bytes, path: Path) -> RunConfig:
     """Return the configuration in a ``config.json`` of any release; errors name ``path``."""
     try:
-        head = msgspec.json.decode(content, type=_Head)
-        if head.format != FORMAT:
-            raise RunError(
-                f"{path} has format {head.format}, but this version reads {FORMAT}: it was written "
-                f"by flwr-gossip {head.version}."
-            )
-        return msgspec.json.decode(content, type=RunConfig)
-    except msgspec.MsgspecError as error:
+        fields = msgspec.convert(json.loads(content), dict)  # json also reads NaN and a BOM
+        fields = RUN_CONFIG.upgrade(fields, fields.get("format"), path, fields.get("version"))
+        return msgspec.convert(fields, RunConfig)
+    except RunError:
+        raise
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise RunError(f"{path} is damaged: {error}.") from None
 
 

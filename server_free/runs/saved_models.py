@@ -3,20 +3,26 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from itertools import count
+from logging import WARNING
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
+from ..errors import RunError
 from ..files import write_whole
+from ..logs import log
+from ..migrations import SAVED_MODEL
 from ..models import Model
 from .reader import MODEL
 
-NUM_KEPT = 5
-"""Models that a node keeps in its folder; older ones are deleted."""
+FORMAT_KEY = "flwr-gossip-format"
+"""The metadata with the number of the format. Other libraries claim the name "format"."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +55,7 @@ class ModelInfo:
     def to_metadata(self) -> dict[str, str]:
         """Return the fields as text, since safetensors files have no other metadata."""
         return {
+            FORMAT_KEY: str(SAVED_MODEL.number),
             "strategy": self.strategy,
             "run": self.run,
             "round": str(self.round),
@@ -81,27 +88,30 @@ def write_model(
 
 
 def save_model(folder: Path, node: int, model: Model, info: ModelInfo) -> Path:
-    """Save the final model of a node, then delete its oldest ones; return the path of the file.
+    """Save the final model of a node, and return the path of the file.
 
     An earlier file with the same model of the same run is replaced. Several nodes may share the
     folder. Raises ``OSError`` if the model cannot be written; the older ones are then still there.
     """
-    name = f"node-{node}.safetensors"
-    path = folder / f"{info.saved:%Y-%m-%d-%H%M%S}-{name}"
+    stamp = f"{info.saved:%Y-%m-%d-%H%M%S}"
+    suffix = f"-node-{node}.safetensors"
+    # Two short runs can end within the same second.
+    names = (f"{stamp}-{number}{suffix}" if number > 1 else stamp + suffix for number in count(1))
+    path = next(folder / name for name in names if not (folder / name).exists())
     write_model(path, model, info.to_metadata(), durable=True)
     for old, known in list_models(folder).items():
         is_same = (known.run, known.digest) == (info.run, info.digest)
-        if is_same and old != path and old.name.endswith(f"-{name}"):
+        is_ours = re.fullmatch(r"[\d-]{17,}", old.name.removesuffix(suffix))  # not a user's copy
+        if is_same and is_ours and old != path:
             old.unlink(missing_ok=True)
-    for old in sorted(folder.glob(f"*-{name}"))[:-NUM_KEPT]:
-        old.unlink(missing_ok=True)
     return path
 
 
 def list_models(folder: Path) -> dict[Path, ModelInfo]:
     """Return the saved models in ``folder``, the newest last, with those of the runs in it.
 
-    Skips files that this package has not written, and damaged ones.
+    Skips files that this package has not written, and damaged ones. Warns of those that a newer
+    release has written.
     """
     from safetensors import SafetensorError, safe_open
 
@@ -109,7 +119,11 @@ def list_models(folder: Path) -> dict[Path, ModelInfo]:
     for path in [*folder.glob("*.safetensors"), *folder.glob(f"*/{MODEL}")]:
         try:
             with safe_open(path, framework="numpy") as file:
-                found[path] = ModelInfo.of(file.metadata() or {})
+                metadata = file.metadata() or {}
+            _, metadata = SAVED_MODEL.upgrade((path, metadata), metadata.get(FORMAT_KEY), path)
+            found[path] = ModelInfo.of(metadata)
+        except RunError as error:
+            log(WARNING, "%s", error)
         except (OSError, SafetensorError, KeyError, ValueError, TypeError):
             continue
     return dict(sorted(found.items(), key=lambda item: item[1].saved))

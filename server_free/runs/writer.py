@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -84,7 +85,8 @@ class RunFolder:
 
     def release(self) -> None:
         """Release the lock, and delete the folder if nothing was written to it."""
-        self._lock.release()
+        if self._lock:
+            self._lock.release()
         with suppress(OSError):
             if os.listdir(self.path) == [LOCK_FILE]:
                 (self.path / LOCK_FILE).unlink()
@@ -119,13 +121,19 @@ def is_held(folder: Path) -> bool | None:
     return False
 
 
-def _create_and_lock(wanted: Path) -> tuple[Path, FolderLock]:
+def _create_and_lock(wanted: Path) -> tuple[Path, FolderLock | None]:
     for number in range(1, _MAX_ATTEMPTS):
         path = wanted if number == 1 else wanted.with_name(f"{wanted.name}-{number}")
         path.mkdir(parents=True, exist_ok=True)
         if not os.listdir(path):
-            with suppress(FolderInUse):
+            try:
                 return path, FolderLock(path)
+            except FolderInUse:
+                continue
+            except OSError as error:
+                if error.errno != errno.ENOLCK:
+                    raise
+                return path, None  # `watch` then cannot tell if the run was killed
     raise OSError(f"there are {_MAX_ATTEMPTS} folders with this name")
 
 

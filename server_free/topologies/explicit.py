@@ -17,6 +17,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from ..errors import PlanError
 from ..files import read_text
+from ..migrations import TOPOLOGY
 from .base import Topology, Weights, check_num_nodes, check_sums, undirected
 
 if TYPE_CHECKING:
@@ -209,7 +210,8 @@ def from_bytes(payload: bytes) -> Topology:
     again, since that was done when the payload was created.
     """
     try:
-        content = json.loads(payload)
+        content = dict(json.loads(payload))
+        content = TOPOLOGY.upgrade(content, content.get("format"), "this topology")
         phases = [
             [{int(j): float(w) for j, w in row if float(w)} for row in rows]
             for rows in content["phases"]
@@ -217,6 +219,8 @@ def from_bytes(payload: bytes) -> Topology:
         spec = str(content["spec"])
         if not phases or not phases[0] or any(len(rows) != len(phases[0]) for rows in phases):
             raise ValueError(f"its phases have {[len(rows) for rows in phases]} rows")
+    except PlanError:
+        raise
     except (ValueError, KeyError, TypeError, OverflowError, RecursionError) as error:
         raise PlanError(f"these bytes are not a valid topology: {error}") from error
     _check_weights(f"topology {spec}", phases)

@@ -30,6 +30,7 @@ from ..wire import pack, raw_publish, raw_publish_whole
 T = TypeVar("T")
 CLOSE_S = 5.0
 RETRY_S = 0.1
+LOAD_S = 120.0
 MIN_BYTES_PER_S = 10e6
 """The deadline of a publication allows for at least this speed."""
 MIN_FILE_BYTES = 1 << 19
@@ -73,9 +74,12 @@ class LocalPeerClient:
             final=context.final,
             resumed=context.resumed,
             run_no=context.run_no,
+            checkpointed=context.checkpointed,
             relayed=[pb.Relayed(**asdict(pair)) for pair in context.relayed],
         )
-        reply: pb.OpenReply = await self._first_answer(self._stub.Open, request, within_s)
+        # A resumed run registers before its first segment, and the peer may then read its store.
+        load_s = LOAD_S if context.resumed and not context.segment else 0.0
+        reply: pb.OpenReply = await self._first_answer(self._stub.Open, request, within_s, load_s)
         return reply
 
     async def attach(self, context: RunContext) -> asyncio.Event:
@@ -188,12 +192,17 @@ class LocalPeerClient:
         if self._stream is not None:
             self._stream.cancel()
 
-    async def _first_answer(self, method: Any, request: Any, within_s: float | None = None) -> Any:
-        """Call a peer that may still be starting: retry until it accepts connections."""
+    async def _first_answer(
+        self, method: Any, request: Any, within_s: float | None = None, work_s: float = 0.0
+    ) -> Any:
+        """Call a peer that may still be starting: retry until it accepts connections.
+
+        It then has ``work_s`` more seconds for its answer.
+        """
         ends = time.monotonic() + (self._timeout_s if within_s is None else within_s)
         while True:
             try:
-                return await method(request, timeout=max(0.01, ends - time.monotonic()))
+                return await method(request, timeout=max(0.01, ends - time.monotonic()) + work_s)
             except grpc.aio.AioRpcError as error:
                 starting = error.code() == grpc.StatusCode.UNAVAILABLE
                 if not starting or time.monotonic() + RETRY_S >= ends:

@@ -16,7 +16,7 @@ from typing import Any
 
 import grpc
 
-from ...messages import plugin_version
+from ...messages import mixed_versions, plugin_version
 from ...reachability import KINDS, Unreachable
 from .. import peer_pb2 as pb
 from ..addresses import HostPort, parse_host_port
@@ -195,7 +195,9 @@ class Prober:
                 is_repeated = True
                 await asyncio.sleep(_PAUSE_S)
         if reply.protocol != WIRE_VERSION:
-            return self._unreachable(node, "version", _versions(f"flwr-gossip {reply.version}"))
+            own = f"node {self.context.node}"
+            text = mixed_versions("that peer", reply.version, reply.protocol, own, WIRE_VERSION)
+            return self._unreachable(node, "version", text)
         if not reply.kind:
             return None
         return self._unreachable(
@@ -213,7 +215,8 @@ class Prober:
         """Return the kind and reason of a failed call, and whether the cause persists."""
         code, details = error.code(), error.details() or ""
         if code == grpc.StatusCode.UNIMPLEMENTED:
-            return "version", _versions("an older flwr-gossip, which knows no probes"), True
+            older = "it runs an older flwr-gossip, which knows no probes"
+            return "version", f"{older}; upgrade it to {plugin_version()}", True
         address = self.context.address_of(node)
         kind, reason = await asyncio.to_thread(diagnose, address, self.tls_files, DIAGNOSE_S)
         if kind != "failed":
@@ -226,10 +229,6 @@ class Prober:
     def _unreachable(self, node: int, kind: str, reason: str) -> Unreachable:
         address = self.context.address_of(node)
         return Unreachable(self.context.node, node, address, kind, reason)
-
-
-def _versions(theirs: str) -> str:
-    return f"it runs {theirs}, this side flwr-gossip {plugin_version()}; install the same version"
 
 
 def _request(context: RunContext, node: int) -> pb.ProbeRequest:

@@ -19,6 +19,7 @@ from ...reachability import Relayed
 from ...serialization import Chunk, EncodedModel
 from .. import peer_pb2 as pb
 from .. import wire as frames
+from ..event_loop import in_thread
 from ..peer_pb2_grpc import LocalPeerServicer
 from ..shared_memory import SharedFiles
 from ..types import KEY_BYTES, ModelId, PeerInfo, Unregistered
@@ -81,14 +82,17 @@ class LocalService(LocalPeerServicer):
         if not request.training or len(request.key) != KEY_BYTES:
             raise ValueError(f"a training needs a name and a key of {KEY_BYTES} bytes")
         relayed = [Relayed(pair.reader, pair.holder, pair.relay) for pair in request.relayed]
-        self._mailbox.open(
+        register = partial(
+            self._mailbox.open,
             request.training,
             request.key,
             tuple(request.addresses),
             request.final,
             request.resumed,
             request.run_no,
+            request.checkpointed,
         )
+        await in_thread(register)  # it may read models from disk, while heartbeats must go on
         self._relay_pairs.add(request.training, relayed)
         return pb.OpenReply(
             peer=frames.to_description(self._info),

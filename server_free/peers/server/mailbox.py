@@ -20,7 +20,7 @@ from ...errors import MailboxFull
 from ...serialization import ModelBuffer
 from ..auth import fingerprint
 from ..types import Answer, ModelId, NotReady, Ready, StaleRun, Unregistered
-from .store import MAX_AGE_S, NoStore, Restored, Store, record_of
+from .store import NoStore, Store, record_of
 from .training import StoredModel, TrainingState
 
 
@@ -38,6 +38,8 @@ LIMIT_HINT = "Raise the limit with Mailbox(max_bytes=...)"
 IDLE_S = 300.0
 """When memory runs low, a training that was idle for this long may be deleted. Between two messages
 of a run its peers are idle for some seconds, or minutes if other runs use the same SuperNodes."""
+MAX_AGE_S = 7 * 24 * 3600.0
+"""A training without a checkpoint, which nobody can resume, leaves a store after this idle time."""
 
 log = getLogger("flwr")
 
@@ -67,7 +69,8 @@ class Mailbox:
     A model published with ``keep`` stays until two newer segments have begun. Models of round 0
     stay until :meth:`close_training`. When memory runs low, whole trainings without an attached
     client are deleted: first those that were idle for five minutes, then those that have finished.
-    Their final models go last, and their privacy budgets stay.
+    Their final models go last, and their privacy budgets stay. A training with a checkpoint only
+    leaves the memory: its files stay in the store, and are read when it is opened again.
 
     Methods that write take ``run``, the fingerprint of the run's key. They raise ``StaleRun`` if a
     newer run has resumed the training, so that clients of the old run cannot overwrite its models.
@@ -93,6 +96,7 @@ class Mailbox:
         self.max_bytes, self.limit_hint, self.store = max_bytes, limit_hint, store
         self._disk = store or NoStore()
         self._lock = threading.RLock()
+        self._opening = threading.Lock()  # taken first; no run is resumed while its models load
         self._trainings: dict[str, TrainingState] = {}
         self._reserved = 0  # bytes of the models that are being received
         self._wakes: dict[str, dict[int, dict[object, Wake]]] = {}  # by training and node
@@ -108,35 +112,48 @@ class Mailbox:
         final: bool = False,
         resumed: int = 0,
         run_no: int = 0,
+        checkpointed: bool = False,
     ) -> None:
         """Register ``training`` with the key of its run, which may resume an earlier one.
 
         ``final`` marks the training's last segment, after which its models may make room for
         others. ``resumed`` is the last round of an earlier run that this run continues from, or 0
         for a new training. ``run_no`` is the number of earlier runs. Raises ``StaleRun`` if a run
-        with this number or a higher one is registered with another key.
+        with this number or a higher one is registered with another key, and ``MailboxFull`` if the
+        stored models of the run to resume do not fit into memory.
         """
-        with self._lock:
-            state = self._trainings.get(training)
-            before = None if state is None else record_of(training, state)
-            if state is None:
-                self._close_outdated()
-                state = self._trainings[training] = TrainingState(
-                    key, resumed=resumed, run_no=run_no
-                )
-            elif state.key != key:
-                # Two runs have the same number only if they resume copies of one checkpoint. The
-                # first one wins, or else they would delete each other's models in turn.
-                if run_no <= state.run_no:
-                    raise StaleRun(training)
-                self._disk.remove(training, state.rekey(key, resumed, run_no))
-            state.addresses = addresses or state.addresses
-            state.finished = state.finished or final
-            # Clients open the training again for every segment, mostly without a change. Then there
-            # is no need to wait for the disk.
-            if record_of(training, state) != before:
-                self._disk.note(training, state)
-            self._changed(training)
+        with self._opening:
+            self._load(training, make_room=True)
+            with self._lock:
+                state = self._trainings.get(training)
+                before = None if state is None else record_of(training, state)
+                if state is None:
+                    self._close_outdated()
+                    state = TrainingState(key, resumed=resumed, run_no=run_no)
+                    self._trainings[training] = state
+                elif state.key != key:
+                    self._resume(training, key, resumed, run_no)
+                state.addresses = addresses or state.addresses
+                state.finished = state.finished or final
+                state.checkpointed = state.checkpointed or checkpointed
+                # Clients open the training again for every segment, mostly without a change. Then
+                # there is no need to wait for the disk.
+                if record_of(training, state) != before:
+                    self._disk.note(training, state)
+                self._changed(training)
+
+    def _resume(self, training: str, key: bytes, resumed: int, run_no: int) -> None:
+        state = self._trainings[training]
+        # Two runs have the same number only if they resume copies of one checkpoint. The first one
+        # wins, or else they would delete each other's models in turn.
+        if run_no <= state.run_no:
+            raise StaleRun(training)
+        if not state.is_loaded:
+            raise MailboxFull(
+                f"the stored models of the run to resume do not fit into the peer's limit of "
+                f"{self.max_bytes} bytes. {self.limit_hint}"
+            )
+        self._disk.remove(training, state.rekey(key, resumed, run_no))
 
     def close_training(self, training: str) -> None:
         """Delete ``training`` with its models."""
@@ -394,44 +411,62 @@ class Mailbox:
     def restore(self) -> None:
         """Lock the store for this process and load its trainings and models, newest first.
 
-        Models that exceed the memory limit stay on disk and are not served. If this fails, the
-        store is unlocked and nothing remains loaded.
+        Models that exceed the memory limit stay on disk until their training is opened. If this
+        fails, the store is unlocked and nothing remains loaded.
         """
         with self._lock:
             before = dict(self._trainings)
             try:
                 for restored in self._disk.restored():
                     if restored.name not in before:
-                        self._load(restored)
+                        state = self._trainings[restored.name] = restored.state
+                        state.used_at = time.monotonic() - restored.age_s
+                        state.is_loaded = False
+                        self._load(restored.name, make_room=False)
+                        text = "store: loaded %d models from %s, last used %.0f days ago"
+                        log.info(text, len(state.ids()), restored.folder, restored.age_s / 86400)
+                self._close_outdated()
             except BaseException:
                 self._trainings = before
                 self._disk.close()
                 raise
 
-    def _load(self, restored: Restored) -> None:
-        state = self._trainings[restored.name] = restored.state
-        for stored in restored.models:
-            if self._fits(stored.model.nbytes):
-                state.put(stored.id, stored.model, stored.readers, stored.keep, stored.segment_no)
-            else:
-                log.warning(
-                    "store: %s was not loaded: the memory limit is reached. %s",
-                    stored.id,
-                    self.limit_hint,
-                )
-        state.used_at = time.monotonic() - restored.age_s
-        log.info("store: loaded %d models of a training", len(state.ids()))
+    def _load(self, training: str, make_room: bool) -> None:
+        """Read the models of a training that are on disk only, as many as fit."""
+        with self._lock:
+            state = self._trainings.get(training)
+            if state is None or state.is_loaded:
+                return
+            # Before reading, since another training may push the models out again meanwhile.
+            state.is_loaded = True
+            held = state.ids()
+        is_complete = False
+        try:
+            for one in self._disk.models(training, held):
+                with self._lock:
+                    if make_room:
+                        self._make_room(training, one.model.nbytes, 0)
+                    if not self._fits(one.model.nbytes):
+                        text = "store: %s was not loaded: the memory limit is reached. %s"
+                        log.warning(text, one.id, self.limit_hint)
+                        return
+                    state.put(one.id, one.model, one.readers, one.keep, one.segment_no)
+            is_complete = True
+        finally:
+            if not is_complete:
+                state.is_loaded = False
 
     def close_store(self) -> None:
         """Unlock the store."""
         self._disk.close()
 
     def _close_outdated(self) -> None:
-        """Delete trainings that have been idle for longer than the store keeps them."""
+        """Delete the trainings without a checkpoint that have been idle for ``MAX_AGE_S``."""
         if self.store is not None:
             oldest = time.monotonic() - MAX_AGE_S
             for name, state in list(self._trainings.items()):
-                if state.used_at < oldest and not state.attached:
+                if state.used_at < oldest and not (state.attached or state.checkpointed):
+                    log.info("store: deleted training %s, which has no checkpoint", name)
                     self.close_training(name)
 
     # ----- memory
@@ -478,30 +513,46 @@ class Mailbox:
         """
         return self.nbytes + self._reserved + nbytes <= self.max_bytes
 
+    def _make_room(self, training: str, nbytes: int, round: int) -> None:
+        """Drop unneeded models, and then those of other trainings, until ``nbytes`` more fit."""
+        if self._fits(nbytes):
+            return
+        for name, state in self._trainings.items():
+            incoming = round if name == training else 0
+            self._disk.remove(name, state.drop_read(incoming, low_memory=True))
+        # A run that has just finished may still evaluate its models, so it goes last.
+        idle_since = time.monotonic() - IDLE_S
+        others = [
+            (state.used_at >= idle_since, state.checkpointed, state.used_at, name)
+            for name, state in self._trainings.items()
+            if name != training and not state.attached
+            if state.finished or state.used_at < idle_since
+        ]
+        # Final models go last: nodes that were away when a run ended may ask for them.
+        for keep_final in (True, False):
+            for *_, name in sorted(others):
+                if name in self._trainings and not self._fits(nbytes):
+                    self._evict(name, keep_final)
+
+    def _evict(self, training: str, keep_final: bool) -> None:
+        state = self._trainings[training]
+        dropped = state.drop_models(keep_final)
+        if state.checkpointed and self.store is not None:
+            state.is_loaded = False
+            return
+        if state.checkpointed and any(id.round for id in dropped):
+            text = (
+                "gossip peer: dropped the models of training %s to free memory, so its checkpoint "
+                "cannot be resumed with them. To keep such models, start the peer with --store DIR."
+            )
+            log.warning(text, training)
+        self._disk.remove(training, dropped)
+        if not state.ids():
+            self.close_training(training)
+
     def _reserve(self, training: str, nbytes: int, round: int) -> Reservation:
-        """Reserve ``nbytes``; delete unneeded models, and then other trainings, to make room."""
-        if not self._fits(nbytes):
-            for name, state in self._trainings.items():
-                incoming = round if name == training else 0
-                self._disk.remove(name, state.drop_read(incoming, low_memory=True))
-            # Only if that was not enough: a training that is deleted cannot be resumed any more. A
-            # run that has just finished may still evaluate its models, so it goes last.
-            idle_since = time.monotonic() - IDLE_S
-            others = [
-                (state.used_at >= idle_since, state.used_at, name)
-                for name, state in self._trainings.items()
-                if name != training and not state.attached
-                if state.finished or state.used_at < idle_since
-            ]
-            # Final models go last: nodes that were away when a run ended may ask for them.
-            for keep_final in (True, False):
-                for _, _, name in sorted(others):
-                    idle = self._trainings.get(name)
-                    if idle is None or self._fits(nbytes):
-                        continue
-                    self._disk.remove(name, idle.drop_models(keep_final))
-                    if not idle.ids():
-                        self.close_training(name)
+        """Reserve ``nbytes``, after making room for them."""
+        self._make_room(training, nbytes, round)
         if not self._fits(nbytes):
             incoming_too = f" and is receiving {self._reserved} bytes" if self._reserved else ""
             other_runs = sum(s.nbytes for name, s in self._trainings.items() if name != training)

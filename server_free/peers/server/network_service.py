@@ -260,10 +260,11 @@ class Admission:
         self._service, self._mailbox = service, service.mailbox
         self._request, self._context = request, context
         if request.protocol != WIRE_VERSION:
+            older = "the reader" if request.protocol < WIRE_VERSION else "this peer"
             raise Refused(
                 grpc.StatusCode.FAILED_PRECONDITION,
                 f"this peer uses protocol {WIRE_VERSION} (flwr-gossip {plugin_version()}), the "
-                f"request protocol {request.protocol}; install the same version on all nodes",
+                f"request protocol {request.protocol}; install the same version: upgrade {older}",
             )
         try:
             self._id = ModelId(request.id.round, request.id.slot, request.id.node)

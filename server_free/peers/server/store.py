@@ -3,13 +3,14 @@
 Each training has a folder with one file for its state and one for each model. Files are written
 under a temporary name and then renamed, so a crash never leaves half a file under a final name.
 Everything that is read back is verified by its CRC-32. A damaged file is skipped with a warning,
-and its model counts as missing.
+and its model counts as missing. Files of earlier releases are read as they are.
 """
 
 from __future__ import annotations
 
 import hashlib
 import os
+import re
 import shutil
 import stat
 import sys
@@ -27,14 +28,19 @@ from typing import Annotated, TypeVar
 import msgspec
 
 from ...errors import PeerError, WireError
-from ...files import TEMPORARY, FolderInUse, FolderLock, private_folder, to_json, write_whole
+from ...files import (
+    FolderInUse,
+    FolderLock,
+    delete_unfinished,
+    private_folder,
+    to_json,
+    write_whole,
+)
 from ...logs import RateLimitedLog
+from ...migrations import STORE
 from ...model_files import read_model, to_parts
-from ..types import KEY_BYTES, ModelId
+from ..types import INITIAL, KEY_BYTES, ModelId
 from .training import StoredModel, TrainingState
-
-MAX_AGE_S = 7 * 24 * 3600.0
-"""A training in which nothing was written for this long is deleted."""
 
 RECORD = "training.json"
 MODEL = ".model"
@@ -54,10 +60,12 @@ class StoredTraining(msgspec.Struct, frozen=True):
     run_no: int
     segment_no: int
     recent: list[str]
+    checkpointed: bool
+    format: int = STORE.number
 
 
-_STATE = StoredTraining.__struct_fields__[1:]
-"""The fields that a ``TrainingState`` has too: all but the name."""
+_STATE = StoredTraining.__struct_fields__[1:-1]
+"""The fields that a ``TrainingState`` has too: all but the name and the format."""
 
 
 class _About(msgspec.Struct):
@@ -71,12 +79,12 @@ class _About(msgspec.Struct):
 
 @dataclass(frozen=True, slots=True)
 class Restored:
-    """A training from the store. Its models are read one at a time, as ``models`` is iterated."""
+    """A training from the store, without its models."""
 
     name: str
     state: TrainingState
     age_s: float
-    models: Iterator[StoredModel]
+    folder: Path
 
 
 class Store:
@@ -98,7 +106,7 @@ class Store:
         self._log = RateLimitedLog()
 
     def open(self) -> None:
-        """Lock the folder for this process, and delete old trainings.
+        """Lock the folder for this process, and delete the temporary files of a killed one.
 
         Raises
         ------
@@ -115,19 +123,11 @@ class Store:
                 f"store is {str(self.folder)!r}: {error}. Every peer needs a folder of its own"
             ) from None
         try:
-            self._clear()
+            for folder in self._folders():
+                delete_unfinished(folder)
         except BaseException:
             self.close()
             raise
-
-    def _clear(self) -> None:
-        """Delete the temporary files of a killed process, and old trainings."""
-        for left_over in self.folder.glob(f"*/*{TEMPORARY}"):
-            left_over.unlink(missing_ok=True)
-        for folder in self._folders():
-            if time.time() - _changed_at(folder) > MAX_AGE_S:
-                log.info("store: deleted an old training in %s", folder)
-                shutil.rmtree(folder, ignore_errors=True)
 
     def close(self) -> None:
         """Unlock the folder; does nothing if it is not locked."""
@@ -171,7 +171,10 @@ class Store:
             write_whole(folder / _name(stored.id), parts, durable=durable)
         except OSError as error:
             self._warn(f"a model of {stored.model.nbytes} bytes", error)
-            self.remove(training, [stored.id])  # an earlier run may have written another one
+            # An earlier run may have written another model under this id. But its initial arrays
+            # are the same, and its privacy count is better than none.
+            if stored.id != INITIAL and not stored.id.is_account:
+                self.remove(training, [stored.id])
 
     def remove(self, training: str, ids: Iterable[ModelId]) -> None:
         """Delete the files of models that have been dropped."""
@@ -201,7 +204,10 @@ class Store:
     # ----- reading
 
     def restored(self) -> Iterator[Restored]:
-        """Lock the store as :meth:`open` does, and yield its trainings, newest first."""
+        """Lock the store as :meth:`open` does, and yield its trainings, newest first.
+
+        Raises ``PeerError`` for files of a newer release, which this one might overwrite.
+        """
         self.open()
         now, found = time.time(), []
         for folder in self._folders():
@@ -210,15 +216,16 @@ class Store:
             if training is not None and self._folder_of(training.name) == folder:
                 state = TrainingState(**{field: getattr(training, field) for field in _STATE})
                 age_s = max(0.0, now - _changed_at(folder))
-                found.append(Restored(training.name, state, age_s, self.models(training.name)))
+                found.append(Restored(training.name, state, age_s, folder))
         yield from sorted(found, key=lambda restored: restored.age_s)
 
-    def models(self, training: str) -> Iterator[StoredModel]:
-        """Yield the models of a training; damaged files are logged and skipped.
+    def models(self, training: str, held: Iterable[ModelId] = ()) -> Iterator[StoredModel]:
+        """Yield the models of a training but the ``held`` ones; skip and log damaged files.
 
         Models of round 0 come first, then the newest rounds, because not all may fit into memory.
         """
-        paths = sorted(self._folder_of(training).glob(f"*{MODEL}"))
+        folder = self._folder_of(training)
+        paths = sorted(set(folder.glob(f"*{MODEL}")) - {folder / _name(id) for id in held})
         for path in sorted(paths, key=lambda path: _load_order(path.name)):
             stored = _read_or_skip(_read_stored, path)
             if stored is not None and _name(stored.id) == path.name:
@@ -236,7 +243,7 @@ class Store:
         """
         found = []
         for entry in os.scandir(self.folder):
-            if len(entry.name) == 32 and entry.is_dir(follow_symlinks=False):
+            if re.fullmatch("[0-9a-f]{32}", entry.name) and entry.is_dir(follow_symlinks=False):
                 about = entry.stat(follow_symlinks=False)
                 if about.st_uid == os.geteuid() and not stat.S_IMODE(about.st_mode) & 0o022:
                     found.append(Path(entry.path))
@@ -276,7 +283,8 @@ def _read_record(path: Path) -> StoredTraining:
     checksum, _, text = path.read_bytes().partition(b"\n")
     if checksum != f"{zlib.crc32(text):08x}".encode():
         raise WireError("it is damaged: its CRC-32 differs")
-    return msgspec.json.decode(text, type=StoredTraining)
+    record = msgspec.json.decode(text, type=dict)
+    return msgspec.convert(STORE.upgrade(record, record.get("format"), path), StoredTraining)
 
 
 def _read_stored(path: Path) -> StoredModel:

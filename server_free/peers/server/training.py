@@ -128,7 +128,9 @@ class TrainingState:
 
     ``segment_no`` counts the segments that began here, and ``recent`` has the names of the last
     ``KEPT_SEGMENTS`` of them. ``resumed`` is the last round of an earlier run that the current run
-    continues from, or 0, and ``run_no`` the number of runs before it.
+    continues from, or 0, and ``run_no`` the number of runs before it. If it is
+    ``checkpointed``, a later run may need its models. ``is_loaded`` is False if the store has
+    models that are not in memory.
     """
 
     key: bytes
@@ -137,6 +139,8 @@ class TrainingState:
     finished: bool = False
     resumed: int = 0
     run_no: int = 0
+    checkpointed: bool = False
+    is_loaded: bool = True
     segment_no: int = 0
     recent: list[str] = field(default_factory=list)
     used_at: float = field(default_factory=time.monotonic)  # when something last changed
@@ -152,7 +156,22 @@ class TrainingState:
         Models of later rounds are dropped, because the new run trains these rounds again. The
         others stay readable, and the new run may replace them. All that is known about clients,
         readers and missing nodes belongs to the old run and is cleared.
+
+        Raises ``PeerError`` if the run comes from an outdated copy of the checkpoint. It would find
+        no models, and drop those that the newest checkpoint needs.
         """
+        later = {
+            held.segment_no
+            for t, of_t in self._rounds.items()
+            if t > resumed
+            for held in of_t.values()
+        }
+        if resumed and resumed not in self._rounds and len(later) >= KEPT_SEGMENTS:
+            raise PeerError(
+                f"the checkpoint ends with round {resumed}, but its training went on to round "
+                f"{max(self._rounds)}, and the models of round {resumed} are gone. Resume from the "
+                "newest copy of the checkpoint"
+            )
         self.key, self.finished, self.resumed, self.run_no = key, False, resumed, run_no
         dropped = [
             id

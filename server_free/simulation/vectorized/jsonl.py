@@ -10,6 +10,7 @@ from pathlib import Path
 
 from ...errors import PlanError
 from ...files import FOR_ALL, write_whole
+from ...migrations import HISTORY
 
 Record = dict[str, float]
 """The measurements of one round: name -> value."""
@@ -41,17 +42,21 @@ def read_jsonl(path: str | os.PathLike[str]) -> list[Record]:
         If the file cannot be read or a line is not a record; the message names the line.
     """
     try:
-        lines = Path(path).read_text(encoding="utf-8").splitlines()
+        lines = Path(path).read_text(encoding="utf-8-sig").splitlines()
     except (OSError, UnicodeDecodeError) as error:
         reason = error.strerror if isinstance(error, OSError) else "it is not UTF-8 text"
         raise PlanError(f"{os.fspath(path)} cannot be read: {reason}.") from error
     history = []
     for number, line in enumerate(lines, start=1):
+        if not line.strip():
+            continue
         place = f"{os.fspath(path)} line {number}"
         try:
             record = json.loads(line)
         except ValueError:
             record = None
+        if isinstance(record, dict):
+            record = HISTORY.upgrade(record, record.pop("format", None), os.fspath(path))
         if not isinstance(record, dict) or "round" not in record:
             raise PlanError(f'{place} is {line[:60]!r}, allowed is a JSON object with a "round".')
         for name, value in record.items():

@@ -1,0 +1,35 @@
+"""Upgrades of a checkpoint's journal, as a list of its records."""
+
+from __future__ import annotations
+
+from .fields import Json, flat_plan, missing_models
+
+_METRICS = ("train_metrics_clientapp", "evaluate_metrics_clientapp", "evaluate_metrics_serverapp")
+_LATER_SETTINGS: Json = {
+    "algorithm": "d-sgd",
+    "options of the algorithm": {},
+    "robust": 0,
+    "max_epsilon": None,
+    "max_staleness": 0,
+    "private": [],
+}
+
+
+def journal_1_to_3(records: list[Json]) -> list[Json]:
+    """Add the settings that did not exist yet, and give each segment a type."""
+    head, *segments = (
+        one | ({"plan": flat_plan(one["plan"])} if "plan" in one else {}) for one in records
+    )
+    # Its peers have whole models only, where nodes would now ask for parts.
+    head |= {"format": 3, "run": _LATER_SETTINGS | head["run"], "whole_models": True}
+    for segment in segments:
+        segment["type"] = "segment"
+        segment["missing_models"] = missing_models(segment.pop("losses"))
+        segment["metrics"] = {name: segment.pop(name) for name in _METRICS}
+    return [head, *segments]
+
+
+def journal_3_to_4(records: list[Json]) -> list[Json]:
+    """State that models may be exchanged in parts, unless the step before has ruled it out."""
+    head, *others = records
+    return [{"whole_models": False} | head | {"format": 4}, *others]

@@ -1,0 +1,74 @@
+"""Upgrades of the files in a run folder."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from pathlib import Path
+
+from ..files import to_json
+from ..models import content_digest
+from .fields import MISSING_FIELDS, Json, flat_plan
+
+SavedModel = tuple[Path, dict[str, str]]
+"""A safetensors file and its metadata."""
+
+
+def config_1_to_2(config: Json) -> Json:
+    """Rename and flatten the plan."""
+    return config | {"plan_json": config["plan"] and flat_plan(config["plan"])}
+
+
+def rows_1_to_2(lines: list[bytes]) -> list[bytes]:
+    """Convert each row, and move the count of unlisted missing models into the end after it.
+
+    Rows of format 2 stay as they are, since a file outside its folder may have either format. So do
+    damaged lines, which the reader reports with their numbers.
+    """
+    upgraded = []
+    left_out = 0
+    for line in lines:
+        with suppress(LookupError, TypeError, ValueError, RecursionError):
+            row = json.loads(line)  # unlike msgspec, it reads the NaN that users' programs write
+            if row["kind"] == "losses-left-out":
+                left_out += row["count"]
+            elif row["kind"] == "end":
+                row.setdefault("missing_left_out", left_out)
+            line = _nested(row)
+        upgraded.append(line)
+    return upgraded
+
+
+def _nested(row: Json) -> bytes:
+    """Nest missing models and simulated rounds, and give the consensus distance its round."""
+    kind = row.pop("kind")
+    if kind == "loss":
+        row["kind"] = row["missing"]
+        kind = "missing-model"
+        row = {"missing": {name: row[name] for name in MISSING_FIELDS}}
+    elif kind == "simulated" and "record" not in row:
+        row = {"record": row}
+    elif kind == "segment" and row.get("consensus_distance") is not None:
+        row["consensus_distances"] = {row["last"]: row.pop("consensus_distance")}
+    return to_json({"kind": kind} | row)
+
+
+def model_number(saved: SavedModel) -> int:
+    """Return the format of a saved model that states none; 0 is that of run folder 1."""
+    _, metadata = saved
+    return 0 if metadata.keys() == {"round", "slots"} else 1
+
+
+def model_0_to_1(saved: SavedModel) -> SavedModel:
+    """Add the digest, and what the configuration beside the model says about its run."""
+    from safetensors.numpy import load_file
+
+    path, metadata = saved
+    config = json.loads(path.with_name("config.json").read_bytes())
+    return path, metadata | {
+        "strategy": config["strategy"]["name"],
+        "run": str(config["flower_run"] or ""),
+        "digest": content_digest(load_file(path)),
+        "metrics": "{}",
+        "saved": config["ended"] or config["started"],
+    }

@@ -1,0 +1,58 @@
+"""Upgrades of a peer's files: the record of a training, its models, and awaited final models."""
+
+from __future__ import annotations
+
+import json
+from base64 import b64encode
+
+import msgspec
+
+from ..models import TensorSpec
+from ..serialization import Chunk, EncodedModel, decode, encode
+from .fields import Json
+
+ModelFile = tuple[Json, tuple[Chunk, ...]]
+"""The header and the chunks of a model file."""
+
+
+def record_number(record: Json) -> int:
+    """Return the format of a ``training.json`` that states none."""
+    return 2 if "run_no" in record else 1
+
+
+def record_1_to_2(record: Json) -> Json:
+    """Write the key in Base64, and number the runs instead of listing their former keys.
+
+    Checkpoints of that time count no runs either, so the next one has number 1.
+    """
+    return record | {"key": b64encode(bytes.fromhex(record["key"])).decode(), "run_no": 0}
+
+
+def record_2_to_3(record: Json) -> Json:
+    """Keep the training for good: it is unknown whether a checkpoint needs its models."""
+    return record | {"checkpointed": True}
+
+
+def model_1_to_3(file: ModelFile) -> ModelFile:
+    """Move the compression and the missing models from hidden tensors into metadata."""
+    header, chunks = file
+    specs = tuple(TensorSpec(name, tuple(shape), dtype) for name, shape, dtype in header["tensors"])
+    arrays = dict(decode(EncodedModel(specs, header["nbytes"], chunks)))
+    metadata = {}
+    if (coding := arrays.pop("\x1ecoding", None)) is not None:
+        metadata["compression"] = coding.tobytes().decode()
+    if (losses := arrays.pop("\x1elosses", None)) is not None:
+        table = json.loads(losses.tobytes())
+        metadata["missing"] = json.dumps([table["texts"], table["rows"]])
+    about = dict(header["about"])
+    if "id" in about:
+        about["id"] = dict(zip(("round", "slot", "node"), about["id"], strict=True))
+    model = encode(arrays)
+    tensors = msgspec.to_builtins(model.tensors)
+    new = {"about": about, "tensors": tensors, "metadata": metadata, "nbytes": model.nbytes}
+    return new, tuple(model.chunks)
+
+
+def awaited_1_to_2(awaited: Json) -> Json:
+    """Claim no checkpoint. A peer that has the training knows better, and keeps what it knows."""
+    return awaited | {"context": awaited["context"] | {"checkpointed": False}}

@@ -1,0 +1,79 @@
+"""A run in a single JSONL file, by which results of other programs take part in a report.
+
+An optional first row of kind "config" describes the run. The others are those of :mod:`.rows`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from ..errors import PlanError, RunError
+from ..files import read_text
+from ..messages import Count
+from ..migrations import RUN_ROWS
+from .reader import Run, RunConfig, parse_rows, sorted_rows
+from .rows import SegmentRow
+
+_MAX_BYTES = 1 << 30
+
+
+class _Description(msgspec.Struct):
+    format: int | None = None
+    version: str | float = ""
+    runtime: str = "unknown"
+    strategy: str | dict[str, Any] | None = None
+    num_nodes: Count = 0
+    num_slots: Count = 0
+    num_rounds: Count = 0
+    parameters: Count = 0
+    model_bytes: Count = 0
+
+
+def read_single_file(path: Path) -> Run:
+    """Return the run in a file; raises ``RunError``, which names the line, if it is invalid.
+
+    Without rows about segments, its traffic is computed: two models for each local update.
+    """
+    try:
+        lines = read_text(path, _MAX_BYTES).encode().splitlines()
+        first = msgspec.json.decode(next(filter(bytes.strip, lines), b"{}"), type=dict)
+    except PlanError as error:
+        raise RunError(str(error)) from None
+    except (msgspec.MsgspecError, RecursionError):
+        first = {}  # a row with NaN, or a mistake that is reported with the other rows
+    try:
+        given = msgspec.convert(first if first.get("kind") == "config" else {}, _Description)
+    except msgspec.ValidationError as error:
+        raise RunError(f'{path} has an invalid row of kind "config": {error}.') from None
+    rows = parse_rows(RUN_ROWS.upgrade(lines, given.format, path, given.version), path)
+    if not rows:
+        raise RunError(f'{path} has no metrics: write a row of kind "evaluation" for each round.')
+    strategy = given.strategy or "FedAvg"
+    config = RunConfig(
+        version=str(given.version),
+        training="",
+        flower_run=None,
+        runtime=given.runtime,
+        strategy={"name": strategy} if isinstance(strategy, str) else strategy,
+        num_nodes=given.num_nodes,
+        num_slots=given.num_slots or given.num_nodes,
+        num_rounds=given.num_rounds,
+        plan_json="",
+        nodes=(),
+        parameters=given.parameters,
+        model_bytes=given.model_bytes,
+        started="",
+        status="finished",
+    )
+    run = sorted_rows(path, config, rows)
+    last = max(getattr(row, "round", 0) for row in rows)
+    traffic = 2 * config.model_bytes * config.num_slots * last
+    if run.segments or not traffic:
+        return run
+    live = max(config.num_nodes, config.num_slots)
+    whole = SegmentRow(1, last, run.seconds, live, bytes_through_server=traffic)
+    return replace(run, segments=(whole,))
