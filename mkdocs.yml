@@ -64,11 +64,13 @@ nav:
       - Compress models: codecs.md
       - Watch a run: watch.md
       - Read the report: report.md
+      - Upgrade: upgrade.md
   - Look up:
       - Strategies and options: strategies.md
       - Topologies: topologies.md
       - FAQ: faq.md
   - Reference:
+      - Public names: reference/imports.md
       - Strategies and clients: reference/strategies.md
       - Topologies and schedules: reference/topologies.md
       - Simulation: reference/simulation.md
