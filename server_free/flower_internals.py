@@ -9,7 +9,8 @@ break it. docs/architecture.md lists the files that also depend on how Flower be
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import lru_cache
 from inspect import getclosurevars
@@ -47,6 +48,7 @@ __all__ = [
     "RequestMessage",
     "Run",
     "Template",
+    "announced_replies",
     "content_bytes",
     "find_placement",
     "flatten_dict",
@@ -97,6 +99,33 @@ def unavailable(message: Message, reason: str = "the node is offline") -> Messag
     Up to Flower 1.42, the SuperLink creates the same reply itself.
     """
     return Message(Error(ErrorCode.NODE_UNAVAILABLE, reason), reply_to=message)
+
+
+@contextmanager
+def announced_replies(grid: Grid) -> Iterator[set[str]]:
+    """Collect the ids of the messages whose replies the SuperLink announces during the block.
+
+    Flower's grid first gets a list of replies, and then their contents. If the upload of one broke,
+    Flower 1.43 drops it and logs only its own id, so nothing but that list tells which message it
+    answers. The set stays empty for a grid without a SuperLink.
+    """
+    announced: set[str] = set()
+    client: Any = getattr(grid, "_runtime_client", None)
+    pull = getattr(client, "PullMessages", None)
+    if pull is None:
+        yield announced
+        return
+
+    def observed(*args: Any, **kwargs: Any) -> Any:
+        response = pull(*args, **kwargs)
+        announced.update(reply.metadata.reply_to_message_id for reply in response.messages_list)
+        return response
+
+    client.PullMessages = observed
+    try:
+        yield announced
+    finally:
+        client.PullMessages = pull
 
 
 @dataclass(frozen=True, slots=True)

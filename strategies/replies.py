@@ -19,7 +19,7 @@ from flwr.serverapp import Grid
 from numpy.typing import NDArray
 
 from ..server_free.errors import GossipError, ModError, PlanError, one_line
-from ..server_free.flower_internals import from_record, unavailable
+from ..server_free.flower_internals import announced_replies, from_record, unavailable
 from ..server_free.logs import brief, log
 from ..server_free.messages import (
     RECORD,
@@ -43,13 +43,16 @@ _ONLINE_CHECK_S = 1.0
 _MOST_LINES, _MOST_CHARACTERS = 12, 300
 """Limits of a node's traceback in the log: lines, and characters per line."""
 
+_BROKEN_UPLOAD = "the upload of its reply to the SuperLink did not finish"
+
 
 @dataclass(slots=True)
 class PendingMessages:
     """Messages without a reply, by message id.
 
-    A node that goes offline counts as having replied with an error, so that the run does not wait
-    for it. Up to Flower 1.42 the SuperLink creates that reply; for later releases, this class does.
+    A node that goes offline, or whose reply is lost in the upload, counts as having replied with an
+    error, so that the run does not wait for it. Up to release 1.42, Flower creates that reply; for
+    later releases, this class does.
     """
 
     grid: Grid
@@ -105,10 +108,19 @@ class PendingMessages:
 
     def _take(self, message_ids: Iterable[str]) -> list[Message]:
         wanted = list(message_ids)
-        replies = list(self.grid.pull_messages(wanted)) if wanted else []
-        for reply in replies:
-            self.messages.pop(reply.metadata.reply_to_message_id, None)
-        return replies
+        if not wanted:
+            return []
+        with announced_replies(self.grid) as announced:
+            pulled = list(self.grid.pull_messages(wanted))
+        replies = []
+        for reply in pulled:
+            message = self.messages.pop(reply.metadata.reply_to_message_id, None)
+            if message is not None and reply.has_error():
+                # Flower's own errors name the SuperLink as their sender, not the node.
+                reply = Message(reply.error, reply_to=message)
+            replies.append(reply)
+        lost = sorted(i for i in announced if i in self.messages)
+        return replies + [unavailable(self.messages.pop(i), _BROKEN_UPLOAD) for i in lost]
 
 
 @dataclass(frozen=True, slots=True)

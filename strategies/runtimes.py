@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 from ..server_free.errors import PlanError, RosterError
 from ..server_free.models import Model, num_bytes
+from ..server_free.platforms import check_peers_can_run, machine_bytes
 from ..server_free.runs.display import size_text
 from .joining import Member
 
@@ -118,7 +119,7 @@ def open_runtime(
         yield Runtime("deployment", sequential=False)
         return
     # The shared peer holds all models, so its limit is the machine's memory.
-    max_bytes = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    max_bytes = machine_bytes()
     _check_memory(num_slots, initial, max_bytes)
     shared: InProcessPeer | PeerProcess
     # Imported here, since a deployment does not need them, and only a simulation needs gRPC.
@@ -130,6 +131,7 @@ def open_runtime(
     else:
         from ..server_free.peers.server.subprocess import PeerProcess
 
+        check_peers_can_run("Flower's simulation of this strategy")
         kind, shared = "simulation", PeerProcess(max_bytes=max_bytes, store=store)
     with shared as host:
         host.open(training, key, resumed, run_no)

@@ -81,9 +81,9 @@ def add_to_node_config(options: Sequence[str], field: str, value: str, folder: s
     merged = f'{given.config} {field}="{value}"'.strip()
     known = [key for key, _ in PAIR.findall(given.config)]
     if given.config.endswith(".toml"):
-        text = Path(given.config).expanduser().read_text()
+        text = Path(given.config).expanduser().read_text("utf-8")
         known, merged = [*tomllib.loads(text)], os.path.join(folder, "node-config.toml")
-        Path(merged).write_text(f'{field}="{value}"\n{text}')
+        Path(merged).write_text(f'{field}="{value}"\n{text}', "utf-8")
     if field in known:
         raise ValueError(
             f"the node-config has {field} already, but flwr-gossip supernode starts its own peer. "

@@ -34,7 +34,7 @@ def serve_report(run: Callable[[], Path], port: int = PORT) -> ThreadingHTTPServ
                 self.send_error(404)
                 return
             if self.path == "/":
-                content = Path(__file__).with_name("live.html").read_text()
+                content = Path(__file__).with_name("live.html").read_text("utf-8")
             else:
                 try:
                     with drawing:

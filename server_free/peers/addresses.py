@@ -5,12 +5,13 @@ from __future__ import annotations
 import ipaddress
 import os
 import socket
+import sys
 from dataclasses import dataclass
 
 from ..errors import PeerError
 
-MAX_UNIX_PATH_BYTES = 107
-"""The limit on Linux: 108 bytes including the terminating zero. On macOS it is 104."""
+MAX_UNIX_PATH_BYTES = 107 if sys.platform == "linux" else 103
+"""Linux has room for 108 bytes, macOS and the BSDs for 104, including the terminating zero."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,6 @@ closed, so the system frees it even if the peer is killed.
 from __future__ import annotations
 
 import os
-import resource
 import secrets
 import stat
 from collections.abc import Iterable, Sequence
@@ -36,6 +35,8 @@ class SharedFiles:
     """
 
     def __init__(self, base: str | None = None) -> None:
+        import resource  # not at the top: Windows lacks it, and in-process runs import this module
+
         self._folder = TemporaryFolder(base or (MEMORY if os.access(MEMORY, os.W_OK) else None))
         soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         # Each model keeps a file open; connections and the store need descriptors as well.

@@ -67,7 +67,10 @@ def draw(readings: Sequence[Reading], metric: str, axis: str, width: float) -> F
     for y, x, name, color in sorted(ends, reverse=True):
         above = min(y, above - (high - low) / 16)  # labels must not overlap
         text = f"\N{NO-BREAK SPACE}{name}"
-        axes.text(x, above, text, color=color, va="center", weight=700, size=11, parse_math=False)
+        # Not a numeric weight, which matplotlib up to 3.10.5 cannot write to SVG.
+        axes.text(
+            x, above, text, color=color, va="center", weight="bold", size=11, parse_math=False
+        )
     return figure
 
 

@@ -58,7 +58,7 @@ def page(readings: Sequence[Reading]) -> str:
         autoescape=True, trim_blocks=True, lstrip_blocks=True, undefined=ChainableUndefined
     )
     environment.filters |= {"megabytes": _megabytes, "number": verdicts.number}
-    template = environment.from_string(Path(__file__).with_name("page.html").read_text())
+    template = environment.from_string(Path(__file__).with_name("page.html").read_text("utf-8"))
     return template.render(
         about=_about,
         axes=axes,

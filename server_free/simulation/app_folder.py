@@ -73,7 +73,7 @@ def app_table(folder: Path) -> Mapping[str, Any]:
     """Return ``[tool.flwr.app]`` of the app's pyproject.toml; raise ``PlanError`` without it."""
     file = folder / "pyproject.toml"
     try:
-        content = tomllib.loads(file.read_text())
+        content = tomllib.loads(file.read_text("utf-8"))
     except OSError as error:
         raise PlanError(f"{file}: {error.strerror}; give the folder of a Flower app.") from error
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:

@@ -23,6 +23,10 @@ from ..validation import check_int
 _SERVER_NODE_ID = 1
 FIRST_NODE_ID = 1000
 
+_FROZEN_BY_PYTHON = 2000
+"""Python 3.12 counts its few hundred immortal objects as frozen. A call of ``gc.freeze`` freezes
+about 5,000 even before the first import."""
+
 
 class InProcessGrid(Grid):
     """Runs an unchanged ClientApp for many virtual nodes in this process.
@@ -141,9 +145,25 @@ class InProcessGrid(Grid):
             ids.append(identifier)
         return ids
 
-    def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:
-        """Return the replies that are ready; each is returned only once."""
-        ready = [i for i in message_ids if i in self._pending and self._pending[i].done()]
+    def pull_messages(
+        self,
+        reply_to_message_ids: Iterable[str] | None = None,
+        *,
+        message_ids: Iterable[str] | None = None,
+    ) -> Iterable[Message]:
+        """Return the replies to these messages, by default to all, that are ready; each only once.
+
+        ``message_ids`` is the name of the same argument up to Flower 1.42.
+        """
+        if reply_to_message_ids is not None and message_ids is not None:
+            raise TypeError("reply_to_message_ids and message_ids mean the same: give only one.")
+        wanted = reply_to_message_ids if message_ids is None else message_ids
+        return self._pull(None if wanted is None else list(wanted))
+
+    def _pull(self, wanted: list[str] | None) -> list[Message]:
+        if wanted is None:
+            wanted = list(self._pending)
+        ready = [i for i in wanted if i in self._pending and self._pending[i].done()]
         return [self._pending.pop(identifier).result() for identifier in ready]
 
     def send_and_receive(
@@ -254,7 +274,7 @@ class _ProcessState:
                 return
             self._identity = set_task_identity((1, 1, _SERVER_NODE_ID))
             # If other code has frozen objects, leave freezing and unfreezing to it.
-            self._froze = not gc.get_freeze_count()
+            self._froze = gc.get_freeze_count() <= _FROZEN_BY_PYTHON
             if self._froze:
                 gc.collect()
                 gc.freeze()

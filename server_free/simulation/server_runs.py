@@ -192,9 +192,9 @@ class RecordingGrid(InProcessGrid):
         """Hand the messages to the clients."""
         return super().push_messages(map(self._sent, messages))
 
-    def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:
+    def pull_messages(self, *args: Any, **kwargs: Any) -> Iterable[Message]:
         """Return the replies that are ready; each is returned only once."""
-        replies = list(super().pull_messages(message_ids))
+        replies = list(super().pull_messages(*args, **kwargs))
         if self.recorder:
             for reply in replies:
                 self.recorder.received(reply)

@@ -33,6 +33,7 @@ from ..models import Model, ReadOnlyModel, metadata_of, signature
 from ..peers.in_process_peer import InProcessPeer
 from ..peers.server.mailbox import Mailbox
 from ..peers.types import Absent, Answer, ModelId, NotReady, Ready
+from ..platforms import machine_bytes
 from ..serialization import ModelBuffer, SharedModel, encoded_bytes
 from .in_process import FIRST_NODE_ID, InProcessGrid
 
@@ -153,7 +154,7 @@ class Shard:
         self._ends = ends
         self._grid = InProcessGrid(client_app, ends[-1], progress=False, **options)
         nodes = range(ends[number - 1] if number else 0, ends[number])
-        self._mailbox = ShardMailbox(nodes, _machine_bytes(), self._ask)
+        self._mailbox = ShardMailbox(nodes, machine_bytes(), self._ask)
         self._peer = InProcessPeer()
         self._peer.mailbox = self._mailbox
         self._peer.address = self._peer.local_address = address
@@ -330,9 +331,11 @@ class ShardedGrid(InProcessGrid):
             worker.arriving += [export for owner, export in exports if owner is not worker]
         return ids
 
-    def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:
+    def _pull(self, wanted: list[str] | None) -> list[Message]:
         """Return the replies that are ready; wait up to half a second for the first one."""
-        wanted = list(message_ids)
+        if wanted is None:
+            sent = (message for _, messages in self._calls.values() for message in messages)
+            wanted = [*self._replies, *(message.metadata.message_id for message in sent)]
         if not any(identifier in self._replies for identifier in wanted):
             self._receive()
         return [self._replies.pop(i) for i in wanted if i in self._replies]
@@ -463,7 +466,3 @@ def _num_shards(wanted: int | None, num_nodes: int, cpus: float, gpus: float) ->
             f"which each shard takes {cpus:g} and {gpus:g}."
         )
     return wanted
-
-
-def _machine_bytes() -> int:
-    return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")

@@ -33,9 +33,9 @@ class CountingGrid(Grid):
         """Send messages and return their ids."""
         return self.grid.push_messages(self._sent(messages))
 
-    def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:
-        """Return the replies that have arrived."""
-        return self._received(self.grid.pull_messages(message_ids))
+    def pull_messages(self, *args: Any, **kwargs: Any) -> Iterable[Message]:
+        """Return the replies that have arrived; the arguments differ between Flower's releases."""
+        return self._received(self.grid.pull_messages(*args, **kwargs))
 
     def send_and_receive(
         self, messages: Iterable[Message], *, timeout: float | None = None

@@ -13,6 +13,7 @@ from types import TracebackType
 from typing import Protocol, Self
 
 from ...models import Model
+from ...platforms import check_peers_can_run
 from ...reachability import Unreachable
 from ..types import FetchTimeouts, Missing, ModelId, PeerInfo, RunContext, Traffic
 
@@ -130,6 +131,7 @@ def connect(
         from ..in_process_peer import InProcessPeerClient
 
         return InProcessPeerClient(local, context)
+    check_peers_can_run(f"a client of the peer at {local!r}")
     from .link import GrpcPeerClient
 
     return GrpcPeerClient(local, context, timeout_s=timeout_s, return_s=return_s)
@@ -141,6 +143,7 @@ def describe(local: str, *, timeout_s: float = 10.0) -> PeerInfo:
         from ..in_process_peer import find_host
 
         return find_host(local).info
+    check_peers_can_run(f"a client of the peer at {local!r}")
     from .link import describe_peer
 
     return describe_peer(local, timeout_s=timeout_s)

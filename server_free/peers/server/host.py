@@ -7,7 +7,6 @@ mailbox, so only clients on this machine can reach it.
 from __future__ import annotations
 
 import os
-import tempfile
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, Self
@@ -19,9 +18,16 @@ from ...errors import PeerError
 from ...files import TemporaryFolder, private_folder
 from ...messages import plugin_version
 from ...models import Model
+from ...platforms import check_peers_can_run
 from ...serialization import ModelBuffer, encode
 from .. import peer_pb2 as pb
-from ..addresses import HostPort, check_can_listen, check_unix_path, parse_host_port
+from ..addresses import (
+    MAX_UNIX_PATH_BYTES,
+    HostPort,
+    check_can_listen,
+    check_unix_path,
+    parse_host_port,
+)
 from ..event_loop import LoopThread
 from ..late_models import LateModels
 from ..shared_memory import SharedFiles
@@ -131,6 +137,7 @@ class PeerHost(BaseHost):
         From :meth:`start`, if the store's folder cannot be used.
     PeerError
         From :meth:`start`, if it cannot listen on an address or another peer uses the store.
+        On Windows, always.
     """
 
     def __init__(
@@ -144,6 +151,7 @@ class PeerHost(BaseHost):
         metrics: str | None = None,
         save_models: str | None = None,
     ) -> None:
+        check_peers_can_run("a peer")
         super().__init__(max_bytes, LIMIT_HINT, store)
         self._listen = parse_host_port(listen, "listen")
         self._advertise = _advertised(self._listen, advertise)
@@ -288,8 +296,10 @@ class PeerHost(BaseHost):
     def _local_target(self) -> str:
         if self._local is None:
             # Some systems have a temporary folder with so long a path that no socket fits in.
-            too_long = len(os.fsencode(tempfile.gettempdir())) > 70
-            folder = TemporaryFolder("/tmp" if too_long else None)
+            folder = TemporaryFolder()
+            if len(os.fsencode(folder.path / "peer.sock")) > MAX_UNIX_PATH_BYTES:
+                folder.close()
+                folder = TemporaryFolder("/tmp")
             self._files.callback(folder.close)
             return f"unix:{folder.path}/peer.sock"
         if self._local.startswith("unix:"):

@@ -7,7 +7,6 @@ docs/security-peers.md lists them.
 from __future__ import annotations
 
 import asyncio
-import resource
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from typing import Any
 
@@ -47,6 +46,8 @@ def max_connections() -> int:
 
     Without the reserve, many connections would leave none for models in files and for the store.
     """
+    import resource  # not at the top: Windows lacks it, and in-process runs import this module
+
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return MAX_CONNECTIONS if soft < 0 else min(MAX_CONNECTIONS, max(1, soft // 2))
 
@@ -57,10 +58,16 @@ def allow_more_files() -> None:
     Many systems give a process 1024 at first. A few hundred idle connections of a stranger would
     then keep the members of a run out.
     """
+    import resource
+
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = MAX_FILES if hard == resource.RLIM_INFINITY else min(MAX_FILES, hard)
-    if soft != resource.RLIM_INFINITY and soft < wanted:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+    while soft != resource.RLIM_INFINITY and soft < wanted:
+        try:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+            return
+        except (ValueError, OSError):  # macOS reports no hard limit, but may allow only 10,240
+            wanted //= 2
 
 
 def network_options() -> tuple[tuple[str, int], ...]:

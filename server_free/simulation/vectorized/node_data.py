@@ -173,7 +173,7 @@ def as_tensor(values: ArrayOrTensor) -> Tensor:
     if isinstance(values, Tensor):
         return values.detach()
     try:
-        return torch.from_numpy(np.array(values, order="C", copy=None))
+        return torch.from_numpy(np.asarray(values, order="C"))
     except (TypeError, ValueError) as error:
         raise PlanError(
             f"{type(values).__name__} cannot be converted to a tensor; allowed are tensors and "

@@ -1,0 +1,31 @@
+"""Differences between operating systems.
+
+Windows lacks the module ``resource`` and many functions of ``os``. A run in one process does
+without them; peers that use gRPC do not.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+
+from .errors import PeerError
+
+
+def machine_bytes() -> int:
+    """Return the size of this machine's memory, or ``sys.maxsize`` if the system does not tell."""
+    if not hasattr(os, "sysconf"):
+        return sys.maxsize
+    return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+
+
+def check_peers_can_run(what: str) -> None:
+    """Raise ``PeerError``, which names ``what``, on a system without POSIX.
+
+    Only the owner and the mode of its socket and files keep other users from writing to a peer.
+    """
+    if not hasattr(os, "geteuid"):
+        raise PeerError(
+            f"{what} needs Unix sockets and file permissions, which Windows lacks. Use Linux, or "
+            "simulate in one process: flwr-gossip simulate APP --nodes N"
+        )
