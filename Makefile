@@ -1,6 +1,6 @@
 # make demo     train a Flower project without a server
-# make test     run the tests in four processes (ARGS="-k ring" passes options to pytest, and
-#               ARGS="-n 0" uses one process)
+# make test     run all but the slow tests; make test-all runs those too. ARGS passes options to
+#               pytest: "-k ring" or a path selects tests, slow or not, and "-n 0" uses one process.
 #
 # Both create .venv if it is missing. For another Python: make PYTHON=/path/to/python3.12 test
 
@@ -15,9 +15,11 @@ ARGS ?=
 BENCHMARKS := codecs deployment faults fuzz_peer hospitals hostile import_time in_process peer_throughput \
     robust segment_round simulator soak stragglers topology_scale
 
-# More processes than two cores, since many tests wait. A file's tests share what it started, and
-# the files begin in the order of tests/conftest.py.
-PARALLEL := -n 4 --dist loadfile --no-loadscope-reorder
+# More processes than two cores, since many tests wait. tests/conftest.py groups and orders them.
+PYTEST := -m pytest -q --durations=10 -n 4 --dist loadgroup --no-loadscope-reorder
+
+# The tests start hundreds of processes, and each would compile the same modules again.
+unexport PYTHONDONTWRITEBYTECODE
 
 # make test-flower installs another release of Flower into a folder of .venv, which overrides the
 # one in .venv.
@@ -30,13 +32,14 @@ FLOWER_TESTS := $(addprefix tests/integration/test_, deployment.py simulation.py
 TYPES := build/types
 WHEELS := build/wheels
 
-.PHONY: help demo deploy-demo test test-flower bench reproduce docs lint format types release install clean \
-    distclean
+.PHONY: help demo deploy-demo test test-all test-flower bench reproduce docs lint format types release \
+    install clean distclean
 
 help:
 	@echo "make demo         train without a server in Flower's simulation, print a table"
 	@echo "make deploy-demo  run the same app on a real SuperLink, 4 SuperNodes and 4 peers"
-	@echo "make test         run the tests"
+	@echo "make test         run all but the slow tests, in at most five minutes"
+	@echo "make test-all     run all tests"
 	@echo "make test-flower  test with another release of Flower (VERSION=1.38.0)"
 	@echo "make lint         check the code with ruff and mypy"
 	@echo "make format       format the code and fix simple problems"
@@ -53,7 +56,10 @@ deploy-demo: $(STAMP)
 	@$(BIN)/python examples/deploy_demo.py $(ARGS)
 
 test: $(STAMP)
-	@OMP_NUM_THREADS=1 $(BIN)/python -m pytest -q --durations=10 $(PARALLEL) $(ARGS)
+	@OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) --quick $(ARGS)
+
+test-all: $(STAMP)
+	@OMP_NUM_THREADS=1 $(BIN)/python $(PYTEST) $(ARGS)
 
 ifneq ($(filter test-flower,$(MAKECMDGOALS)),)
 ifneq ($(words $(VERSION)),1)
@@ -63,8 +69,7 @@ endif
 
 test-flower: $(FLOWER)/.installed
 	@$(FLOWER)/bin/flwr --version
-	@OMP_NUM_THREADS=1 $(FLOWER)/bin/python -m pytest -q --durations=10 $(PARALLEL) $(ARGS) \
-	    $(FLOWER_TESTS)
+	@OMP_NUM_THREADS=1 $(FLOWER)/bin/python $(PYTEST) $(ARGS) $(FLOWER_TESTS)
 
 $(FLOWER)/.installed: $(STAMP)
 	@rm -rf $(FLOWER)
@@ -105,7 +110,7 @@ format: $(STAMP)
 	@$(BIN)/ruff format .
 
 types: $(STAMP)
-	@rm -rf build
+	@rm -rf build/lib build/bdist.* $(TYPES) $(WHEELS)
 	@$(PIP) wheel -qq --disable-pip-version-check --no-deps --no-build-isolation -w $(WHEELS) .
 	@$(BIN)/python -m venv --without-pip $(TYPES)
 	@$(PIP) --python $(TYPES)/bin/python install -qq --disable-pip-version-check --no-deps \

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import copy
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -20,6 +21,7 @@ from numpy.typing import NDArray
 
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.flower_internals import from_record
+from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import GossipResult
 from flwr_gossip.strategies.strategy import Decentralized
@@ -153,3 +155,30 @@ def play(
     arrays = initial() if arrays is None else arrays
     with grid_type(app, num_nodes, **(grid or {})) as opened:
         return strategy.start(opened, arrays, num_rounds, **{"timeout": TIMEOUT_S, **start})
+
+
+@contextmanager
+def peers(number: int) -> Iterator[list[PeerHost]]:
+    """Run real peers on loopback."""
+    with ExitStack() as stack:
+        yield [stack.enter_context(PeerHost()) for _ in range(number)]
+
+
+def over_grpc(hosts: Sequence[PeerHost]) -> dict[str, Any]:
+    """Return the options of an ``InProcessGrid`` in which each node has a thread and a peer."""
+    return {
+        "max_workers": len(hosts),
+        "node_config": lambda node: {"gossip-peer": hosts[node].local_address},
+    }
+
+
+def deployed(
+    strategy: Decentralized,
+    hosts: Sequence[PeerHost],
+    calls: Calls | None,
+    rounds: int,
+    **app: Any,
+) -> GossipResult:
+    """Train ``quadratic_app(calls, **app)`` as in a deployment, with threads for SuperNodes."""
+    client = quadratic_app(calls, **app)
+    return play(strategy, client, len(hosts), rounds, initial("float64"), grid=over_grpc(hosts))

@@ -1,4 +1,4 @@
-"""Settings of all tests: their order, shared fixtures, and a temporary place for run folders."""
+"""Settings of all tests: selection, order, shared fixtures, and a place for run folders."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -21,6 +21,7 @@ from running_clock import RunningClock
 settings.register_profile("tests", deadline=None, max_examples=50)  # a busy machine may be slow
 settings.load_profile("tests")
 
+TESTS = Path(__file__).parent
 LONGEST_FIRST = (
     "integration/test_machines.py",
     "integration/test_secure_deployment.py",
@@ -36,11 +37,50 @@ LONGEST_FIRST = (
 alone at the end."""
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Move the files that take longest to the front."""
-    tests = Path(__file__).parent
-    rank = {tests / name: place for place, name in enumerate(LONGEST_FIRST)}
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--quick",
+        action="store_true",
+        help="leave out the slow tests, unless tests are selected by path, -k, -m or --lf",
+    )
+
+
+def pytest_configure() -> None:
+    """Speed up Flower's programs; see ``startup/sitecustomize.py``."""
+    paths = [str(TESTS / "startup"), os.environ.get("PYTHONPATH")]
+    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep the imported modules out of the garbage collector.
+
+    Otherwise it searches them many times during their import, and whenever an ``InProcessGrid``
+    opens, which takes longer than most of the runs in the tests.
+    """
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+@pytest.hookimpl(tryfirst=True)  # before xdist reads the groups
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Apply ``--quick``, move the longest files to the front, and group tests for the workers."""
+    by_path = config.args_source is config.ArgsSource.ARGS
+    by_option = any(config.getoption(name, None) for name in ("keyword", "markexpr", "lf"))
+    if config.getoption("quick") and not (by_path or by_option):
+        slow = [item for item in items if item.get_closest_marker("slow")]
+        config.hook.pytest_deselected(items=slow)
+        items[:] = [item for item in items if not item.get_closest_marker("slow")]
+    rank = {TESTS / name: place for place, name in enumerate(LONGEST_FIRST)}
     items.sort(key=lambda item: rank.get(item.path, len(rank)))
+    for item in items:
+        # A group runs in one worker, so its fixtures are set up once.
+        group = "simulation" if "simulation" in item.fixturenames else item.nodeid.split("::")[0]
+        item.add_marker(pytest.mark.xdist_group(group))
 
 
 @pytest.fixture
@@ -56,17 +96,6 @@ def patient_probes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give peers a minute to answer a probe, since ``running_clock`` does not affect this limit."""
     for name in ("link.PROBE_S", "probe.DIAGNOSE_S"):
         monkeypatch.setattr(f"flwr_gossip.server_free.peers.client.{name}", 60.0)
-
-
-@pytest.fixture(scope="session", autouse=True)
-def _modules_are_not_garbage() -> None:
-    """Keep the imported modules out of the garbage collector.
-
-    Otherwise each ``InProcessGrid`` searches all of them when it opens, which takes longer than
-    most of the runs in the tests.
-    """
-    gc.collect()
-    gc.freeze()
 
 
 @pytest.fixture(autouse=True)

@@ -109,6 +109,7 @@ print(strategies.__file__)
 
 
 @needs_git
+@pytest.mark.slow
 def test_the_wheel_runs_the_quickstart_where_there_is_no_repository(
     wheel: zipfile.ZipFile, tmp_path: Path
 ) -> None:
@@ -131,8 +132,8 @@ def installed(wheel: Path, folder: Path) -> Path:
     """
     venv.create(folder, with_pip=False)
     python = folder / "bin" / "python"
-    pip = [sys.executable, "-m", "pip", "--python", str(python), "install", "-qq", "--no-deps"]
-    subprocess.run([*pip, "--no-index", str(wheel)], check=True, timeout=250)
+    done = uv_pip(python, "install", "--no-deps", "--no-index", str(wheel))
+    assert done.returncode == 0, done.stderr
     (site,) = folder.glob("lib/python*/site-packages")
     roots = {str(Path(path)) for path in sys.path if path.endswith("site-packages")}
     (site / "packages.pth").write_text("\n".join(sorted(roots)) + "\n")
@@ -170,22 +171,23 @@ print(*(warning for warning in caught if "flwr_gossip" in str(warning)), sep="\\
 
 @needs_git
 @pytest.mark.timeout(1800)
+@pytest.mark.slow
 def test_the_wheel_goes_beside_the_newest_flower(wheel: zipfile.ZipFile, tmp_path: Path) -> None:
     """The environment already has the newest release of Flower, and no torch."""
     venv.create(tmp_path / "venv", with_pip=False)
     python = tmp_path / "venv" / "bin" / "python"
-    # Compiling all modules would take longer than the rest; Python compiles those that it imports.
-    flower = pip(python, "install", "--no-compile", "flwr", "scikit-learn")
+    flower = uv_pip(python, "install", "flwr", "scikit-learn")
     if flower.returncode != 0 and "CI" not in os.environ:
         pytest.skip(f"no Flower from a package index: {flower.stderr.splitlines()[-1]}")
     assert flower.returncode == 0, flower.stderr
     before = versions(python)
+    # With pip, as in the README. Python compiles the few modules that it imports.
     ours = pip(python, "install", "--no-compile", str(wheel.filename))
     assert ours.returncode == 0, ours.stderr
     after = versions(python)
     assert {name: after[name] for name in before} == before, "other packages were replaced"
-    check = pip(python, "check")
-    assert check.returncode == 0, check.stdout
+    check = uv_pip(python, "check")
+    assert check.returncode == 0, check.stderr
     imports = subprocess.run(
         [python, "-c", USER_IMPORTS], cwd=tmp_path, capture_output=True, text=True, timeout=250
     )
@@ -200,9 +202,15 @@ def pip(python: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, capture_output=True, text=True, timeout=800)
 
 
+def uv_pip(python: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
+    """Run ``uv pip``, which is much faster than pip, for the environment of ``python``."""
+    command = [sys.executable, "-m", "uv", "pip", *arguments, "--python", str(python)]
+    return subprocess.run(command, capture_output=True, text=True, timeout=800)
+
+
 def versions(python: Path) -> dict[str, str]:
     """Return the version of each package that is installed."""
-    listed = json.loads(pip(python, "list", "--format", "json").stdout)
+    listed = json.loads(uv_pip(python, "list", "--format", "json").stdout)
     return {package["name"]: package["version"] for package in listed}
 
 

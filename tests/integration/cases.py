@@ -14,6 +14,7 @@ import pytest
 from numpy.typing import NDArray
 from safetensors.numpy import load_file
 
+from apps import over_grpc, peers
 from coded import reference as coded_reference
 from flwr_gossip.server_free.algorithms import get_algorithm
 from flwr_gossip.server_free.messages import MissingModel
@@ -21,6 +22,7 @@ from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.runs.reader import read_run
 from flwr_gossip.server_free.schedules import AllActive, Teleport
 from flwr_gossip.server_free.searches import Search
+from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.server_free.topologies import from_spec
 from integration.app.gossip_cases.task import PROBE, initial, local_update, to_record, to_vector
 from local_flower import RunOutput, SuperLink, run_app
@@ -131,6 +133,19 @@ def play(
         {name: _outcome(folder, name, raw) for name, raw in raws.items() if "error" not in raw},
         {name: raw["error"] for name, raw in raws.items() if "error" in raw},
     )
+
+
+def play_in_threads(case: Case, num_nodes: int, folder: Path) -> Outcome:
+    """Run a case with real peers, but with threads of this process in place of SuperNodes."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.syspath_prepend(APP)
+        from gossip_cases import client_app, server_app
+    with (
+        peers(num_nodes) as hosts,
+        InProcessGrid(client_app.app, num_nodes, **over_grpc(hosts)) as grid,
+    ):
+        raw = server_app.play(asdict(case), grid, folder)
+    return _outcome(folder, case.name, json.loads(json.dumps(raw)))
 
 
 def _outcome(folder: Path, name: str, raw: dict[str, Any]) -> Outcome:

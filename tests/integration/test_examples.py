@@ -8,13 +8,13 @@ import shlex
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
-from local_flower import SuperLink, program_path, run_app, simulation_superlink
+from local_flower import SuperLink, program_path, run_app
 from source_tree import ROOT
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
@@ -36,9 +36,8 @@ class Played:
 
 
 @pytest.fixture(scope="module")
-def link() -> Iterator[SuperLink]:
-    with simulation_superlink(NODES) as link:
-        yield link
+def link(simulation: Callable[[int], SuperLink]) -> SuperLink:
+    return simulation(NODES)
 
 
 @pytest.fixture(scope="module")
@@ -63,6 +62,7 @@ def summaries(played: Played) -> dict[str, dict[str, float]]:
     return played.summaries
 
 
+@pytest.mark.slow
 def test_the_output_tells_fedavg_users_how_to_train_without_a_server(played: Played) -> None:
     """FedAvg with the mod is intended here, but usually somebody forgot to change the strategy."""
     before, fedavg = played.text.split("Starting FedAvg", 1)
@@ -70,6 +70,7 @@ def test_the_output_tells_fedavg_users_how_to_train_without_a_server(played: Pla
     assert "write strategy" not in before
 
 
+@pytest.mark.slow
 def test_the_quickstart_plays_every_strategy(summaries: dict[str, dict[str, float]]) -> None:
     assert tuple(summaries) == METHODS
     for name, summary in summaries.items():
@@ -82,6 +83,7 @@ def test_the_quickstart_plays_every_strategy(summaries: dict[str, dict[str, floa
         assert summaries[name]["accuracy-mean"] > max(0.2, summaries["alone"]["accuracy-mean"])
 
 
+@pytest.mark.slow
 def test_the_quickstart_shows_where_the_models_go(summaries: dict[str, dict[str, float]]) -> None:
     model = 4 * PARAMETERS
     through = {name: summary["bytes-through-server"] for name, summary in summaries.items()}
@@ -97,6 +99,7 @@ def test_the_quickstart_shows_where_the_models_go(summaries: dict[str, dict[str,
     assert between["teleportation"] >= model * LOCAL_UPDATES
 
 
+@pytest.mark.slow
 def test_a_forgotten_mod_is_named_in_one_line(link: SuperLink, tmp_path: Path) -> None:
     """Flower wraps the client's KeyError in the tracebacks of two processes. Our line has none."""
     app = tmp_path / "app"

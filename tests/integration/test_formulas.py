@@ -1,19 +1,26 @@
-"""Every algorithm gives the numbers of its formula, in Flower's simulation and on SuperNodes."""
+"""Every algorithm gives the numbers of its formula, with real peers and in Flower's runtimes.
+
+All cases run with threads and in Flower's simulation. SuperNodes start a process for each message,
+so there each algorithm runs once.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import re
+from collections.abc import Callable
 from dataclasses import replace
+from pathlib import Path
 
 import numpy as np
 import pytest
 
 from integration.app.gossip_cases.task import initial, local_update, to_vector
-from integration.cases import Case, Played, check_numbers, check_whole, play
-from local_flower import simulation_superlink, superlink, supernodes
+from integration.cases import Case, Outcome, check_numbers, check_whole, play, play_in_threads
+from local_flower import SuperLink, superlink, supernodes
+from local_processes import read
 from reference import dense
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(1500)]
+pytestmark = pytest.mark.timeout(1500)
 
 NODES, ROUNDS, FAILS_IN = 4, 6, 4
 MOVABLE = ("momentum", "gradient-tracking", "push-sum")
@@ -48,24 +55,25 @@ def with_fault(case: Case) -> Case:
 GOSSIP = [make_case(name) for name in (*MOVABLE, "exact-diffusion")]
 FAILING = [with_fault(case) for case in (*GOSSIP, *(make_case(name, 3) for name in MOVABLE))]
 ONE_SLOT = [make_case(name, 1) for name in MOVABLE]
+ONE_NODE = [replace(case, name=f"alone-{case.options['algorithm']}") for case in GOSSIP]
+CASES = [*FAILING, *ONE_SLOT, *ONE_NODE]
+ON_SUPERNODES = [
+    with_fault(make_case("momentum", 3)),
+    with_fault(make_case("gradient-tracking")),
+    with_fault(make_case("push-sum", 3)),
+    with_fault(make_case("exact-diffusion")),
+]
 
 
-def run(runtime: str, num_nodes: int, cases: Sequence[Case]) -> Played:
-    if runtime == "simulation":
-        with simulation_superlink(num_nodes) as link:
-            return play(link, cases, timeout_s=1200)
-    with superlink() as link, supernodes(link, num_nodes, peers=True):
-        return play(link, cases, timeout_s=1200)
+def num_nodes(case: Case) -> int:
+    return 1 if case in ONE_NODE else NODES
 
 
-@pytest.fixture(scope="module", params=["simulation", "deployment"])
-def played(request: pytest.FixtureRequest) -> Played:
-    return run(request.param, NODES, [*ONE_SLOT, *FAILING])
-
-
-@pytest.mark.parametrize("case", FAILING, ids=lambda case: case.name)
-def test_before_and_after_a_model_is_missing(played: Played, case: Case) -> None:
-    outcome = played.outcomes[case.name]
+def check(case: Case, outcome: Outcome) -> None:
+    """Compare all models with the formula, also those after a model was missing."""
+    if case not in FAILING:
+        check_whole(case, outcome, num_nodes(case))
+        return
     assert outcome.plan.algorithm.name == case.options["algorithm"]
     assert (1, FAILS_IN, 0) in outcome.missing
     assert {round for _, round in outcome.given} == set(range(1, ROUNDS + 1))
@@ -77,13 +85,35 @@ def test_before_and_after_a_model_is_missing(played: Played, case: Case) -> None
     assert np.abs(outcome.arrays - plain[outcome.raw["served"]].mean(axis=0)).max() > 1e-3
 
 
-@pytest.mark.parametrize("case", ONE_SLOT, ids=lambda case: case.name)
-def test_a_single_active_node(played: Played, case: Case) -> None:
-    check_whole(case, played.outcomes[case.name], NODES)
+@pytest.fixture(scope="module")
+def simulated(simulation: Callable[[int], SuperLink]) -> dict[str, Outcome]:
+    several = play(simulation(NODES), [*ONE_SLOT, *FAILING], timeout_s=700)
+    return several.outcomes | play(simulation(1), ONE_NODE, timeout_s=700).outcomes
 
 
-@pytest.mark.parametrize("runtime", ["simulation", "deployment"])
-def test_a_single_node(runtime: str) -> None:
-    outcomes = run(runtime, 1, GOSSIP).outcomes
-    for case in GOSSIP:
-        check_whole(case, outcomes[case.name], 1)
+@pytest.fixture(scope="module")
+def on_supernodes() -> dict[str, Outcome]:
+    with superlink() as link, supernodes(link, NODES, peers=True) as nodes:
+        others = re.findall(r"SuperNode ID: (\d+)", "".join(read(node.log) for node in nodes[1:]))
+        options = {**ONE_NODE[0].options, "min_available_nodes": 1}
+        alone = replace(ONE_NODE[0], options=options, hidden=tuple(map(int, others)))
+        return play(link, [*ON_SUPERNODES, alone], timeout_s=1200).outcomes
+
+
+@pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
+def test_with_threads(case: Case, tmp_path: Path) -> None:
+    check(case, play_in_threads(case, num_nodes(case), tmp_path))
+
+
+@pytest.mark.slow
+@pytest.mark.integration
+@pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
+def test_in_a_simulation(case: Case, simulated: dict[str, Outcome]) -> None:
+    check(case, simulated[case.name])
+
+
+@pytest.mark.slow
+@pytest.mark.integration
+@pytest.mark.parametrize("case", [*ON_SUPERNODES, ONE_NODE[0]], ids=lambda case: case.name)
+def test_on_supernodes(case: Case, on_supernodes: dict[str, Outcome]) -> None:
+    check(case, on_supernodes[case.name])

@@ -31,7 +31,7 @@ from machines import Machine, machines, why_not
 from reference import dense
 from source_tree import ROOT
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.integration, pytest.mark.timeout(900)]
 
 REASON = why_not()
 NODES, ROUNDS = 9, 8

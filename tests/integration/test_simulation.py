@@ -7,7 +7,7 @@ shared run resumes its training.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable
 from dataclasses import replace
 
 import numpy as np
@@ -25,10 +25,10 @@ from integration.cases import (
     play,
 )
 from integration.processes import server_app_killer
-from local_flower import simulation_superlink
+from local_flower import SuperLink
 from reference import dense
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.integration, pytest.mark.timeout(600)]
 
 NODES = 6
 """Not a power of two."""
@@ -77,16 +77,18 @@ FEDAVG = Case("fedavg", "fedavg", {"min_available_nodes": NODES}, rounds=2)
 
 
 @pytest.fixture(scope="module")
-def played(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Played]:
+def played(
+    tmp_path_factory: pytest.TempPathFactory, simulation: Callable[[int], SuperLink]
+) -> Played:
     folder = str(tmp_path_factory.mktemp("resumed") / "run")
     first = replace(RESUMED, options={**RESUMED.options, "checkpoint": folder})
     again = replace(RESUMED, options={**RESUMED.options, "resume": folder})
     killer = server_app_killer(f"[ROUND {KILLED_AFTER}/{RESUMED.rounds}]")
-    with simulation_superlink(NODES) as link:
-        killed = play(link, [first], timeout_s=200, on_line=killer, check=False)
-        assert not killed.run.completed
-        assert not killed.outcomes
-        yield play(link, [again, *WHOLE, FAILING, SEARCH, FEDAVG], timeout_s=300)
+    link = simulation(NODES)
+    killed = play(link, [first], timeout_s=200, on_line=killer, check=False)
+    assert not killed.run.completed
+    assert not killed.outcomes
+    return play(link, [again, *WHOLE, FAILING, SEARCH, FEDAVG], timeout_s=300)
 
 
 @pytest.mark.parametrize("case", WHOLE, ids=lambda case: case.name)

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -11,13 +10,23 @@ import numpy as np
 import pytest
 from flwr.app import Message
 
-from apps import SHAPES, Calls, Vector, initial, local_update, play, quadratic_app, to_vector
+from apps import (
+    SHAPES,
+    Calls,
+    Vector,
+    initial,
+    local_update,
+    over_grpc,
+    peers,
+    play,
+    quadratic_app,
+    to_vector,
+)
 from coded import reference
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.messages import RECORD, Measured
 from flwr_gossip.server_free.models import Model
 from flwr_gossip.server_free.peers import in_process_peer as memory
-from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import FetchTimeouts, Missing, ModelId
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, TeleportationSearch
@@ -105,19 +114,6 @@ def test_a_long_segment_sends_whole_copies_now_and_then() -> None:
     result, _ = run(strategy, 3, rounds=70, grid={"max_workers": 3})
     final = expected(strategy, result, 70)
     np.testing.assert_allclose(to_vector(result.arrays), final.mean(axis=0), **CLOSE)
-
-
-@contextmanager
-def peers(number: int) -> Iterator[list[PeerHost]]:
-    with ExitStack() as stack:
-        yield [stack.enter_context(PeerHost()) for _ in range(number)]
-
-
-def over_grpc(hosts: list[PeerHost]) -> dict[str, Any]:
-    return {
-        "max_workers": len(hosts),
-        "node_config": lambda node: {"gossip-peer": hosts[node].local_address},
-    }
 
 
 @pytest.mark.parametrize(

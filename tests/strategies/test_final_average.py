@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 from flwr.app import Message
 
-from apps import Calls, initial, local_update, play, quadratic_app, to_vector
+from apps import Calls, deployed, initial, local_update, play, quadratic_app, to_vector
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.simulation import InProcessGrid
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.usefixtures("running_clock")
 NODES, ROUNDS = 7, 6
 
 
-def deployed(strategy: Decentralized, calls: Calls, unreachable: int = -1) -> GossipResult:
+def train(strategy: Decentralized, calls: Calls, unreachable: int = -1) -> GossipResult:
     """Run with one peer per node; the others have a wrong address of one of them."""
     nobody = f"127.0.0.1:{free_port()}"
     with ExitStack() as stack:
@@ -34,12 +34,7 @@ def deployed(strategy: Decentralized, calls: Calls, unreachable: int = -1) -> Go
             stack.enter_context(PeerHost(advertise=nobody) if node == unreachable else PeerHost())
             for node in range(NODES)
         ]
-        grid = {
-            "max_workers": NODES,
-            "node_config": lambda node: {"gossip-peer": hosts[node].local_address},
-        }
-        app = quadratic_app(calls)
-        return play(strategy, app, NODES, ROUNDS, initial("float64"), grid=grid)
+        return deployed(strategy, hosts, calls, ROUNDS)
 
 
 def final(result: GossipResult) -> np.ndarray:
@@ -55,7 +50,7 @@ def final(result: GossipResult) -> np.ndarray:
 )
 def test_all_nodes_get_the_same_bytes(strategy: Decentralized) -> None:
     calls = Calls()
-    result = deployed(strategy, calls)
+    result = train(strategy, calls)
     assert not result.missing_models
     mean = to_vector(result.arrays)
     np.testing.assert_allclose(mean, final(result).mean(axis=0), rtol=1e-12, atol=1e-12)
@@ -67,7 +62,7 @@ def test_each_node_fetches_it_once() -> None:
     """Without it, each node would fetch the models of its two neighbours for the evaluation."""
     size = sum(array.numpy().nbytes for array in initial("float64").values())
     own, mean = (
-        deployed(Gossip("ring", final_average=final, evaluate_every=ROUNDS), Calls()).traffic
+        train(Gossip("ring", final_average=final, evaluate_every=ROUNDS), Calls()).traffic
         for final in (False, True)
     )
     saved = own.bytes_between_clients - mean.bytes_between_clients
@@ -90,7 +85,7 @@ def test_the_server_gets_a_single_model() -> None:
 def test_a_node_that_cannot_be_reached_does_not_keep_it_from_others() -> None:
     calls = Calls()
     strategy = Gossip("ring", peer_timeout=1.0, evaluate_every=ROUNDS)
-    result = deployed(strategy, calls, unreachable=1)
+    result = train(strategy, calls, unreachable=1)
     assert result.served_slots == (0, 2, 3, 4, 5, 6)
     mean = to_vector(result.arrays)
     np.testing.assert_allclose(mean, final(result)[[0, 2, 3, 4, 5, 6]].mean(axis=0), rtol=1e-12)

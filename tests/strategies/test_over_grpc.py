@@ -8,15 +8,23 @@ from __future__ import annotations
 
 import re
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable
+from contextlib import ExitStack
 from typing import Any
 
 import networkx as nx
 import numpy as np
 import pytest
 
-from apps import TIMEOUT_S, Calls, initial, local_update, play, quadratic_app, to_vector
+from apps import (
+    TIMEOUT_S,
+    Calls,
+    deployed,
+    initial,
+    local_update,
+    peers,
+    to_vector,
+)
 from flwr_gossip.server_free import parts
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.peers.server.host import PeerHost
@@ -37,24 +45,6 @@ DIRECTED = from_networkx(
         [*((i, (i + step) % NODES) for i in range(NODES) for step in (1, 2)), (0, 4), (0, 6)]
     )
 )
-
-
-@contextmanager
-def peers(number: int) -> Iterator[list[PeerHost]]:
-    with ExitStack() as stack:
-        yield [stack.enter_context(PeerHost()) for _ in range(number)]
-
-
-def deployed(
-    strategy: Decentralized, hosts: list[PeerHost], calls: Calls, rounds: int, **app: Any
-) -> GossipResult:
-    """Run with one thread and one peer per node."""
-    grid = {
-        "max_workers": len(hosts),
-        "node_config": lambda node: {"gossip-peer": hosts[node].local_address},
-    }
-    started = quadratic_app(calls, **app)
-    return play(strategy, started, len(hosts), rounds, initial("float64"), grid=grid)
 
 
 def expected(result: GossipResult, rounds: int) -> np.ndarray:

@@ -20,7 +20,7 @@ from flwr.clientapp.mod import LocalDpMod
 from flwr.clientapp.typing import ClientAppCallable, Mod
 from scipy.stats import norm
 
-from apps import Calls, initial, local_update, play, quadratic_app, to_vector
+from apps import Calls, initial, local_update, over_grpc, play, quadratic_app, to_vector
 from flwr_gossip.clients import gossip_mod, privacy
 from flwr_gossip.server_free.errors import CheckpointError, NoNodesLeft, PlanError
 from flwr_gossip.server_free.peers.server.host import PeerHost
@@ -177,10 +177,7 @@ def test_a_round_that_is_trained_again_after_a_death_counts_again(tmp_path: Path
             stack.enter_context(PeerHost(store=Store(tmp_path / str(node))))
             for node in range(NODES)
         ]
-        grid = {
-            "max_workers": NODES,
-            "node_config": lambda node: {"gossip-peer": hosts[node].local_address},
-        }
+        grid = over_grpc(hosts)
         app = noisy(local_dp(), calls=calls)
         with pytest.raises(KeyboardInterrupt):
             strategy = Gossip("ring", checkpoint=tmp_path / "saved", **options)
@@ -203,10 +200,7 @@ def test_a_resumed_run_warns_if_a_count_was_lost(
     app, options = noisy(reports(lambda _: OPACUS)), {"evaluate_every": 3, "folder": ""}
     with ExitStack() as stack:
         hosts = [stack.enter_context(PeerHost()) for _ in range(NODES)]
-        grid = {
-            "max_workers": NODES,
-            "node_config": lambda node: {"gossip-peer": hosts[node].local_address},
-        }
+        grid = over_grpc(hosts)
         with pytest.raises(KeyboardInterrupt):
             strategy = Gossip("ring", checkpoint=tmp_path, **options)
             play(strategy, app, NODES, 12, grid=grid, evaluate_fn=die)
@@ -284,10 +278,7 @@ def test_the_others_go_on(deployed: bool, tmp_path: Path) -> None:
                 stack.enter_context(PeerHost(save_models=str(tmp_path / str(node))))
                 for node in range(NODES)
             ]
-            grid = {
-                "max_workers": NODES,
-                "node_config": lambda node: {"gossip-peer": hosts[node].local_address},
-            }
+            grid = over_grpc(hosts)
         result = play(strategy, app, NODES, 20, initial("float64"), grid=grid)
     assert not result.failures and not result.missing_models
     assert result.without_budget == set(allowed)

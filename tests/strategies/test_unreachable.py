@@ -12,12 +12,11 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import pytest
 
-from apps import Calls, initial, local_update, play, quadratic_app, to_vector
+from apps import Calls, deployed, initial, local_update, play, quadratic_app, to_vector
 from flwr_gossip.server_free.errors import PeerUnreachable, PlanError
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.server.host import PeerHost
@@ -59,17 +58,6 @@ def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[PeerHost]]:
         ]
 
 
-def deployed(
-    strategy: Decentralized, hosts: list[PeerHost], calls: Calls | None = None, rounds: int = ROUNDS
-) -> GossipResult:
-    grid: dict[str, Any] = {
-        "max_workers": len(hosts),
-        "node_config": lambda node: {"gossip-peer": hosts[node].local_address},
-    }
-    app = quadratic_app(calls or Calls())
-    return play(strategy, app, len(hosts), rounds, initial("float64"), grid=grid)
-
-
 def expected(result: GossipResult, rounds: int = ROUNDS) -> np.ndarray:
     assert result.plan is not None
     missing = {(one.reader_slot, one.round, one.slot) for one in result.missing_models}
@@ -81,7 +69,7 @@ def test_by_default_the_run_goes_on_and_names_the_pairs(
 ) -> None:
     strategy = Gossip("ring", fraction_evaluate=0.0, peer_timeout=2.0, rounds_per_message=4)
     with caplog.at_level(logging.WARNING, logger="flwr"):
-        result = deployed(strategy, hosts)
+        result = deployed(strategy, hosts, Calls(), ROUNDS)
     assert {(one.reader, one.holder) for one in result.unreachable} == BOTH_WAYS
     assert {(one.kind, one.relay) for one in result.unreachable} == {("certificate", -1)}
     assert {(one.reader, one.holder) for one in result.missing_models} == BOTH_WAYS
@@ -96,7 +84,7 @@ def test_by_default_the_run_goes_on_and_names_the_pairs(
 
 def test_a_rehearsal_names_them_and_the_certificates_that_end(hosts: list[PeerHost]) -> None:
     strategy = Gossip("ring", peer_timeout=2.0, rehearsal=True)
-    forecast = deployed(strategy, hosts).forecast
+    forecast = deployed(strategy, hosts, Calls(), ROUNDS).forecast
     assert forecast is not None
     assert {(one.reader, one.holder) for one in forecast.unreachable} == BOTH_WAYS
     assert f"No connection: node 0 cannot reach node 1 at {hosts[1].address}" in str(forecast)
@@ -110,7 +98,7 @@ def test_it_can_be_refused_before_anything_is_trained(hosts: list[PeerHost]) -> 
     calls = Calls()
     strategy = Gossip("ring", peer_timeout=2.0, unreachable="refuse")
     with pytest.raises(PeerUnreachable, match="2 of 8 probed pairs") as error:
-        deployed(strategy, hosts, calls)
+        deployed(strategy, hosts, calls, ROUNDS)
     assert hosts[1].address in str(error.value)
     assert "certificate" in str(error.value)
     assert calls.trained == []
@@ -125,7 +113,7 @@ def test_it_can_be_refused_before_anything_is_trained(hosts: list[PeerHost]) -> 
     ids=lambda strategy: strategy.describe(),
 )
 def test_a_relay_loses_nothing(strategy: Decentralized, hosts: list[PeerHost]) -> None:
-    result = deployed(strategy, hosts)
+    result = deployed(strategy, hosts, Calls(), ROUNDS)
     relays = {(one.reader, one.holder): one.relay for one in result.unreachable}
     assert relays == {(0, 1): 2, (1, 0): 3}
     assert result.missing_models == []
@@ -141,7 +129,7 @@ def test_a_node_that_nobody_reaches_has_no_relay(caplog: pytest.LogCaptureFixtur
         hosts = [stack.enter_context(PeerHost()) for _ in range(3)]
         hosts.append(stack.enter_context(PeerHost(advertise=nobody)))
         with caplog.at_level(logging.WARNING, logger="flwr"):
-            result = deployed(strategy, hosts)
+            result = deployed(strategy, hosts, Calls(), ROUNDS)
     pairs = {(one.reader, one.holder, one.kind, one.relay) for one in result.unreachable}
     assert pairs == {(reader, 3, "refused", -1) for reader in range(3)}
     assert {(one.reader, one.holder) for one in result.missing_models} == {(0, 3), (2, 3)}
@@ -156,7 +144,9 @@ def test_when_all_can_talk_it_costs_no_message(caplog: pytest.LogCaptureFixture)
     calls = Calls()
     strategy = Gossip("ring", fraction_evaluate=0.0, rounds_per_message=ROUNDS)
     with ExitStack() as stack, caplog.at_level(logging.INFO, logger="flwr"):
-        result = deployed(strategy, [stack.enter_context(PeerHost()) for _ in range(4)], calls)
+        result = deployed(
+            strategy, [stack.enter_context(PeerHost()) for _ in range(4)], calls, ROUNDS
+        )
     assert result.unreachable == []
     assert caplog.text.count("All 8 probed pairs can connect.") == 1
     assert len(calls.configs) == 4 * ROUNDS

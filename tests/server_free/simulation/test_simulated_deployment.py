@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack
-from typing import Any
-
 import numpy as np
 import pytest
 from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 
+from apps import over_grpc, peers
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free import parts
-from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.simulation import InProcessGrid, Network, simulate
 from flwr_gossip.strategies import Gossip, Teleportation
 from flwr_gossip.strategies.strategy import Decentralized
@@ -27,7 +24,7 @@ def tensors(vector: np.ndarray) -> dict[str, np.ndarray]:
     return {"w": vector[:600].reshape(20, 30).copy(), "b": vector[600:].copy()}
 
 
-def deployed(strategy: Decentralized) -> np.ndarray:
+def final_model(strategy: Decentralized) -> np.ndarray:
     """Train over gRPC, with a thread and a peer for each node, and return the final model."""
     app = ClientApp(mods=[gossip_mod])
 
@@ -40,13 +37,7 @@ def deployed(strategy: Decentralized) -> np.ndarray:
         return Message(RecordDict({"arrays": ArrayRecord(h), "metrics": metrics}), reply_to=msg)
 
     initial = ArrayRecord({name: Array(array) for name, array in tensors(X0).items()})
-    with ExitStack() as stack:
-        hosts = [stack.enter_context(PeerHost()) for _ in range(N)]
-        options: dict[str, Any] = {
-            "max_workers": N,
-            "node_config": lambda node: {"gossip-peer": hosts[node].local_address},
-        }
-        grid = stack.enter_context(InProcessGrid(app, N, **options))
+    with peers(N) as hosts, InProcessGrid(app, N, **over_grpc(hosts)) as grid:
         result = strategy.start(grid, initial, num_rounds=ROUNDS)
     assert not (result.missing_models or result.failures)
     return np.concatenate([result.arrays[name].numpy().ravel() for name in SHAPES])
@@ -81,5 +72,5 @@ def test_averages_in_parts_and_momentum_with_a_codec(
         learning_rate=RATE,
         network=Network(),
     )
-    final = deployed(strategy)
+    final = final_model(strategy)
     np.testing.assert_allclose(simulated.models.mean(dim=0), final, rtol=0, atol=1e-12)
