@@ -39,6 +39,20 @@ def test_pull_messages_takes_the_arguments_of_both(kind: type[InProcessGrid]) ->
         assert answered(grid.pull_messages()) == []
 
 
+def test_a_sharded_grid_returns_all_replies_by_default(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without starting Ray: one reply has arrived, and a shard has the other."""
+    sharded = pytest.importorskip("flwr_gossip.server_free.simulation.sharded")
+    with InProcessGrid(quadratic_app(), 2) as shard:
+        messages = [join_request(node_id) for node_id in shard.get_node_ids()]
+        arrived, later = shard.send_and_receive(messages)
+    grid = object.__new__(sharded.ShardedGrid)
+    grid._replies = {arrived.metadata.reply_to_message_id: arrived}
+    grid._calls = {"reference": (None, messages[1:])}
+    monkeypatch.setattr(sharded.ray, "wait", lambda calls, **options: (calls, []))
+    monkeypatch.setattr(sharded.ray, "get", lambda reference: [later])
+    assert [grid.pull_messages() for _ in range(3)] == [[arrived], [later], []]
+
+
 class SuperLinkWithoutContents:
     """Announces its ``replies`` once, but does not have their contents."""
 
