@@ -55,6 +55,7 @@ __all__ = [
     "RunOutput",
     "SuperLink",
     "Value",
+    "register",
     "run_app",
     "simulation_superlink",
     "superlink",
@@ -139,6 +140,15 @@ def run_app(
         ended = f"the run of {app} ended as {output.status}: {info['status-details']}"
         raise LocalError(f"{ended}\n{tail(program.log)}\n{tail(link.log)}")
     return output
+
+
+def register(link: SuperLink, public_key: Path) -> int:
+    """Register a SuperNode with ``flwr supernode register``, and return its Flower node id."""
+    text = _ask(_run_home(link), "supernode", "register", str(public_key), CONNECTION)
+    found = re.search(r"SuperNode (\d+) registered", text)
+    if found is None:
+        raise LocalError(f"{public_key} was not registered: {text}")
+    return int(found[1])
 
 
 def _run_home(link: SuperLink) -> Path:

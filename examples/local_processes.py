@@ -109,7 +109,9 @@ class Program:
         stop_all(self.home, grace_s=1.0)
 
 
-def start(name: str, command: Sequence[str], home: Path, env: Mapping[str, str]) -> Program:
+def start(
+    name: str, command: Sequence[str], home: Path, env: Mapping[str, str], cwd: Path | None = None
+) -> Program:
     """Start ``command`` with ``home`` as its Flower home and its output in ``home/NAME.log``."""
     home.mkdir(parents=True, exist_ok=True)
     log = home / f"{name}.log"
@@ -120,6 +122,7 @@ def start(name: str, command: Sequence[str], home: Path, env: Mapping[str, str])
             stdout=output,
             stderr=subprocess.STDOUT,
             env={**env, HOME_VARIABLE: str(home)},
+            cwd=cwd,
             start_new_session=True,
         )
     return Program(name, process, home, log)

@@ -2,8 +2,11 @@
 # Usage: certificates.sh FOLDER NAME HOST...
 #
 # Creates a certificate for a machine that others reach at these host names or IP addresses. Creates
-# a CA first if FOLDER has none. Run it in one safe place. Copy ca.pem, NAME.pem and NAME.key to the
-# machine, and keep ca.key where it is.
+# a CA first if FOLDER has none. Unless NAME is "superlink", also creates NAME.auth, the key with
+# which the machine's SuperNode authenticates itself.
+#
+# Run it in one safe place. Copy ca.pem and NAME.* to the machine, and NAME.auth.pub to the
+# coordinator. Keep ca.key where it is.
 set -eu
 [ $# -ge 3 ] || { echo "usage: certificates.sh FOLDER NAME HOST..." >&2; exit 2; }
 folder=$1 name=$2
@@ -37,3 +40,9 @@ openssl x509 -req -in "$name.csr" -CA ca.pem -CAkey ca.key -CAcreateserial -days
     -extfile "$name.ext" -out "$name.pem"
 rm "$name.csr" "$name.ext"
 chmod 644 ca.pem "$name.pem"
+
+# When a certificate is renewed, this key stays, because it is registered with the SuperLink.
+if [ "$name" != superlink ] && [ ! -e "$name.auth" ]; then
+    ssh-keygen -q -t ecdsa -b 384 -N "" -C "$name" -f "$name.auth"
+    chmod 644 "$name.auth.pub"
+fi

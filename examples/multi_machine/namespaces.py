@@ -1,7 +1,7 @@
 """Run the deployment of the README on one machine, with network namespaces instead of machines.
 
-``sudo python examples/multi_machine/namespaces.py`` starts a SuperLink and three hospitals. Each
-has its own address and a link with 50 Mbit/s, 10 ms delay and a loss of one packet in 200. The
+``sudo python examples/multi_machine/namespaces.py`` starts the coordinator and three hospitals.
+Each has its own address and a link with 50 Mbit/s, 10 ms delay and a loss of one packet in 200. The
 script issues the certificates and trains examples/quickstart with mutual TLS. Half-way it
 disconnects the third hospital and connects it again later: the run reports this, continues without
 it, and takes it back. At the end, and after Ctrl-C, everything is stopped and removed.
@@ -10,7 +10,6 @@ it, and takes it back. At the end, and after Ctrl-C, everything is stopped and r
 from __future__ import annotations
 
 import signal
-import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
@@ -32,13 +31,15 @@ from local_flower import (  # noqa: E402
     supernode,
 )
 from local_processes import private_folder  # noqa: E402
+from local_servers import ONE_PORT  # noqa: E402
 from machines import Link, Machine, Machines, NoNamespaces, machines  # noqa: E402
+from services import Services, issue  # noqa: E402
 
 APP = HERE.parent / "quickstart"
 HOSPITALS = ("hospital-a", "hospital-b", "hospital-c")
 LINK = Link("50mbit", delay_s=0.010, loss=0.005)
 PEER_PORT = 9400
-OPENSSL_S = 30.0
+PUBLIC_PORT = 8000
 LIMIT_S = 800.0
 ROUNDS = 36
 ROUNDS_PER_MESSAGE = 6  # a hospital that is back can take part again in the next message
@@ -80,24 +81,48 @@ def main() -> None:
             print(line, flush=True)
             outage.watch(line)
 
-        with deployed(network) as link:
+        with secured(network) as link:
             run = train(link, network, show)
     print(f"The run ended as {run.status} after {run.seconds:.0f} s.")
 
 
 @contextmanager
+def secured(network: Machines) -> Iterator[SuperLink]:
+    """Run the README's coordinator on the first machine and a hospital on each of the others."""
+    first, *others = network.all
+    with private_folder() as folder, ExitStack() as stack:
+        services = Services(folder, f"{first.address}:{PUBLIC_PORT}")
+        issue(services.keys, "superlink", first.address, "localhost", "127.0.0.1")
+        with first.inside():
+            if ONE_PORT:
+                stack.enter_context(services.proxy())
+            stack.enter_context(services.superlink())
+        for index, place in enumerate(others):
+            issue(services.keys, place.name, place.address)
+            with first.inside():
+                services.register(place.name)
+            with place.inside():
+                address = f"{place.address}:{PEER_PORT}"
+                stack.enter_context(services.site(place.name, address, index, len(others)))
+        yield services.link
+
+
+@contextmanager
 def deployed(network: Machines) -> Iterator[SuperLink]:
-    """Run a SuperLink on the first machine and a hospital on each of the others."""
+    """Like :func:`secured`, but with a SuperLink that is open to all simulated machines.
+
+    This is for benchmarks: a proxy and a database would slow down FedAvg, which they compare with.
+    """
     first, *others = network.all
     with ExitStack() as stack:
         folder = stack.enter_context(private_folder())
-        files = issue(folder, first, "127.0.0.1")
+        files = certificates(folder, first, "127.0.0.1")
         with first.inside():
             link = stack.enter_context(superlink(files, host="0.0.0.0"))
         port = link.address.rpartition(":")[2]
         link = replace(link, address=f"{first.address}:{port}")
         for index, place in enumerate(others):
-            ours = issue(folder, place)
+            ours = certificates(folder, place)
             with place.inside():
                 stack.enter_context(hospital(link, place, ours, index, len(others)))
         yield link
@@ -106,7 +131,7 @@ def deployed(network: Machines) -> Iterator[SuperLink]:
 def hospital(
     link: SuperLink, place: Machine, files: Certificates, index: int, number: int
 ) -> AbstractContextManager[Program]:
-    """Run a SuperNode and its peer with ``flwr-gossip supernode``, as in the README."""
+    """Run a SuperNode and its peer with ``flwr-gossip supernode``."""
     options = [
         *("--listen", f"0.0.0.0:{PEER_PORT}", "--advertise", f"{place.address}:{PEER_PORT}"),
         *("--ssl-certfile", files.certfile, "--ssl-keyfile", files.keyfile),
@@ -116,10 +141,9 @@ def hospital(
     return supernode(link, config, name=place.name, peer=True, peer_options=options)
 
 
-def issue(folder: Path, place: Machine, *further: str) -> Certificates:
-    """Issue the certificate of a machine with the script of the README."""
-    command = [str(HERE / "certificates.sh"), str(folder), place.name, place.address, *further]
-    subprocess.run(command, check=True, capture_output=True, timeout=OPENSSL_S)
+def certificates(folder: Path, place: Machine, *further: str) -> Certificates:
+    """Issue the certificate of a machine, and return its files."""
+    issue(folder, place.name, place.address, *further)
     base = str(folder / place.name)
     return Certificates(f"{base}.pem", f"{base}.key", str(folder / "ca.pem"))
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
+import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -12,11 +13,20 @@ import pytest
 import typer
 import yaml
 
+from code_blocks import blocks_of
 from flwr_gossip.clients.cli.app import app
+from services import issue, unit
 
 HERE = Path(__file__).parents[2] / "examples" / "multi_machine"
 COMPOSE: dict[str, Any] = yaml.safe_load((HERE / "compose.yaml").read_text())
 HOSPITALS = ("hospital-a", "hospital-b", "hospital-c")
+
+
+def in_guide(start: str) -> str:
+    """Return the command of the README that starts with these words."""
+    blocks = [block for block in blocks_of(HERE / "README.md") if block.language == "sh"]
+    (command,) = (one for block in blocks for one in block.commands if one.startswith(start))
+    return command
 
 
 def commands() -> Iterator[tuple[str, str]]:
@@ -27,13 +37,10 @@ def commands() -> Iterator[tuple[str, str]]:
         for variable, value in service["environment"].items():
             command = command.replace(f"$${variable}", value)
         yield f"compose.yaml, {name}", command
-    unit = (HERE / "systemd" / "flwr-gossip.service").read_text()
-    start = re.search(r"^ExecStart=((?:.*\\\n)*.*)", unit, re.MULTILINE)
-    assert start is not None
-    command = start[1].replace("\\\n", " ")
-    for variable, value in re.findall(r"^#   (\w+)=(.*)$", unit, re.MULTILINE):
-        command = command.replace(f"${{{variable}}}", value)
-    yield "flwr-gossip.service", command
+    text = (HERE / "systemd" / "flwr-gossip.service").read_text()
+    variables = dict(re.findall(r"^#   (\w+)=(.*)$", text, re.MULTILINE))
+    yield "flwr-gossip.service", shlex.join(unit("flwr-gossip", variables)[0])
+    yield "README.md", in_guide("flwr-gossip supernode")
 
 
 @pytest.mark.parametrize(("file", "command"), list(commands()))
@@ -48,27 +55,70 @@ def test_peers_are_started_with_options_that_exist(file: str, command: str) -> N
     assert context.params["insecure"] is False
     supernode = _parse_args_run_supernode().parse_args(context.params["flower_options"])
     assert supernode.root_certificates and "partition-id=" in supernode.node_config
+    assert supernode.auth_supernode_private_key.endswith(".auth")
+    assert supernode.superlink.endswith(":8000")
 
 
-def test_superlinks_are_started_with_options_that_exist() -> None:
+def test_superlinks_listen_on_loopback_and_authenticate_supernodes() -> None:
     from flwr.superlink.cli.flower_superlink import _parse_args_run_superlink  # takes seconds
 
     service = COMPOSE["services"]["superlink"]
-    unit = (HERE / "systemd" / "flower-superlink.service").read_text().replace("\\\n", " ")
-    (start,) = re.findall(r"^ExecStart=(.*)$", unit, re.MULTILINE)
-    for command in (service["entrypoint"] + service["command"], shlex.split(start)):
+    operator = tomllib.loads((HERE / "config.toml").read_text())["superlink"]["hospitals"]
+    assert f"server {operator['address']};" in (HERE / "nginx.conf").read_text()
+    for command in (
+        service["entrypoint"] + service["command"],
+        unit("flower-superlink", {})[0],
+        shlex.split(in_guide("flower-superlink")),
+    ):
         assert Path(command[0]).name == "flower-superlink"
         options = _parse_args_run_superlink().parse_args(command[1:])
         assert options.ssl_certfile and options.ssl_keyfile and options.ssl_ca_certfile
+        assert f"{options.host}:{options.port}" == operator["address"] == "127.0.0.1:8001"
+        assert options.enable_supernode_auth
+        assert options.database == "/var/lib/flower/superlink.db"
 
 
-@pytest.mark.parametrize("name", ["superlink", *HOSPITALS])
+def test_containers_publish_only_the_proxy_which_alone_shares_the_superlinks_loopback() -> None:
+    def having(key: str) -> dict[str, Any]:
+        return {name: one[key] for name, one in COMPOSE["services"].items() if key in one}
+
+    assert having("ports") == {"coordinator": ["8000:8000"]}
+    assert having("network_mode") == {"superlink": "service:coordinator"}
+    needed = set(re.findall(r"/etc/flower/[\w.]+", (HERE / "nginx.conf").read_text()))
+    assert {secret["target"] for secret in having("secrets")["coordinator"]} == needed
+
+
+def test_a_renewed_certificate_leaves_the_registered_key_as_it_is(tmp_path: Path) -> None:
+    certificate = tmp_path / "site.pem"
+    key = tmp_path / "site.auth"
+    issue(tmp_path, "site", "127.0.0.1")
+    before = {file: file.read_text() for file in (certificate, key)}
+    issue(tmp_path, "site", "127.0.0.1")
+    assert certificate.read_text() != before[certificate]
+    assert key.read_text() == before[key]
+    assert key.stat().st_mode & 0o077 == 0
+
+
+def test_the_faq_states_how_far_flower_lets_clocks_differ() -> None:
+    from flwr.common.constant import SYSTEM_TIME_TOLERANCE, TIMESTAMP_TOLERANCE
+
+    faq = " ".join((HERE.parents[1] / "docs" / "faq.md").read_text().split())
+    assert f" {SYSTEM_TIME_TOLERANCE} seconds ahead" in faq
+    assert f" {SYSTEM_TIME_TOLERANCE + TIMESTAMP_TOLERANCE} seconds behind" in faq
+
+
+@pytest.mark.parametrize("name", COMPOSE["services"])
 def test_a_container_gets_its_own_key_and_no_other(name: str) -> None:
     service = COMPOSE["services"][name]
-    assert service["secrets"] == ["ca.pem", f"{name}.pem", f"{name}.key"]
-    assert {COMPOSE["secrets"][secret]["file"] for secret in service["secrets"]} == {
-        f"certificates/{secret}" for secret in service["secrets"]
-    }
+    secrets = [one if isinstance(one, str) else one["source"] for one in service["secrets"]]
+    own = ["superlink.pem", "superlink.key"]
+    if name in HOSPITALS:
+        own = [f"{name}.pem", f"{name}.key", f"{name}.auth"]
+    if name == "superlink":
+        own += [f"{hospital}.auth.pub" for hospital in HOSPITALS]
+    assert secrets == ["ca.pem", *own]
+    for secret in secrets:
+        assert COMPOSE["secrets"][secret]["file"] == f"certificates/{secret}"
     assert all(
         ":/" in volume and "certificates" not in volume for volume in service.get("volumes", [])
     )

@@ -6,6 +6,7 @@ and connected again once the run has noticed.
 
 from __future__ import annotations
 
+import os
 import re
 import socket
 import struct
@@ -20,8 +21,9 @@ import pytest
 import machines
 import namespaces
 from local_flower import RunOutput
+from services import NGINX
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900)]
 
 REASON = machines.why_not()
 needs_machines = pytest.mark.skipif(REASON is not None, reason=f"no network namespaces: {REASON}")
@@ -30,7 +32,8 @@ needs_machines = pytest.mark.skipif(REASON is not None, reason=f"no network name
 def made() -> set[str]:
     """Return the network namespaces that ``machines`` has created here."""
     listed = subprocess.run(["ip", "netns", "list"], capture_output=True, text=True, check=True)
-    return {line.split()[0] for line in listed.stdout.splitlines() if line.startswith("fg")}
+    ours = f"fg{os.getpid():x}-"  # other test processes create some at the same time
+    return {line.split()[0] for line in listed.stdout.splitlines() if line.startswith(ours)}
 
 
 @needs_machines
@@ -119,7 +122,8 @@ def read_all(listening: socket.socket) -> bytes:
 def run() -> Iterator[tuple[RunOutput, namespaces.Outage]]:
     with machines.machines(["superlink", *namespaces.HOSPITALS], namespaces.LINK) as network:
         outage = namespaces.Outage(network, network.all[-1])
-        with namespaces.deployed(network) as link:
+        deploy = namespaces.secured if NGINX else namespaces.deployed
+        with deploy(network) as link:
             yield namespaces.train(link, network, outage.watch), outage
 
 

@@ -1,9 +1,12 @@
-"""Test a deployment with TLS in which the ServerApp is killed, and later a machine.
+"""Test the deployment of the guide, in which the ServerApp is killed, and later a machine.
+
+The commands, their environment and the proxy are those of ``examples/multi_machine``. The model has
+20 MB, and the SuperNodes authenticate themselves.
 
 The SuperLink sends no error replies for offline nodes, as in Flower 1.43. After the ServerApp was
 killed, a second run resumes the training. In this run, a machine is killed while it evaluates. The
 peer of a fourth SuperNode has a certificate from another CA. All save the final models, also the
-machine that is started again after the end.
+machine that is started again after the end, and after a restart of the SuperLink.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -19,15 +23,16 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from flwr_gossip.server_free.peers.types import TlsFiles
 from flwr_gossip.server_free.runs.saved_models import ModelInfo, list_models
-from integration.cases import CLOSE, Case, Outcome, Played, check_numbers, play
+from integration.cases import APP, CLOSE, Case, Outcome, Played, check_numbers, play
 from integration.processes import kill_all, server_app_killer
-from local_flower import Certificates, Program, superlink, supernode
-from local_processes import read, wait_until
-from offices import Office
+from local_flower import LocalError, Program, run_app
+from local_processes import free_port, private_folder, read, wait_until
+from local_servers import ONE_PORT
+from needs_nginx import require_nginx
+from services import NGINX, Services, issue
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900)]
 
 NAMES = ("hospital-a", "hospital-b", "hospital-c", "stranger")
 LOST = 2
@@ -43,6 +48,7 @@ RESUMED = Case(
         "peer_timeout": 10.0,
     },
     rounds=ROUNDS,
+    size=5_000_000,
     config={"pause": 0.5},  # the next segment still runs when the ServerApp is killed
     timeout=3600.0,
 )
@@ -62,11 +68,13 @@ REFUSED = Case(
 
 @dataclass(frozen=True, slots=True)
 class Runs:
-    """The run that was killed, and the next one; ``saved`` are the final models at the nodes."""
+    """The run that was killed, and the next one."""
 
     killed: Played
     second: Played
-    saved: dict[Path, ModelInfo]
+    saved: dict[Path, ModelInfo]  # the final models at the nodes
+    registered: list[int]  # Flower's ids of the nodes
+    returned: int  # the id of the lost node after the restart of the SuperLink
 
     @property
     def outcome(self) -> Outcome:
@@ -81,30 +89,42 @@ class Runs:
 
 
 @pytest.fixture(scope="module")
-def runs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Runs]:
-    folder = tmp_path_factory.mktemp("certificates")
-    ours, theirs = Office(folder / "ours"), Office(folder / "theirs", "theirs")
-    files = ours.issue("127.0.0.1", ca=ours.ca)
-    strange = theirs.issue("127.0.0.1", ca=theirs.ca)
-    certificates = Certificates(files.certfile, files.keyfile, ours.ca)
+def services() -> Iterator[Services]:
+    """The services, of which only the proxy runs yet. Flower 1.38 and 1.39 need none."""
+    with private_folder() as folder, ExitStack() as stack:
+        port = free_port()
+        public = port if ONE_PORT and NGINX is None else free_port()
+        services = Services(folder, f"127.0.0.1:{public}", port)
+        issue(services.keys, "superlink", "localhost", "127.0.0.1")
+        for name in (*NAMES, "unregistered"):
+            issue(services.keys, name, "127.0.0.1")
+        if ONE_PORT and NGINX is not None:
+            stack.enter_context(services.proxy())
+        yield services
+
+
+@pytest.fixture(scope="module")
+def runs(services: Services) -> Iterator[Runs]:
+    """The results of the runs. The SuperLink stays up for the tests."""
+    folder = services.folder
+    link = services.link
     models = folder / "models"
-    save = f"--save-models={models}"
-    script = str(Path(__file__).with_name("silent_superlink.py"))
-    with (
-        superlink(certificates, program=[sys.executable, script]) as link,
-        ExitStack() as stack,
-    ):
+    theirs = folder / "theirs"
+    issue(theirs, "stranger", "127.0.0.1")
+    files = {"certfile": "stranger.pem", "keyfile": "stranger.key", "ca-certfile": "ca.pem"}
+    strange = [f"--ssl-{option}={theirs / file}" for option, file in files.items()]
+    silent = [sys.executable, str(Path(__file__).with_name("silent_superlink.py"))]
+    with ExitStack() as stack:
+        server = stack.enter_context(services.superlink(silent))
 
-        def start(partition: int, suffix: str = "") -> Program:
+        def start(partition: int) -> Program:
             name = NAMES[partition]
-            options = (*tls_options(strange if name == "stranger" else files), save)
-            config = {"partition-id": partition, "num-partitions": 4, "peer-name": name}
-            return stack.enter_context(
-                supernode(link, config, name=name + suffix, peer=True, peer_options=options)
-            )
+            options = [f"--save-models={models}", *(strange if name == "stranger" else ())]
+            return stack.enter_context(site(services, name, partition, *options))
 
-        nodes = [start(partition) for partition in range(4)]
-        ids = [flower_id(node) for node in nodes]
+        with ThreadPoolExecutor(2) as pool:
+            ids = list(pool.map(services.register, NAMES))
+            nodes = list(pool.map(start, range(len(NAMES))))
 
         def watch(line: str) -> None:
             if f"[ROUND {2 * SEGMENT}/{ROUNDS}]" in line:  # the next messages ask for evaluations
@@ -118,21 +138,76 @@ def runs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Runs]:
         killed = play(link, [first], timeout_s=300.0, on_line=killer, check=False)
         cases = [second_run, *(replace(one, hidden=(ids[LOST],)) for one in (REHEARSED, REFUSED))]
         second = play(link, cases, timeout_s=500.0, on_line=watch, check=False)
-        returned = start(LOST, "-again")
+        server.stop()
+        stack.enter_context(services.superlink())
+
+        def is_back() -> bool:
+            # Flower refuses a node whose last heartbeat has not expired. systemd tries again too.
+            try:
+                nodes[LOST] = start(LOST)
+            except LocalError as error:
+                print(error)
+            return nodes[LOST].running
+
+        assert wait_until(is_back, 120.0)
+        returned = nodes[LOST]
         files_of_lost = f"*-node-{LOST}.safetensors"
         assert wait_until(lambda: any(models.glob(files_of_lost)), 300.0), read(returned.log)
-        yield Runs(killed, second, list_models(models))
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(Program.stop, nodes))
+        yield Runs(killed, second, list_models(models), ids, flower_id(returned))
 
 
-def tls_options(files: TlsFiles) -> tuple[str, ...]:
-    names = {"certfile": files.certfile, "keyfile": files.keyfile, "ca-certfile": files.ca_certfile}
-    return tuple(f"--ssl-{name}={path}" for name, path in names.items())
+def site(services: Services, name: str, partition: int, *peer_options: str) -> Program:
+    """Start a site on free ports, with its name as its identity."""
+    config = f'partition-id={partition} num-partitions={len(NAMES)} peer-name="{name}"'
+    options = ["--port", str(free_port()), "--node-config", config]
+    address = f"127.0.0.1:{free_port()}"
+    return services.site(name, address, partition, len(NAMES), peer_options, options)
 
 
 def flower_id(node: Program) -> int:
     found = re.search(r"SuperNode ID: (\d+)", read(node.log))
     assert found is not None
     return int(found[1])
+
+
+def test_a_model_of_20_mb_passes_the_public_port(services: Services, runs: Runs) -> None:
+    if ONE_PORT:
+        require_nginx()
+        requests = read(services.folder / "nginx" / "access.log")
+        assert '/v1/fleet/push-object HTTP/1.1" 200' in requests
+    assert runs.outcome.arrays.size == RESUMED.size
+    assert runs.killed.run.bytes_to_nodes >= 20_000_000
+    assert runs.second.run.bytes_from_nodes >= 20_000_000
+
+
+@pytest.mark.usefixtures("runs")
+def test_flwr_run_is_refused_at_the_public_port(services: Services) -> None:
+    if ONE_PORT:
+        require_nginx()
+    with pytest.raises(LocalError, match="the app was not started") as refusal:
+        run_app(APP, replace(services.link, address=services.public), timeout_s=200.0)
+    # The public port of older releases speaks only gRPC, which `flwr run` does not.
+    refusal.match("403 Forbidden" if ONE_PORT else "SuperLink is unavailable")
+
+
+@pytest.mark.usefixtures("runs")
+def test_an_unregistered_supernode_is_refused(services: Services) -> None:
+    with pytest.raises(LocalError, match="Failed to activate SuperNode"):
+        site(services, "unregistered", 0).stop()
+
+
+@pytest.mark.usefixtures("runs")
+def test_a_supernode_without_a_key_is_refused(services: Services) -> None:
+    """Without authentication, Flower would let it register itself."""
+    options = ["--port", str(free_port()), "--auth-supernode-private-key="]
+    with pytest.raises(LocalError, match="SuperNode authentication is enabled"):
+        services.site("unregistered", f"127.0.0.1:{free_port()}", 0, 1, (), options).stop()
+
+
+def test_registrations_outlast_a_restart_of_the_superlink(runs: Runs) -> None:
+    assert runs.returned == runs.registered[LOST]
 
 
 def test_a_second_run_continues_after_the_last_checkpoint(runs: Runs) -> None:

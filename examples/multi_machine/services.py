@@ -1,0 +1,154 @@
+"""Run the files in ``systemd/`` and ``nginx.conf`` without systemd, in a temporary folder.
+
+Commands, environments and the proxy's rules are read from these files. Only their paths and
+addresses are replaced.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from string import Template
+
+from local_flower import Certificates, SuperLink, register
+from local_processes import LocalError, Program, read, start
+from local_servers import ONE_PORT, QUIET, environment
+
+HERE = Path(__file__).resolve().parent
+SYSTEMD_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin"
+NGINX = shutil.which("nginx") or shutil.which("nginx", path=SYSTEMD_PATH)
+NO_NGINX = "nginx is not installed: apt-get install nginx"
+READY_S = 180.0
+
+
+def unit(name: str, variables: Mapping[str, str]) -> tuple[list[str], dict[str, str]]:
+    """Return the command and the environment of a unit; ``variables`` is its EnvironmentFile."""
+    text = (HERE / "systemd" / f"{name}.service").read_text().replace("\\\n", " ")
+    env = {"PATH": SYSTEMD_PATH}
+    for line in re.findall(r"^Environment=(.*)$", text, re.MULTILINE):
+        env |= dict(pair.split("=", 1) for pair in shlex.split(line))
+    env |= variables
+    (command,) = re.findall(r"^ExecStart=(.*)$", text, re.MULTILINE)
+    return [Template(word).substitute(env) for word in shlex.split(command)], env
+
+
+def issue(folder: Path, name: str, *hosts: str) -> None:
+    """Create the certificate and the keys of a machine with the script of the README."""
+    command = [str(HERE / "certificates.sh"), str(folder), name, *hosts]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=READY_S, check=False)
+    if done.returncode != 0:
+        raise LocalError(f"{shlex.join(command)} failed: {done.stderr}")
+
+
+@dataclass(frozen=True, slots=True)
+class Services:
+    """The services of a deployment. A program runs until its ``with`` block ends.
+
+    Parameters
+    ----------
+    folder : Path
+        Gets a folder for each service, which replaces /var/lib/flower.
+    public : str
+        The address at which SuperNodes reach the coordinator, as ``HOST:PORT``.
+    port : int (default: 8001)
+        The port of the SuperLink on loopback.
+    """
+
+    folder: Path
+    public: str
+    port: int = 8001
+
+    @property
+    def keys(self) -> Path:
+        """The folder that replaces /etc/flower."""
+        return self.folder / "keys"
+
+    @property
+    def link(self) -> SuperLink:
+        """The SuperLink, as its operator reaches it."""
+        files = (str(self.keys / name) for name in ("superlink.pem", "superlink.key", "ca.pem"))
+        log = self.folder / "superlink" / "superlink.log"
+        address = f"127.0.0.1:{self.port}"
+        return SuperLink(address, self.folder, log, certificates=Certificates(*files))
+
+    def superlink(self, program: Sequence[str] = ()) -> Program:
+        """Start the coordinator's unit; ``program`` replaces the command ``flower-superlink``."""
+        command, env = unit("flower-superlink", {})
+        if program:
+            command[:1] = program
+        if not ONE_PORT:
+            command += ["--fleet-api-address", self.public]
+        command[command.index("--port") + 1] = str(self.port)
+        return self._start("superlink", command, env, "Uvicorn running on")
+
+    def proxy(self) -> Program:
+        """Start nginx at the public address."""
+        if NGINX is None:
+            raise LocalError(NO_NGINX)
+        home = self.folder / "nginx"
+        home.mkdir(exist_ok=True)
+        site = (HERE / "nginx.conf").read_text().replace("/etc/flower", str(self.keys))
+        site = site.replace("127.0.0.1:8001", self.link.address)
+        site = site.replace("0.0.0.0:8000", self.public)
+        kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
+        temporary = "".join(f"{kind}_temp_path {kind};\n" for kind in kinds)
+        (home / "nginx.conf").write_text(
+            "daemon off;\npid nginx.pid;\nerror_log stderr notice;\nevents {}\n"
+            f"http {{\naccess_log access.log;\n{temporary}{site}}}\n"
+        )
+        command = [NGINX, "-p", str(home), "-c", "nginx.conf"]
+        return self._start("nginx", command, {}, "start worker process")
+
+    def register(self, name: str) -> int:
+        """Register the SuperNode of a site, and return its Flower node id."""
+        return register(self.link, self.keys / f"{name}.auth.pub")
+
+    def site(
+        self,
+        name: str,
+        address: str,
+        partition: int,
+        num_partitions: int,
+        peer_options: Sequence[str] = (),
+        flower_options: Sequence[str] = (),
+    ) -> Program:
+        """Start a site's unit, with its peer at ``address``; options override those of the unit."""
+        variables = {
+            "ADVERTISE": address,
+            "SUPERLINK": self.public,
+            "NAME": name,
+            "PARTITION": str(partition),
+            "PARTITIONS": str(num_partitions),
+        }
+        command, env = unit("flwr-gossip", variables)
+        command[command.index("--listen") + 1] = address
+        split = command.index("--")
+        command = [*command[:split], *peer_options, *command[split:], *flower_options]
+        return self._start(name, command, env, "SuperNode ID:")
+
+    def _start(
+        self, name: str, command: Sequence[str], env: Mapping[str, str], ready_text: str
+    ) -> Program:
+        home = self.folder / name
+        places = {"/opt/flower": sys.prefix, "/etc/flower": self.keys, "/var/lib/flower": home}
+
+        def moved(text: str) -> str:
+            return re.sub("|".join(places), lambda found: str(places[found[0]]), text)
+
+        # As under systemd, a service does not inherit our environment, above all not our PATH.
+        kept = {*QUIET, "TMPDIR", "OMP_NUM_THREADS", "PYTHONPATH"}
+        variables = {key: value for key, value in environment(home).items() if key in kept}
+        variables |= {key: moved(value) for key, value in env.items()}
+        program = start(name, [moved(word) for word in command], home, variables, cwd=home)
+        try:
+            program.wait_ready(lambda: ready_text in read(program.log), READY_S)
+        except BaseException:
+            program.stop()
+            raise
+        return program
