@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import runpy
 from dataclasses import fields, replace
 from pathlib import Path
 
@@ -36,6 +37,15 @@ def test_missing_models_are_the_losses_of_a_run() -> None:
     run = sorted_rows(Path(), None, [row, EndRow(2, 1.0, "finished", missing_left_out=5)])
     assert run.losses == (row.loss,) == (row.missing,)
     assert run.losses_left_out == 5
+
+
+def test_the_command_line_runs_as_a_module(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr("sys.argv", ["cli", "--version"])
+    with pytest.raises(SystemExit, match="0"):
+        runpy.run_module("flwr_gossip.clients.cli", run_name="__main__")
+    assert capsys.readouterr().out.startswith("flwr-gossip ")
 
 
 def test_a_layout_packs_and_unpacks_models() -> None:
