@@ -78,7 +78,7 @@ def open_session(request: Request, msg: Message, ctxt: Context) -> Iterator[Sess
         relayed=msgspec.json.decode(request.relayed, type=tuple[Relayed, ...]),
         resumed=request.resumed,
         run_no=request.run_no,
-        checkpointed=request.checkpointed,
+        checkpoint=request.checkpoint,
         **_largest(request, plan),
     )
     # Other nodes wait silence_s for a peer that restarts, so its own client waits as long.

@@ -116,8 +116,8 @@ class Request(Payload, frozen=True, kw_only=True):
         The round after which an earlier run is resumed, or 0.
     run_no : int
         The number of earlier runs of this training. Peers refuse a run if they know a later one.
-    checkpointed : bool
-        Whether the run writes a checkpoint, for which the peers must keep their models.
+    checkpoint : int
+        The round of the run's checkpoint, whose models the peers keep; -1 if it has none.
     signature : bytes
         The names, shapes and dtypes of the initial arrays, from ``dump_signature``.
     model_bytes, model_tensors : int
@@ -177,7 +177,7 @@ class Request(Payload, frozen=True, kw_only=True):
     max_staleness: Count = 0
     in_parts: bool = False
     measures: bool = False
-    checkpointed: bool = False
+    checkpoint: int = -1
 
 
 class SegmentRequest(Request, frozen=True, kw_only=True):

@@ -49,6 +49,7 @@ from ..server_free.messages import (
 from ..server_free.migrations import CHECKPOINT
 from ..server_free.model_files import read_model, to_parts
 from ..server_free.models import Model, check_signature, signature
+from ..server_free.peers.client.connect import describe
 from ..server_free.plans import Plan
 from ..server_free.runs.writer import RunFolder
 from ..server_free.serialization import decode, encode
@@ -254,6 +255,7 @@ class Checkpoint:
         self._written: dict[str, int] = {}  # entries of the result in the journal
         self._plan = ""  # as last written: it can be large, so only changes are written
         self._evaluations: dict[int, NodeEvaluation] = {}  # likewise
+        self._failed_writes = 0  # of a simulation's peer, up to the previous segment
         self._upgraded: list[Record] = []  # the records, if the journal has an older format
         self.saved = self._load() if self._journal.records else None
         if self.saved is not None:
@@ -302,6 +304,7 @@ class Checkpoint:
         """Write the segment that has ended; log an error, such as a full disk, and continue."""
         result, last, written = training.result, training.last, dict(self._written)
         try:
+            self._check_models(training)
             if result.served_round == last:
                 self._write_model(_served(last), from_record(result.arrays))
             plan = training.plan.to_json()
@@ -312,8 +315,10 @@ class Checkpoint:
             segment.node_evaluations = {node: now.get(node) for node in changed}
             self._journal.append(msgspec.to_builtins(segment, str_keys=True))
         except OSError as error:
-            log(WARNING, "could not write the checkpoint after round %d: %s", last, error)
+            text = "could not write the checkpoint after round %d, so it stays at round %d: %s"
+            log(WARNING, text, last, training.planner.checkpoint, error)
             return
+        training.planner.checkpoint = last
         # After an error, the next segment writes these changes again.
         self._plan, self._written, self._evaluations = plan, written, now
         # Only now that the journal names the new model can the old one go.
@@ -321,6 +326,19 @@ class Checkpoint:
             round = path.stem.partition("-")[2]
             if round.isdecimal() and int(round) != result.served_round:
                 path.unlink(missing_ok=True)
+
+    def _check_models(self, training: TrainingRun) -> None:
+        """Raise ``OSError`` if the peer of a simulation could not store a model of this segment.
+
+        Unlike the peer of a site, it ends with the run, so a model in its memory is of no use.
+        """
+        if host := training.planner.runtime.host:
+            before = self._failed_writes
+            self._failed_writes = describe(
+                host.local_address, timeout_s=training.planner.timeout_s
+            ).failed_writes
+            if self._failed_writes > before:
+                raise OSError(f"the nodes' models could not be saved in {self.folder}")
 
     def _write_model(self, name: str, model: Model) -> None:
         write_whole(self.folder / name, to_parts(encode(model), {}), durable=True)

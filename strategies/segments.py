@@ -160,8 +160,8 @@ class SegmentPlanner:
         The last round of the earlier run that this run resumes; 0 for a new run.
     run_no : int (default: 0)
         The number of earlier runs of this training.
-    checkpointed : bool (default: False)
-        Whether the run writes a checkpoint, for which the peers must keep their models.
+    checkpoint : int (default: -1)
+        The round of the run's checkpoint, whose models the peers keep; -1 if it has none.
     whole_models : bool (default: False)
         Whether the training never exchanges models in parts, as its checkpoint may demand.
     signing_key : Ed25519PrivateKey
@@ -182,7 +182,7 @@ class SegmentPlanner:
     timeout_s: float
     resumed: int = 0
     run_no: int = 0
-    checkpointed: bool = False
+    checkpoint: int = -1
     whole_models: bool = False
     signing_key: Ed25519PrivateKey = field(default_factory=Ed25519PrivateKey.generate)
     started: set[int] = field(default_factory=set)  # nodes that have got a message of this run
@@ -312,7 +312,7 @@ class SegmentPlanner:
             "local": host.local_address if host else "",
             "resumed": self.resumed,
             "run_no": self.run_no,
-            "checkpointed": self.checkpointed,
+            "checkpoint": self.checkpoint,
             "signature": dump_signature(self.signature),
             "model_bytes": self.model_bytes,
             "model_tensors": len(self.initial.shared),

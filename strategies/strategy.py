@@ -443,7 +443,7 @@ class Decentralized(Strategy):
                     timeout_s=timeout_s,
                     resumed=resumed,
                     run_no=run_no,
-                    checkpointed=checkpoint is not None,
+                    checkpoint=resumed if checkpoint else -1,
                     whole_models=saved is not None and saved.head.whole_models,
                 ),
                 scheduler=SegmentScheduler(

@@ -30,7 +30,7 @@ def record_1_to_2(record: Json) -> Json:
 
 def record_2_to_3(record: Json) -> Json:
     """Keep the training for good: it is unknown whether a checkpoint needs its models."""
-    return record | {"checkpointed": True}
+    return record | {"checkpoint": 0}
 
 
 def model_1_to_3(file: ModelFile) -> ModelFile:
@@ -55,4 +55,4 @@ def model_1_to_3(file: ModelFile) -> ModelFile:
 
 def awaited_1_to_2(awaited: Json) -> Json:
     """Claim no checkpoint. A peer that has the training knows better, and keeps what it knows."""
-    return awaited | {"context": awaited["context"] | {"checkpointed": False}}
+    return awaited | {"context": awaited["context"] | {"checkpoint": -1}}

@@ -67,7 +67,13 @@ class InProcessPeer(BaseHost):
     @property
     def info(self) -> PeerInfo:
         """The description of this host."""
-        return PeerInfo(self.address, plugin_version(), WIRE_VERSION, tls=False)
+        return PeerInfo(
+            self.address,
+            plugin_version(),
+            WIRE_VERSION,
+            tls=False,
+            failed_writes=self.mailbox.failed_writes,
+        )
 
     @property
     def is_running(self) -> bool:
@@ -127,7 +133,7 @@ class InProcessPeerClient(PeerClient):
             context.final,
             context.resumed,
             context.run_no,
-            context.checkpointed,
+            context.checkpoint,
         )
         self._attachment: Attachment | None = None
         if context.segment:

@@ -158,7 +158,7 @@ class DescribeRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class DescribeReply(_message.Message):
-    __slots__ = ("address", "version", "protocol", "tls", "certfile", "keyfile", "ca_certfile", "save_models")
+    __slots__ = ("address", "version", "protocol", "tls", "certfile", "keyfile", "ca_certfile", "save_models", "failed_writes")
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
@@ -167,6 +167,7 @@ class DescribeReply(_message.Message):
     KEYFILE_FIELD_NUMBER: _ClassVar[int]
     CA_CERTFILE_FIELD_NUMBER: _ClassVar[int]
     SAVE_MODELS_FIELD_NUMBER: _ClassVar[int]
+    FAILED_WRITES_FIELD_NUMBER: _ClassVar[int]
     address: str
     version: str
     protocol: int
@@ -175,10 +176,11 @@ class DescribeReply(_message.Message):
     keyfile: str
     ca_certfile: str
     save_models: str
-    def __init__(self, address: _Optional[str] = ..., version: _Optional[str] = ..., protocol: _Optional[int] = ..., tls: bool = ..., certfile: _Optional[str] = ..., keyfile: _Optional[str] = ..., ca_certfile: _Optional[str] = ..., save_models: _Optional[str] = ...) -> None: ...
+    failed_writes: int
+    def __init__(self, address: _Optional[str] = ..., version: _Optional[str] = ..., protocol: _Optional[int] = ..., tls: bool = ..., certfile: _Optional[str] = ..., keyfile: _Optional[str] = ..., ca_certfile: _Optional[str] = ..., save_models: _Optional[str] = ..., failed_writes: _Optional[int] = ...) -> None: ...
 
 class OpenRequest(_message.Message):
-    __slots__ = ("training", "key", "addresses", "segment", "final", "resumed", "relayed", "run_no", "checkpointed")
+    __slots__ = ("training", "key", "addresses", "segment", "final", "resumed", "relayed", "run_no", "checkpoint")
     TRAINING_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     ADDRESSES_FIELD_NUMBER: _ClassVar[int]
@@ -187,7 +189,7 @@ class OpenRequest(_message.Message):
     RESUMED_FIELD_NUMBER: _ClassVar[int]
     RELAYED_FIELD_NUMBER: _ClassVar[int]
     RUN_NO_FIELD_NUMBER: _ClassVar[int]
-    CHECKPOINTED_FIELD_NUMBER: _ClassVar[int]
+    CHECKPOINT_FIELD_NUMBER: _ClassVar[int]
     training: str
     key: bytes
     addresses: _containers.RepeatedScalarFieldContainer[str]
@@ -196,8 +198,8 @@ class OpenRequest(_message.Message):
     resumed: int
     relayed: _containers.RepeatedCompositeFieldContainer[Relayed]
     run_no: int
-    checkpointed: bool
-    def __init__(self, training: _Optional[str] = ..., key: _Optional[bytes] = ..., addresses: _Optional[_Iterable[str]] = ..., segment: _Optional[str] = ..., final: bool = ..., resumed: _Optional[int] = ..., relayed: _Optional[_Iterable[_Union[Relayed, _Mapping]]] = ..., run_no: _Optional[int] = ..., checkpointed: bool = ...) -> None: ...
+    checkpoint: int
+    def __init__(self, training: _Optional[str] = ..., key: _Optional[bytes] = ..., addresses: _Optional[_Iterable[str]] = ..., segment: _Optional[str] = ..., final: bool = ..., resumed: _Optional[int] = ..., relayed: _Optional[_Iterable[_Union[Relayed, _Mapping]]] = ..., run_no: _Optional[int] = ..., checkpoint: _Optional[int] = ...) -> None: ...
 
 class Relayed(_message.Message):
     __slots__ = ("reader", "holder", "relay")

@@ -122,8 +122,8 @@ class RunContext:
         The largest model that another node may send; 0 for the memory limit of the own peer.
     max_tensors : int (default: MAX_TENSORS)
         The most tensors that it may have. Each costs time when its header is read.
-    checkpointed : bool (default: False)
-        Whether the run writes a checkpoint. A store then keeps its models for good.
+    checkpoint : int (default: -1)
+        The round of the run's checkpoint, whose models the peers keep; -1 if it has none.
     """
 
     training: str
@@ -142,7 +142,7 @@ class RunContext:
     relayed: tuple[Relayed, ...] = ()
     max_bytes: int = 0
     max_tensors: int = MAX_TENSORS
-    checkpointed: bool = False
+    checkpoint: int = -1
 
     def __post_init__(self) -> None:
         if not self.training:
@@ -288,6 +288,7 @@ class PeerInfo:
     """A peer's description of itself for its local client.
 
     ``save_models`` is the folder in which the client saves the final model of a run, or "".
+    ``failed_writes`` counts the files that could not be written to the store.
     """
 
     address: str
@@ -296,6 +297,7 @@ class PeerInfo:
     tls: bool
     tls_files: TlsFiles | None = None
     save_models: str = ""
+    failed_writes: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -269,6 +269,7 @@ def to_description(info: PeerInfo) -> pb.DescribeReply:
         protocol=info.protocol,
         tls=info.tls,
         save_models=info.save_models,
+        failed_writes=info.failed_writes,
         **paths,
     )
 
@@ -279,7 +280,13 @@ def from_description(reply: pb.DescribeReply) -> PeerInfo:
     if reply.tls:
         files = TlsFiles(reply.certfile, reply.keyfile, reply.ca_certfile or None)
     return PeerInfo(
-        reply.address, reply.version, reply.protocol, reply.tls, files, reply.save_models
+        reply.address,
+        reply.version,
+        reply.protocol,
+        reply.tls,
+        files,
+        reply.save_models,
+        reply.failed_writes,
     )
 
 

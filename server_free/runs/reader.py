@@ -205,8 +205,7 @@ class Tail:
 
 def parse_rows(lines: Iterable[bytes], path: Path, first: int = 1) -> list[Row]:
     """Return the rows of known kinds in the lines of a file, which begin with line ``first``."""
-    numbered = ((number, line) for number, line in enumerate(lines, first) if line.strip())
-    rows = (parse_row(line, f"{path} line {number}") for number, line in numbered)
+    rows = (parse_row(line, f"{path} line {number}") for number, line in enumerate(lines, first))
     return [row for row in rows if row is not None]
 
 
@@ -227,13 +226,20 @@ def read_config(folder: Path) -> RunConfig:
 def parse_config(content: bytes, path: Path) -> RunConfig:
     """Return the configuration in a ``config.json`` of any release; errors name ``path``."""
     try:
-        fields = msgspec.convert(json.loads(content), dict)  # json also reads NaN and a BOM
+        fields = msgspec.json.decode(_standard_json(content), type=dict)
         fields = RUN_CONFIG.upgrade(fields, fields.get("format"), path, fields.get("version"))
         return msgspec.convert(fields, RunConfig)
     except RunError:
         raise
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise RunError(f"{path} is damaged: {error}.") from None
+
+
+def _standard_json(content: bytes) -> bytes:
+    """Return JSON without NaN and a byte order mark, which Python's own module accepts."""
+    with suppress(ValueError):
+        return to_json(json.loads(content))
+    return content
 
 
 def _nearby(folder: Path) -> str:

@@ -22,9 +22,12 @@ if TYPE_CHECKING:
     """Metric -> value."""
     Seconds = float
     """NaN if the time is unknown."""
+    Number = float
+    """NaN if it was not finite, as in a run that diverged."""
 else:  # as in the file, with null for NaN
     Metrics = dict[str, int | float | list[int | float | None] | None]
     Seconds = float | None
+    Number = int | float | None
 
 
 Status = Literal["running", "finished", "failed"]
@@ -77,10 +80,10 @@ class SegmentRow(msgspec.Struct, OldSegmentRow, frozen=True, tag_field="kind", t
     returned: tuple[int, ...] = ()
     bytes_between_clients: int = 0
     bytes_through_server: int = 0
-    consensus_distances: dict[int, float] = {}
+    consensus_distances: dict[int, Number] = {}
     node_bytes: dict[int, tuple[int, int]] = {}
-    node_seconds: dict[int, float] = {}
-    epsilon: dict[str, dict[int, float]] = {}
+    node_seconds: dict[int, Seconds] = {}
+    epsilon: dict[str, dict[int, Number]] = {}
     outliers: dict[int, tuple[int, int]] = {}
 
 
@@ -126,7 +129,7 @@ class MissingModelRow(
 class SimulatedRow(msgspec.Struct, OldRow, frozen=True, tag_field="kind", tag="simulated"):
     """A round of the vectorized runtime, as a record of its history."""
 
-    record: dict[str, float]
+    record: dict[str, Number]
 
 
 class EndRow(msgspec.Struct, OldRow, frozen=True, tag_field="kind", tag="end"):

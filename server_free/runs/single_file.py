@@ -49,6 +49,8 @@ def read_single_file(path: Path) -> Run:
         given = msgspec.convert(first if first.get("kind") == "config" else {}, _Description)
     except msgspec.ValidationError as error:
         raise RunError(f'{path} has an invalid row of kind "config": {error}.') from None
+    # Empty lines become rows of no kind, so that errors have the right line numbers.
+    lines = [line.strip() or b'{"kind": ""}' for line in lines]
     rows = parse_rows(RUN_ROWS.upgrade(lines, given.format, path, given.version), path)
     if not rows:
         raise RunError(f'{path} has no metrics: write a row of kind "evaluation" for each round.')

@@ -127,8 +127,8 @@ def broken(change: Callable[[dict[str, object]], dict[str, object]]) -> Callable
             "damaged: Expected `object`, got `array`",
         ),
         (
-            broken(lambda c: c | {"format": 1}),
-            "has format 1, .* reads 2: .* by flwr-gossip 0.1.0",
+            broken(lambda c: c | {"format": 99}),
+            r"newer release of flwr-gossip \(0.1.0\): it has run folder format 99",
         ),
         (broken(lambda c: c | {"num_nodes": "8"}), r"got `str` - at `\$.num_nodes`"),
         (broken(lambda c: c | {"status": "well"}), r"'well' - at `\$.status`"),

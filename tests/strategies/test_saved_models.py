@@ -242,16 +242,15 @@ def test_a_run_that_stops_early_saves_its_last_model(final_average: bool, tmp_pa
     assert len({info.digest for info in infos} | {result.digest}) == (1 if final_average else 6)
 
 
-def test_only_the_newest_models_are_kept(tmp_path: Path) -> None:
-    for day in range(1, 8):
-        for node in (3, 13):
-            (tmp_path / f"2020-01-0{day}-120000-node-{node}.safetensors").touch()
-    info = ModelInfo("Gossip", "", 1, "")
-    new = saved_models.save_model(tmp_path, 3, {"w": np.ones(2)}, info)
-    own = sorted(tmp_path.glob("*-node-3.safetensors"))
-    assert [path.name[:10] for path in own[:-1]] == [f"2020-01-0{day}" for day in (4, 5, 6, 7)]
-    assert own[-1] == new
-    assert len(list(tmp_path.glob("*-node-13.safetensors"))) == 7
+def test_no_model_of_another_run_and_no_copy_is_deleted(tmp_path: Path) -> None:
+    info = ModelInfo("Gossip", "", 1, "")  # all in the same second
+    infos = [replace(info, digest=str(number)) for number in range(8)]
+    paths = [saved_models.save_model(tmp_path, 3, {"w": np.ones(2)}, one) for one in infos]
+    copy = tmp_path / "best-node-3.safetensors"
+    copy.write_bytes(paths[0].read_bytes())
+    saved_models.save_model(tmp_path, 3, {"w": np.ones(2)}, infos[0])
+    assert copy.exists()
+    assert sorted(one.digest for one in list_models(tmp_path).values()) == [*"001234567"]
 
 
 def test_a_model_that_is_saved_again_replaces_the_first_file(tmp_path: Path) -> None:

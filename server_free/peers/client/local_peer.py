@@ -74,7 +74,7 @@ class LocalPeerClient:
             final=context.final,
             resumed=context.resumed,
             run_no=context.run_no,
-            checkpointed=context.checkpointed,
+            checkpoint=context.checkpoint,
             relayed=[pb.Relayed(**asdict(pair)) for pair in context.relayed],
         )
         # A resumed run registers before its first segment, and the peer may then read its store.

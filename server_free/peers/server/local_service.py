@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
+from dataclasses import replace
 from functools import partial
 
 import grpc
@@ -73,7 +74,7 @@ class LocalService(LocalPeerServicer):
         self, request: pb.DescribeRequest, context: grpc.aio.ServicerContext
     ) -> pb.DescribeReply:
         """Return the description of this peer."""
-        return frames.to_description(self._info)
+        return frames.to_description(replace(self._info, failed_writes=self._mailbox.failed_writes))
 
     async def Open(
         self, request: pb.OpenRequest, context: grpc.aio.ServicerContext
@@ -90,7 +91,7 @@ class LocalService(LocalPeerServicer):
             request.final,
             request.resumed,
             request.run_no,
-            request.checkpointed,
+            request.checkpoint,
         )
         await in_thread(register)  # it may read models from disk, while heartbeats must go on
         self._relay_pairs.add(request.training, relayed)

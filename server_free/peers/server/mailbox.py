@@ -112,15 +112,17 @@ class Mailbox:
         final: bool = False,
         resumed: int = 0,
         run_no: int = 0,
-        checkpointed: bool = False,
+        checkpoint: int = -1,
     ) -> None:
         """Register ``training`` with the key of its run, which may resume an earlier one.
 
         ``final`` marks the training's last segment, after which its models may make room for
         others. ``resumed`` is the last round of an earlier run that this run continues from, or 0
-        for a new training. ``run_no`` is the number of earlier runs. Raises ``StaleRun`` if a run
-        with this number or a higher one is registered with another key, and ``MailboxFull`` if the
-        stored models of the run to resume do not fit into memory.
+        for a new training. ``run_no`` is the number of earlier runs. The models of round
+        ``checkpoint`` stay until a later one is named; -1 stands for a run without a checkpoint.
+
+        Raises ``StaleRun`` if a run with this number or a higher one is registered with another
+        key, and ``MailboxFull`` if the stored models of the run to resume do not fit into memory.
         """
         with self._opening:
             self._load(training, make_room=True)
@@ -135,7 +137,7 @@ class Mailbox:
                     self._resume(training, key, resumed, run_no)
                 state.addresses = addresses or state.addresses
                 state.finished = state.finished or final
-                state.checkpointed = state.checkpointed or checkpointed
+                state.checkpoint = max(state.checkpoint, checkpoint)
                 # Clients open the training again for every segment, mostly without a change. Then
                 # there is no need to wait for the disk.
                 if record_of(training, state) != before:
@@ -455,6 +457,11 @@ class Mailbox:
         finally:
             if not is_complete:
                 state.is_loaded = False
+
+    @property
+    def failed_writes(self) -> int:
+        """The number of files that could not be written to the store."""
+        return self.store.failed_writes if self.store else 0
 
     def close_store(self) -> None:
         """Unlock the store."""

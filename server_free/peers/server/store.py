@@ -60,7 +60,7 @@ class StoredTraining(msgspec.Struct, frozen=True):
     run_no: int
     segment_no: int
     recent: list[str]
-    checkpointed: bool
+    checkpoint: int
     format: int = STORE.number
 
 
@@ -100,6 +100,7 @@ class Store:
 
     def __init__(self, folder: str | Path, *, wait_s: float = 0.0) -> None:
         self.folder = Path(folder).expanduser().absolute()
+        self.failed_writes = 0
         self._wait_s = wait_s
         self._lock: FolderLock | None = None
         self._writer: ThreadPoolExecutor | None = None
@@ -195,6 +196,7 @@ class Store:
 
     def _warn(self, what: str, error: OSError) -> None:
         """Log that something is in memory only, so that a restart of the peer would lose it."""
+        self.failed_writes += 1
         self._log.warning(
             f"store: {what} was not saved, since {str(self.folder)!r} cannot be written: "
             f"{error.strerror}. The run goes on, but a restart of this peer would lose it. Free "

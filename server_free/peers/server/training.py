@@ -128,9 +128,9 @@ class TrainingState:
 
     ``segment_no`` counts the segments that began here, and ``recent`` has the names of the last
     ``KEPT_SEGMENTS`` of them. ``resumed`` is the last round of an earlier run that the current run
-    continues from, or 0, and ``run_no`` the number of runs before it. If it is
-    ``checkpointed``, a later run may need its models. ``is_loaded`` is False if the store has
-    models that are not in memory.
+    continues from, or 0, and ``run_no`` the number of runs before it. ``checkpoint`` is the round
+    from which a later run may continue, or -1. ``is_loaded`` is False if the store has models that
+    are not in memory.
     """
 
     key: bytes
@@ -139,7 +139,7 @@ class TrainingState:
     finished: bool = False
     resumed: int = 0
     run_no: int = 0
-    checkpointed: bool = False
+    checkpoint: int = -1
     is_loaded: bool = True
     segment_no: int = 0
     recent: list[str] = field(default_factory=list)
@@ -160,19 +160,14 @@ class TrainingState:
         Raises ``PeerError`` if the run comes from an outdated copy of the checkpoint. It would find
         no models, and drop those that the newest checkpoint needs.
         """
-        later = {
-            held.segment_no
-            for t, of_t in self._rounds.items()
-            if t > resumed
-            for held in of_t.values()
-        }
-        if resumed and resumed not in self._rounds and len(later) >= KEPT_SEGMENTS:
+        if resumed < self.checkpoint and resumed not in self._rounds:
             raise PeerError(
                 f"the checkpoint ends with round {resumed}, but its training went on to round "
-                f"{max(self._rounds)}, and the models of round {resumed} are gone. Resume from the "
+                f"{self.checkpoint}, and the models of round {resumed} are gone. Resume from the "
                 "newest copy of the checkpoint"
             )
         self.key, self.finished, self.resumed, self.run_no = key, False, resumed, run_no
+        self.checkpoint = min(self.checkpoint, resumed)
         dropped = [
             id
             for id in self.ids()
@@ -193,6 +188,11 @@ class TrainingState:
         self._only_reading.clear()
         self.missing = MissingReports()
         return dropped
+
+    @property
+    def checkpointed(self) -> bool:
+        """True if a later run may resume this training."""
+        return self.checkpoint >= 0
 
     @property
     def attached(self) -> bool:
@@ -346,7 +346,7 @@ class TrainingState:
         budget, now, dropped = 0 if low_memory else RETRY_BYTES, time.monotonic(), []
         for round in reversed(rounds):  # newest first: they are the likeliest to be asked for
             for id, held in list(self._rounds.get(round, {}).items()):
-                if round == 0 or held.keep:
+                if round in (0, self.checkpoint) or held.keep:
                     continue
                 # A reader that has asked for a later round has gone on without this model.
                 readers = (r for r in held.readers if self._asked.get(r, 0) <= round)

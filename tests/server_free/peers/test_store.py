@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from flwr_gossip.server_free.errors import PeerError
+from flwr_gossip.server_free.errors import MailboxFull, PeerError
 from flwr_gossip.server_free.peers.auth import fingerprint
 from flwr_gossip.server_free.peers.in_process_peer import InProcessPeer
 from flwr_gossip.server_free.peers.server import store as store_module
@@ -242,6 +242,47 @@ def test_closed_and_old_trainings_are_deleted_from_disk(tmp_path: Path) -> None:
     with opened(tmp_path) as box:
         assert (box.held("old"), box.held("new")) == ((), (at(1),))
         assert len(files(tmp_path)) == 2
+
+
+def test_files_of_the_user_are_left_alone(tmp_path: Path) -> None:
+    own = [tmp_path / "downloads" / "data.part", tmp_path / ("a" * 32) / "notes.part"]
+    for path in own:
+        path.parent.mkdir(0o700)
+        path.touch()
+        os.utime(path.parent, (0, 0))
+    with opened(tmp_path):
+        assert files(tmp_path) == sorted(own)
+
+
+def test_the_models_of_a_checkpoint_leave_the_memory_but_not_the_disk(tmp_path: Path) -> None:
+    with opened(tmp_path, max_bytes=2 * MODEL.nbytes) as box:
+        for training in "tu":
+            box.open(training, KEY, final=True, checkpoint=0)
+            for id in (INITIAL, at(1)):
+                box.put(training, id, MODEL)
+        assert (box.held("t"), box.held("u")) == ((), (INITIAL, at(1)))
+        box.open("t", OTHER_KEY, resumed=1, run_no=1, checkpoint=1)
+        assert (box.held("t"), box.held("u")) == ((INITIAL, at(1)), ())
+    before = {path: path.read_bytes() for path in files(tmp_path)}
+    assert len(before) == 6
+    with (
+        opened(tmp_path, max_bytes=MODEL.nbytes) as box,
+        pytest.raises(MailboxFull, match="Raise the limit"),
+    ):
+        box.open("u", OTHER_KEY, resumed=1, run_no=1, checkpoint=1)
+    assert {path: path.read_bytes() for path in files(tmp_path)} == before
+
+
+def test_without_a_store_the_models_of_a_checkpoint_go_last_and_with_a_warning(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    box = Mailbox(2 * MODEL.nbytes)
+    for training, checkpoint in (("t", 0), ("u", -1), ("v", -1)):
+        box.open(training, KEY, final=True, checkpoint=checkpoint)
+        box.put(training, at(1), MODEL)
+    assert (box.held("t"), box.held("u"), caplog.text) == ((at(1),), (), "")
+    box.put("v", at(2), MODEL)
+    assert "dropped the models of training t to free memory" in caplog.text
 
 
 def test_models_that_do_not_fit_into_memory_stay_on_disk(

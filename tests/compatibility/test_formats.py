@@ -1,0 +1,217 @@
+"""No format or protocol changes without a new number, a migration and a new version."""
+
+import json
+import re
+import zlib
+from collections import defaultdict
+from dataclasses import replace
+from itertools import pairwise
+
+import numpy as np
+import pytest
+from flwr.app import ConfigRecord, Message, RecordDict
+from flwr.clientapp import ClientApp
+from safetensors import safe_open
+from safetensors.numpy import save_file
+
+import flwr_gossip
+from apps import play
+from flwr_gossip.server_free import messages, migrations, model_files, simulation, topologies
+from flwr_gossip.server_free.errors import (
+    CheckpointError,
+    NoNodesLeft,
+    PeerError,
+    PlanError,
+    PlanMismatch,
+    RosterError,
+    RunError,
+)
+from flwr_gossip.server_free.peers.late_models import AwaitedModel
+from flwr_gossip.server_free.peers.server import host
+from flwr_gossip.server_free.runs import read_run
+from flwr_gossip.server_free.runs.saved_models import FORMAT_KEY, list_models
+from source_tree import ROOT
+from stored_data import numbers, recorded, train, unpack, write_samples
+
+VERSION = flwr_gossip.__version__
+WHAT_TO_DO = 'See "Change a format or a protocol" in CONTRIBUTING.md.'
+NEWER = "was written by a newer release of flwr-gossip.* format 99, .* Upgrade flwr-gossip"
+FREE = {"settings", "hyperparameters", "metrics", "train", "nodes", "record", "privacy"}
+"""Fields whose content is up to the app, the options or the installed packages."""
+
+
+def paths_in(value, path=""):
+    """Yield the path and the type of each field in a JSON value."""
+    if isinstance(value, str) and value.startswith(("{", "[")):
+        value = json.loads(value)
+    if isinstance(value, dict):
+        path += str(value.get("type", value.get("kind", "")))
+        for name, inner in value.items():
+            if name not in FREE:
+                yield from paths_in(inner, f"{path}/{'N' if name.isdecimal() else name}")
+    elif isinstance(value, list):
+        for inner in value:
+            yield from paths_in(inner, f"{path}[]")
+    elif value is not None:
+        yield f"{path}: {'number' if isinstance(value, int | float) else 'text'}"
+
+
+def records_in(file):
+    """Return the name of a file's format and its JSON records, without the package's readers."""
+    content = file.read_bytes()
+    after_first_line = content.partition(b"\n")[2]
+    if file.suffix == ".safetensors":
+        with safe_open(file, "numpy") as opened:
+            return "saved model", [json.dumps(opened.metadata())]
+    return {
+        ".model": (
+            "model file",
+            [after_first_line[8:][: int.from_bytes(after_first_line[:4], "little")]],
+        ),
+        ".awaited": ("awaited model", [content]),
+        ".payload": ("topology", [content]),
+        "config": ("run folder", [content]),
+        "metrics": ("run folder", content.splitlines()),
+        "history": ("history", content.splitlines()),
+        "run": ("checkpoint", [line[9:] for line in content.splitlines()]),
+        "training": ("store", [after_first_line]),
+    }[file.stem if file.suffix.startswith(".json") else file.suffix]
+
+
+def layout(folder):
+    """Return format -> the fields in its files."""
+    found = defaultdict(set)
+    for file in folder.rglob("[!.]*.*"):
+        if file.name != "expected.json":
+            name, records = records_in(file)
+            found[name].update(*(paths_in(json.loads(record)) for record in records))
+    return found
+
+
+def test_this_version_has_its_own_numbers():
+    assert list(recorded())[-1] == VERSION, WHAT_TO_DO
+    assert numbers() == {name: recorded()[VERSION][name] for name in numbers()}, WHAT_TO_DO
+
+
+@pytest.mark.usefixtures("patient_probes")
+def test_files_have_the_fields_of_this_versions_samples(tmp_path_factory, monkeypatch):
+    old, new = tmp_path_factory.mktemp("old"), tmp_path_factory.mktemp("new")
+    unpack(VERSION, old)
+    monkeypatch.chdir(new)
+    write_samples()
+    assert layout(new) == layout(old), WHAT_TO_DO
+
+
+@pytest.mark.parametrize(("earlier", "later"), list(pairwise(recorded())))
+def test_each_change_has_a_new_number_and_a_migration(earlier, later, tmp_path):
+    old, new = recorded()[earlier], recorded()[later]
+    for name, (number, fields) in old["protocols"].items():
+        assert new["protocols"][name] == [number, fields] or new["protocols"][name][0] > number
+    for version in (earlier, later):
+        unpack(version, tmp_path / version)
+    before, after = layout(tmp_path / earlier), layout(tmp_path / later)
+    for one in vars(migrations).values():
+        if isinstance(one, migrations.Format) and one.name in old["formats"]:
+            number = old["formats"][one.name]
+            if number == new["formats"][one.name]:  # readers ignore fields that they do not know
+                assert before[one.name] <= after[one.name], WHAT_TO_DO
+            else:
+                assert number in one.steps, WHAT_TO_DO
+
+
+def test_the_manual_lists_the_formats():
+    page = (ROOT / "docs/upgrade.md").read_text().replace("| |", "|  |")
+    for one in vars(migrations).values():
+        if isinstance(one, migrations.Format):
+            assert f"| {one.name} | {one.number} | {', '.join(map(str, one.steps))} |" in page
+
+
+# ----- data of a newer release
+
+
+@pytest.mark.parametrize(
+    ("pattern", "read", "error"),
+    [
+        ("runs/default/config.json", lambda file: read_run(file.parent), RunError),
+        ("graph.payload", lambda file: topologies.from_bytes(file.read_bytes()), PlanError),
+        ("history.jsonl", simulation.read_jsonl, PlanError),
+        ("deployed-ring/models/*.awaited", AwaitedModel.read, PeerError),
+    ],
+)
+def test_a_newer_file_says_so(pattern, read, error, tmp_path):
+    unpack(VERSION, tmp_path, pattern.partition("*")[0])
+    file = next(tmp_path.glob(pattern))
+    file.write_text('{"format": 99}')
+    with pytest.raises(error, match=NEWER):
+        read(file)
+
+
+@pytest.mark.parametrize(
+    ("pattern", "error"),
+    [
+        ("checkpoint/run.jsonl", CheckpointError),
+        ("checkpoint/initial.model", CheckpointError),
+        ("store-0/*/training.json", PeerError),
+        ("store-0/*/*.model", PeerError),
+    ],
+)
+def test_a_newer_checkpoint_or_store_says_so_and_stays(pattern, error, tmp_path):
+    unpack(VERSION, tmp_path, "deployed-ring")
+    folder = tmp_path / "deployed-ring"
+    file = next(folder.glob(pattern))
+    text = b'{"format": 99}'
+    content = {
+        ".jsonl": b"%08x %s\n" % (zlib.crc32(text), text),
+        ".json": b"%08x\n%s" % (zlib.crc32(text), text),
+        ".model": model_files.MAGIC + b"99\n",
+    }[file.suffix]
+    file.write_bytes(content)
+    with pytest.raises(error, match=NEWER):
+        train("deployed-ring", folder, resume=folder / "checkpoint")
+    assert file.read_bytes() == content
+
+
+def test_a_newer_privacy_count_says_so(tmp_path):
+    unpack(VERSION, tmp_path, "noise")
+    for file in tmp_path.rglob("*.model"):
+        model, about = model_files.read_model(file)
+        if "format" in model.metadata:
+            newer = replace(model, metadata={"format": "99"})
+            file.write_bytes(b"".join(model_files.to_parts(newer, about)))
+    with pytest.raises(NoNodesLeft, match=NEWER):
+        train("noise", tmp_path, resume=tmp_path / "noise/checkpoint")
+
+
+def test_a_newer_saved_model_says_so(tmp_path, caplog):
+    save_file({"w": np.ones(2)}, tmp_path / "a.safetensors", {FORMAT_KEY: "99"})
+    assert list_models(tmp_path) == {}
+    assert re.search(NEWER, caplog.text)
+
+
+# ----- mixed versions
+
+
+@pytest.mark.parametrize(
+    ("version", "protocol", "advice"),
+    [
+        ("0.1.0", 14, rf"upgrade Flower node \d+ \(peer-name 'clinic'\) to {VERSION}"),
+        ("99.0", 999, "upgrade the ServerApp to 99.0"),
+    ],
+)
+def test_mixed_versions_name_the_side_to_upgrade(version, protocol, advice):
+    reply = {"kind": "join reply", "version": version, "protocol": protocol, "name": "clinic"}
+    content = RecordDict({messages.RECORD: ConfigRecord(reply)})
+    app = ClientApp()
+    app.train()(lambda msg, context: Message(content, reply_to=msg))
+    with pytest.raises(PlanMismatch, match=f"{version} .* the ServerApp runs {VERSION} .*{advice}"):
+        play(flwr_gossip.Gossip(), app, 2, 1)
+
+
+def test_a_peer_that_was_not_restarted_is_named_before_round_1(tmp_path, monkeypatch):
+    monkeypatch.setattr(host, "WIRE_VERSION", 5)
+    monkeypatch.setattr(host, "plugin_version", lambda: "0.1.0")
+    says = (
+        rf"partition-id \d.* runs flwr-gossip 0.1.0 .* upgrade its peer to {VERSION}, and restart"
+    )
+    with pytest.raises(RosterError, match=says):
+        train("deployed-ring", tmp_path)

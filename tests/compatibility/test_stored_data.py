@@ -1,0 +1,169 @@
+"""What any release has stored opens whole; ``stored_data.py`` wrote the samples."""
+
+import json
+import os
+import time
+
+import numpy as np
+import pytest
+from flwr import serverapp
+from safetensors.numpy import load_file
+from typer.testing import CliRunner
+
+from flwr_gossip.clients.cli.app import app
+from flwr_gossip.server_free import simulation, topologies
+from flwr_gossip.server_free.models import content_digest
+from flwr_gossip.server_free.peers.late_models import AwaitedModel
+from flwr_gossip.server_free.runs import read_run
+from flwr_gossip.server_free.runs.saved_models import list_models
+from stored_data import (
+    NODES,
+    ROUNDS,
+    SAVED,
+    Death,
+    about_result,
+    about_run,
+    graph,
+    recorded,
+    train,
+    unpack,
+)
+
+pytestmark = pytest.mark.usefixtures("patient_probes")
+
+VERSIONS = recorded()
+FIRST = next(iter(VERSIONS))
+CHECKPOINTS = [
+    (version, name)
+    for version, about in VERSIONS.items()
+    for name in about["scenarios"].split()
+    if name != "noise"
+]
+counts_privacy = pytest.mark.skipif(
+    not hasattr(serverapp, "RdpAccountant"), reason="Flower counts privacy from 1.39 on"
+)
+
+
+def having(format):
+    return [version for version, about in VERSIONS.items() if format in about["formats"]]
+
+
+def resume(folder, name, **options):
+    last_year = time.time() - 365 * 86400
+    for path in folder.rglob("*"):
+        os.utime(path, (last_year, last_year))
+    return train(name, folder / name, resume=folder / name / "checkpoint", **options)
+
+
+def command(*arguments):
+    done = CliRunner().invoke(app, [str(one) for one in arguments])
+    assert done.exit_code == 0, done.output
+    return done.output
+
+
+def check_result(result, right):
+    found = about_result(result)
+    for name in ("model", "train", "server"):
+        np.testing.assert_allclose(found.pop(name), right[name], rtol=1e-12, err_msg=name)
+    assert found == {name: right[name] for name in found}
+
+
+@pytest.mark.parametrize(("version", "name"), CHECKPOINTS)
+def test_a_run_resumes_after_a_year_as_if_it_had_never_died(version, name, tmp_path):
+    right = unpack(version, tmp_path, name)["results"][name]
+    check_result(resume(tmp_path, name), right)
+
+
+@pytest.mark.parametrize("name", ["default", "deployed-large"])
+@pytest.mark.parametrize("version", VERSIONS)
+def test_an_upgraded_checkpoint_can_be_resumed_again(version, name, tmp_path):
+    right = unpack(version, tmp_path, name)["results"][name]
+    with pytest.raises(Death):
+        resume(tmp_path, name, dies=True)
+    resume(tmp_path, name, rounds=SAVED + 2)
+    check_result(resume(tmp_path, name), right)
+
+
+def test_the_default_topology_is_that_of_the_checkpoint(tmp_path, caplog):
+    unpack(FIRST, tmp_path, "default")
+    assert resume(tmp_path, "default").plan.topology.spec == "ring"
+    assert "topology: ring" in caplog.text
+    assert "one-peer" not in caplog.text
+
+
+@counts_privacy
+@pytest.mark.parametrize("version", having("privacy count"))
+def test_privacy_is_counted_on(version, tmp_path, caplog):
+    right = unpack(version, tmp_path, "noise")["results"]["noise"]
+    # The two rounds before the death have released models too.
+    result = resume(tmp_path, "noise", rounds=ROUNDS - 2)
+    assert about_result(result)["epsilon"] == pytest.approx(right["epsilon"])
+    assert "no privacy count" not in caplog.text
+
+
+@counts_privacy
+def test_rounds_whose_privacy_nobody_counted_are_named(tmp_path, caplog):
+    unpack(FIRST, tmp_path, "noise")
+    resume(tmp_path, "noise")
+    assert caplog.text.count(f"epsilon may leave out rounds 1 to {SAVED}") == 1
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+def test_run_folders_open_and_stay_unchanged(version, tmp_path):
+    right = unpack(version, tmp_path, "runs")["runs"]
+    runs = tmp_path / "runs"
+    before = {path: path.read_bytes() for path in runs.glob("*/*")}
+    assert right["failure"]["missing"]
+    for name, about in right.items():
+        assert about_run(runs / name) == about
+        assert command("watch", runs / name).endswith("Finished.\n")
+        digest = content_digest(load_file(runs / name / "model.safetensors"))
+        assert digest[:8] in command("models", runs)
+    page = tmp_path / "report.html"
+    assert "skipped" not in command("report", runs / "failure", runs / "vectorized", "--out", page)
+    assert "out of coffee" in page.read_text()
+    assert {path: path.read_bytes() for path in runs.glob("*/*")} == before
+
+
+def test_the_count_of_unlisted_missing_models_is_kept(tmp_path):
+    unpack(FIRST, tmp_path, "runs/failure")
+    file = tmp_path / "runs/failure/metrics.jsonl"
+    *rows, end = file.read_text().splitlines(keepends=True)
+    file.write_text("".join([*rows, '{"kind":"losses-left-out","count":7}\n', end]))
+    assert read_run(file.parent).missing_left_out == 7
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+def test_a_run_that_diverged_opens(version, tmp_path):
+    unpack(version, tmp_path, "runs")
+    for file in tmp_path.glob("runs/*/metrics.jsonl"):
+        rows = [json.loads(line) for line in file.read_text().splitlines()]
+        for row in rows:
+            if row["kind"] == "simulated":
+                row.get("record", row)["test_loss"] = None
+            elif "consensus_distances" in row:
+                row["consensus_distances"] = {row["last"]: None}
+        file.write_text("".join(f"{json.dumps(row)}\n" for row in rows))
+    assert np.isnan(read_run(tmp_path / "runs/vectorized").simulated[-1]["test_loss"])
+    assert read_run(tmp_path / "runs/default").last_round == ROUNDS
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+def test_histories_and_topologies(version, tmp_path):
+    right = unpack(version, tmp_path, ("history", "graph"))
+    assert simulation.read_jsonl(tmp_path / "history.jsonl") == right["history"]
+    topology = topologies.from_bytes((tmp_path / "graph.payload").read_bytes())
+    np.testing.assert_array_equal(topology.matrix(1), graph().matrix(1))
+
+
+@pytest.mark.parametrize("version", having("awaited model"))
+def test_saved_and_awaited_models_of_sites(version, tmp_path):
+    right = unpack(version, tmp_path, ("finished/deployed-ring", "deployed-ring"))
+    saved = list_models(tmp_path / "finished/deployed-ring/models")
+    assert len(saved) == NODES
+    for path, info in saved.items():
+        model = load_file(path)
+        assert model["0"].tolist() == right["results"]["deployed-ring"]["model"]
+        assert (info.round, info.digest) == (ROUNDS, content_digest(model))
+    awaited = [AwaitedModel.read(path) for path in tmp_path.glob("deployed-ring/models/*.awaited")]
+    assert sorted(one.context.node for one in awaited) == list(range(NODES))

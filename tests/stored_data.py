@@ -1,0 +1,256 @@
+"""Writes a sample of everything that this version stores, for all later versions to open.
+
+    python tests/stored_data.py
+
+This adds ``compatibility/stored/VERSION.tar.xz`` and an entry in ``versions.json`` beside it. The
+archive's ``expected.json`` has the right results, as computed by the version that wrote it. Its
+keys belong to runs that existed only for this purpose. Add scenarios, but never change one: the
+samples of earlier versions are resumed with them.
+"""
+
+import hashlib
+import json
+import socket
+import sys
+import tarfile
+import tempfile
+from contextlib import ExitStack, chdir, contextmanager, suppress
+from dataclasses import astuple
+from pathlib import Path
+
+import numpy as np
+from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
+from flwr.clientapp.mod import LocalDpMod
+
+import flwr_gossip
+from flwr_gossip import Gossip, Teleportation, gossip_mod
+from flwr_gossip.server_free import simulation, topologies
+from flwr_gossip.server_free.peers.server.host import PeerHost
+from flwr_gossip.server_free.peers.server.store import Store
+from flwr_gossip.server_free.runs import read_run
+
+STORED = Path(__file__).parent / "compatibility" / "stored"
+NODES = 4
+SAVED = 4
+"""The round of the checkpoints. Their runs die in the segment after it."""
+ROUNDS = 8
+
+
+def graph():
+    return topologies.from_matrix(
+        np.array([[2, 1, 0, 1], [1, 2, 1, 0], [0, 1, 2, 1], [1, 0, 1, 2]]) / 4
+    )
+
+
+SCENARIOS = {
+    "default": lambda **k: Gossip(**k),
+    "own-graph": lambda **k: Gossip(graph(), **k),
+    "teleportation": lambda **k: Teleportation(2, "ring", seed=5, **k),
+    "int8": lambda **k: Gossip("ring", codec="block-int8:lossy", **k),
+    "choco": lambda **k: Gossip("ring", codec="choco:bf16", **k),
+    "travelling": lambda **k: Gossip("ring", travelling=["velocity"], **k),
+    "failure": lambda **k: Teleportation(3, "complete", codec="fp16", **k),
+    "deployed-ring": lambda **k: Gossip("ring", **k),
+    "deployed-large": lambda **k: Gossip("complete", **k),  # large enough to be sent in parts
+    "noise": lambda **k: Gossip("ring", **k),
+    "momentum": lambda **k: Teleportation(2, "ring", momentum=0.5, **k),
+    "diffusion": lambda **k: Gossip("ring", algorithm="exact-diffusion", **k),
+}
+
+
+class Death(Exception):
+    """The ServerApp dies."""
+
+
+def client_app(scenario):
+    app = ClientApp(mods=[gossip_mod])
+
+    def gradient(msg, context):
+        (x,) = msg.content["arrays"].to_numpy_ndarrays()
+        gap = (
+            x - np.resize([1.0, -2.0, 0.3], x.size) * (1 + context.node_config["partition-id"]) ** 2
+        )
+        # Each node has its own curvature, or else all topologies would give the same mean.
+        slope = gap * (1 + context.node_config["partition-id"])
+        return x, slope, MetricRecord({"loss": float(np.mean(gap**2)), "num-examples": 1})
+
+    @app.train(mods=[LocalDpMod(1.0, 2.0, 1.0, 1e-5)] if scenario == "noise" else [])
+    def train(msg, context):
+        turn = (context.node_config["partition-id"], msg.content["config"]["server-round"])
+        if scenario == "failure" and turn == (1, 3):
+            raise RuntimeError("out of coffee")
+        x, step, metrics = gradient(msg, context)
+        content = RecordDict({"metrics": metrics})
+        if scenario == "travelling":
+            if "velocity" in msg.content:
+                step = step + 0.5 * msg.content["velocity"].to_numpy_ndarrays()[0]
+            content["velocity"] = ArrayRecord([step])
+        content["arrays"] = ArrayRecord([x - 0.1 * step])
+        return Message(content, reply_to=msg)
+
+    @app.evaluate()
+    def evaluate(msg, context):
+        return Message(RecordDict({"metrics": gradient(msg, context)[2]}), reply_to=msg)
+
+    return app
+
+
+def peer(folder, node):
+    return PeerHost(store=Store(folder / f"store-{node}"), save_models=folder / "models")
+
+
+@contextmanager
+def grid_of(scenario, folder):
+    options = {"max_workers": NODES}
+    with ExitStack() as stack:
+        if scenario.startswith("deployed"):
+            hosts = [stack.enter_context(peer(folder, node)) for node in range(NODES)]
+            options["node_config"] = lambda node: {"gossip-peer": hosts[node].local_address}
+        elif scenario == "failure":
+            options = {}  # one node after another, so that it is certain when the node returns
+        yield stack.enter_context(simulation.InProcessGrid(client_app(scenario), NODES, **options))
+
+
+def train(scenario, place, rounds=ROUNDS, dies=False, **options):
+    """Run a scenario, with the stores of its peers in ``place``."""
+
+    def evaluate_fn(round, arrays):
+        if dies and round > SAVED:
+            raise Death
+        return MetricRecord({"first": float(arrays["0"].numpy()[0])})
+
+    common = {"folder": "", "rounds_per_message": 2, "evaluate_every": 2, "peer_timeout": 120.0}
+    strategy = SCENARIOS[scenario](**common | options)
+    initial = ArrayRecord([np.zeros(9000 if scenario == "deployed-large" else 6)])
+    with grid_of(scenario, Path(place)) as grid:
+        return strategy.start(grid, initial, rounds, timeout=480, evaluate_fn=evaluate_fn)
+
+
+def missing_of(result):
+    return result.missing_models
+
+
+def about_result(result):
+    return {
+        "model": result.arrays["0"].numpy().tolist(),
+        "topology": result.plan.topology.spec,
+        "train": [one["loss"] for one in result.train_metrics_clientapp.values()],
+        "server": [one["first"] for one in result.evaluate_metrics_serverapp.values()],
+        "evaluated": sorted(result.evaluate_metrics_clientapp),
+        "missing": sorted([one.round, one.holder, one.reader] for one in missing_of(result)),
+        "failed": sorted(result.failures),
+        "epsilon": max(getattr(result, "epsilon", {}).get("LocalDpMod", {0: 0}).values()),
+    }
+
+
+def distances_of(segment):
+    return segment.consensus_distances
+
+
+def about_run(folder):
+    run = read_run(folder)
+    plan = run.config.plan
+    about = {
+        "config": [run.config.status, run.config.strategy, run.config.nodes, run.config.started],
+        "plan": [plan.topology.spec, plan.num_rounds, plan.live, plan.active(2)],
+        "rounds": [[one.round, one.seconds, one.train] for one in run.rounds],
+        "segments": [[one.last, one.node_bytes, distances_of(one)] for one in run.segments],
+        "evaluations": [[one.round, one.metrics, one.nodes] for one in run.evaluations],
+        "server": [[one.round, one.metrics] for one in run.server_evaluations],
+        "missing": [astuple(one) for one in missing_of(run)],
+        "simulated": run.simulated,
+        "end": [run.end.round, run.end.status],
+    }
+    return json.loads(json.dumps(about), parse_constant=str)
+
+
+def write_samples():
+    """Write the samples into the current folder."""
+    import torch
+
+    results = {}
+    for name in SCENARIOS:
+        with suppress(Death):
+            train(name, name, dies=True, checkpoint=f"{name}/checkpoint")
+        folder = f"runs/{name}" if name in ("default", "failure", "deployed-ring") else ""
+        results[name] = about_result(train(name, f"finished/{name}", folder=folder))
+    x = torch.arange(32.0).reshape(16, 2) / 32
+    y = torch.arange(16) % 2
+    data = simulation.NodeData.from_partition(x, y, np.arange(16).reshape(NODES, -1))
+    simulated = simulation.simulate(
+        torch.nn.Linear(2, 2),
+        torch.nn.functional.cross_entropy,
+        data,
+        Gossip("ring"),
+        num_rounds=3,
+        learning_rate=0.1,
+        test_data=(x, y),
+        folder="runs/vectorized",
+    )
+    simulated.to_jsonl("history.jsonl")
+    Path("graph.payload").write_bytes(graph().payload)
+    runs = {folder.name: about_run(folder) for folder in Path("runs").iterdir()}
+    expected = {"results": results, "runs": runs, "history": list(simulated.history)}
+    Path("expected.json").write_text(json.dumps(expected))
+
+
+def numbers():
+    """Return the numbers of all formats and protocols, and digests of the protocols' fields."""
+    import msgspec
+
+    from flwr_gossip.server_free import messages, migrations
+    from flwr_gossip.server_free.peers import peer_pb2, types
+
+    def digest(content):
+        return hashlib.sha256(content).hexdigest()[:16]
+
+    structs = [one for one in vars(messages).values() if isinstance(one, type(msgspec.Struct))]
+    fields = sorted((one.__name__, sorted(one.__annotations__.items())) for one in structs)
+    formats = [one for one in vars(migrations).values() if isinstance(one, migrations.Format)]
+    return {
+        "formats": {one.name: one.number for one in formats},
+        "protocols": {
+            "PROTOCOL": [messages.PROTOCOL, digest(repr(fields).encode())],
+            "WIRE_VERSION": [types.WIRE_VERSION, digest(peer_pb2.DESCRIPTOR.serialized_pb)],
+        },
+    }
+
+
+def write_archive(path):
+    socket.gethostname = lambda: "example"
+    with tempfile.TemporaryDirectory() as folder, chdir(folder):
+        write_samples()
+        with tarfile.open(path, "x:xz") as archive:
+            for file in sorted(Path().rglob("[!.]*.*")):
+                member = tarfile.TarInfo(file.as_posix())  # without the name of a user
+                member.size = file.stat().st_size
+                with file.open("rb") as content:
+                    archive.addfile(member, content)
+
+
+def unpack(version, folder, only=""):
+    """Write the samples of a version whose paths begin with ``only``; return the right results."""
+    with tarfile.open(STORED / f"{version}.tar.xz") as archive:
+        for member in archive:
+            if member.name == "expected.json":
+                expected = json.load(archive.extractfile(member))
+            elif member.name.startswith(only):
+                for parent in reversed(Path(member.name).parents):
+                    (folder / parent).mkdir(0o700, exist_ok=True)
+                (folder / member.name).write_bytes(archive.extractfile(member).read())
+    return expected
+
+
+def recorded():
+    """Return version -> its :func:`numbers` and scenarios, the oldest version first."""
+    return json.loads((STORED / "versions.json").read_text())
+
+
+if __name__ == "__main__":
+    version = flwr_gossip.__version__
+    if version in recorded():
+        sys.exit(f"Version {version} has its samples. Raise the version in pyproject.toml first.")
+    write_archive((STORED / f"{version}.tar.xz").absolute())
+    versions = recorded() | {version: numbers() | {"scenarios": " ".join(SCENARIOS)}}
+    (STORED / "versions.json").write_text(json.dumps(versions, indent=1) + "\n")
