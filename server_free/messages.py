@@ -518,7 +518,8 @@ def read(kind: type[T], values: Mapping[str, Any], sender: str) -> T:
     """
     if values.get("protocol") != PROTOCOL:
         own = SERVER if kind in (JoinReply, Report) else "this ClientApp"
-        text = mixed_versions(sender, values.get("version"), values.get("protocol"), own, PROTOCOL)
+        theirs = values.get("protocol", "?")
+        text = mixed_versions(sender, values.get("version"), theirs, own, PROTOCOL)
         raise PlanMismatch(f"{text}.")
     if values.get("kind") != kind.KIND:
         raise PlanError(f"{sender} sent a {values.get('kind')!r}, expected is {kind.KIND!r}.")

@@ -23,6 +23,7 @@ from . import topologies
 from .algorithms import DSGD, Algorithm, get_algorithm, name_of, options_of
 from .errors import PlanError
 from .files import to_json
+from .migrations import PLAN
 from .schedules import AllActive, Schedule, Teleport
 from .topologies import Topology
 from .validation import check_int
@@ -379,7 +380,9 @@ class Plan:
         With an ``algorithm``, that one is used, and the one in the text is not looked up.
         """
         try:
-            content = msgspec.json.decode(text, type=_PlanContent)
+            fields = msgspec.json.decode(text, type=dict)
+            fields = PLAN.upgrade(fields, fields.get("format"), "this plan")
+            content = msgspec.convert(fields, _PlanContent)
             schedule: Schedule = AllActive(content.num_nodes)
             if content.num_active is not None:
                 schedule = Teleport(content.num_nodes, content.num_active, seed=content.seed)

@@ -83,7 +83,7 @@ class PeerOptions:
         str | None,
         typer.Option(
             metavar="DIR",
-            help="Save the final model of each run in this folder, and keep the newest five. "
+            help="Save the final model of each run in this folder. "
             "flwr-gossip models DIR lists them.",
         ),
     ] = None

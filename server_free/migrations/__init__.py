@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 from ..errors import CheckpointError, GossipError, PeerError, PlanError, RunError
 from ..logs import brief
 from ..messages import plugin_version
-from . import checkpoints, run_folders, stores
+from . import checkpoints, fields, run_folders, stores
 
 T = TypeVar("T")
 
@@ -105,7 +105,8 @@ STORE = Format(
 )
 AWAITED_MODEL = Format("awaited model", 2, PeerError, {1: stores.awaited_1_to_2}, _first)
 PRIVACY_COUNT = Format("privacy count", 1, PeerError, unnumbered=_first)
-# These two state their number only from format 2 on. In a history it would be a new column for
+# These three state their number only from format 2 on. In a history it would be a new column for
 # users' own programs, and checkpoints identify a topology by the digest of its bytes.
 HISTORY = Format("history", 1, PlanError, unnumbered=_first)
+PLAN = Format("plan", 1, PlanError, {0: fields.plan_0_to_1}, fields.plan_number)
 TOPOLOGY = Format("topology", 1, PlanError, unnumbered=_first)

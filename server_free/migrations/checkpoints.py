@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from .fields import Json, flat_plan, missing_models
+from .fields import Json, missing_models
 
 _METRICS = ("train_metrics_clientapp", "evaluate_metrics_clientapp", "evaluate_metrics_serverapp")
 _LATER_SETTINGS: Json = {
@@ -17,9 +17,7 @@ _LATER_SETTINGS: Json = {
 
 def journal_1_to_3(records: list[Json]) -> list[Json]:
     """Add the settings that did not exist yet, and give each segment a type."""
-    head, *segments = (
-        one | ({"plan": flat_plan(one["plan"])} if "plan" in one else {}) for one in records
-    )
+    head, *segments = map(dict, records)
     # Its peers have whole models only, where nodes would now ask for parts.
     head |= {"format": 3, "run": _LATER_SETTINGS | head["run"], "whole_models": True}
     for segment in segments:

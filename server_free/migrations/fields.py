@@ -11,11 +11,15 @@ MISSING_FIELDS = ("round", "slot", "holder", "reader", "reader_slot", "kind", "r
 """The fields of a missing model, in the order of the rows in which they were stored."""
 
 
-def flat_plan(text: str) -> str:
-    """Convert a plan with a nested schedule, from the time when D-SGD was the only algorithm."""
-    plan = json.loads(text)
-    schedule = {"num_active": None, "seed": 0} | plan.pop("schedule")
-    return json.dumps(plan | schedule | {"algorithm": "d-sgd", "options": {}, "robust": 0})
+def plan_number(plan: Json) -> int:
+    """Return the format of a plan that states none."""
+    return 0 if "schedule" in plan else 1
+
+
+def plan_0_to_1(plan: Json) -> Json:
+    """Flatten the schedule, and name D-SGD, which was the only algorithm."""
+    schedule: Json = {"num_active": None, "seed": 0} | plan["schedule"]
+    return plan | schedule | {"algorithm": "d-sgd"}
 
 
 def missing_models(text: str) -> list[Json]:

@@ -8,15 +8,15 @@ from pathlib import Path
 
 from ..files import to_json
 from ..models import content_digest
-from .fields import MISSING_FIELDS, Json, flat_plan
+from .fields import MISSING_FIELDS, Json
 
 SavedModel = tuple[Path, dict[str, str]]
 """A safetensors file and its metadata."""
 
 
 def config_1_to_2(config: Json) -> Json:
-    """Rename and flatten the plan."""
-    return config | {"plan_json": config["plan"] and flat_plan(config["plan"])}
+    """Rename the plan, which has a format of its own."""
+    return config | {"plan_json": config["plan"]}
 
 
 def rows_1_to_2(lines: list[bytes]) -> list[bytes]:

@@ -119,7 +119,7 @@ def test_another_protocol_names_both_versions(protocol: Any) -> None:
         read(SegmentRequest, values, "node 3")
     text = str(caught.value)
     assert text.startswith(f"node 3 runs flwr-gossip 9.8.7 (protocol {protocol})")
-    assert f"this side {plugin_version()} (protocol {PROTOCOL})" in text
+    assert f"this ClientApp runs {plugin_version()} (protocol {PROTOCOL})" in text
 
 
 def test_a_record_without_protocol_is_refused() -> None:
