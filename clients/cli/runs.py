@@ -72,7 +72,7 @@ def simulate_app(
 
 def missing_source(file: Path) -> str:
     """Return advice on how to make ``flwr run`` find this package; "" if none is needed."""
-    project = tomllib.loads(file.read_text())
+    project = tomllib.loads(file.read_text("utf-8"))
     if not (source := package_source(project)):
         return ""
     table = "[tool.uv.sources]"
