@@ -7,6 +7,7 @@ that were live in each segment.
 from __future__ import annotations
 
 import re
+import time
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
@@ -29,7 +30,7 @@ from ..server_free.reachability import (
     pairs_table,
     targets,
 )
-from .joining import Member, read_join_reply, send_join_requests
+from .joining import Member, join_request, read_join_reply, send_join_requests
 from .replies import PendingMessages
 
 UNREACHABLE_MODES = ("report", "refuse", "relay")
@@ -39,6 +40,9 @@ _NUMBER = re.compile(r"(?<!line )\b\d+")
 
 _MAX_REASON = 80
 """Characters of a repeated failure in the log."""
+
+_REPEAT_S = 10.0
+"""Seconds until an unanswered join request is first repeated."""
 
 _SILENT = frozenset({"unreachable", "silent", "not-started", "late"})
 """Kinds of missing models that describe the holder's state at the time of the request."""
@@ -93,6 +97,7 @@ class Roster:
     first_read: int = 0
     join_requests: PendingMessages = field(init=False)
     _nodes: dict[int, int] = field(default_factory=dict)  # Flower node id -> node
+    _asked_at: dict[int, float] = field(default_factory=dict)  # Flower node id -> last request
     _named: dict[str, set[int]] = field(default_factory=dict)  # failure -> nodes in the log
     _unnamed: dict[str, set[int]] = field(default_factory=dict)  # failure -> nodes not logged yet
     _away: set[int] = field(default_factory=set)  # nodes that failed, according to the log
@@ -175,6 +180,7 @@ class Roster:
         returned = []
         known = {member.identity: node for node, member in enumerate(self.members)}
         for reply in self.join_requests.pull():
+            self._forget_join_requests(reply.metadata.src_node_id)
             try:
                 member = read_join_reply(reply)
             except GossipError as error:
@@ -200,7 +206,29 @@ class Roster:
         if ask_again and len(self.live) < len(self.members):
             live = {self.members[node].node_id for node in self.live}
             send_join_requests(self.join_requests, live)
+            self._repeat_join_requests()
         return returned
+
+    def _repeat_join_requests(self) -> None:
+        """Ask nodes again that have not replied, at doubling intervals, as they may only be busy.
+
+        Flower hands out a message once. After an outage, it may go to a connection that the
+        SuperNode has given up, and the node would then stay absent for the rest of the run.
+        """
+        now = time.monotonic()
+        sent = Counter(one.metadata.dst_node_id for one in self.join_requests.messages.values())
+        self._asked_at = {node_id: self._asked_at.get(node_id, now) for node_id in sent}
+        for node_id, count in sent.items():
+            if now - self._asked_at[node_id] >= _REPEAT_S * 2 ** (count - 1):
+                self.join_requests.push([join_request(node_id)])
+                self._asked_at[node_id] = now
+
+    def _forget_join_requests(self, node_id: int) -> None:
+        """Stop waiting for further replies of a node that has replied to one of its requests."""
+        pending = self.join_requests.messages.items()
+        others = {key: one for key, one in pending if one.metadata.dst_node_id != node_id}
+        self.join_requests.messages = others
+        self._asked_at.pop(node_id, None)
 
     # ----- what the nodes report about each other
 

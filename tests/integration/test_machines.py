@@ -138,6 +138,7 @@ def test_a_hospital_that_goes_away_is_missed_and_taken_back(
         "back on the network",
     ]
     text = output.text
+    print(text)  # pytest shows it when the test fails
     assert "All 6 probed pairs can connect." in text, text
     gone = text.index("node 2 (partition-id 2) failed")
     back = text.index("node 2 (partition-id 2) is back.")
