@@ -68,9 +68,10 @@ def read_model(path: Path) -> tuple[EncodedModel, dict[str, Any]]:
         with path.open("rb") as file:
             size = os.fstat(file.fileno()).st_size
             first = re.fullmatch(MAGIC + rb"(\d+)\n", file.readline(64))
-            if first is None:
+            number = int(first[1]) if first else 0
+            if number < MODEL_FILE.number and number not in MODEL_FILE.steps:
                 raise WireError("it is not a model file")
-            number = MODEL_FILE.check(int(first[1]), path)
+            MODEL_FILE.check(number, path)
             fields = _header(file, size)
             chunks = tuple(_chunks(file, size, msgspec.convert(fields, _Layout)))
         fields, chunks = MODEL_FILE.upgrade((fields, chunks), number, path)

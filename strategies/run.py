@@ -245,10 +245,18 @@ class TrainingRun:
         The peers still hold the models of the earlier run, but serve them only to clients that
         have the key of the run that is registered. In a new run the nodes do both with their first
         segment, unless the settings say what to do about pairs that cannot connect. Raises
-        ``PeerUnreachable`` if there are some and the settings say ``unreachable="refuse"``.
+        ``PeerUnreachable`` if there are some and the settings say ``unreachable="refuse"``, and
+        ``CheckpointError`` if a peer refuses the resumed run.
         """
         if self.planner.runtime.deployed and (resumed or self.roster.mode != "report"):
             self.request({node: {} for node in self.roster.live}, config)
+            for node, reported in sorted(self.reports.items()) if resumed else ():
+                # Going on without it would move the checkpoint past models that it still has.
+                if failure := reported.report.failure:
+                    raise CheckpointError(
+                        f"node {node} cannot resume the run: {brief(failure, _MAX_REASON)}. "
+                        "Nothing was trained; correct this and resume again."
+                    )
             self.roster.check_alive()
             self.roster.check_pairs()
 

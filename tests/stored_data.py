@@ -8,7 +8,9 @@ keys belong to runs that existed only for this purpose. Add scenarios, but never
 samples of earlier versions are resumed with them.
 """
 
+import ast
 import hashlib
+import inspect
 import json
 import socket
 import sys
@@ -17,6 +19,7 @@ import tempfile
 from contextlib import ExitStack, chdir, contextmanager, suppress
 from dataclasses import astuple
 from pathlib import Path
+from typing import get_args
 
 import numpy as np
 from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
@@ -196,20 +199,38 @@ def write_samples():
 
 
 def numbers():
-    """Return the numbers of all formats and protocols, and digests of the protocols' fields."""
-    import msgspec
-
+    """Return the numbers of all formats and protocols, with their fields or a digest of them."""
     from flwr_gossip.server_free import messages, migrations
     from flwr_gossip.server_free.peers import peer_pb2, types
+    from flwr_gossip.server_free.runs.rows import Row
+    from flwr_gossip.strategies.checkpoints import RunHead, SavedSegment
 
     def digest(content):
         return hashlib.sha256(content).hexdigest()[:16]
 
-    structs = [one for one in vars(messages).values() if isinstance(one, type(msgspec.Struct))]
-    fields = sorted((one.__name__, sorted(one.__annotations__.items())) for one in structs)
+    def declared(module):
+        """Return the fields of a module's classes in their order, with types and defaults."""
+        classes = [
+            one
+            for one in ast.parse(inspect.getsource(module)).body
+            if isinstance(one, ast.ClassDef)
+        ]
+        return [
+            ast.unparse(line)
+            for one in classes
+            for line in one.body
+            if isinstance(line, ast.AnnAssign)
+        ]
+
+    def names(*structs):
+        return " ".join(sorted({name for one in structs for name in one.__struct_fields__}))
+
+    fields = declared(messages)
     formats = [one for one in vars(migrations).values() if isinstance(one, migrations.Format)]
     return {
         "formats": {one.name: one.number for one in formats},
+        # The samples lack the fields of the options that they do not use.
+        "fields": {"checkpoint": names(RunHead, SavedSegment), "run folder": names(*get_args(Row))},
         "protocols": {
             "PROTOCOL": [messages.PROTOCOL, digest(repr(fields).encode())],
             "WIRE_VERSION": [types.WIRE_VERSION, digest(peer_pb2.DESCRIPTOR.serialized_pb)],

@@ -56,17 +56,18 @@ def test_resumes_that_fail_again_and_again_keep_the_models(version, tmp_path):
     check_resumes(tmp_path, expected)
 
 
-def test_an_outdated_copy_does_not_destroy_the_newest_checkpoint(tmp_path):
+@pytest.mark.parametrize("segments", [0, 1])
+def test_an_outdated_copy_does_not_destroy_the_newest_checkpoint(segments, tmp_path):
     name = "deployed-ring"
     newest, copy = tmp_path / "newest", tmp_path / "copy"
-    train(name, tmp_path, 24, checkpoint=newest)
+    train(name, tmp_path, 6, checkpoint=newest)
     shutil.copytree(newest, copy)
-    head, first, *_ = (copy / "run.jsonl").read_bytes().splitlines(keepends=True)
-    (copy / "run.jsonl").write_bytes(head + first)
-    (copy / "mean-24.model").rename(copy / "mean-2.model")
-    with pytest.raises(NoNodesLeft, match="Resume from the newest copy"):
-        train(name, tmp_path, 26, resume=copy)
-    assert not train(name, tmp_path, 26, resume=newest).missing_models
+    lines = (copy / "run.jsonl").read_bytes().splitlines(keepends=True)
+    (copy / "run.jsonl").write_bytes(b"".join(lines[: 1 + segments]))
+    (copy / "mean-6.model").rename(copy / "mean-2.model")
+    with pytest.raises(CheckpointError, match="Resume from the newest copy"):
+        train(name, tmp_path, resume=copy)
+    assert not train(name, tmp_path, resume=newest).missing_models
 
 
 def test_a_simulation_without_its_models_says_what_to_restore(tmp_path):

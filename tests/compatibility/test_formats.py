@@ -110,6 +110,9 @@ def test_each_change_has_a_new_number_and_a_migration(earlier, later, tmp_path):
     for version in (earlier, later):
         unpack(version, tmp_path / version)
     before, after = layout(tmp_path / earlier), layout(tmp_path / later)
+    for found, about in ((before, old), (after, new)):
+        for name, fields in about.get("fields", {}).items():
+            found[name].update(fields.split())
     for one in vars(migrations).values():
         if isinstance(one, migrations.Format) and one.name in old["formats"]:
             number = old["formats"][one.name]

@@ -157,14 +157,13 @@ class TrainingState:
         others stay readable, and the new run may replace them. All that is known about clients,
         readers and missing nodes belongs to the old run and is cleared.
 
-        Raises ``PeerError`` if the run comes from an outdated copy of the checkpoint. It would find
-        no models, and drop those that the newest checkpoint needs.
+        Raises ``PeerError`` if the run comes from an outdated copy of the checkpoint. It would drop
+        the models that the newest checkpoint needs.
         """
-        if resumed < self.checkpoint and resumed not in self._rounds:
+        if resumed < self.checkpoint:
             raise PeerError(
                 f"the checkpoint ends with round {resumed}, but its training went on to round "
-                f"{self.checkpoint}, and the models of round {resumed} are gone. Resume from the "
-                "newest copy of the checkpoint"
+                f"{self.checkpoint} or further. Resume from the newest copy of the checkpoint"
             )
         self.key, self.finished, self.resumed, self.run_no = key, False, resumed, run_no
         self.checkpoint = min(self.checkpoint, resumed)

@@ -174,7 +174,9 @@ def test_names_cannot_escape_the_folder_and_other_users_cannot_read_it(
         assert box.held(training) == (at(1, node=3),)
 
 
-@pytest.mark.parametrize("damage", ["cut", "flip", "header", "empty", "grow", "rename", "json"])
+@pytest.mark.parametrize(
+    "damage", ["cut", "flip", "header", "empty", "grow", "rename", "json", "number"]
+)
 def test_a_damaged_file_is_skipped_and_logged(
     tmp_path: Path, damage: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -192,6 +194,7 @@ def test_a_damaged_file_is_skipped_and_logged(
             "flip": content[:-3] + bytes([content[-3] ^ 1]) + content[-2:],
             "header": content[:60] + bytes([content[60] ^ 1]) + content[61:],
             "empty": b"",
+            "number": re.sub(rb"model \d+", b"model 2", content, count=1),
             "grow": content + b"more",
             "json": json.dumps({"tensors": []}).encode(),
         }
