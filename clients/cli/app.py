@@ -71,8 +71,8 @@ def supernode(
     The options after `--` go to flower-supernode, with gossip-peer added to its node-config:
 
     ```sh
-    flwr-gossip supernode --listen 10.0.0.5:9400 --insecure -- \
-      --insecure --superlink 10.0.0.1:8000 \
+    flwr-gossip supernode --listen 127.0.0.1:9400 --insecure -- \
+      --insecure --superlink 127.0.0.1:8000 \
       --node-config "partition-id=0 num-partitions=4"
     ```
     """

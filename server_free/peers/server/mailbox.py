@@ -428,6 +428,7 @@ class Mailbox:
                         text = "store: loaded %d models from %s, last used %.0f days ago"
                         log.info(text, len(state.ids()), restored.folder, restored.age_s / 86400)
                 self._close_outdated()
+                self._disk.flush()
             except BaseException:
                 self._trainings = before
                 self._disk.close()

@@ -161,7 +161,7 @@ class Store:
     def write(self, training: str, stored: StoredModel) -> None:
         """Write a model. One that a resumed run will need survives a power failure too."""
         # Wait for the state of its training, without which a model cannot be served again.
-        self._in_background(lambda: None).result()
+        self.flush()
         about = _About(stored.id, stored.readers, stored.keep, stored.segment_no)
         folder = self._folder_of(training)
         try:
@@ -187,6 +187,10 @@ class Store:
         """Delete a training with all its models."""
         # After the states: one that was written later would create the folder again.
         self._in_background(shutil.rmtree, self._folder_of(training), True)
+
+    def flush(self) -> None:
+        """Wait for the work in the background."""
+        self._in_background(lambda: None).result()
 
     def _in_background(self, call: Callable[..., object], *arguments: object) -> Future[object]:
         """Make a call in the only thread that writes states and deletes trainings."""
@@ -310,6 +314,8 @@ class NoStore(Store):
     def remove(self, training: str, ids: Iterable[ModelId]) -> None: ...
 
     def forget(self, training: str) -> None: ...
+
+    def flush(self) -> None: ...
 
     def close(self) -> None: ...
 
