@@ -24,9 +24,13 @@ unexport PYTHONDONTWRITEBYTECODE
 # make test-flower installs another release of Flower into a folder of .venv, which overrides the
 # one in .venv.
 FLOWER := .venv/flower-$(VERSION)
+# The files in WITHOUT_FLOWER test code that exchanges no messages with it.
+WITHOUT_FLOWER := $(addprefix tests/clients/test_, all_reduce.py live_page.py topology_command.py \
+    watch_command.py)
 FLOWER_TESTS := $(addprefix tests/integration/test_, deployment.py simulation.py secure_deployment.py) \
     tests/strategies tests/clients tests/test_likely_mistakes.py \
-    $(addprefix tests/server_free/simulation/test_, in_process.py app_folder.py)
+    $(addprefix tests/server_free/simulation/test_, in_process.py app_folder.py) \
+    $(addprefix --ignore=, $(WITHOUT_FLOWER))
 
 # mypy checks the package as users install it: not editable, and found through py.typed.
 TYPES := build/types

@@ -10,6 +10,7 @@ import threading
 import time
 from collections.abc import Generator, Iterator
 from contextlib import closing
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -23,18 +24,25 @@ settings.load_profile("tests")
 
 TESTS = Path(__file__).parent
 LONGEST_FIRST = (
-    "integration/test_machines.py",
+    "integration/test_small_deployment.py",
     "integration/test_secure_deployment.py",
     "integration/test_deployment.py",
-    "test_packaging.py",
-    "integration/test_dependencies.py",
     "integration/test_simulation.py",
     "integration/test_faults.py",
-    "integration/test_examples.py",
-    "integration/test_formulas.py",  # not beside the first three, which it would slow down
+    "integration/test_machines.py",
+    "integration/test_formulas.py",
+    "integration/test_sharded.py",
+    "integration/test_dependencies.py",
+    "benchmarks/test_hostile.py",
+    "test_packaging.py",
+    "strategies/test_resume.py",
+    "strategies/test_saved_models.py",
+    "strategies/test_over_grpc.py",
+    "strategies/test_rehearsal.py",
+    "test_docs.py",
+    "test_readme.py",
 )
-"""The slowest files, which mostly wait for other processes. If they started last, they would run
-alone at the end."""
+"""The slowest files. If they started last, they would run alone at the end."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -45,8 +53,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
 
 
-def pytest_configure() -> None:
-    """Speed up Flower's programs; see ``startup/sitecustomize.py``."""
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "slow_but_first: all cases but the first one are slow")
+    # Ray lowers the priority of its workers, so beside other tests they would hardly run.
+    os.environ["RAY_worker_niceness"] = "0"  # noqa: SIM112
+    # For sitecustomize.py, which lets Flower's programs start faster.
     paths = [str(TESTS / "startup"), os.environ.get("PYTHONPATH")]
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
 
@@ -64,11 +75,20 @@ def pytest_collection() -> Generator[None, object, object]:
     finally:
         gc.freeze()
         gc.enable()
+        # Each grid asks whether anything is frozen, and Python would count a million objects.
+        gc.get_freeze_count = cache(gc.get_freeze_count)
 
 
-@pytest.hookimpl(tryfirst=True)  # before xdist reads the groups
+@pytest.hookimpl(tryfirst=True)  # before -m and xdist read the marks
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Apply ``--quick``, move the longest files to the front, and group tests for the workers."""
+    first: dict[object, pytest.Item] = {}
+    for item in items:
+        if (
+            item.get_closest_marker("slow_but_first")
+            and first.setdefault(item.function, item) is not item
+        ):
+            item.add_marker(pytest.mark.slow)
     by_path = config.args_source is config.ArgsSource.ARGS
     by_option = any(config.getoption(name, None) for name in ("keyword", "markexpr", "lf"))
     if config.getoption("quick") and not (by_path or by_option):

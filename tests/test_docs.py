@@ -130,6 +130,7 @@ COMMANDS = sorted({command for block in unmarked("sh") for command in block.comm
 
 
 @pytest.mark.parametrize("command", COMMANDS)
+@pytest.mark.slow
 def test_a_command_runs(command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     if command in SCRIPTS:
         assert Path(command.split()[1]).parent.name in (ROOT / SCRIPTS[command]).read_text()
@@ -193,6 +194,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return site
 
 
+@pytest.mark.slow
 def test_the_reference_has_all_public_names(site: Path) -> None:
     reference = "".join(page.read_text() for page in (site / "reference").iterdir())
     assert "fraction_evaluate" in reference
@@ -202,12 +204,14 @@ def test_the_reference_has_all_public_names(site: Path) -> None:
     assert "--max-memory" in (site / "reference" / "command-line.html").read_text()
 
 
+@pytest.mark.slow
 def test_pages_load_nothing_from_elsewhere(site: Path) -> None:
     for page in site.rglob("*.html"):
         assert not re.search(r'<(script|link|img)[^>]* (src|href)="http', page.read_text())
 
 
 @pytest.mark.skipif(CHROMIUM is None, reason="needs a chromium on PATH")
+@pytest.mark.slow
 def test_the_search_works_in_a_folder(site: Path, tmp_path: Path) -> None:
     type_a_word = """(() => {
       const input = document.querySelector('[data-md-component=search-query]')

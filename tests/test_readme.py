@@ -102,6 +102,7 @@ def test_the_vectorized_runtime_runs(tmp_path: Path, monkeypatch: pytest.MonkeyP
     assert written == ["accuracy.png", "teleportation.jsonl"]
 
 
+@pytest.mark.slow
 def test_the_simulation_runs_as_it_stands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FLWR_GOSSIP_RUNS", str(tmp_path))
     found = [command for command in commands() if command.startswith("flwr-gossip simulate")]

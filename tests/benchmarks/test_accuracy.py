@@ -11,6 +11,7 @@ import sweeps
 from rich.console import Console
 
 
+@pytest.mark.slow
 def test_all_methods_make_the_same_number_of_local_updates():
     for name, row in accuracy.methods(16, "digits", alpha=1.0, rounds=4).items():
         outcome = accuracy.train(replace(row, learning_rate=0.1, on_test=True))
@@ -19,6 +20,7 @@ def test_all_methods_make_the_same_number_of_local_updates():
             assert outcome.worst == pytest.approx(outcome.served, abs=0.01)
 
 
+@pytest.mark.slow
 def test_finished_trainings_are_not_repeated(monkeypatch, tmp_path):
     def table(num_seeds: int) -> str:
         console = Console(record=True, width=140)

@@ -25,6 +25,7 @@ PEER_TIMEOUT_S = 10.0
 
 
 @pytest.mark.parametrize("behaviour", sorted(BEHAVIOURS.keys() - SLOW))
+@pytest.mark.slow_but_first
 def test_only_the_models_of_the_hostile_member_are_missing(behaviour: str) -> None:
     seed = sorted(BEHAVIOURS).index(behaviour)
     strategy = list(STRATEGIES)[seed % len(STRATEGIES)]
@@ -44,6 +45,7 @@ def test_only_the_models_of_the_hostile_member_are_missing(behaviour: str) -> No
         "repeats a recorded request",
     ],
 )
+@pytest.mark.slow
 def test_a_stranger_costs_no_model(behaviour: str) -> None:
     seed = sorted(STRANGERS).index(behaviour)
     strategy = list(STRATEGIES)[seed % len(STRATEGIES)]

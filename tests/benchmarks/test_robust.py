@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
 import robust
 
 
+@pytest.mark.slow
 def test_random_numbers_ruin_plain_averages_only():
     plain, clipped = (
         robust.accuracy(1.0, "noise", seed=0, rounds=5, options=options)

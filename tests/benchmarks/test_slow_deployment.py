@@ -7,6 +7,7 @@ from functools import partial
 from itertools import count
 from types import SimpleNamespace
 
+import pytest
 import slow_deployment
 from flwr.app import Context, RecordDict
 from learning_data import load
@@ -17,6 +18,7 @@ from flwr_gossip.server_free.simulation import InProcessGrid
 WIDTH = 30
 
 
+@pytest.mark.slow
 def test_the_nodes_learn_and_their_models_are_evaluated_by_the_clock(monkeypatch, tmp_path):
     clock = SimpleNamespace(time=partial(next, count(step=0.01)))  # as fast on a busy machine
     for module in (client_app, server_app):

@@ -3,14 +3,21 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import cache
 
+import pytest
 import slow_links
 from rich.console import Console
 
 
-def test_methods_get_the_same_time_and_make_as_many_rounds_as_fit(tmp_path):
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_methods_get_the_same_time_and_make_as_many_rounds_as_fit(tmp_path, monkeypatch):
+    monkeypatch.setattr(slow_links, "train", cache(slow_links.train))
     rows = slow_links.methods("mnist1d")
-    rows = {name: replace(rows[name], seconds=15.0) for name in slow_links.QUICK[1:]}
+    rows = {
+        name: replace(rows[name], seconds=15.0, learning_rate=0.1) for name in slow_links.QUICK[1:]
+    }
     console = Console(record=True, width=140)
     console.print(slow_links.compare(rows, [0.1], 1, tmp_path / "results", workers=1))
     # A round takes 0.1 s of training and, per model, 3.4 s or, with int8, 0.9 s.

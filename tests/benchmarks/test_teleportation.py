@@ -24,6 +24,7 @@ def benchmarks(monkeypatch):
             del sys.modules[name]
 
 
+@pytest.mark.slow
 def test_simulated_quadratics_agree_with_the_exact_expectation():
     quadratics = import_module("quadratics")
     for row in quadratics.rows((8,), quadratics.Setting(1.0, 1.0)):
@@ -33,6 +34,7 @@ def test_simulated_quadratics_agree_with_the_exact_expectation():
         assert abs(middle - quadratics.TARGET) < 2 * half, row
 
 
+@pytest.mark.slow
 def test_networks_learn_and_have_a_curve_over_equal_updates():
     networks = import_module("networks")
     problem = networks.Problem("digits", 10.0, 8, "ring", updates=800)
@@ -43,6 +45,7 @@ def test_networks_learn_and_have_a_curve_over_equal_updates():
         assert outcome.served > 0.8
 
 
+@pytest.mark.slow
 def test_slow_nodes_hold_up_decentralized_sgd_at_every_round_and_teleportation_at_some():
     clocks = import_module("clocks")
     scenario = clocks.Scenario("slow", skewed=True, slow="nodes", budget_s=61.0)
@@ -59,6 +62,7 @@ def test_slow_nodes_hold_up_decentralized_sgd_at_every_round_and_teleportation_a
         assert [point.bytes for point in curve] == sorted(point.bytes for point in curve)
 
 
+@pytest.mark.slow
 def test_clocks_tunes_both_methods_and_draws_them(monkeypatch, tmp_path):
     clocks, tables = import_module("clocks"), import_module("teleportation_tables")
     figures = import_module("teleportation_figures")

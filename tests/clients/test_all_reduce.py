@@ -134,6 +134,7 @@ def assert_same(found: Mapping[str, Any], wanted: Model, rtol: float = 1e-6) -> 
         ("complete", Teleport(9, 4, seed=1)),
     ],
 )
+@pytest.mark.slow_but_first
 def test_the_numbers_are_those_of_whole_models(
     hosts: list[PeerHost], topology: str, schedule: Schedule
 ) -> None:
@@ -155,6 +156,7 @@ def test_each_node_receives_less_than_two_models(hosts: list[PeerHost]) -> None:
         assert traffic.bytes_fetched == pytest.approx(2 * 7 / 8 * NUM_BYTES, rel=0.02)
 
 
+@pytest.mark.slow
 def test_a_pair_that_cannot_connect_costs_less_than_whole_models(hosts: list[PeerHost]) -> None:
     plan = Plan(from_spec("complete", 8), AllActive(8), 2)
     found, gatherers = exchange(hosts, plan, "cut", cut=(1, 2))

@@ -114,6 +114,7 @@ def assert_ends(pid: int) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.slow_but_first
 def test_a_peer_serves_till_it_is_told_to_stop(start: Start, number: signal.Signals) -> None:
     process = start(*CLI, "peer", "--listen", "127.0.0.1:0", "--insecure")
     listen, advertise, local = ready(process)
@@ -138,6 +139,7 @@ def test_the_addresses_of_a_peer(start: Start, tmp_path: Path) -> None:
     assert (advertise, told) == ("node3.example:9400", local)
 
 
+@pytest.mark.slow
 def test_a_peer_with_certificates(start: Start, tmp_path: Path) -> None:
     ca = trustme.CA()
     issued = ca.issue_cert("localhost")
@@ -156,6 +158,7 @@ def test_a_peer_with_certificates(start: Start, tmp_path: Path) -> None:
     assert "c.pem' is not good for the advertised address 127.0.0.1:0" in errors
 
 
+@pytest.mark.slow
 def test_a_peer_with_metrics(start: Start) -> None:
     pytest.importorskip("prometheus_client")
     process = start(*CLI, "peer", "--listen", "127.0.0.1:0", "--insecure", "--metrics", "0")
@@ -183,6 +186,7 @@ def test_a_peer_with_metrics(start: Start) -> None:
         (["--listen", "127.0.0.1:{taken}", "--insecure"], "Address already in use"),
     ],
 )
+@pytest.mark.slow_but_first
 def test_mistakes_are_one_line_and_code_2(start: Start, options: list[str], says: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = str(taken.getsockname()[1])
@@ -221,18 +225,21 @@ def start_fake(start: Start, todo: str) -> tuple[subprocess.Popen[str], str, int
     return process, local, int(pid)
 
 
+@pytest.mark.slow
 def test_the_launcher_ends_with_its_child_and_returns_its_code(start: Start) -> None:
     process, local, _ = start_fake(start, "exit")
     assert process.wait(ENDS_S) == 7
     assert not os.path.exists(local.removeprefix("unix:"))
 
 
+@pytest.mark.slow
 def test_a_child_that_dies_of_a_signal(start: Start) -> None:
     process, _, _ = start_fake(start, "crash")
     assert process.wait(ENDS_S) == 128 + signal.SIGKILL
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.slow_but_first
 def test_signals_are_handed_on(start: Start, number: signal.Signals) -> None:
     process, local, pid = start_fake(start, "polite")
     assert line(process) == "waiting\n"
@@ -243,6 +250,7 @@ def test_signals_are_handed_on(start: Start, number: signal.Signals) -> None:
     assert not is_alive(pid)
 
 
+@pytest.mark.slow
 def test_a_child_that_does_not_heed_signals_is_killed(start: Start) -> None:
     process, _, pid = start_fake(start, "stubborn")
     assert line(process) == "waiting\n"
@@ -251,6 +259,7 @@ def test_a_child_that_does_not_heed_signals_is_killed(start: Start) -> None:
     assert not is_alive(pid)
 
 
+@pytest.mark.slow
 def test_what_the_child_leaves_behind_is_ended(start: Start) -> None:
     process, _, _ = start_fake(start, "parent")
     word, pid = line(process).split()
@@ -302,6 +311,7 @@ def lines_until(process: subprocess.Popen[str], text: str, within_s: float = END
 
 
 @pytest.mark.integration
+@pytest.mark.slow
 def test_a_real_supernode(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     """It takes the options, tries a SuperLink that is not there, and stops when told to."""
     monkeypatch.setenv("FLWR_TELEMETRY_ENABLED", "0")  # for which Flower would wait at its end
@@ -329,6 +339,7 @@ def test_a_real_supernode(start: Start, monkeypatch: pytest.MonkeyPatch) -> None
 
 
 @pytest.mark.integration
+@pytest.mark.slow
 def test_a_real_supernode_that_refuses_its_options(start: Start) -> None:
     process = start(
         *CLI, "supernode", "--listen", "127.0.0.1:0", "--insecure", "--", "--no-such-option"

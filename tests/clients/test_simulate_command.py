@@ -63,6 +63,7 @@ def test_the_quickstart_trains_on_the_nodes_asked_for(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("way", ["Ctrl-C", "flwr-gossip stop"])
+@pytest.mark.slow
 def test_a_training_that_is_stopped_leaves_its_model(
     way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

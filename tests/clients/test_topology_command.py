@@ -58,6 +58,7 @@ def refused(*arguments: str) -> str:
 # ----- which topology to take
 
 
+@pytest.mark.slow
 def test_the_advice_has_a_line_to_paste() -> None:
     short = run("--nodes", "32", "--max-degree", "2")
     found = recommend(32, max_degree=2)
@@ -73,6 +74,7 @@ def test_the_advice_has_a_line_to_paste() -> None:
     assert f"{len(found.excluded)} candidates are above the limits" in words
 
 
+@pytest.mark.slow
 def test_the_table_lists_the_candidates_in_order() -> None:
     printed = run("--nodes", "9", "--top", "4")
     found = recommend(9)
@@ -91,6 +93,7 @@ def test_the_table_lists_the_candidates_in_order() -> None:
     assert f"and {len(found.candidates) - 4} more: --top {len(found.candidates)}" in printed
 
 
+@pytest.mark.slow
 def test_every_option_reaches_the_advice() -> None:
     given = run_json(
         *["--nodes", "16", "--gamma", "0.9", "--heterogeneity", "0.5", "--max-degree", "3"],
@@ -115,6 +118,7 @@ def test_every_option_reaches_the_advice() -> None:
     assert {one["reason"] for one in given["excluded"]} >= {"degree 15 is above 3"}
 
 
+@pytest.mark.slow
 def test_top_limits_json_too() -> None:
     assert len(run_json("--nodes", "8", "--top", "2")["candidates"]) == 2
 
@@ -157,6 +161,7 @@ def measured_losses() -> dict[str, dict[str, float]]:
     }
 
 
+@pytest.mark.slow
 def test_gamma_is_fitted_to_a_file_of_losses(tmp_path: Path) -> None:
     content = measured_losses()
     (tmp_path / "losses.json").write_text(json.dumps(content))
@@ -262,6 +267,7 @@ def test_w_as_blocks() -> None:
     assert blocks(topologies.star(3), 1, ".:*#").split("\n") == ["::::::", "::##  ", "::  ##"]
 
 
+@pytest.mark.slow
 def test_a_terminal_without_these_letters_gets_others() -> None:
     command = [
         sys.executable,
@@ -313,6 +319,7 @@ def test_the_pictures_of_w_fit_the_width() -> None:
         assert lines[first + 1].startswith("████")
 
 
+@pytest.mark.slow
 def test_a_narrow_terminal_cuts_no_number() -> None:
     topology, found = topologies.ring(8), recommend(8, model_bytes=4 * 10**6)
     shown = {}
@@ -339,6 +346,7 @@ def is_picture(path: Path) -> bool:
 @pytest.mark.parametrize(
     "arguments", [["torus:2x3"], ["--nodes", "9", "--max-degree", "2"], ["ring", "--nodes", "1"]]
 )
+@pytest.mark.slow_but_first
 def test_a_picture(tmp_path: Path, arguments: list[str]) -> None:
     path = tmp_path / "a.png"
     printed = run(*arguments, "--plot", str(path))
@@ -410,6 +418,7 @@ def test_a_large_file_is_not_read(tmp_path: Path) -> None:
         read_losses(tmp_path / "a", 8)
 
 
+@pytest.mark.slow
 def test_candidates_are_ranked_by_time_over_slow_links() -> None:
     links = ("--bandwidth", "1MB", "--latency", "0.5", "--train-time", "2", "--model-bytes", "4MB")
     given = run_json("--nodes", "8", *links)["candidates"]

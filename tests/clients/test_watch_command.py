@@ -80,6 +80,7 @@ def test_a_run_is_followed_until_it_ends(tmp_path: Path) -> None:
     assert rest.splitlines()[-1] == "Finished." and process.returncode == 0
 
 
+@pytest.mark.slow
 def test_a_killed_run_ends_the_watching_with_code_1(tmp_path: Path) -> None:
     source, target = write_sample(tmp_path / "source", running()), tmp_path / "run"
     writer = subprocess.Popen(
@@ -168,6 +169,7 @@ def test_without_a_folder_an_active_run_is_watched(tmp_path: Path) -> None:
         assert process.communicate(timeout=250)[0].endswith("Finished.\n")
 
 
+@pytest.mark.slow
 def test_a_report_without_a_folder_is_about_the_newest_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -306,6 +306,7 @@ def test_rounds_repeat_with_the_period_and_not_sooner(form: str, data: st.DataOb
 @forms_where(lambda entry: entry.kind == "fresh")
 @few
 @given(data=st.data())
+@pytest.mark.slow
 def test_rounds_without_a_period_are_all_different(form: str, data: st.DataObject) -> None:
     spec, n = data.draw(FORMS[form].instances)
     topology = from_spec(spec, n)

@@ -44,6 +44,7 @@ def test_two_lines_change_and_their_imports() -> None:
 
 
 @pytest.mark.parametrize("name", ["fedavg", "decentralized"])
+@pytest.mark.slow
 def test_the_torch_project_trains(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

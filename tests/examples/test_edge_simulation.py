@@ -37,6 +37,7 @@ def test_the_fleet_has_slow_and_flaky_devices_with_two_digits_each() -> None:
         assert len(set(labels.ravel().tolist())) == 2
 
 
+@pytest.mark.slow
 def test_the_candidates_are_those_of_the_readme() -> None:
     found = candidates(1000)
     assert len(found) == 1 + len(OTHERS)
@@ -51,6 +52,7 @@ def test_a_small_fleet_trains_on_simulated_time() -> None:
         assert len(row("x", run)) == len(HEADINGS)
 
 
+@pytest.mark.slow
 def test_the_script_prints_every_candidate(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -13,6 +13,7 @@ from simulated_apps import run_app_in_process
 from source_tree import ROOT
 
 
+@pytest.mark.slow
 def test_the_hospitals_gain_on_average(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FLWR_GOSSIP_RUNS", str(tmp_path))
     run_app_in_process(ROOT / "examples" / "hospitals", 18, "num-server-rounds=100")
@@ -23,6 +24,7 @@ def test_the_hospitals_gain_on_average(tmp_path: Path, monkeypatch: pytest.Monke
     assert mean is not None and mean.verdict == GAINED
 
 
+@pytest.mark.slow
 def test_the_common_model_is_that_of_a_cox_regression(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

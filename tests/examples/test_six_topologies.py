@@ -11,6 +11,7 @@ from typer.testing import CliRunner
 from flwr_gossip.clients.cli.app import app
 
 
+@pytest.mark.slow
 def test_six_runs_make_a_table_a_picture_and_a_report(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -28,7 +28,7 @@ from integration.processes import kill_all
 from local_flower import superlink, supernode, supernodes
 from reference import dense
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.integration, pytest.mark.timeout(900)]
 
 NODES = 4
 LARGE = 1_000_000

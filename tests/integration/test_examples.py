@@ -126,6 +126,7 @@ def test_the_readme_has_the_deployment_command() -> None:
     assert len(commands()) == 1
 
 
+@pytest.mark.slow
 def test_the_command_of_the_readme_is_accepted(tmp_path: Path) -> None:
     """It stops at the missing certificates. flower-supernode accepts the options after ``--``."""
     for command in commands():

@@ -35,6 +35,7 @@ MACHINES_DOWN = ("machine killed", "two machines killed", "a node and all its ne
 @pytest.mark.parametrize(
     "scenario", [one for one in SCENARIOS if one.name in CHOSEN], ids=lambda one: one.name
 )
+@pytest.mark.slow_but_first
 def test_the_survivors_have_the_numbers_of_the_reference(scenario: Scenario) -> None:
     assert run(scenario, seed=1, **LIMITS).problems == ()
 
@@ -45,6 +46,7 @@ def test_the_survivors_have_the_numbers_of_the_reference(scenario: Scenario) -> 
     [one for one in SCENARIOS if one.name in CHOSEN and one.name.startswith(MACHINES_DOWN)],
     ids=lambda one: one.name,
 )
+@pytest.mark.slow
 def test_dead_machines_are_noticed_without_error_replies_from_flower(scenario: Scenario) -> None:
     """Flower 1.43 and later send none for nodes that are offline."""
     assert run(scenario, seed=2, error_replies=False, **LIMITS).problems == ()

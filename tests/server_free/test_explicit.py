@@ -184,6 +184,7 @@ def test_a_graph_survives_serialization() -> None:
     assert again != topologies.from_networkx(nx.cycle_graph(10))
 
 
+@pytest.mark.slow
 def test_large_sparse_graphs_need_no_dense_matrix() -> None:
     n = 3000
     topologies.from_networkx(nx.cycle_graph(3))  # imports what it needs

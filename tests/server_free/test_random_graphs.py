@@ -114,6 +114,7 @@ def test_graphs_that_lack_only_a_matching_are_drawn_uniformly() -> None:
     assert chisquare(list(counts.values())).pvalue > RARE
 
 
+@pytest.mark.slow
 def test_graphs_are_as_likely_as_those_of_networkx() -> None:
     # Of the 70 graphs, 60 are a hexagon and 10 are two triangles.
     draws = 1500
@@ -131,6 +132,7 @@ def test_graphs_are_as_likely_as_those_of_networkx() -> None:
 
 
 @pytest.mark.parametrize("degree", [3, 16, 24])
+@pytest.mark.slow_but_first
 def test_larger_graphs_look_like_those_of_networkx(degree: int) -> None:
     n, draws = 40, 80
     topology = random_regular(n, degree, seed=2)
@@ -144,6 +146,7 @@ def test_larger_graphs_look_like_those_of_networkx(degree: int) -> None:
 
 
 @pytest.mark.parametrize(("n", "degree"), [(2, 1), (6, 1), (9, 2), (10, 3), (8, 6), (5, 4)])
+@pytest.mark.slow_but_first
 def test_modes_are_the_averages_over_the_rounds(n: int, degree: int) -> None:
     rounds = 1000
     topology = random_regular(n, degree, seed=9)
@@ -400,6 +403,7 @@ def test_a_complete_ring_has_nothing_to_rewire(p: float) -> None:
 
 
 @pytest.mark.parametrize(("n", "neighbors", "p"), [(24, 4, 0.3), (20, 6, 1.0), (7, 4, 0.6)])
+@pytest.mark.slow_but_first
 def test_small_worlds_look_like_the_connected_ones_of_networkx(
     n: int, neighbors: int, p: float
 ) -> None:

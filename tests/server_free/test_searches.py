@@ -67,6 +67,7 @@ def test_each_candidate_uses_the_phases_of_its_own_topology() -> None:
             np.testing.assert_array_equal(*both)
 
 
+@pytest.mark.slow
 def test_a_candidate_has_the_active_sets_of_a_separate_run() -> None:
     """Uniform over ordered k-subsets and independent between rounds, as ``Teleport`` alone."""
     rounds = 24_000

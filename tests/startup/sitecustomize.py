@@ -1,4 +1,4 @@
-"""Let Flower's programs start in about half the time. ``conftest.py`` puts this on PYTHONPATH.
+"""Let the programs of Flower and Ray start faster. ``conftest.py`` puts this on PYTHONPATH.
 
 A SuperNode starts a process for every message, so a small deployment mostly imports modules.
 Other programs, including ``flwr-gossip`` and its peers, start as they do for users.
@@ -11,8 +11,9 @@ import sys
 from types import SimpleNamespace
 
 program = os.path.basename(sys.argv[0])
+of_flower = program.startswith(("flwr", "flower-")) and program != "flwr-gossip"
 
-if program.startswith(("flwr", "flower-")) and program != "flwr-gossip":
+if of_flower or "/ray/" in sys.argv[0]:
     # The collector would search the modules many times during their import, and again at the exit.
     gc.set_threshold(100_000)
     atexit.register(gc.freeze)

@@ -118,6 +118,7 @@ def expected(strategy: Decentralized, formula: Callable[..., Any], nodes: int = 
 
 
 @each_case
+@pytest.mark.slow_but_first
 def test_in_one_process(make: Callable[..., Decentralized], formula: Callable[..., Any]) -> None:
     result = play(make(), quadratic_app(), NODES, ROUNDS, initial("float64"))
     np.testing.assert_allclose(to_vector(result.arrays), expected(make(), formula), **CLOSE)
@@ -125,6 +126,7 @@ def test_in_one_process(make: Callable[..., Decentralized], formula: Callable[..
 
 @each_case
 @pytest.mark.parametrize(("dtype", "tolerance"), [("float32", 1e-5), ("float16", 2e-2)])
+@pytest.mark.slow_but_first
 def test_with_less_precision(
     make: Callable[..., Decentralized], formula: Callable[..., Any], dtype: str, tolerance: float
 ) -> None:
@@ -134,6 +136,7 @@ def test_with_less_precision(
 
 
 @each_case
+@pytest.mark.slow_but_first
 def test_over_grpc_in_segments(
     make: Callable[..., Decentralized], formula: Callable[..., Any], peers: list[PeerHost]
 ) -> None:

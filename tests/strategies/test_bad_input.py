@@ -569,6 +569,7 @@ def test_an_empty_content_never_counts_as_a_report() -> None:
         play(Gossip("ring"), quadratic_app(), 3, 1, grid_type=Empty)
 
 
+@pytest.mark.slow
 def test_models_that_do_not_fit_into_memory_are_refused_before_the_start() -> None:
     arrays = ArrayRecord({"w": Array(np.zeros(125_000_000))})
     calls = Calls()

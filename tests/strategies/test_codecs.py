@@ -78,6 +78,7 @@ def run(strategy: Decentralized, num_nodes: int, **options: Any) -> tuple[Gossip
 
 
 @pytest.mark.parametrize("codec", [*PLAIN, *CHOCO, "auto"])
+@pytest.mark.slow_but_first
 def test_gossip_one_client_after_another(codec: str) -> None:
     strategy = Gossip("ring", codec=codec, evaluate_every=3, seed=4)
     result, calls = run(strategy, 5)
@@ -95,6 +96,7 @@ def test_teleportation_one_client_after_another(codec: str) -> None:
 
 @pytest.mark.parametrize("topology", ["exponential", "star"])
 @pytest.mark.parametrize("rounds_per_message", [2, 3, ROUNDS])
+@pytest.mark.slow_but_first
 def test_where_segments_end_does_not_change_the_copies(
     rounds_per_message: int, topology: str
 ) -> None:
@@ -125,6 +127,7 @@ def test_a_long_segment_sends_whole_copies_now_and_then() -> None:
     ],
     ids=lambda strategy: f"{type(strategy).__name__}-{strategy.settings.codec}",
 )
+@pytest.mark.slow_but_first
 def test_over_grpc_the_numbers_are_the_same(strategy: Decentralized) -> None:
     with peers(5) as hosts:
         result, calls = run(strategy, 5, grid=over_grpc(hosts))
@@ -148,6 +151,7 @@ class SlowTransfers(InProcessGrid):
 
 
 @pytest.mark.parametrize("strategy", [Gossip, Teleportation])
+@pytest.mark.slow_but_first
 def test_the_codec_follows_the_speed_of_the_network(
     strategy: type[Decentralized], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

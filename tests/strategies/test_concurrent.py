@@ -57,6 +57,7 @@ def check(result: GossipResult, plan: Plan, calls: Calls, rounds: int) -> None:
     ("spec", "n", "rounds_per_message"),
     [("ring", 5, 1), ("ring", 5, 5), ("one-peer-exponential", 6, 2), ("star", 4, 100)],
 )
+@pytest.mark.slow_but_first
 def test_gossip_in_segments(spec: str, n: int, rounds_per_message: int) -> None:
     calls = Calls()
     strategy = Gossip(spec, rounds_per_message=rounds_per_message, evaluate_every=10)
@@ -77,6 +78,7 @@ def test_gossip_in_segments(spec: str, n: int, rounds_per_message: int) -> None:
         ("complete", 4, 4, 3),
     ],
 )
+@pytest.mark.slow_but_first
 def test_teleportation_in_segments(spec: str, n: int, k: int, rounds_per_message: int) -> None:
     calls = Calls()
     strategy = Teleportation(
@@ -172,6 +174,7 @@ def delayed(monkeypatch: pytest.MonkeyPatch) -> Callable[[int], Delays]:
     suppress_health_check=[HealthCheck.function_scoped_fixture],
 )
 @given(data=st.data())
+@pytest.mark.slow
 def test_any_order_of_arrival_gives_the_same_numbers(
     delayed: Callable[[int], Delays], data: st.DataObject
 ) -> None:
@@ -201,6 +204,7 @@ def test_the_delays_are_on_the_transport(delayed: Callable[[int], Delays]) -> No
 
 @pytest.mark.parametrize("evaluate_every", [2, 6])
 @pytest.mark.parametrize("rounds_per_message", [2, 3])
+@pytest.mark.slow_but_first
 def test_a_node_that_starts_a_segment_late_still_finds_the_models_of_the_last_one(
     monkeypatch: pytest.MonkeyPatch, rounds_per_message: int, evaluate_every: int
 ) -> None:

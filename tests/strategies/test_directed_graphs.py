@@ -63,6 +63,7 @@ def test_edges_in_both_directions_make_an_undirected_graph() -> None:
     assert from_networkx(graph.to_directed()) == from_networkx(graph)
 
 
+@pytest.mark.slow
 def test_a_graph_in_which_models_hardly_spread_is_refused() -> None:
     graph = nx.cycle_graph(400, nx.DiGraph)
     graph.add_edge(0, 200)
@@ -82,6 +83,7 @@ def test_runs_give_the_numbers_of_the_reference(graph: nx.DiGraph[int]) -> None:
 
 
 @each_graph
+@pytest.mark.slow
 def test_without_training_all_nodes_reach_the_mean(graph: nx.DiGraph[int]) -> None:
     """Each node adds its number in round 1, and nothing later."""
     app = quadratic_app(update=lambda z, node, round: z + node * (round == 1))

@@ -48,6 +48,7 @@ def final(result: GossipResult) -> np.ndarray:
     [Gossip("ring"), Teleportation(3, "ring", seed=2), Gossip("ring", rounds_per_message=4)],
     ids=["Gossip", "Teleportation", "segments"],
 )
+@pytest.mark.slow_but_first
 def test_all_nodes_get_the_same_bytes(strategy: Decentralized) -> None:
     calls = Calls()
     result = train(strategy, calls)
@@ -58,6 +59,7 @@ def test_all_nodes_get_the_same_bytes(strategy: Decentralized) -> None:
         np.testing.assert_array_equal(calls.evaluated[node, ROUNDS], mean)
 
 
+@pytest.mark.slow
 def test_each_node_fetches_it_once() -> None:
     """Without it, each node would fetch the models of its two neighbours for the evaluation."""
     size = sum(array.numpy().nbytes for array in initial("float64").values())
@@ -82,6 +84,7 @@ def test_the_server_gets_a_single_model() -> None:
     assert len(with_arrays) == 1
 
 
+@pytest.mark.slow
 def test_a_node_that_cannot_be_reached_does_not_keep_it_from_others() -> None:
     calls = Calls()
     strategy = Gossip("ring", peer_timeout=1.0, evaluate_every=ROUNDS)

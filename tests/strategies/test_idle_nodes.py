@@ -34,6 +34,7 @@ def newest_models(calls: Calls, round: int) -> dict[int, tuple[int, float]]:
     ],
     ids=["sequential", "concurrent", "should_stop", "evaluate_fn"],
 )
+@pytest.mark.slow_but_first
 def test_each_node_counts_with_its_model(every: int, start: dict[str, Any], tmp_path: Path) -> None:
     calls = Calls()
     strategy = Teleportation(ACTIVE, evaluate_every=every, folder=tmp_path / "run")
@@ -80,6 +81,7 @@ def test_no_replaced_model_counts_after_a_failure(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("fraction", [0.5, 1.0])
 @pytest.mark.parametrize("interrupted_after", [6, 7, 8])
+@pytest.mark.slow_but_first
 def test_a_resumed_run_has_the_same_metrics(
     interrupted_after: int, fraction: float, tmp_path: Path
 ) -> None:

@@ -38,6 +38,7 @@ class Log:
     ids=["", "evaluate_fn", "should_stop"],
 )
 @pytest.mark.parametrize("length", [None, 1, 3, 5])
+@pytest.mark.slow_but_first
 def test_each_round_is_reported_once_with_all_its_metrics(
     length: int | None, arguments: dict[str, Any]
 ) -> None:

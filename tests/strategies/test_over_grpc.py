@@ -76,6 +76,7 @@ def stopping(host: PeerHost, node: int, round: int) -> Callable[[int, int], None
     ],
     ids=lambda value: value.describe() if isinstance(value, Decentralized) else str(value),
 )
+@pytest.mark.slow
 def test_the_numbers_are_those_of_the_reference(strategy: Decentralized, nodes: int) -> None:
     calls = Calls()
     with peers(nodes) as hosts:
@@ -91,6 +92,7 @@ def test_the_numbers_are_those_of_the_reference(strategy: Decentralized, nodes: 
         np.testing.assert_allclose(z, known[result.plan.active(t).index(node)], **CLOSE)
 
 
+@pytest.mark.slow
 def test_one_death_in_a_ring_of_eight_costs_one_deadline_and_only_its_own_rows() -> None:
     calls = Calls()
     strategy = Gossip("ring", rounds_per_message=10, fraction_evaluate=0.0, peer_timeout=3.0)
@@ -172,6 +174,7 @@ def test_a_slow_node_is_waited_for(running_clock: RunningClock) -> None:
 
 
 @pytest.mark.parametrize("topology", ["ring", "one-peer-exponential"])
+@pytest.mark.slow_but_first
 def test_nobody_waits_for_a_node_that_is_at_most_so_many_rounds_behind(
     topology: str, running_clock: RunningClock
 ) -> None:
@@ -234,6 +237,7 @@ def test_a_graph_that_falls_apart_is_reported_once(caplog: pytest.LogCaptureFixt
     ("topology", "nodes"),
     [("ring", 5), ("torus:3x3", 9), ("one-peer-exponential", 6), (DIRECTED, NODES)],
 )
+@pytest.mark.slow
 def test_survivors_count_alike_after_a_machine_has_died(
     topology: str | Topology, nodes: int
 ) -> None:
@@ -259,6 +263,7 @@ def test_survivors_count_alike_after_a_machine_has_died(
     ],
     ids=lambda strategy: strategy.describe(),
 )
+@pytest.mark.slow
 def test_averages_in_parts_give_the_numbers_of_the_reference(
     strategy: Decentralized, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -274,6 +279,7 @@ def test_averages_in_parts_give_the_numbers_of_the_reference(
         np.testing.assert_allclose(z, known[result.plan.active(t).index(node)], **CLOSE)
 
 
+@pytest.mark.slow
 def test_a_death_in_a_group_that_averages_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(parts, "MIN_PART_BYTES", 1)
     strategy = Gossip("complete", rounds_per_message=4, fraction_evaluate=0.0, peer_timeout=3.0)

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import logging
 import sys
+from bisect import bisect
 from collections import Counter
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
+from functools import cache
 from math import exp, log, sqrt
 from pathlib import Path
 from typing import Any
@@ -80,6 +82,7 @@ def num_trained(calls: Calls) -> dict[int, int]:
     return dict(sorted(Counter(node for node, _ in calls.trained).items()))
 
 
+@cache
 def opacus_epsilon(steps: int, noise: float = 1.0) -> float:
     accountants = pytest.importorskip("opacus.accountants")
     accountant = accountants.RDPAccountant()
@@ -94,6 +97,7 @@ def opacus_epsilon(steps: int, noise: float = 1.0) -> float:
 @flower
 @pytest.mark.parametrize("workers", [1, NODES], ids=["one by one", "concurrent"])
 @pytest.mark.parametrize("strategy", [Gossip("ring"), Teleportation(2, "ring")])
+@pytest.mark.slow_but_first
 def test_each_round_in_which_a_node_trains_counts(strategy: Decentralized, workers: int) -> None:
     calls = Calls()
     result = play(
@@ -164,6 +168,7 @@ def test_without_noise_there_is_none(tmp_path: Path) -> None:
 
 
 @flower
+@pytest.mark.slow
 def test_a_round_that_is_trained_again_after_a_death_counts_again(tmp_path: Path) -> None:
     calls = Calls()
 
@@ -190,6 +195,7 @@ def test_a_round_that_is_trained_again_after_a_death_counts_again(tmp_path: Path
     assert result.epsilon == unbroken.epsilon
 
 
+@pytest.mark.slow
 def test_a_resumed_run_warns_if_a_count_was_lost(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -231,6 +237,7 @@ def test_a_peer_that_has_lost_the_count_gets_it_back() -> None:
 
 @flower
 @pytest.mark.parametrize("workers", [1, NODES], ids=["one by one", "concurrent"])
+@pytest.mark.slow_but_first
 def test_the_run_ends_when_all_have_used_it_up(
     workers: int, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -263,7 +270,7 @@ def test_the_others_go_on(deployed: bool, tmp_path: Path) -> None:
     rounds, noise = {1: 4, 2: 6}, {1: 0.8, 2: 0.9}
     limit = max(opacus_epsilon(20 * rounds[node], noise[node]) for node in rounds)
     allowed = {
-        node: max(t for t in range(1, 30) if opacus_epsilon(20 * t, noise[node]) <= limit)
+        node: bisect(range(1, 30), limit, key=lambda t: opacus_epsilon(20 * t, noise[node]))
         for node in noise
     }
     calls = Calls()
@@ -298,6 +305,7 @@ def test_the_others_go_on(deployed: bool, tmp_path: Path) -> None:
 
 
 @flower
+@pytest.mark.slow
 def test_each_training_has_its_own_budget() -> None:
     """An app may rehearse before it trains, and each node may train alone afterwards."""
     calls = Calls()

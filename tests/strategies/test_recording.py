@@ -81,6 +81,7 @@ def test_a_run_leaves_all_its_numbers_and_the_model(runs: Path) -> None:
             np.testing.assert_array_equal(file.get_tensor(name), array.numpy())
 
 
+@pytest.mark.slow
 def test_nodes_that_fail_are_named_and_come_back(runs: Path) -> None:
     def fail(node: int, round: int) -> None:
         if node == 2 and round == 3:

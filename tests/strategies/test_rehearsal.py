@@ -51,6 +51,7 @@ def forecast_of(strategy: Decentralized, *app: Any, **options: Any) -> Forecast:
         (Teleportation, {"num_active": 4, "topology": "torus:2x2"}, {}),
     ],
 )
+@pytest.mark.slow_but_first
 def test_the_traffic_is_that_of_the_run(
     strategy: type[Decentralized],
     options: dict[str, Any],
@@ -109,6 +110,7 @@ def test_a_short_run_is_rehearsed_with_as_many_rounds() -> None:
     assert {t for _, t in calls.trained} == {1, 2, 3, 4, 5}
 
 
+@pytest.mark.slow
 def test_the_forecast_includes_a_comparison() -> None:
     numbers = [
         forecast_of(

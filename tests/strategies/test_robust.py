@@ -33,6 +33,7 @@ def peers() -> Iterator[list[PeerHost]]:
         yield [stack.enter_context(PeerHost()) for _ in range(NODES)]
 
 
+@pytest.mark.slow
 def test_over_grpc_it_gives_the_numbers_of_the_reference(peers: list[PeerHost]) -> None:
     grid = {
         "max_workers": NODES,
@@ -73,6 +74,7 @@ def trained(lie: Any, **options: Any) -> tuple[Vector, GossipResult]:
 
 @pytest.mark.parametrize("lie", [noise, negated_mean])
 @pytest.mark.parametrize("options", [{}, {"momentum": 0.5}])
+@pytest.mark.slow
 def test_a_node_that_lies_does_not_ruin_the_others(lie: Any, options: dict[str, Any]) -> None:
     wanted, honest = trained(None, robust=1, **options)
     robust, result = trained(lie, robust=1, **options)
@@ -111,6 +113,7 @@ def test_a_resumed_run_remembers_who_was_clipped(tmp_path: Path) -> None:
     assert first.clipped[LIAR] == again.clipped[LIAR] == 3 * 4
 
 
+@pytest.mark.slow
 def test_the_report_names_who_was_clipped_and_how_often(tmp_path: Path) -> None:
     app = quadratic_app(
         update=lambda z, node, t: noise(z, t) if node == LIAR else similar(z, node, t)

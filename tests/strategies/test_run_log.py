@@ -59,6 +59,7 @@ def test_a_row_for_each_evaluation(log: pytest.LogCaptureFixture) -> None:
 
 
 @pytest.mark.parametrize("num_active", [2, 4])
+@pytest.mark.slow_but_first
 def test_log_and_report_say_that_idle_nodes_count(
     num_active: int, log: pytest.LogCaptureFixture, tmp_path: Path
 ) -> None:

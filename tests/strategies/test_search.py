@@ -79,6 +79,7 @@ def run(strategy: Decentralized, app: ClientApp | None = None, n: int = N, **sta
 @pytest.mark.parametrize("n", [1, 2, 9])
 @pytest.mark.parametrize("topology", ["one-peer-exponential", "ring"])
 @pytest.mark.parametrize("try_all", [False, True])
+@pytest.mark.slow_but_first
 def test_every_candidate_trains_as_the_reference_and_the_best_wins(
     n: int, topology: str, try_all: bool
 ) -> None:
@@ -96,6 +97,7 @@ def test_every_candidate_trains_as_the_reference_and_the_best_wins(
     assert f"Active nodes: {best}, by loss: k=1: " in repr(result)
 
 
+@pytest.mark.slow
 def test_auto_is_the_search() -> None:
     auto = run(Teleportation("auto", "ring", seed=2))
     search = run(TeleportationSearch("ring", seed=2))
@@ -116,6 +118,7 @@ def test_train_metrics_are_those_of_the_candidate_alone() -> None:
     assert result.train_metrics_clientapp == winner.train_metrics
 
 
+@pytest.mark.slow
 def test_larger_is_better_when_asked() -> None:
     strategy = TeleportationSearch(metric="gain", maximize=True)
     result = run(strategy)

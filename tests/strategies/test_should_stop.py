@@ -161,6 +161,7 @@ def test_a_search_cannot_be_stopped() -> None:
 @pytest.mark.parametrize("workers", [1, NODES], ids=["sequential", "concurrent"])
 @pytest.mark.parametrize("final_average", [True, False])
 @pytest.mark.parametrize("last", [3, 4])
+@pytest.mark.slow_but_first
 def test_a_run_that_was_stopped_by_command_can_go_on(
     workers: int, final_average: bool, last: int, tmp_path: Path
 ) -> None:
@@ -197,6 +198,7 @@ def test_a_run_that_was_stopped_by_command_can_go_on(
 
 
 @pytest.mark.parametrize("presses", [1, 2])
+@pytest.mark.slow
 def test_the_first_ctrl_c_ends_a_run_and_the_second_aborts_it(presses: int, tmp_path: Path) -> None:
     command = [sys.executable, "-c", INTERRUPTED, str(tmp_path / "run"), str(1000 * (presses - 1))]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}

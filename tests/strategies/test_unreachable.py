@@ -82,6 +82,7 @@ def test_by_default_the_run_goes_on_and_names_the_pairs(
     assert "Pairs of nodes that cannot connect: 2; see result.unreachable" in repr(result)
 
 
+@pytest.mark.slow
 def test_a_rehearsal_names_them_and_the_certificates_that_end(hosts: list[PeerHost]) -> None:
     strategy = Gossip("ring", peer_timeout=2.0, rehearsal=True)
     forecast = deployed(strategy, hosts, Calls(), ROUNDS).forecast

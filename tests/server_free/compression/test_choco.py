@@ -45,6 +45,7 @@ def choco(name: str, count: int, dtype: str = "float64") -> list[Compressor]:
         *((spec, "block-int8") for spec in ("chain", "star", "exponential", "directed-ring")),
     ],
 )
+@pytest.mark.slow_but_first
 def test_all_agree_on_the_exact_mean(spec: str, name: str) -> None:
     topology = from_spec(spec, num_nodes=8)
     start = np.random.default_rng(0).normal(size=(8, SIZE))
@@ -53,6 +54,7 @@ def test_all_agree_on_the_exact_mean(spec: str, name: str) -> None:
     np.testing.assert_allclose(end, np.tile(start.mean(axis=0), (8, 1)), rtol=0, atol=atol)
 
 
+@pytest.mark.slow
 def test_lossy_models_without_feedback_do_not_agree_on_the_mean() -> None:
     """What error feedback is for: the same codec on whole models leaves an error."""
     topology, start = (
@@ -73,6 +75,7 @@ def test_models_keep_their_dtype_and_their_mean(dtype: str) -> None:
     np.testing.assert_allclose(end, np.tile(start.mean(axis=0), (6, 1)), atol=atol)
 
 
+@pytest.mark.slow
 def test_a_large_ring_agrees_as_fast_as_with_exact_models() -> None:
     topology, n = from_spec("ring", num_nodes=48), 48
     start = np.random.default_rng(0).normal(size=(n, SIZE))

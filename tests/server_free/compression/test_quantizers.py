@@ -63,6 +63,7 @@ def test_rounding_errors_are_within_the_stated_bounds(
 
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
+@pytest.mark.slow_but_first
 def test_stochastic_rounding_is_unbiased(name: str, dtype: type) -> None:
     values = np.random.default_rng(0).normal(size=300).astype(dtype)
     draws = [

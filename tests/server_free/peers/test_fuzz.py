@@ -25,6 +25,7 @@ def fuzz_peer() -> Any:
 
 
 @pytest.mark.skipif(not Path("/proc/self/status").exists(), reason="memory is read from /proc")
+@pytest.mark.slow
 def test_invalid_requests_are_refused_and_use_up_no_resources(fuzz_peer: Any) -> None:
     report = fuzz_peer.fuzz(1_000, seed=1)
     assert report.wrong == []

@@ -806,6 +806,7 @@ def test_health(host: PeerHost) -> None:
 # ----- threads, processes, sizes
 
 
+@pytest.mark.slow
 def test_many_waiting_fetches_hold_no_threads(
     host: PeerHost, open_link: Callable[..., PeerClient], in_background: Callable[..., Any]
 ) -> None:
@@ -881,6 +882,7 @@ link.close("told at the end")
 """
 
 
+@pytest.mark.slow
 def test_train_functions_may_fork_workers(
     host: PeerHost, open_link: Callable[..., PeerClient]
 ) -> None:
@@ -907,6 +909,7 @@ def test_train_functions_may_fork_workers(
     assert "told at the end" in answer.reason
 
 
+@pytest.mark.slow
 def test_fifty_megabytes_to_several_readers_at_once(
     host: PeerHost, open_link: Callable[..., PeerClient], in_background: Callable[..., Any]
 ) -> None:

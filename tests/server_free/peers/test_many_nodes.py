@@ -75,6 +75,7 @@ def resident(pid: int) -> int:
     return 1024 * int(status.split("VmRSS:")[1].split()[0])
 
 
+@pytest.mark.slow
 def test_a_hundred_nodes_cost_a_peer_two_rounds_of_models_and_buffers(start_peer: Start) -> None:
     nodes, size, rounds = 100, 30_000, 12
     limit = most_bytes(nodes, size)

@@ -99,6 +99,7 @@ def test_the_parent_may_fork_and_the_process_dies_with_it() -> None:
         time.sleep(0.05)
 
 
+@pytest.mark.slow
 def test_a_reader_that_cancels_a_fetch_causes_no_error_in_the_peer(
     capfd: pytest.CaptureFixture[str],
 ) -> None:

@@ -123,6 +123,7 @@ def member(node: int, segment: str, *addresses: str) -> RunContext:
     ids=lambda strategy: type(strategy).__name__,
 )
 @pytest.mark.parametrize("at_work", [True, False], ids=["its client trains", "another trains"])
+@pytest.mark.slow
 def test_a_peer_that_is_killed_and_started_again_during_a_run(
     make_peer: MakePeer, strategy: Decentralized, at_work: bool
 ) -> None:
@@ -157,6 +158,7 @@ def test_a_peer_that_is_killed_and_started_again_during_a_run(
     np.testing.assert_allclose(to_vector(result.arrays), expected.mean(axis=0), rtol=1e-12)
 
 
+@pytest.mark.slow
 def test_a_restarted_peer_serves_its_models_before_any_client_connects(make_peer: MakePeer) -> None:
     peer = make_peer()
     model = {"w": np.arange(1000.0)}
@@ -184,6 +186,7 @@ def test_without_a_store_the_client_registers_and_publishes_again(make_peer: Mak
         assert isinstance(link.fetch([ModelId(1, 1, 1)], FetchTimeouts(ceiling_s=0.1))[0], Missing)
 
 
+@pytest.mark.slow
 def test_a_peer_that_is_restarted_while_a_client_connects(
     make_peer: MakePeer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -201,6 +204,7 @@ def test_a_peer_that_is_restarted_while_a_client_connects(
 
 
 @pytest.mark.parametrize("with_store", [True, False])
+@pytest.mark.slow_but_first
 def test_a_peer_that_was_dead_when_the_run_ended_gets_the_final_model(
     make_peer: MakePeer, with_store: bool
 ) -> None:
@@ -230,6 +234,7 @@ def test_a_peer_that_was_dead_when_the_run_ended_gets_the_final_model(
     assert [info.digest for info in saved.values()] == [content_digest(model)]
 
 
+@pytest.mark.slow
 def test_a_second_peer_is_refused_until_the_first_is_dead(make_peer: MakePeer) -> None:
     first = make_peer()
     assert first.process is not None

@@ -12,9 +12,12 @@ from flwr_gossip.server_free.report import read_all, write_report
 from report_pages import write_fedavg, write_hostile
 from run_samples import sample_config, write_sample, write_simulated
 
-pytestmark = pytest.mark.skipif(
-    CHROMIUM is None, reason="needs a chromium on PATH (Debian: apt-get install chromium)"
-)
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(
+        CHROMIUM is None, reason="needs a chromium on PATH (Debian: apt-get install chromium)"
+    ),
+]
 
 VISIBLE = """[...document.querySelectorAll('.chart')].filter(chart => chart.offsetHeight)
   .map(chart => chart.getAttribute('aria-label'))"""

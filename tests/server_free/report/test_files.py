@@ -31,6 +31,7 @@ def test_the_report_of_a_run_lies_in_its_folder(tmp_path: Path) -> None:
     assert path.stat().st_mode & 0o444 == 0o444
 
 
+@pytest.mark.slow
 def test_several_runs_make_one_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     runs = write_sample(tmp_path / "run"), write_fedavg(tmp_path / "fedavg", 0.9)
     monkeypatch.chdir(tmp_path)
@@ -39,6 +40,7 @@ def test_several_runs_make_one_page(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     assert (tmp_path / "both.html").read_bytes() == (tmp_path / "report.html").read_bytes()
 
 
+@pytest.mark.slow
 def test_runs_that_ended_before_their_first_round_are_skipped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -60,6 +62,7 @@ def test_runs_that_ended_before_their_first_round_are_skipped(
     assert call("b-failed")[0] == 0
 
 
+@pytest.mark.slow
 def test_charts_can_be_saved_as_pictures(tmp_path: Path) -> None:
     run = write_hostile(tmp_path / "run")
     code, said = call(run, "--png", tmp_path / "png")
@@ -75,12 +78,14 @@ def test_what_is_no_run_is_an_error_of_one_line(tmp_path: Path) -> None:
     assert "is not a run folder" in output and output.count("\n") == 1
 
 
+@pytest.mark.slow
 def test_a_page_that_cannot_be_written_is_an_error_of_one_line(tmp_path: Path) -> None:
     run = write_sample(tmp_path / "run")
     code, output = call(run, "--out", tmp_path / "no" / "page.html")
     assert code == 2 and "page.html cannot be written: No such file or directory." in output
 
 
+@pytest.mark.slow
 def test_a_run_that_is_under_way_has_a_report(tmp_path: Path) -> None:
     run = write_sample(tmp_path / "run")
     metrics = run / "metrics.jsonl"

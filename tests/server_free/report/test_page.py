@@ -31,14 +31,17 @@ def samples(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
 @pytest.mark.parametrize(
     "name", ["teleportation", "gossip", "simulated", "hostile", "unfinished", "fedavg"]
 )
+@pytest.mark.slow_but_first
 def test_every_kind_of_run_has_a_page(samples: dict[str, Path], name: str) -> None:
-    document = page_of(samples[name])
+    html = page(read_all([samples[name]]))
+    document = parsed(html)
     charts = [e for e in document.all("div") if e.attributes.get("role") == "img"]
     assert all(e.attributes["aria-label"] and len(e.all("svg")) == 2 for e in charts)
     assert bool(charts) == (name != "unfinished")
-    assert not re.search(r"\bnan\b", page(read_all([samples[name]])))
+    assert not re.search(r"\bnan\b", html)
 
 
+@pytest.mark.slow
 def test_the_page_needs_no_other_files(samples: dict[str, Path]) -> None:
     html = page(read_all(list(samples.values())))
     document = parsed(html)
@@ -81,6 +84,7 @@ def test_fedavg_has_no_topology(tmp_path: Path) -> None:
     assert about.words().startswith("FedAvg, 8 nodes")
 
 
+@pytest.mark.slow
 def test_settings_that_differ_come_first(samples: dict[str, Path]) -> None:
     tables = page_of(samples["teleportation"], samples["gossip"]).all("table")
     settings = next(rows_of(table) for table in tables if "strategy" in table.words())
@@ -95,6 +99,7 @@ def test_a_run_that_is_named_twice_is_an_error(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("nodes", "most"), [(1000, 200_000), (10_000, 200_000)])
+@pytest.mark.slow_but_first
 def test_a_large_run_makes_a_small_page(tmp_path: Path, nodes: int, most: int) -> None:
     config = sample_config(nodes=nodes, rounds=12, active=50)
     readings = read_all([write_sample(tmp_path / "run", config)])

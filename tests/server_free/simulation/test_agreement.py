@@ -107,6 +107,7 @@ def test_three_runtimes_agree_on_one_problem(strategy: Any, make_problem: MakePr
 
 
 @each_strategy
+@pytest.mark.slow_but_first
 def test_the_history_is_that_of_the_reference(strategy: Any, make_problem: MakeProblem) -> None:
     problem = make_problem(SIZES)
     inputs, targets = problem.data[1]

@@ -275,6 +275,7 @@ def runs(draw: st.DrawFn) -> Timeline:
 
 @settings(max_examples=60, deadline=None)
 @given(clock=runs())
+@pytest.mark.slow
 def test_every_row_is_there_or_missing_and_every_byte_is_accounted_for(clock: Timeline) -> None:
     num_rounds = clock.plan.num_rounds
     steps = played(clock, num_rounds)
@@ -311,6 +312,7 @@ def test_every_row_is_there_or_missing_and_every_byte_is_accounted_for(clock: Ti
 
 @settings(max_examples=60, deadline=None)
 @given(clock=runs())
+@pytest.mark.slow
 def test_a_simulation_that_follows_the_steps_computes_the_dense_reference(clock: Timeline) -> None:
     num_rounds, num_slots = clock.plan.num_rounds, clock.plan.num_slots
 

@@ -153,14 +153,16 @@ def test_a_progress_bar_shows_the_rounds_on_request_and_not_without_a_terminal(
 
 
 @pytest.fixture
-def nothing_frozen() -> Iterator[None]:
+def nothing_frozen(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Undo what ``conftest.py`` does for all tests."""
+    monkeypatch.setattr(gc, "get_freeze_count", gc.get_freeze_count.__wrapped__)
     gc.unfreeze()
     yield
     gc.freeze()
 
 
 @pytest.mark.usefixtures("nothing_frozen")
+@pytest.mark.slow
 def test_the_garbage_collector_is_as_before_once_all_grids_are_closed() -> None:
     before = gc.get_freeze_count()
     with InProcessGrid(ClientApp(), 1), InProcessGrid(ClientApp(), 1):
@@ -179,6 +181,7 @@ def test_grids_may_be_closed_in_any_order() -> None:
 
 
 @pytest.mark.usefixtures("nothing_frozen")
+@pytest.mark.slow
 def test_the_garbage_collector_is_as_before_when_a_grid_is_forgotten_unclosed() -> None:
     before = gc.get_freeze_count()
     grid = InProcessGrid(ClientApp(), 1)

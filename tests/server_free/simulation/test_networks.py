@@ -141,6 +141,7 @@ def test_transfers_are_lost_with_the_stated_probability() -> None:
     nodes=st.lists(st.integers(0, 2**32 - 1), min_size=1, max_size=4),
     round=st.integers(1, 10**6),
 )
+@pytest.mark.slow
 def test_values_of_a_node_do_not_depend_on_the_other_nodes_asked_for(
     nodes: list[int], round: int
 ) -> None:

@@ -101,6 +101,7 @@ def test_without_simulated_time_the_overview_shows_the_consensus_distance() -> N
     assert panels[3].get_ylabel() == "consensus distance" and panels[3].get_xlabel() == "round"
 
 
+@pytest.mark.slow
 def test_pictures_come_to_the_disk(tmp_path: Path) -> None:
     figure = plot_overview({"A": history(0.5)}, path=tmp_path / "all.png")
     plot_histories({"A": history(0.5)}, path=str(tmp_path / "one.svg"))
@@ -127,6 +128,7 @@ def test_runs_that_cannot_be_plotted_are_refused(
         plot_histories(runs, **options)
 
 
+@pytest.mark.slow
 def test_neither_torch_nor_pyplot_is_needed() -> None:
     code = """
 import sys

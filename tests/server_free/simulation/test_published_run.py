@@ -60,6 +60,7 @@ def trained(partitioner: Partitioner, seed: int) -> SimulationResult:
 @pytest.mark.parametrize(
     ("alpha", "mean", "deviation"), [(None, 0.870, 0.036), (0.3, 0.793, 0.021)]
 )
+@pytest.mark.slow
 def test_the_published_counts_and_accuracies(
     alpha: float | None, mean: float, deviation: float
 ) -> None:

@@ -69,6 +69,7 @@ def test_each_candidate_has_the_numbers_of_its_pass(topology: str) -> None:
 
 
 @pytest.mark.parametrize(("topology", "zeta2"), [("ring", 10.0), ("one-peer-exponential", 1.0)])
+@pytest.mark.slow
 def test_the_choice_is_nearly_the_best_of_all_k_and_rates(topology: str, zeta2: float) -> None:
     """Judged by the exact expected error, over every k = 1..25, not only the candidates."""
     n, rounds, dimension = 25, 60, 400
@@ -95,6 +96,7 @@ def test_the_choice_is_nearly_the_best_of_all_k_and_rates(topology: str, zeta2: 
     assert chosen <= 1.05 * best
 
 
+@pytest.mark.slow
 def test_one_that_diverges_stops_alone_and_is_not_chosen() -> None:
     _, data = quadratics(N, 2)
     outcome = simulate_search(

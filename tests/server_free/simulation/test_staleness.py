@@ -93,6 +93,7 @@ def test_a_training_with_slow_nodes_ends_in_time() -> None:
     ],
     ids=["one is slow", "all differ"],
 )
+@pytest.mark.slow_but_first
 def test_models_are_those_of_the_reference(
     topology: str, replan_every: int | None, network: Network
 ) -> None:
@@ -123,6 +124,7 @@ def test_models_are_those_of_the_reference(
 
 @pytest.mark.parametrize("topology", ["ring", "one-peer-exponential", "complete"])
 @pytest.mark.parametrize("seed", [1, 4])
+@pytest.mark.slow_but_first
 def test_on_a_bad_network_and_with_momentum(topology: str, seed: int) -> None:
     network = Network(
         compute_s=LogNormal(1.0, 1.0),

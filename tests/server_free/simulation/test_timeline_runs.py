@@ -163,6 +163,7 @@ def runs(draw: st.DrawFn) -> tuple[Plan, Network, int]:
 
 @settings(max_examples=60, deadline=None)
 @given(run=runs())
+@pytest.mark.slow
 def test_the_plain_version_gives_the_same_times_and_losses(
     run: tuple[Plan, Network, int],
 ) -> None:

@@ -218,6 +218,7 @@ CNN = [
 
 @pytest.mark.parametrize("layers", [MLP, CNN], ids=["mlp", "cnn"])
 @pytest.mark.parametrize("strategy", [Gossip("ring"), Teleportation(21)], ids=["all", "some"])
+@pytest.mark.slow_but_first
 def test_results_are_bit_for_bit_the_same_whatever_the_chunks(layers: Any, strategy: Any) -> None:
     draw = np.random.default_rng(0)
     inputs, targets = draw.normal(size=(300, 9)), draw.integers(0, 5, 300)
@@ -328,6 +329,7 @@ print(resident_mb("VmHWM") - before)
 
 
 @pytest.mark.skipif(not Path("/proc/self/status").exists(), reason="asks Linux for the peak")
+@pytest.mark.slow
 def test_memory_is_that_of_the_slots_not_of_the_nodes() -> None:
     done = subprocess.run([sys.executable, "-c", MEMORY], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr

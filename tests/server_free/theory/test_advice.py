@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from math import ceil, log
 from typing import Any
 
@@ -15,9 +16,26 @@ from flwr_gossip.server_free.simulation import Network, Timeline
 from flwr_gossip.server_free.theory.advice import TIE, WIDE_TIE, Recommendation, recommend
 from flwr_gossip.server_free.theory.candidates import Candidate
 from flwr_gossip.server_free.theory.neighbors import effective_neighbors
+from flwr_gossip.server_free.theory.tuning import Tuned, rounds_to_reach
 from flwr_gossip.strategies import Gossip, Teleportation
 
 SMALL = ("ring", "one-peer-exponential", "star", "complete", "alone")
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _tuned_once() -> Iterator[None]:
+    """Tune each candidate once. That takes most of the time, and many tests rank the same ones."""
+    known: dict[tuple[Any, ...], Tuned] = {}
+
+    def cached(target: float, topology: topologies.Topology, **options: Any) -> Tuned:
+        key = (target, topology.spec, topology.num_nodes, *options.items())
+        if key not in known:
+            known[key] = rounds_to_reach(target, topology, **options)
+        return known[key]
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("flwr_gossip.server_free.theory.candidates.rounds_to_reach", cached)
+        yield
 
 
 def of(found: Recommendation, strategy: str, spec: str) -> list[Candidate]:
@@ -126,6 +144,7 @@ def assert_in_order(candidates: list[Candidate], tie: float) -> None:
 
 @pytest.mark.parametrize("num_nodes", [1, 2, 3, 7, 16, 31, 36])
 @pytest.mark.parametrize("heterogeneity", [0.0, 1.0])
+@pytest.mark.slow_but_first
 def test_within_a_limit_the_order_is_by_rounds_and_among_equals_by_traffic(
     num_nodes: int, heterogeneity: float
 ) -> None:
@@ -135,6 +154,7 @@ def test_within_a_limit_the_order_is_by_rounds_and_among_equals_by_traffic(
 
 @pytest.mark.parametrize("num_nodes", [1, 2, 3, 7, 31, 100])
 @pytest.mark.parametrize("heterogeneity", [0.0, 1.0])
+@pytest.mark.slow_but_first
 def test_without_a_limit_few_rounds_are_not_bought_with_many_neighbours(
     num_nodes: int, heterogeneity: float
 ) -> None:
@@ -151,6 +171,7 @@ def test_without_a_limit_few_rounds_are_not_bought_with_many_neighbours(
     assert (f"more than {usual} neighbours" in note) == (len(few) < len(reached))
 
 
+@pytest.mark.slow
 def test_what_more_neighbours_would_bring_is_said() -> None:
     found = recommend(100)
     assert found.best.degree <= 7
@@ -167,6 +188,7 @@ def test_named_topologies_may_have_any_number_of_neighbours() -> None:
     assert not any("neighbours (log2" in note for note in found.notes)
 
 
+@pytest.mark.slow
 def test_many_neighbours_come_first_where_few_do_not_get_there() -> None:
     found = recommend(8, heterogeneity=1e9)
     assert found.best.spec == "complete"
@@ -188,6 +210,7 @@ def test_no_candidate_is_there_twice() -> None:
 
 
 @pytest.mark.parametrize("num_nodes", [1, 12, 31])
+@pytest.mark.slow_but_first
 def test_every_candidate_is_a_strategy_that_can_be_pasted(num_nodes: int) -> None:
     found = recommend(num_nodes)
     for one in found.candidates:
@@ -199,6 +222,7 @@ def test_every_candidate_is_a_strategy_that_can_be_pasted(num_nodes: int) -> Non
 
 
 @pytest.mark.parametrize("max_degree", [0, 1, 2, 4])
+@pytest.mark.slow_but_first
 def test_a_limit_on_the_degree(max_degree: int) -> None:
     free, found = recommend(16), recommend(16, max_degree=max_degree)
     assert {c.code for c in found.candidates} == {
@@ -223,6 +247,7 @@ def test_a_limit_on_bytes_is_of_what_an_active_node_receives() -> None:
     assert over.reason == "a node receives 30 bytes a round, above 29"
 
 
+@pytest.mark.slow
 def test_only_the_given_numbers_of_active_nodes() -> None:
     found = recommend(12, num_active=[5, 3, 5])
     assert {c.num_active for c in found.candidates if c.strategy == "Teleportation"} == {3, 5}
@@ -238,6 +263,7 @@ def test_a_given_topology_that_fits_some_sizes_says_where_it_does_not() -> None:
     assert "has 32 nodes" in refused.reason
 
 
+@pytest.mark.slow
 def test_gamma_is_fitted_to_measured_losses() -> None:
     def loss(neighbors: float) -> float:
         return 1 / (1 + log(neighbors))
@@ -259,6 +285,7 @@ def test_doubts_about_the_fit_are_in_the_notes() -> None:
     assert any("rise and fall" in note for note in with_warnings.notes)
 
 
+@pytest.mark.slow
 def test_the_notes_name_the_assumptions() -> None:
     assert "gamma = 0.95 is assumed" in recommend(4).notes[0]
     assert not any("assumed" in note for note in recommend(4, gamma=0.9).notes)
@@ -266,6 +293,7 @@ def test_the_notes_name_the_assumptions() -> None:
     assert not any("No limit" in note for note in recommend(4, max_degree=1).notes)
 
 
+@pytest.mark.slow
 def test_that_gossip_can_be_faster_by_the_clock_is_said_where_it_matters() -> None:
     alike = recommend(16, heterogeneity=0.0, max_degree=2)
     assert any("Gossip can still take less time" in note for note in alike.notes)
@@ -301,6 +329,7 @@ def test_the_least_traffic_is_named_where_it_is_another() -> None:
     assert f"{least.code}, {least.total_models:,.0f} models" in note
 
 
+@pytest.mark.slow
 def test_many_nodes_leave_out_what_takes_long_unless_it_is_named() -> None:
     found = recommend(700, num_active=[8], max_degree=4)
     skipped = {one.spec for one in found.excluded if one.is_skipped}
@@ -311,6 +340,7 @@ def test_many_nodes_leave_out_what_takes_long_unless_it_is_named() -> None:
     assert named.best.spec == "binary-tree"
 
 
+@pytest.mark.slow
 def test_a_topology_too_large_for_the_theory_is_left_out_with_its_reason() -> None:
     found = recommend(4100, num_active=[], candidates=["two-cliques", "one-peer-exponential"])
     assert [c.spec for c in found.candidates] == ["one-peer-exponential"]
@@ -351,6 +381,7 @@ def test_invalid_arguments_are_named(arguments: dict[str, object], says: str) ->
         recommend(**{"num_nodes": 8, **arguments})  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 def test_over_slow_links_the_order_is_by_time() -> None:
     slow = {"train_s": 0.1, "latency_s": 0.002, "bytes_per_s": 1e5, "model_bytes": 341_416}
     found = recommend(64, **slow)
@@ -413,6 +444,7 @@ def test_impossible_speeds_are_refused(speed: dict[str, float], message: str) ->
         recommend(4, **speed)  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 def test_rounds_without_a_duration_are_ranked_by_their_number() -> None:
     assert recommend(8, train_s=0.0, latency_s=0.0) == recommend(8)
 

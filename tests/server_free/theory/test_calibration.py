@@ -34,6 +34,7 @@ def losses(gamma: float, of: Callable[[float], float] = loss) -> dict[Topology, 
 
 @settings(max_examples=15, deadline=None)
 @given(gamma=st.floats(0.3, 0.999))
+@pytest.mark.slow
 def test_the_gamma_behind_the_losses_is_found_from_points_on_a_fine_curve(gamma: float) -> None:
     fine = {n: loss(n) for n in range(1, 33)}
     found = fit_gamma(fine, losses(gamma))

@@ -102,6 +102,7 @@ def test_gossip_over_a_matrix_that_is_not_normal_errs_as_drawn() -> None:
         ("star", 6, 4),
     ],
 )
+@pytest.mark.slow_but_first
 def test_teleportation_errs_as_drawn(spec: str, n: int, k: int) -> None:
     topology = from_spec(spec, num_nodes=k)
     expected = teleportation_errors(topology, n, RATE, ROUNDS, **SETTINGS)[-1]
@@ -110,6 +111,7 @@ def test_teleportation_errs_as_drawn(spec: str, n: int, k: int) -> None:
 
 
 @pytest.mark.parametrize("degree", [1, 3])
+@pytest.mark.slow
 def test_gossip_over_fresh_random_graphs_errs_as_drawn(degree: int) -> None:
     n = 8
     runs = [
@@ -181,6 +183,7 @@ def test_many_rounds_and_few_agree() -> None:
     assert gossip_errors(topology, 0.05, 0).tolist() == [10.0]
 
 
+@pytest.mark.slow
 def test_probes_come_within_their_stated_error() -> None:
     topology = from_spec("base-graph:1", 300)
     found = gossip_moments(topology, 0.05, 60)

@@ -87,6 +87,7 @@ def test_a_ring_saturates() -> None:
     n=st.integers(3, 14),
     gamma=st.floats(0, 0.9),
 )
+@pytest.mark.slow
 def test_every_exact_way_is_the_definition(spec: str, n: int, gamma: float) -> None:
     topology = from_spec(spec, num_nodes=n)
     nodes = node_variances(topology, gamma)
@@ -155,6 +156,7 @@ def test_a_fresh_graph_each_round_is_what_probes_over_its_rounds_give() -> None:
     assert exact > 1.2 * kept
 
 
+@pytest.mark.slow
 def test_large_graphs_without_a_formula_are_probed_to_a_stated_error() -> None:
     topology = without_formula(from_spec("torus:50x50", num_nodes=2_500))
     found = effective_neighbors_estimate(topology, 0.95)

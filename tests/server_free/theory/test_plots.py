@@ -162,6 +162,7 @@ def test_too_many_nodes_for_a_picture() -> None:
         draw_topology(topologies.ring(1025))
 
 
+@pytest.mark.slow
 def test_matplotlib_is_imported_late_and_pyplot_never(tmp_path: Path) -> None:
     code = f"""
 import sys
@@ -178,6 +179,7 @@ assert "matplotlib.pyplot" not in sys.modules
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.slow
 def test_the_whole_catalogue_can_be_drawn() -> None:
     for spec, num_nodes in SPECS:
         figure = draw_topology(topologies.from_spec(spec, num_nodes))

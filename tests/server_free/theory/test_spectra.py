@@ -77,6 +77,7 @@ def test_a_graph_has_the_same_spectrum_without_its_formula(spec: str, n: int) ->
     ("spec", "n"),
     [("ring", 2_101), ("exponential", 2_100), ("one-peer-exponential", 2_100), ("chain", 2_050)],
 )
+@pytest.mark.slow_but_first
 def test_iteration_on_a_large_sparse_matrix_finds_the_closed_form(spec: str, n: int) -> None:
     topology = from_spec(spec, num_nodes=n)
     bare = without_formula(topology)
@@ -140,6 +141,7 @@ def test_no_vector_disagrees_for_longer_than_the_consensus_rate_says() -> None:
         assert left <= (1 - theory.consensus_rate(topology)) ** topology.period + 1e-12
 
 
+@pytest.mark.slow
 def test_a_fresh_graph_each_round_contracts_on_average_by_the_consensus_rate() -> None:
     topology = from_spec("random-regular:3", num_nodes=12)
     x = np.random.default_rng(1).standard_normal(12)

@@ -30,6 +30,7 @@ ONE_PEER = "one-peer-exponential"
         (ONE_PEER, 1600, 0.0486, 87, 87),
     ],
 )
+@pytest.mark.slow_but_first
 def test_gossip_needs_the_rounds_of_the_table(
     spec: str, n: int, rate: float, rounds: int, tuned: int
 ) -> None:
@@ -52,6 +53,7 @@ def test_gossip_needs_the_rounds_of_the_table(
         (ONE_PEER, 1600, 128, 62, 62),
     ],
 )
+@pytest.mark.slow_but_first
 def test_teleportation_needs_the_rounds_of_the_table(
     spec: str, n: int, k: int, rounds: int, tuned: int
 ) -> None:
@@ -93,6 +95,7 @@ def plain_search(topology: Topology, n: int | None, target: float) -> int:
         ("random-regular:3", 8, None, 0.05),
     ],
 )
+@pytest.mark.slow_but_first
 def test_the_search_misses_no_earlier_round(
     spec: str, k: int, n: int | None, target: float
 ) -> None:
@@ -124,6 +127,7 @@ def test_a_start_below_the_target_takes_no_round() -> None:
     assert rounds_to_reach(0.5, from_spec("ring", 8), start=0.1).rounds == 0
 
 
+@pytest.mark.slow
 def test_slowly_mixing_products_serve_as_long_as_the_target_comes_soon() -> None:
     def row(node: int, phase: int) -> dict[int, float]:
         partner = node + (1 if node % 2 == phase else -1)
