@@ -238,6 +238,7 @@ HEAVY = {"matplotlib", "networkx", "pandas", "ray", "scipy", "tensorboardX", "to
         "import flwr_gossip.clients.cli.app",
     ],
 )
+@pytest.mark.slow_but_first
 def test_importing_what_users_import_imports_nothing_heavy_beyond_flower(ours: str) -> None:
     code = (
         "import sys, flwr.app, flwr.clientapp, flwr.serverapp; flower = set(sys.modules);"
@@ -246,6 +247,7 @@ def test_importing_what_users_import_imports_nothing_heavy_beyond_flower(ours: s
     assert run_python(code) == ""
 
 
+@pytest.mark.slow
 def test_flower_itself_imports_nothing_heavy() -> None:
     """Otherwise the test above would not notice that we import the same module."""
     code = "import sys, flwr.app, flwr.clientapp, flwr.serverapp; print(*sys.modules)"

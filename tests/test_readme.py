@@ -27,6 +27,7 @@ ROOT = Path(__file__).parent.parent
 DEADLINE_S = 250.0
 
 BY_TESTS = {
+    "make test": "conftest.py",
     "make demo": "integration/test_examples.py",
     "pip install ../flwr-gossip": "test_packaging.py",
     "flwr-gossip convert --apply": "clients/test_convert_command.py",
@@ -119,6 +120,7 @@ def test_the_simulation_runs_as_it_stands(tmp_path: Path, monkeypatch: pytest.Mo
         assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.slow
 def test_the_ranking_is_the_one_printed() -> None:
     page = "docs/choose-topology.md"
     command = next(c for c in commands(page) if c.startswith("flwr-gossip topology --nodes"))
@@ -140,6 +142,7 @@ def test_the_table_of_pairs_is_the_one_logged() -> None:
     assert table.splitlines() == pairs_table(pairs, num_probed=6)
 
 
+@pytest.mark.slow
 def test_the_supernode_command_starts_a_peer_with_mutual_tls(tmp_path: Path) -> None:
     (command,) = (c for c in commands() if c.startswith("flwr-gossip supernode"))
     ca = trustme.CA()

@@ -146,6 +146,7 @@ def test_the_numbers_are_those_of_whole_models(
     assert not any(gatherer.missing for gatherer in gatherers.values())
 
 
+@pytest.mark.slow
 def test_each_node_receives_less_than_two_models(hosts: list[PeerHost]) -> None:
     plan = Plan(from_spec("complete", 8), AllActive(8), 2)
     _, gatherers = exchange(hosts, plan, "traffic")

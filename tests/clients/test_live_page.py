@@ -56,6 +56,7 @@ def test_other_paths_and_other_names_of_the_host_are_refused(port: int) -> None:
     assert get(port, "/report", host="example.org")[0] == 404
 
 
+@pytest.mark.slow
 def test_the_command_prints_the_address_and_ends_with_ctrl_c(tmp_path: Path) -> None:
     run = write_sample(tmp_path / "run")
     code = "import signal; signal.signal(signal.SIGINT, signal.default_int_handler)\n"

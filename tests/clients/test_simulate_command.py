@@ -52,6 +52,7 @@ def test_errors_are_one_line(arguments: list[str], says: str) -> None:
     assert done.stderr.count("\n") == 1
 
 
+@pytest.mark.slow
 def test_the_quickstart_trains_on_the_nodes_asked_for(tmp_path: Path) -> None:
     file = tmp_path / "result.json"
     config = f'num-nodes=6 local-updates=48 evaluations=1 result-file="{file}"'

@@ -354,6 +354,7 @@ def test_a_picture(tmp_path: Path, arguments: list[str]) -> None:
     assert is_picture(path)
 
 
+@pytest.mark.slow
 def test_a_picture_beside_json(tmp_path: Path) -> None:
     assert run_json("ring", "--nodes", "5", "--plot", str(tmp_path / "a.svg"))["num_nodes"] == 5
     assert (tmp_path / "a.svg").exists()

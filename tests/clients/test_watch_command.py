@@ -59,6 +59,7 @@ def watching(folder: Path) -> Iterator[subprocess.Popen[str]]:
         process.communicate()
 
 
+@pytest.mark.slow
 def test_a_run_is_followed_until_it_ends(tmp_path: Path) -> None:
     folder, config = RunFolder(tmp_path / "run"), running()
     writer = RunWriter(folder.path, config)
@@ -99,6 +100,7 @@ def test_a_killed_run_ends_the_watching_with_code_1(tmp_path: Path) -> None:
     assert "stopped unexpectedly" in rest and process.returncode == 1
 
 
+@pytest.mark.slow
 def test_ctrl_c_leaves_the_run_alone(tmp_path: Path) -> None:
     folder = RunFolder(tmp_path / "run")
     writer = RunWriter(folder.path, running())
@@ -113,6 +115,7 @@ def test_ctrl_c_leaves_the_run_alone(tmp_path: Path) -> None:
     folder.release()
 
 
+@pytest.mark.slow
 def test_a_terminal_shows_a_table(tmp_path: Path) -> None:
     folder = write_sample(tmp_path / "run")
     own, theirs = pty.openpty()
@@ -157,6 +160,7 @@ def test_without_a_folder_the_next_run_is_awaited(is_first: bool, tmp_path: Path
     assert line.startswith("round 12/12") and end == "Finished."
 
 
+@pytest.mark.slow
 def test_without_a_folder_an_active_run_is_watched(tmp_path: Path) -> None:
     folder = RunFolder(tmp_path / "run")
     writer = RunWriter(folder.path, running())

@@ -16,6 +16,6 @@ def test_supernodes_train_and_evaluate_with_the_numbers_of_the_reference() -> No
     case = Case("small", "gossip", {"topology": "chain", "evaluate_every": 6}, rounds=6)
     with superlink() as link, supernodes(link, NODES, peers=True):
         outcome = play(link, [case], timeout_s=600.0).outcomes[case.name]
+        check_folder(case, outcome, "deployment")
     check_whole(case, outcome, NODES)
-    check_folder(case, outcome, "deployment")
     assert outcome.evaluated.keys() == {(node, case.rounds) for node in range(NODES)}

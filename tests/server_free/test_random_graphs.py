@@ -168,6 +168,7 @@ def test_modes_are_the_averages_over_the_rounds(n: int, degree: int) -> None:
         np.testing.assert_allclose(np.diag(averages), 1 / (degree + 1), rtol=0, atol=1e-12)
 
 
+@pytest.mark.slow
 def test_rounds_are_independent() -> None:
     n, degree, rounds = 10, 3, 800
     topology = random_regular(n, degree, seed=4)
@@ -331,6 +332,7 @@ def statistics(graphs: list[nx.Graph[Any]]) -> list[list[float]]:
     ]
 
 
+@pytest.mark.slow
 def test_random_graphs_look_like_the_connected_ones_of_networkx() -> None:
     n, p, draws = 24, 0.15, 200
     ours = [graph_of(erdos_renyi(n, p, seed=seed)) for seed in range(draws)]

@@ -147,6 +147,7 @@ specs = st.builds(
 
 @settings(max_examples=300)
 @given(tensors=st.lists(specs, max_size=4), pieces=st.lists(st.binary(max_size=9), max_size=4))
+@pytest.mark.slow
 def test_random_bytes_raise_wire_errors_only(
     tensors: list[TensorSpec], pieces: list[bytes]
 ) -> None:

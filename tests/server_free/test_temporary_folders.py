@@ -117,6 +117,7 @@ def test_live_processes_keep_their_folders(
     assert names(folder) == before
 
 
+@pytest.mark.slow
 def test_ctrl_c_leaves_nothing(folder: Path, start: Start) -> None:
     for process, _ in (start(SUPERNODE), start(DEPLOYMENT)):
         process.send_signal(signal.SIGINT)

@@ -80,6 +80,7 @@ def test_strategies_take_numpy_integers() -> None:
         Gossip(fetch_models=True)
 
 
+@pytest.mark.slow
 def test_theory_takes_numpy_integers() -> None:
     eight = np.int64(8)
     assert theory.gossip_moments(topologies.ring(8), 0.1, eight)  # type: ignore[arg-type]

@@ -310,7 +310,9 @@ def test_a_client_that_answers_in_another_protocol() -> None:
                     reply.content[RECORD]["version"] = "0.0.1"
             return replies
 
-    with pytest.raises(GossipError, match=r"1001 runs flwr-gossip 0\.0\.1 \(protocol 0\)"):
+    with pytest.raises(
+        GossipError, match=r"1001 \(partition-id 1\) runs flwr-gossip 0\.0\.1 \(protocol 0\)"
+    ):
         play(Gossip("ring"), quadratic_app(), 3, 1, grid_type=Old)
 
 

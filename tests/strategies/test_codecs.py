@@ -111,6 +111,7 @@ def test_where_segments_end_does_not_change_the_copies(
     check(strategy, result, calls, ROUNDS)
 
 
+@pytest.mark.slow
 def test_a_long_segment_sends_whole_copies_now_and_then() -> None:
     strategy = Gossip("ring", codec="choco:bf16", rounds_per_message=70, fraction_evaluate=0.0)
     result, _ = run(strategy, 3, rounds=70, grid={"max_workers": 3})

@@ -158,6 +158,7 @@ def test_both_are_told_and_never_added() -> None:
     assert both["LocalDpMod"] == alone["LocalDpMod"]
 
 
+@pytest.mark.slow
 def test_without_noise_there_is_none(tmp_path: Path) -> None:
     strategy = Gossip("ring", folder=tmp_path / "run")
     result = play(strategy, noisy(local_dp(sensitivity=0.0)), NODES, 3)
@@ -265,6 +266,7 @@ def test_the_run_ends_when_all_have_used_it_up(
 
 
 @pytest.mark.parametrize("deployed", [False, True], ids=["one by one", "deployed"])
+@pytest.mark.slow_but_first
 def test_the_others_go_on(deployed: bool, tmp_path: Path) -> None:
     """Nodes 1 and 2 use less noise, and stop after 4 and 6 rounds."""
     rounds, noise = {1: 4, 2: 6}, {1: 0.8, 2: 0.9}
@@ -379,6 +381,7 @@ def test_a_search_has_no_maximum() -> None:
 
 
 @flower
+@pytest.mark.slow
 def test_the_folder_of_a_run_has_it(tmp_path: Path) -> None:
     result: GossipResult = play(
         Gossip("ring", folder=tmp_path / "run"), noisy(local_dp()), NODES, 4

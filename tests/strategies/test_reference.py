@@ -73,7 +73,6 @@ def check(result: GossipResult, plan: Plan, calls: Calls, dtype: str, rounds: in
 @pytest.mark.parametrize(
     ("spec", "n", "dtype"), [("ring", 5, "float32"), *((*case, "float64") for case in GOSSIPS)]
 )
-@pytest.mark.slow_but_first
 def test_gossip_gives_the_numbers_of_the_reference(spec: str, n: int, dtype: str) -> None:
     calls = Calls()
     result = play(Gossip(spec, seed=3), quadratic_app(calls), n, ROUNDS, initial(dtype))

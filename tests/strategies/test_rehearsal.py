@@ -72,6 +72,7 @@ def test_the_traffic_is_that_of_the_run(
     assert sum(site.bytes_sent for site in forecast.sites) == total > 0
 
 
+@pytest.mark.slow
 def test_every_node_trains_in_the_rehearsal_of_a_teleportation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

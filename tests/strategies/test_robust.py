@@ -125,6 +125,7 @@ def test_the_report_names_who_was_clipped_and_how_often(tmp_path: Path) -> None:
     assert text.count("differs") == 1
 
 
+@pytest.mark.slow
 def test_error_feedback_works_over_a_fixed_topology() -> None:
     exact, coded = (
         trained(negated_mean, topology="exponential", robust=1, codec=codec)[0]

@@ -128,6 +128,7 @@ def test_larger_is_better_when_asked() -> None:
     assert worst.num_active == max(worst.trials, key=lambda trial: trial.value).num_active
 
 
+@pytest.mark.slow
 def test_learning_rates_are_searched_with_it() -> None:
     seen: list[float] = []
     rates = [0.1, 1.0]

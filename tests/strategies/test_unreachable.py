@@ -64,6 +64,7 @@ def expected(result: GossipResult, rounds: int = ROUNDS) -> np.ndarray:
     return dense(result.plan, to_vector(initial("float64")), local_update, rounds, missing)
 
 
+@pytest.mark.slow
 def test_by_default_the_run_goes_on_and_names_the_pairs(
     hosts: list[PeerHost], caplog: pytest.LogCaptureFixture
 ) -> None:

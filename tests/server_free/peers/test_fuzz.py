@@ -35,6 +35,7 @@ def test_invalid_requests_are_refused_and_use_up_no_resources(fuzz_peer: Any) ->
     assert {side for side, _, _ in report.outcomes} == {"network", "local", "decoder"}
 
 
+@pytest.mark.slow
 def test_the_fuzzer_notices_a_model_that_is_served(fuzz_peer: Any) -> None:
     with fuzz_peer.running_peer() as peer:
         fuzz_peer.publish_good(peer)

@@ -86,6 +86,7 @@ os._exit(0)  # dies without stopping the host
 """
 
 
+@pytest.mark.slow
 def test_the_parent_may_fork_and_the_process_dies_with_it() -> None:
     done = subprocess.run(
         [sys.executable, "-c", PARENT], capture_output=True, text=True, timeout=250

@@ -252,6 +252,7 @@ def test_a_second_peer_is_refused_until_the_first_is_dead(make_peer: MakePeer) -
         third.communicate(timeout=READY_S)
 
 
+@pytest.mark.slow
 def test_with_a_full_disk_models_are_served_from_memory(make_peer: MakePeer) -> None:
     peer = make_peer(limit_blocks=128)  # no file may have more than 64 kB
     small, large = {"w": np.arange(1000.0)}, {"w": np.zeros(100_000)}

@@ -89,6 +89,7 @@ def in_process(problem: Any, strategy: Any) -> tuple[Any, dict[int, Any]]:
 
 
 @each_strategy
+@pytest.mark.slow_but_first
 def test_three_runtimes_agree_on_one_problem(strategy: Any, make_problem: MakeProblem) -> None:
     problem = make_problem(SIZES)
     plan = strategy.plan(len(SIZES), ROUNDS)

@@ -42,6 +42,7 @@ def test_the_stated_share_is_online_at_any_time(time_s: float) -> None:
     assert stats.binomtest(int(online.sum()), 20_000, 0.75).pvalue > RARE
 
 
+@pytest.mark.slow
 def test_times_on_and_off_are_exponential_with_the_stated_means() -> None:
     lengths: dict[bool, list[float]] = {True: [], False: []}
     for node in range(8):

@@ -358,6 +358,7 @@ def test_a_simulation_that_follows_the_steps_computes_the_dense_reference(clock:
 
 @settings(max_examples=20, deadline=None)
 @given(clock=runs())
+@pytest.mark.slow
 def test_the_same_run_twice_is_the_same(clock: Timeline) -> None:
     given_plan = clock.plan
     again = Timeline(clock.network, given_plan, SIZE, timeout_s=4.0)

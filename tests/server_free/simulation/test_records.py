@@ -40,7 +40,7 @@ def test_infinite_values_are_read_back_as_nan(tmp_path: Path) -> None:
         ('{"loss": 1}\n', 'allowed is a JSON object with a "round"'),
         ('{"round": 1, "loss": "low"}\n', r"line 1: loss is 'low', allowed is a number or null"),
         ('{"round": true}\n', "round is True"),
-        ('{"round": 1}\n\n', "line 2 is ''"),
+        ('{"round": 1}\n\nend\n', "line 3 is 'end'"),
     ],
 )
 def test_what_is_no_history_is_refused(tmp_path: Path, text: str, says: str) -> None:

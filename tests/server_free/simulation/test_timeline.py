@@ -319,6 +319,7 @@ def test_a_nodes_numbers_do_not_depend_on_how_many_there_are() -> None:
         assert few.finish.tolist() == many.finish[:5].tolist()
 
 
+@pytest.mark.slow
 def test_of_a_hundred_thousand_nodes_only_those_that_work_are_kept() -> None:
     # Objects are counted, since bytes also depend on Python's caches and on other threads.
     def count(kind: type) -> int:

@@ -196,6 +196,7 @@ def test_many_neighbours_come_first_where_few_do_not_get_there() -> None:
     assert not any("come last" in note for note in found.notes)
 
 
+@pytest.mark.slow
 def test_no_candidate_is_there_twice() -> None:
     # On two nodes every graph with an edge is the same W; on 32 several one-peer graphs are.
     two = [c.code for c in recommend(2).candidates if c.strategy == "Gossip"]
@@ -279,6 +280,7 @@ def test_gamma_is_fitted_to_measured_losses() -> None:
     assert not any("assumed" in note for note in found.notes)
 
 
+@pytest.mark.slow
 def test_doubts_about_the_fit_are_in_the_notes() -> None:
     complete = {1: 1.0, 2: 0.6, 4: 0.65, 8: 0.3}
     with_warnings = recommend(8, complete_losses=complete, losses={"ring": 0.45}, num_active=[])

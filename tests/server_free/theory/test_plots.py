@@ -113,6 +113,7 @@ def test_each_round_of_a_period_has_its_graph_and_its_matrix() -> None:
     assert drawn(figure, LineCollection, "round 3") == 4
 
 
+@pytest.mark.slow
 def test_a_long_period_is_cut_and_says_so() -> None:
     figure = draw_topology(topologies.base_graph(25, 1))
     assert sum(title.startswith("W of round") for title in panels(figure)) == 8

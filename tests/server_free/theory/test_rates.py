@@ -26,10 +26,10 @@ ZERO = {"sigma2": 0.0, "zeta2": 0.0}
     ],
     ids=["dsgd_rate", "teleportation_rate", "balancing_num_active"],
 )
-def test_each_call_warns_once_that_the_next_release_is_without_it(
+def test_each_call_warns_once_and_names_the_replacement(
     call: Callable[[], float], instead: str
 ) -> None:
-    with pytest.warns(DeprecationWarning, match=f"next release; use theory.{instead}") as caught:
+    with pytest.warns(DeprecationWarning, match=f"is deprecated; use theory.{instead}") as caught:
         call()
     assert [one.filename for one in caught] == [__file__]
 
