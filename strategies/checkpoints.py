@@ -219,6 +219,12 @@ class SavedRun:
             if now != then:
                 name = f"num-partitions of {member.identity}"
                 raise self._misfit(name, now, f"a run with {then}, of {len(before)} nodes")
+        if self.last and before[0].peer and not any(m.join_reply.peer for m in found.values()):
+            raise CheckpointError(
+                f"the checkpoint in {self.folder} is from a deployment, whose peers have its "
+                "models, but no node has a gossip-peer in its node-config. Resume it on the same "
+                "machines, with their peers."
+            )
         # An absent node gets the runtime of a connected one, since all nodes must have the same.
         here = next(iter(found.values())).join_reply
         runtime = {"host": here.host, "process": here.process, "simulated": here.simulated}

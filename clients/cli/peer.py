@@ -95,6 +95,7 @@ def add_to_node_config(options: Sequence[str], field: str, value: str, folder: s
 def run_peer(host: PeerHost) -> None:
     """Run a peer until SIGTERM or SIGINT."""
     allow_more_files()
+    _log_to_stderr()
     stop = threading.Event()
     with _on_stop_signal(lambda number: stop.set()), host:
         _print_ready(host)
@@ -124,6 +125,7 @@ def run_supernode(
         The exit code of flower-supernode, 128 + n if signal n ended it, 3 if the peer died first.
     """
     allow_more_files()
+    _log_to_stderr()
     command = [*(program or [find_flower_supernode()])]
     events: SimpleQueue[int | None] = SimpleQueue()  # numbers of signals; None: the child ended
     with _on_stop_signal(events.put), host, closing(TemporaryFolder()) as folder:
@@ -147,7 +149,6 @@ def find_flower_supernode() -> str:
 
 
 def _print_ready(host: PeerHost) -> None:
-    _log_to_stderr()
     metrics = f" metrics=http://{host.metrics_address}/metrics" if host.metrics_address else ""
     print(
         f"peer ready: listen={host.listen_address} advertise={host.address} "

@@ -362,5 +362,6 @@ class StaleRun(PeerError):
     def __init__(self, training: str) -> None:
         super().__init__(
             f"another run has taken up training {training!r} at this peer (flwr run with "
-            "resume=...), so requests of the older run are refused. Stop the older run"
+            "resume=...), so requests of the older run are refused. Stop the older run, and resume "
+            "only from the newest copy of the checkpoint"
         )

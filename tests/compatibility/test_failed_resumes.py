@@ -77,6 +77,14 @@ def test_a_simulation_without_its_models_says_what_to_restore(tmp_path):
         resume(tmp_path)
 
 
+def test_a_deployment_is_not_resumed_without_its_peers(tmp_path):
+    unpack(VERSIONS[-1], tmp_path, "deployed-ring")
+    before = content(tmp_path)
+    with pytest.raises(CheckpointError, match="is from a deployment"):
+        train("default", tmp_path, resume=tmp_path / "deployed-ring/checkpoint")
+    assert content(tmp_path) == before
+
+
 def test_files_of_the_user_stay_in_a_checkpoint_folder(tmp_path):
     (tmp_path / "run.jsonl").write_text('{"my": "notes"}\n')
     with pytest.raises(CheckpointError, match="damaged at line 1"):

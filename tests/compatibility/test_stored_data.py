@@ -2,6 +2,8 @@
 
 import json
 import os
+import subprocess
+import sys
 import time
 
 import numpy as np
@@ -82,6 +84,18 @@ def test_an_upgraded_checkpoint_can_be_resumed_again(version, name, tmp_path):
         resume(tmp_path, name, dies=True)
     resume(tmp_path, name, rounds=SAVED + 2)
     check_result(resume(tmp_path, name), right)
+
+
+def test_a_peer_lists_the_trainings_in_its_store(tmp_path):
+    unpack(FIRST, tmp_path, "deployed-ring/store-0")
+    (folder,) = tmp_path.glob("*/store-0/*")
+    options = ["--listen", "127.0.0.1:0", "--insecure", "--store", folder.parent]
+    program = [sys.executable, "-m", "flwr_gossip.clients.cli", "peer", *options]
+    with subprocess.Popen(program, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as peer:
+        peer.stdout.readline()
+        peer.terminate()
+        logged = peer.communicate(timeout=120)[1].decode()
+    assert f"loaded {len(list(folder.glob('*.model')))} models from {folder}, last used" in logged
 
 
 def test_the_default_topology_is_that_of_the_checkpoint(tmp_path, caplog):
