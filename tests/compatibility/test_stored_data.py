@@ -78,6 +78,7 @@ def test_a_run_resumes_after_a_year_as_if_it_had_never_died(version, name, tmp_p
 
 @pytest.mark.parametrize("name", ["default", "deployed-large"])
 @pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.slow_but_first
 def test_an_upgraded_checkpoint_can_be_resumed_again(version, name, tmp_path):
     right = unpack(version, tmp_path, name)["results"][name]
     with pytest.raises(Death):
@@ -123,6 +124,7 @@ def test_rounds_whose_privacy_nobody_counted_are_named(tmp_path, caplog):
 
 
 @pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.slow_but_first
 def test_run_folders_open_and_stay_unchanged(version, tmp_path):
     right = unpack(version, tmp_path, "runs")["runs"]
     runs = tmp_path / "runs"

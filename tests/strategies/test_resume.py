@@ -127,6 +127,7 @@ def check_same(result: GossipResult, unbroken: GossipResult) -> None:
 
 @pytest.mark.parametrize("workers", [1, NODES], ids=["one by one", "concurrent"])
 @pytest.mark.parametrize("make", MAKERS)
+@pytest.mark.slow_but_first
 def test_in_this_process(make: Make, workers: int, tmp_path: Path) -> None:
     with pytest.raises(Death):
         run(make(checkpoint=tmp_path), dies=6, max_workers=workers)
@@ -137,6 +138,7 @@ def test_in_this_process(make: Make, workers: int, tmp_path: Path) -> None:
     assert min(round for _, round in calls.trained) == done + 1
 
 
+@pytest.mark.slow
 def test_a_large_graph_is_written_once(tmp_path: Path) -> None:
     graph = topologies.from_matrix(np.full((20, 20), 1 / 20))
     with pytest.raises(Death):
@@ -157,6 +159,7 @@ def test_one_death_after_another(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("make", [gossip, coded, with_momentum, single])
 @pytest.mark.parametrize("restarted", [False, True], ids=["peers stay", "peers restart"])
+@pytest.mark.slow_but_first
 def test_with_a_peer_a_node(make: Make, restarted: bool, tmp_path: Path) -> None:
     unbroken = run(make())
     folder, stores = tmp_path / "run", [tmp_path / str(node) for node in range(NODES)]
@@ -171,6 +174,7 @@ def test_with_a_peer_a_node(make: Make, restarted: bool, tmp_path: Path) -> None
     check_same(result, unbroken)
 
 
+@pytest.mark.slow
 def test_failures_after_the_last_checkpoint_do_not_count(tmp_path: Path) -> None:
     """A node failed in the last segment; the new run repeats those rounds."""
     folder, stores = tmp_path / "run", [tmp_path / str(node) for node in range(NODES)]
@@ -188,6 +192,7 @@ def test_failures_after_the_last_checkpoint_do_not_count(tmp_path: Path) -> None
     check_same(result, run(Gossip("ring", **options)))
 
 
+@pytest.mark.slow
 def test_losses_that_were_told_are_not_told_again(tmp_path: Path) -> None:
     """They are passed on with the mixed model, which the new run reads again."""
 
@@ -205,6 +210,7 @@ def test_losses_that_were_told_are_not_told_again(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("make", [gossip, teleportation])
+@pytest.mark.slow
 def test_a_peer_that_lost_its_models_is_a_loss_like_any_other(make: Make, tmp_path: Path) -> None:
     folder, stores = tmp_path / "run", [tmp_path / str(node) for node in range(NODES)]
     with peers(*stores) as nodes, pytest.raises(Death):
@@ -223,6 +229,7 @@ def test_a_peer_that_lost_its_models_is_a_loss_like_any_other(make: Make, tmp_pa
     np.testing.assert_allclose(to_vector(result.arrays), expected.mean(axis=0), **CLOSE)
 
 
+@pytest.mark.slow
 def test_without_any_model_left_it_does_not_begin_again(tmp_path: Path) -> None:
     folder = tmp_path / "run"
     with peers(*(tmp_path / str(node) for node in range(NODES))) as nodes, pytest.raises(Death):
@@ -235,6 +242,7 @@ def test_without_any_model_left_it_does_not_begin_again(tmp_path: Path) -> None:
         check_same(run(gossip(resume=folder), **nodes), run(gossip()))
 
 
+@pytest.mark.slow
 def test_an_older_run_that_is_still_alive_does_no_harm(tmp_path: Path) -> None:
     """Some peers meet only the new run, because their nodes were not active in the older one."""
     folder, copy = tmp_path / "run", tmp_path / "copy"
@@ -393,6 +401,7 @@ play(strategy, quadratic_app(), 5, 12, initial("float64"), grid={"max_workers": 
 """
 
 
+@pytest.mark.slow
 def test_a_process_that_is_killed(tmp_path: Path) -> None:
     tests = Path(__file__).parents[1]
     command = [sys.executable, "-c", KILLED, str(tests), str(tmp_path)]

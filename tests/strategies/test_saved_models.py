@@ -88,6 +88,7 @@ def saved(folder: Path) -> dict[int, tuple[Path, ModelInfo]]:
     ],
     ids=["all evaluate", "some evaluate", "none evaluates"],
 )
+@pytest.mark.slow_but_first
 def test_all_sites_save_the_same_model(
     strategy: Decentralized, nodes: int, dtype: str, tmp_path: Path
 ) -> None:
@@ -120,6 +121,7 @@ def test_a_dead_node_does_not_keep_it_from_others(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.slow
 def test_a_node_that_comes_back_during_the_last_rounds_gets_it(tmp_path: Path) -> None:
     def fail(hosts: Sequence[PeerHost], node: int, round: int) -> None:
         if (node, round) == (2, 1):
@@ -147,6 +149,7 @@ def test_a_node_that_is_away_at_the_end_gets_it_from_others(
     assert not list(tmp_path.glob(f"*/*{late_models.SUFFIX}"))
 
 
+@pytest.mark.slow
 def test_a_rehearsal_leaves_nothing_at_the_sites(tmp_path: Path) -> None:
     result = deployed(Gossip("ring", rehearsal=True), tmp_path)
     assert result.forecast and not result.failures
@@ -162,6 +165,7 @@ def test_a_rehearsal_leaves_nothing_at_the_sites(tmp_path: Path) -> None:
     ],
     ids=["gossip", "teleportation"],
 )
+@pytest.mark.slow
 def test_all_live_nodes_save_the_mean_after_failures(
     strategy: Decentralized, nodes: int, tmp_path: Path
 ) -> None:
@@ -234,6 +238,7 @@ def test_an_app_needs_no_evaluate_function(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("final_average", [True, False])
+@pytest.mark.slow
 def test_a_run_that_stops_early_saves_its_last_model(final_average: bool, tmp_path: Path) -> None:
     strategy = Gossip("ring", final_average=final_average, evaluate_every=2)
     result = deployed(strategy, tmp_path, should_stop=lambda round, result: round == 4)
