@@ -22,9 +22,9 @@ from ..models import Model
 from ..reachability import Unreachable
 from ..serialization import SharedModel
 from .auth import fingerprint
-from .client.connect import PeerClient
 from .client.deadlines import FetchDeadline
-from .server.host import BaseHost
+from .client.interface import PeerClient
+from .server.base_host import BaseHost
 from .server.mailbox import DEFAULT_MAX_BYTES, Attachment
 from .server.store import Store
 from .types import (

@@ -1,4 +1,4 @@
-"""The interface of a peer client, and the choice of its transport.
+"""The choice of a peer client's transport.
 
 A node's *own peer* runs beside its client, holds the models that the client publishes and serves
 them to other nodes. :func:`connect` returns a :class:`PeerClient`, which lives for one Flower
@@ -8,98 +8,9 @@ process, everything else uses gRPC.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from types import TracebackType
-from typing import Protocol, Self
-
-from ...models import Model
 from ...platforms import check_peers_can_run
-from ...reachability import Unreachable
-from ..types import FetchTimeouts, Missing, ModelId, PeerInfo, RunContext, Traffic
-
-
-class PeerClient(Protocol):
-    """Connects one client to its own peer and to the peers of other nodes, for one message.
-
-    ``context`` is the role of the client, and ``info`` the own peer's description of itself.
-    """
-
-    context: RunContext
-    info: PeerInfo
-
-    def fetch(self, wants: Sequence[ModelId], timeouts: FetchTimeouts) -> list[Model | Missing]:
-        """Fetch all ``wants`` concurrently and return the answers in the same order.
-
-        Models of the own node, and ``INITIAL``, come from the own peer. A remote fault is returned
-        as :class:`Missing`, never raised. Do not change the arrays in place: they may be shared.
-        """
-
-    def fetch_each(
-        self, wants: Sequence[ModelId], timeouts: FetchTimeouts, max_staleness: int = 0
-    ) -> Iterator[Model | Missing]:
-        """Fetch as :meth:`fetch` does, but yield the answers one by one, in the order of ``wants``.
-
-        This bounds memory: only a few large models are received ahead of the caller. Asking for the
-        next answer makes room for another model, so drop the previous one before that.
-
-        With ``max_staleness``, a model that its holder does not have is replaced by the newest one
-        of the same slot, unless that is more than so many rounds older. It may also be newer. Only
-        if there is none does the caller wait.
-        """
-
-    def publish(
-        self, id: ModelId, model: Model, readers: Collection[int], *, keep: bool = False
-    ) -> None:
-        """Store ``model`` in the own peer until all nodes in ``readers`` have fetched it.
-
-        With ``keep`` it also stays until clients have begun two newer segments there, no matter who
-        has read it. Returns after the peer has acknowledged the model.
-
-        Raises
-        ------
-        MailboxFull
-            If the peer's memory limit is reached.
-        PeerUnreachable
-            If the own peer does not answer.
-        """
-
-    def report_missing(self, missing: Mapping[int, str]) -> None:
-        """Report missing nodes, with reasons, to the own peer, which tells the nodes that ask it.
-
-        Later fetches still ask these nodes for a model but do not wait for it, until a node is
-        seen at work again. So a dead node costs one deadline, not one in every round. Nodes that
-        only this client cannot reach, or reaches through a relay, are not reported: others may
-        well reach them.
-        """
-
-    def probe(self, nodes: Collection[int]) -> list[Unreachable]:
-        """Contact the peers of ``nodes`` concurrently and return those that cannot be reached.
-
-        Takes about ten seconds at most. Later fetches ask these nodes but do not wait for them.
-        """
-
-    @property
-    def known_missing(self) -> Mapping[int, str]:
-        """Node -> reason: the missing nodes, as found by this client or reported by other peers."""
-
-    @property
-    def traffic(self) -> Traffic:
-        """Transfer counters up to now."""
-
-    def close(self, failure: str | None = None) -> None:
-        """Detach from the own peer; a ``failure`` is passed on to nodes that wait for this one."""
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self,
-        exc_type: type[BaseException] | None,
-        exc: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        """Close the client; an exception is the failure that its readers are told of."""
-        self.close(None if exc is None else f"{type(exc).__name__}: {exc}")
+from ..types import PeerInfo, RunContext
+from .interface import PeerClient as PeerClient
 
 
 def connect(

@@ -37,8 +37,8 @@ from ..types import (
     Unregistered,
 )
 from ..wire import Methods, fetch_methods, relay_methods
-from .connect import PeerClient
 from .fetch import Fetch, FetchState
+from .interface import PeerClient
 from .local_peer import CLOSE_S, LocalPeerClient
 from .missing import MissingNodes
 from .probe import PROBE_S, Prober

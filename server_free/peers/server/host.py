@@ -17,9 +17,7 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from ...errors import PeerError
 from ...files import TemporaryFolder, private_folder
 from ...messages import plugin_version
-from ...models import Model
 from ...platforms import check_peers_can_run
-from ...serialization import ModelBuffer, encode
 from .. import peer_pb2 as pb
 from ..addresses import (
     MAX_UNIX_PATH_BYTES,
@@ -32,53 +30,16 @@ from ..event_loop import LoopThread
 from ..late_models import LateModels
 from ..shared_memory import SharedFiles
 from ..tls import check_files, server_credentials
-from ..types import INITIAL, WIRE_VERSION, PeerInfo, TlsFiles
+from ..types import WIRE_VERSION, PeerInfo, TlsFiles
 from ..wire import CHANNEL_OPTIONS, serve_local_peer, serve_peer, serve_relay
+from .base_host import BaseHost
 from .limits import ERRORS, MAX_REQUESTS, MESSAGE_TIMEOUT_S, ErrorInterceptor, network_options
 from .local_service import LOCAL_ERRORS, LocalService
-from .mailbox import DEFAULT_MAX_BYTES, Mailbox
+from .mailbox import DEFAULT_MAX_BYTES
 from .network_service import NetworkService, RelayPairs
 from .prometheus import Log, Observer, PeerMetrics
 from .relay import RelayService
 from .store import Store
-
-
-class BaseHost:
-    """Base of peer hosts: owns the mailbox, and starts and stops as a context manager."""
-
-    def __init__(self, max_bytes: int, limit_hint: str, store: Store | None) -> None:
-        self.mailbox = Mailbox(max_bytes, limit_hint, store)
-
-    def open(self, training: str, key: bytes, resumed: int = 0, run_no: int = 0) -> None:
-        """Register ``training`` with the 32-byte ``key`` of its run.
-
-        ``resumed`` is the last round of an earlier run that this run continues from, and ``run_no``
-        the number of earlier runs; both are 0 for a new training.
-        """
-        self.mailbox.open(training, key, resumed=resumed, run_no=run_no)
-
-    def put_initial(self, training: str, model: Model) -> None:
-        """Store ``model`` as the initial arrays of a registered training."""
-        self.mailbox.put(training, INITIAL, self._stored(model))
-
-    def _stored(self, model: Model) -> ModelBuffer:
-        """Return ``model`` in the form in which this host stores and serves it."""
-        return encode(model)
-
-    def start(self) -> Self:
-        """Start serving and return this host."""
-        raise NotImplementedError
-
-    def stop(self) -> None:
-        """Stop serving; does nothing if the host is not running."""
-        raise NotImplementedError
-
-    def __enter__(self) -> Self:
-        return self.start()
-
-    def __exit__(self, *exception: object) -> None:
-        self.stop()
-
 
 START_S = 20.0
 STOP_S = 10.0

@@ -1,0 +1,48 @@
+"""The part of a peer host that does not depend on its transport."""
+
+from __future__ import annotations
+
+from typing import Self
+
+from ...models import Model
+from ...serialization import ModelBuffer, encode
+from ..types import INITIAL
+from .mailbox import Mailbox
+from .store import Store
+
+
+class BaseHost:
+    """Base of peer hosts: owns the mailbox, and starts and stops as a context manager."""
+
+    def __init__(self, max_bytes: int, limit_hint: str, store: Store | None) -> None:
+        self.mailbox = Mailbox(max_bytes, limit_hint, store)
+
+    def open(self, training: str, key: bytes, resumed: int = 0, run_no: int = 0) -> None:
+        """Register ``training`` with the 32-byte ``key`` of its run.
+
+        ``resumed`` is the last round of an earlier run that this run continues from, and ``run_no``
+        the number of earlier runs; both are 0 for a new training.
+        """
+        self.mailbox.open(training, key, resumed=resumed, run_no=run_no)
+
+    def put_initial(self, training: str, model: Model) -> None:
+        """Store ``model`` as the initial arrays of a registered training."""
+        self.mailbox.put(training, INITIAL, self._stored(model))
+
+    def _stored(self, model: Model) -> ModelBuffer:
+        """Return ``model`` in the form in which this host stores and serves it."""
+        return encode(model)
+
+    def start(self) -> Self:
+        """Start serving and return this host."""
+        raise NotImplementedError
+
+    def stop(self) -> None:
+        """Stop serving; does nothing if the host is not running."""
+        raise NotImplementedError
+
+    def __enter__(self) -> Self:
+        return self.start()
+
+    def __exit__(self, *exception: object) -> None:
+        self.stop()
