@@ -21,11 +21,11 @@ from rich.console import Console
 from rich.table import Table
 from workers import Worker
 
-from flwr_gossip.clients.gatherer import Gatherer, Latest, ModelValidator
+from flwr_gossip.clients.exchange import Exchange, ModelValidator
 from flwr_gossip.server_free import models, parts, topologies
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.server.host import PeerHost
-from flwr_gossip.server_free.peers.types import FetchTimeouts, ModelId, RunContext
+from flwr_gossip.server_free.peers.types import FetchTimeouts, RunContext
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.schedules import AllActive
 
@@ -54,7 +54,7 @@ class Node:
     def average(self, round: int, in_parts: bool) -> int:
         """Publish the model of ``round`` and mix it; return the bytes that were received."""
         timeouts, before = FetchTimeouts(), self._link.traffic.bytes_fetched
-        gatherer = Gatherer(
+        exchange = Exchange(
             self._plan,
             self._node,
             self._link,
@@ -62,15 +62,10 @@ class Node:
             ModelValidator(models.signature(self._model)),
             model_bytes=models.num_bytes(self._model) if in_parts else 0,
         )
-        id = ModelId(round, self._node, self._node)
-        messages, seen = gatherer.all_reduce.encode(self._node, round, self._model)
-        whole = [(id, self._model, self._plan.readers(self._node, round))]
-        for message_id, message, readers in messages or whole:
-            self._link.publish(message_id, message, readers)
-        gatherer.latest = Latest(id, seen, {})
-        gatherer.mixed(self._node, round, with_all_others=True)
-        if gatherer.missing:
-            raise RuntimeError(gatherer.missing[0].reason)
+        exchange.publish(self._node, round, self._model, {})
+        exchange.mix(self._node, round, trains=True)
+        if exchange.missing:
+            raise RuntimeError(exchange.missing[0].reason)
         return self._link.traffic.bytes_fetched - before
 
     def close(self) -> None:

@@ -41,7 +41,7 @@ from workers import Worker, cpu_s
 from flwr_gossip.server_free import models, topologies
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.server.subprocess import PeerProcess
-from flwr_gossip.server_free.peers.types import FetchTimeouts, ModelId, RunContext
+from flwr_gossip.server_free.peers.types import FetchTimeouts, RunContext
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.schedules import AllActive
 from flwr_gossip.server_free.serialization import CHUNK_BYTES
@@ -61,9 +61,8 @@ class Node:
     def __init__(
         self, local: str, node: int, addresses: tuple[str, ...], parameters: int, rounds: int
     ) -> None:
-        from flwr_gossip.clients.gatherer import Gatherer, Latest, ModelValidator
+        from flwr_gossip.clients.exchange import Exchange, ModelValidator
 
-        self._latest = Latest
         self._link = connect(local, RunContext("t", KEY, node, "s", addresses, 1, rounds))
         count = len(addresses)
         self._plan = Plan(topologies.from_spec("ring", num_nodes=count), AllActive(count), rounds)
@@ -71,7 +70,7 @@ class Node:
         rng = np.random.default_rng(node)
         self._model = {f"layer{i}": rng.random(size, np.float32) for i, size in enumerate(sizes)}
         gate = ModelValidator(models.signature(self._model))
-        self._gatherer = Gatherer(self._plan, node, self._link, FetchTimeouts(), gate)
+        self._exchange = Exchange(self._plan, node, self._link, FetchTimeouts(), gate)
         self._node = node
 
     def play(self, rounds: int) -> list[float]:
@@ -81,17 +80,15 @@ class Node:
         for round in range(1, rounds + 1):
             began = time.perf_counter()
             if round > 1:
-                z = self._gatherer.mixed(self._node, round - 1)
+                z = self._exchange.mix(self._node, round - 1, trains=True).model
             gathered = time.perf_counter()
             for array in z.values():
                 array += np.float32(0.01)
             trained = time.perf_counter()
-            id = ModelId(round, self._node, self._node)
-            self._link.publish(id, z, self._plan.readers(self._node, round))
-            self._gatherer.latest = self._latest(id, z, z)
+            self._exchange.publish(self._node, round, z, {})
             seconds.append(time.perf_counter() - began - (trained - gathered))
-        if self._gatherer.missing:
-            raise RuntimeError(f"models were missing: {self._gatherer.missing[0]}")
+        if self._exchange.missing:
+            raise RuntimeError(f"models were missing: {self._exchange.missing[0]}")
         return seconds
 
     def close(self) -> None:

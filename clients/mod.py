@@ -40,8 +40,9 @@ from ..server_free.peers.client.connect import describe as describe_peer
 from ..server_free.peers.types import WIRE_VERSION, TlsFiles
 from ..server_free.unsupported import why_unsupported
 from .adapters import adapter_for
+from .evaluation import run_evaluation
 from .records import record_of, records_of
-from .rounds import run_evaluation, run_segment
+from .rounds import run_segment
 
 
 def _log_if_other_strategy(msg: Message) -> None:

@@ -1,4 +1,4 @@
-"""The work of a client for one message: the rounds of a segment, or an evaluation.
+"""The rounds of a segment at one client.
 
 In each round a client mixes the models of its neighbours, trains, and publishes the result. The
 ServerApp takes no part in this until the segment ends.
@@ -7,11 +7,10 @@ ServerApp takes no part in this until the segment ends.
 from __future__ import annotations
 
 import json
-import sys
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from logging import INFO, WARNING
+from logging import WARNING
 from pathlib import Path
 from typing import Any
 
@@ -34,27 +33,23 @@ from ..server_free.messages import (
     BUDGET_RECORD,
     EVALUATION_RECORD,
     RECORD,
-    EvaluationRequest,
-    Measured,
     MissingModel,
     Report,
-    Request,
     SegmentRequest,
     StaleModel,
     plugin_version,
 )
-from ..server_free.models import Model, content_digest, short, with_metadata
+from ..server_free.models import Model
 from ..server_free.peers.client.connect import PeerClient
-from ..server_free.peers.late_models import AwaitedModel, awaited_path, final_metadata
-from ..server_free.peers.types import ModelId, Traffic
-from ..server_free.plans import VACANT
-from ..server_free.runs.saved_models import ModelInfo, save_model
+from ..server_free.peers.late_models import AwaitedModel
+from ..server_free.peers.types import Traffic
 from ..server_free.sketches import sketch
 from .adapters import Adapter, PrivateLayers, checked_reply
-from .gatherer import MEAN, ROUND, Latest, with_note
+from .exchange import Mixed
+from .exchange.mean import MEAN
 from .privacy import PrivacyBudget, local_noise
-from .records import join, record_of, split, state_key
-from .session import Session, config_in, open_session, user_config
+from .records import join, record_of, state_key
+from .session import Session, config_in, measured, open_session, user_config
 from .user_errors import explained, log_traceback
 
 
@@ -114,8 +109,8 @@ class _Runner:
     """Runs one segment at one client and collects the results.
 
     ``current_round`` is the round in progress, or 0. ``collected`` is the mixed model for the
-    ServerApp, if it asked for one. ``ready_at`` is when the newest round had all its models, and
-    ``mixing`` the traffic without that for the mean model. ``privacy`` is the field of the report.
+    ServerApp, if it asked for one. ``mixing`` is the traffic without that for the mean model.
+    ``privacy`` is the field of the report.
     ``unevaluated`` is the mixed model of the current round, if its evaluation was postponed.
     """
 
@@ -141,7 +136,6 @@ class _Runner:
     seconds: float = 0.0
     traffic: Traffic = field(default_factory=Traffic)
     mixing: Traffic = field(default_factory=Traffic)
-    ready_at: float = 0.0
     rounds_s: list[float] = field(default_factory=list)
     probed: str = ""
     clipped: list[int] = field(default_factory=list)
@@ -151,17 +145,18 @@ class _Runner:
     def run(self, session: Session) -> None:
         """Run all rounds and the final mixing; record time and traffic even if one fails."""
         self._check_digest(session)
-        request, self.missing, self.probed = self.request, session.gatherer.missing, session.probed
+        request = self.request
+        self.missing = session.exchange.missing
+        self.probed = session.probed
         budget = PrivacyBudget(
             session.link,
-            session.gatherer.timeouts,
+            session.timeouts,
             request.node,
             self.ctxt.state,
             max_epsilon=request.max_epsilon or None,
             noise=local_noise(mods_in(self.train)),
             key=state_key(self.ctxt.state, BUDGET_RECORD, request.training),
         )
-        self.stale = session.gatherer.stale
         started, newest = time.monotonic(), 0
         try:
             for round in range(request.first, request.last + 1):
@@ -195,50 +190,24 @@ class _Runner:
     def _run_round(self, session: Session, budget: PrivacyBudget, round: int, slot: int) -> int:
         """Compute the mixed model z, train h = train(z), and publish the half-step model h.
 
-        Returns the round of h. With ``max_staleness`` it may be later than ``round``: a node that
-        has fallen behind joins the round of its neighbours.
+        Returns the round of h. It is later than ``round`` if this node has skipped some.
         """
         self.current_round = round
-        plan, gatherer, node = session.plan, session.gatherer, self.request.node
-        num_missing_before = len(self.missing)
-        h, private = self._train(session, budget, slot, round)
-        round = self.current_round
-        id = ModelId(round=round, slot=slot, node=node)
-        # The peer keeps the last model of a segment, whoever has read it. It will be read again: by
-        # this node, by evaluations, and by other readers if the next segment has fewer live nodes.
-        last = round == self.request.last
-        compressor = gatherer.validator.compressor
-        newly_missing = [m for m in self.missing[num_missing_before:] if m.reader == node]
-        messages, seen = gatherer.all_reduce.encode(slot, round, h)
-        if not messages:
-            message, seen = compressor.encode(slot, round, h, whole=last)
-            readers = plan.readers(node, round)
-            if gatherer.max_staleness:
-                message = with_metadata(message, **{ROUND: str(round)})
-                # Do not keep each model for a slow node, which will skip most of them.
-                readers = readers if last else ()
-            messages = [(id, message, readers)]
-        for published_id, message, wanted_by in messages:
-            noted = with_note(message, newly_missing) if newly_missing else message
-            session.link.publish(published_id, noted, wanted_by, keep=last)
-        next_holders = {plan.next_holder(slot, round)} - {node, VACANT}
-        published: Model = private | h if compressor.feeds_back else private
-        kept = published
-        if private and next_holders and not compressor.feeds_back:
-            # The negative number selects random bits that no model uses.
-            published, kept = compressor.encode(~slot, round, private, whole=last)
-        gatherer.latest = Latest(id, seen, kept)
-        if published and (next_holders or last):
-            session.link.publish(gatherer.private_id(id), published, next_holders, keep=last)
-        self.clipped += gatherer.clipped
+        mixed = session.exchange.mix(slot, round - 1, trains=True)
+        ready_at = time.monotonic()
+        self.stale += mixed.stale
+        h, private = self._train(session, budget, mixed, slot)
+        round = mixed.next_round
+        session.exchange.publish(slot, round, h, private, mixed.missing)
+        self.clipped += mixed.clipped
         if len(self.metrics) > len(self.done):  # it has trained
-            self.rounds_s.append(time.monotonic() - self.ready_at)
+            self.rounds_s.append(time.monotonic() - ready_at)
             self.done.append(round)
         self.current_round = 0
         return round
 
     def _train(
-        self, session: Session, budget: PrivacyBudget, slot: int, round: int
+        self, session: Session, budget: PrivacyBudget, mixed: Mixed, slot: int
     ) -> tuple[dict[str, np.ndarray], dict[str, np.ndarray]]:
         """Return the half-step model h, and the arrays that only the slot's next holder needs.
 
@@ -249,11 +218,9 @@ class _Runner:
         an evaluation or a maximum of the budget needs one. So the function can free its input.
         """
         algorithm = session.plan.algorithm
-        state, beside = _mixed_state(session, slot, round - 1, trains=True)
-        self.ready_at = time.monotonic()
-        session.gatherer.latest = None  # it is part of the mixed model now
-        self._measure(round - 1, algorithm, state)
-        self.current_round = round = session.gatherer.next_round
+        state, beside = session.take_state(mixed)
+        self._measure(self.current_round - 1, algorithm, state)
+        self.current_round = round = mixed.next_round
         if (masses := session.plan.masses(round)) is not None:
             state = replace(state, mass=float(masses[slot]))
         start, kept = algorithm.before_training(state)
@@ -277,7 +244,7 @@ class _Runner:
             if name in given and array.dtype.kind == given[name].dtype.kind == "f":
                 trained[name] = array.astype(given[name].dtype, copy=False)
         metrics = self.adapter.metrics(reply.content)
-        session.gatherer.validator.check(join(trained, beside), "its trained model")
+        session.validator.check(join(trained, beside), "its trained model")
         if not budget.charge(metrics) and untrained:
             return _half_step(algorithm, *untrained, kept)
         self.metrics.append(metrics)
@@ -318,20 +285,21 @@ class _Runner:
 
     def _mix_last_round(self, session: Session) -> None:
         """Mix the models of the last round once more, if the ServerApp asks for it."""
-        request, gatherer = self.request, session.gatherer
+        request = self.request
+        exchange = session.exchange
         if request.slot >= 0:
-            model = _mixed_model(session, request.slot, request.last)
+            model = session.mixed_model(request.slot, request.last)
             if request.sketch:
                 self.sketches[request.last] = self._sketch(model)
             if request.collect:
                 self.collected = to_record(model)
             if request.offer:
-                gatherer.offer(request.slot, request.last, model)
-        self.mixing = gatherer.all_reduce.in_models(session.link.traffic)
+                exchange.mean.offer(request.slot, request.last, model)
+        self.mixing = exchange.traffic
         if request.average:
-            mean, self.averaged = gatherer.mean(request.average, request.last)
+            mean, self.averaged = exchange.mean.compute(request.average, request.last)
             if request.offer and mean:
-                gatherer.offer(MEAN, request.last, mean)
+                exchange.mean.offer(MEAN, request.last, mean)
             self.collected = to_record(mean)
 
     def reply(self, failure: str, traceback: str) -> RecordDict:
@@ -360,7 +328,7 @@ class _Runner:
             evaluated=evaluated,
             odd_evaluations=odd_evaluations,
             evaluation_failure=self.evaluation_failure,
-            measured=_measured(request, self.mixing, rounds_s=self.rounds_s),
+            measured=measured(request, self.mixing, rounds_s=self.rounds_s),
             privacy=self.privacy,
         )
         content = RecordDict({RECORD: ConfigRecord(report.to_values()), "metrics": regular})
@@ -379,56 +347,12 @@ class _Runner:
         return f"before round {self.request.first}"
 
 
-def _measured(request: Request, mixing: Traffic, **seconds: Any) -> str:
-    """Return the measurements for the report, or "" if the request does not ask for them."""
-    if not request.measures:
-        return ""
-    memory = 0
-    if not request.local:  # in a simulation, a process works for several nodes
-        import resource  # missing on Windows, where simulations may work
-
-        unit = 1 if sys.platform == "darwin" else 1024
-        memory = unit * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-    return Measured(
-        links=dict(mixing.links),
-        fetches=mixing.fetches,
-        bytes_fetched=mixing.bytes_fetched,
-        memory=memory,
-        **seconds,
-    ).dump()
-
-
-def _mixed_state(
-    session: Session, slot: int, round: int, *, trains: bool = False
-) -> tuple[State, dict[str, Model]]:
-    """Return the state of a slot after the mixing of ``round``, and the records that travel.
-
-    ``trains`` is True if this node trains the slot in the next round.
-    """
-    algorithm, gatherer = session.plan.algorithm, session.gatherer
-    names = [*gatherer.travelling, *algorithm.mixed, *algorithm.own]
-    model, beside = split(gatherer.mixed(slot, round, with_all_others=trains), names)
-    state = algorithm.init(Tensors(model))
-    parts = [
-        {name: Tensors(beside.pop(name, first)) for name, first in part.items()}
-        for part in (state.mixed, state.own)
-    ]
-    return State(state.model, *parts), beside
-
-
 def _half_step(
     algorithm: Algorithm, trained: Model, beside: Mapping[str, Model], kept: Any
 ) -> tuple[dict[str, np.ndarray], dict[str, np.ndarray]]:
     """Return the half-step model, and the arrays that only the slot's next holder needs."""
     state = algorithm.after_training(Tensors(trained), kept)
     return join(state.model, {**beside, **state.mixed}), join({}, state.own)
-
-
-def _mixed_model(session: Session, slot: int, round: int) -> Model:
-    """Return the model that is evaluated or collected after the mixing of ``round``."""
-    state, _ = _mixed_state(session, slot, round)
-    model: Model = session.plan.algorithm.model(state)
-    return model
 
 
 def stacked(rounds: list[int], metrics: list[dict[str, Any]]) -> tuple[MetricRecord, str]:
@@ -454,85 +378,3 @@ def _one_type(values: list[Any]) -> list[Any]:
     if all(isinstance(value, int) for value in values):
         return values
     return [float(value) for value in values]
-
-
-def run_evaluation(
-    request: EvaluationRequest,
-    adapter: Adapter,
-    msg: Message,
-    ctxt: Context,
-    call_next: ClientAppCallable,
-) -> Message:
-    """Evaluate or save a model, or both, and return the reply to the ServerApp.
-
-    The reply has a report and the user's metrics, but no arrays.
-    """
-    config = config_in(request.round, user_config(request, msg))
-    missing: list[MissingModel] = []
-    metrics, failure, traceback = MetricRecord(), "", ""
-    traffic, probed, evaluation_s = Traffic(), "", 0.0
-    model: Model | None = None
-    folder = ""  # for the final model
-    try:
-        with open_session(request, msg, ctxt) as session:
-            missing, probed = session.gatherer.missing, session.probed
-            folder = session.link.info.save_models
-            model = session.gatherer.fetch_mean(request.holders, request.round, request.digest)
-            if model is None:
-                model = _mixed_model(session, request.slot, request.round)
-            elif not request.local:  # else all nodes have the same peer
-                about = (request.save_as, request.round, request.final_signature)
-                session.gatherer.offer_final(model, final_metadata(*about))
-            traffic = session.link.traffic
-        if request.evaluate:
-            msg.content = adapter.wrap(model, {}, config, evaluating=True)
-            began = time.monotonic()
-            reply = checked_reply(call_next(msg, ctxt), "evaluate")
-            evaluation_s = time.monotonic() - began
-            if reply.has_error():
-                return Message(reply.error, reply_to=msg)
-            metrics = MetricRecord(adapter.metrics(reply.content))
-    except GossipError as error:
-        failure = str(error)
-    except Exception as error:
-        traceback = log_traceback(error, "evaluate", request)
-        failure = explained(error, msg.content, "evaluate_config")
-    finally:
-        if request.save_as and folder and model is not None:
-            _save(Path(folder), model, metrics, request, adapter, ctxt)
-    report = Report(
-        node=request.node,
-        missing_models=MissingModel.dump(missing),
-        failure=failure,
-        traceback=traceback,
-        bytes_fetched=traffic.bytes_fetched,
-        bytes_relayed=traffic.bytes_relayed,
-        probed=probed,
-        measured=_measured(request, Traffic(), evaluation_s=evaluation_s),
-    )
-    content = RecordDict({RECORD: ConfigRecord(report.to_values())})
-    if request.evaluate:
-        content["metrics"] = metrics
-    return Message(content, reply_to=msg)
-
-
-def _save(
-    folder: Path,
-    model: Model,
-    metrics: MetricRecord,
-    request: EvaluationRequest,
-    adapter: Adapter,
-    ctxt: Context,
-) -> None:
-    """Save the final model in ``folder``; a failure is a warning."""
-    digest, run = content_digest(model), str(ctxt.run_id)
-    info = ModelInfo(request.save_as, run, request.round, digest, dict(metrics))
-    whole = adapter.complete(model) if isinstance(adapter, PrivateLayers) else model
-    try:
-        path = save_model(folder, request.node, whole, info)
-        if digest == request.digest:  # else the own peer goes on asking for the common model
-            awaited_path(folder, request.training, request.node).unlink(missing_ok=True)
-    except Exception as error:  # any error: a full disk, for instance, must not fail the run
-        log(WARNING, "gossip: the final model could not be saved: %s", one_line(error))
-    else:
-        log(INFO, "gossip: saved the final model, digest %s: %s", short(digest), path)

@@ -1,16 +1,19 @@
-"""The setup for one request of the ServerApp: its plan, the peer client, and the gatherer."""
+"""The setup for one request of the ServerApp: its plan, the peer client, and the exchange."""
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from logging import WARNING
+from typing import Any
 
 import msgspec
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message
 
+from ..server_free.algorithms import State, Tensors
 from ..server_free.compression import Codec, Compressor, Direct
 from ..server_free.compression.choco import Choco
 from ..server_free.errors import ModError
@@ -20,16 +23,18 @@ from ..server_free.messages import (
     INITIAL_RECORD,
     RECORD,
     EvaluationRequest,
+    Measured,
     Request,
     SegmentRequest,
 )
 from ..server_free.models import Model, parse_signature
 from ..server_free.peers.client.connect import PeerClient, connect
-from ..server_free.peers.types import INITIAL, FetchTimeouts, RunContext
+from ..server_free.peers.types import INITIAL, FetchTimeouts, RunContext, Traffic
 from ..server_free.plans import Plan
 from ..server_free.reachability import Probed, Relayed
-from .gatherer import Gatherer, ModelValidator, initial_arrays
-from .records import record_of, records_of
+from .exchange import Exchange, Mixed, ModelValidator
+from .exchange.fetcher import initial_arrays
+from .records import record_of, records_of, split
 
 PADDING_BYTES = 1 << 20
 """Allowance for what a serialized model has between its arrays, which are aligned to 8 bytes."""
@@ -44,8 +49,32 @@ class Session:
 
     plan: Plan
     link: PeerClient
-    gatherer: Gatherer
+    timeouts: FetchTimeouts
+    validator: ModelValidator
+    exchange: Exchange
+    travelling: tuple[str, ...]
     probed: str
+
+    def take_state(self, mixed: Mixed) -> tuple[State, dict[str, Model]]:
+        """Return the state of a slot and the records that travel, and empty ``mixed.model``.
+
+        The arrays are then freed as soon as the caller drops the result.
+        """
+        algorithm = self.plan.algorithm
+        model, beside = split(mixed.model, [*self.travelling, *algorithm.mixed, *algorithm.own])
+        mixed.model.clear()
+        state = algorithm.init(Tensors(model))
+        parts = [
+            {name: Tensors(beside.pop(name, first)) for name, first in part.items()}
+            for part in (state.mixed, state.own)
+        ]
+        return State(state.model, *parts), beside
+
+    def mixed_model(self, slot: int, round: int) -> Model:
+        """Return the model that is evaluated or collected after the mixing of ``round``."""
+        state, _ = self.take_state(self.exchange.mix(slot, round))
+        model: Model = self.plan.algorithm.model(state)
+        return model
 
 
 @contextmanager
@@ -91,18 +120,18 @@ def open_session(request: Request, msg: Message, ctxt: Context) -> Iterator[Sess
         validator = ModelValidator(parse_signature(request.signature), compressor)
         # In a simulation all nodes share one terminal, and the ServerApp logs what is missing.
         log_context = "" if request.local else f"run={ctxt.run_id} training={request.training}"
-        gatherer = Gatherer(
+        exchange = Exchange(
             plan,
             request.node,
             link,
             timeouts,
             validator,
-            travelling=tuple(request.travelling),
             log_context=log_context,
             max_staleness=request.max_staleness,
             model_bytes=request.model_bytes if request.in_parts else 0,
         )
-        yield Session(plan, link, gatherer, _probe(link, request))
+        travelling = tuple(request.travelling)
+        yield Session(plan, link, timeouts, validator, exchange, travelling, _probe(link, request))
 
 
 def _probe(link: PeerClient, request: Request) -> str:
@@ -140,6 +169,25 @@ def _last_round(request: Request) -> int:
     if isinstance(request, SegmentRequest):
         return request.last
     return request.round if isinstance(request, EvaluationRequest) else 0
+
+
+def measured(request: Request, mixing: Traffic, **seconds: Any) -> str:
+    """Return the measurements for the report, or "" if the request does not ask for them."""
+    if not request.measures:
+        return ""
+    memory = 0
+    if not request.local:  # in a simulation, a process works for several nodes
+        import resource  # missing on Windows, where simulations may work
+
+        unit = 1 if sys.platform == "darwin" else 1024
+        memory = unit * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    return Measured(
+        links=dict(mixing.links),
+        fetches=mixing.fetches,
+        bytes_fetched=mixing.bytes_fetched,
+        memory=memory,
+        **seconds,
+    ).dump()
 
 
 def user_config(request: Request, msg: Message) -> ConfigRecord:

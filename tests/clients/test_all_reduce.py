@@ -6,11 +6,12 @@ from collections.abc import Collection, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from typing import Any
+from unittest.mock import DEFAULT, Mock
 
 import numpy as np
 import pytest
 
-from flwr_gossip.clients.gatherer import Gatherer, Latest, ModelValidator
+from flwr_gossip.clients.exchange import Exchange, ModelValidator
 from flwr_gossip.server_free import models, parts
 from flwr_gossip.server_free.compression import Codec, Direct
 from flwr_gossip.server_free.mixing import mix
@@ -56,7 +57,7 @@ def hosts() -> Iterator[list[PeerHost]]:
         yield [stack.enter_context(PeerHost()) for _ in range(9)]
 
 
-def exchange(
+def one_round(
     hosts: list[PeerHost],
     plan: Plan,
     name: str,
@@ -66,18 +67,18 @@ def exchange(
     crashes: int = -1,
     foreign: int = -1,
     cut: Collection[int] = (),
-) -> tuple[dict[int, Any], dict[int, Gatherer]]:
+) -> tuple[dict[int, Any], dict[int, Exchange]]:
     """Let all nodes publish a model in round 1 and mix in round 2.
 
     The ``dead`` nodes take no part, and one ``crashes`` after its first two messages. The
     ``foreign`` one has a model with other shapes. Two nodes ``cut`` cannot connect to each other.
-    Returns slot -> mixed model, and node -> its gatherer.
+    Returns slot -> mixed model, and node -> its exchange.
     """
     live = [node for node in range(plan.num_nodes) if node not in dead]
     addresses = tuple(host.address for host in hosts[: plan.num_nodes])
     known = dict.fromkeys(dead, "it is dead")
     with ExitStack() as stack:
-        gatherers = {}
+        exchanges = {}
         for node in live:
             others = dict.fromkeys(set(cut) - {node}, "no connection") if node in cut else {}
             rounds = {"first": 1, "last": 2}
@@ -87,26 +88,26 @@ def exchange(
             coder = Direct(Codec(codec).quantizer)
             signature = SIGNATURE if node != foreign else models.signature(FOREIGN)
             validator = ModelValidator(signature, coder)
-            gatherers[node] = Gatherer(plan, node, link, TIMEOUTS, validator, model_bytes=NUM_BYTES)
+            exchanges[node] = Exchange(plan, node, link, TIMEOUTS, validator, model_bytes=NUM_BYTES)
         for node in live:
             if (slot := plan.slot(node, 1)) is None:
                 continue
             h = model(slot) if node != foreign else FOREIGN
-            messages, seen = gatherers[node].all_reduce.encode(slot, 1, h)
-            whole = [(ModelId(1, slot, node), model(slot), plan.readers(node, 1))]
-            for id, part, readers in (messages or whole)[: 2 if node == crashes else None]:
-                gatherers[node].link.publish(id, part, readers)
+            link = exchanges[node].link
             if node == crashes:
-                gatherers[node].link.close("it crashed")
-            gatherers[node].latest = Latest(ModelId(1, slot, node), seen, {})
+                link.publish = Mock(wraps=link.publish, side_effect=[DEFAULT, DEFAULT, SystemExit])
+            try:
+                exchanges[node].publish(slot, 1, h, {})
+            except SystemExit:
+                link.close("it crashed")
 
         def mixed(node: int) -> Any:
-            return gatherers[node].mixed(plan.slot(node, 2) or 0, 1, with_all_others=True)
+            return exchanges[node].mix(plan.slot(node, 2) or 0, 1, trains=True).model
 
         active = [node for node in live if node != crashes and plan.slot(node, 2) is not None]
         with ThreadPoolExecutor(len(active)) as pool:
             results = dict(zip(active, pool.map(mixed, active), strict=True))
-    return {plan.slot(node, 2): found for node, found in results.items()}, gatherers
+    return {plan.slot(node, 2): found for node, found in results.items()}, exchanges
 
 
 def expected(plan: Plan, slot: int, missing: Collection[int] = ()) -> Model:
@@ -139,90 +140,90 @@ def test_the_numbers_are_those_of_whole_models(
     hosts: list[PeerHost], topology: str, schedule: Schedule
 ) -> None:
     plan = Plan(from_spec(topology, schedule.num_slots), schedule, 2)
-    found, gatherers = exchange(hosts, plan, f"{topology} {schedule}")
+    found, exchanges = one_round(hosts, plan, f"{topology} {schedule}")
     assert sorted(found) == list(range(plan.num_slots))
     for slot, mixed in found.items():
         assert_same(mixed, expected(plan, slot))
-    assert not any(gatherer.missing for gatherer in gatherers.values())
+    assert not any(exchange.missing for exchange in exchanges.values())
 
 
 @pytest.mark.slow
 def test_each_node_receives_less_than_two_models(hosts: list[PeerHost]) -> None:
     plan = Plan(from_spec("complete", 8), AllActive(8), 2)
-    _, gatherers = exchange(hosts, plan, "traffic")
-    for gatherer in gatherers.values():
-        traffic = gatherer.link.traffic
+    _, exchanges = one_round(hosts, plan, "traffic")
+    for exchange in exchanges.values():
+        traffic = exchange.link.traffic
         assert traffic.fetches == 14
-        assert gatherer.all_reduce.in_models(traffic).fetches == 7  # as the plan says
+        assert exchange.traffic.fetches == 7  # as the plan says
         assert traffic.bytes_fetched == pytest.approx(2 * 7 / 8 * NUM_BYTES, rel=0.02)
 
 
 @pytest.mark.slow
 def test_a_pair_that_cannot_connect_costs_less_than_whole_models(hosts: list[PeerHost]) -> None:
     plan = Plan(from_spec("complete", 8), AllActive(8), 2)
-    found, gatherers = exchange(hosts, plan, "cut", cut=(1, 2))
+    found, exchanges = one_round(hosts, plan, "cut", cut=(1, 2))
     for slot, mixed in found.items():
         missing = {1: [2], 2: [1]}.get(slot, [])
         assert_same(mixed, expected(plan, slot, missing=missing))
-    received = [one.link.traffic.bytes_fetched / NUM_BYTES for one in gatherers.values()]
+    received = [one.link.traffic.bytes_fetched / NUM_BYTES for one in exchanges.values()]
     assert np.median(received) < 4
 
 
 def test_a_missing_member_counts_as_the_own_model(hosts: list[PeerHost]) -> None:
     """Nobody averages its part for the others, so they do it themselves."""
     plan = Plan(from_spec("complete", 5), AllActive(5), 2)
-    found, gatherers = exchange(hosts, plan, "dead", dead=[2])
+    found, exchanges = one_round(hosts, plan, "dead", dead=[2])
     assert sorted(found) == [0, 1, 3, 4]
     for slot, mixed in found.items():
         assert_same(mixed, expected(plan, slot, missing=[2]))
-        (one,) = gatherers[slot].missing
+        (one,) = exchanges[slot].missing
         assert (one.reader_slot, one.round, one.slot, one.used) == (
             slot,
             1,
             2,
             "the slot's own model",
         )
-        assert gatherers[slot].link.traffic.bytes_fetched < 3 * NUM_BYTES
+        assert exchanges[slot].link.traffic.bytes_fetched < 3 * NUM_BYTES
 
 
 def test_a_model_that_only_some_have_is_missing_for_all(hosts: list[PeerHost]) -> None:
     plan = Plan(from_spec("complete", 5), AllActive(5), 2)
-    found, gatherers = exchange(hosts, plan, "crash", crashes=3)
+    found, exchanges = one_round(hosts, plan, "crash", crashes=3)
     assert sorted(found) == [0, 1, 2, 4]
     for slot, mixed in found.items():
         assert_same(mixed, expected(plan, slot, missing=[3]))
-        (one,) = gatherers[slot].missing
+        (one,) = exchanges[slot].missing
         assert (one.reader_slot, one.round, one.slot) == (slot, 1, 3)
 
 
 @pytest.mark.parametrize("codec", ["bf16", "block-int8:lossy"])
 def test_compressed_parts_give_all_nodes_the_same_model(hosts: list[PeerHost], codec: str) -> None:
     plan = Plan(from_spec("complete", 4), AllActive(4), 2)
-    found, gatherers = exchange(hosts, plan, codec, codec=codec)
+    found, exchanges = one_round(hosts, plan, codec, codec=codec)
     for slot, mixed in found.items():
         for name in mixed.keys() - {"steps", "mask"}:
             np.testing.assert_array_equal(mixed[name], found[0][name])
         assert_same(mixed, expected(plan, slot), rtol=0.05)
-        assert gatherers[slot].link.traffic.bytes_fetched < 0.6 * 2 * 3 / 4 * NUM_BYTES
+        assert exchanges[slot].link.traffic.bytes_fetched < 0.6 * 2 * 3 / 4 * NUM_BYTES
 
 
 def test_a_node_that_returns_reads_the_parts_of_all_models(hosts: list[PeerHost]) -> None:
     plan = Plan(from_spec("complete", 5), AllActive(5), 2)
     plan = plan.with_live(1, [0, 1, 2, 3]).with_live(2, range(5))
-    found, gatherers = exchange(hosts, plan, "return")
+    found, exchanges = one_round(hosts, plan, "return")
     assert sorted(found) == [0, 1, 2, 3, 4]
     for slot, mixed in found.items():
         assert_same(mixed, expected(plan, slot))
-        assert not gatherers[slot].missing
+        assert not exchanges[slot].missing
 
 
 def test_a_part_of_another_model_is_refused(hosts: list[PeerHost]) -> None:
     """A foreign model costs its sender only its own model, as a whole one would."""
     plan = Plan(from_spec("complete", 4), AllActive(4), 2)
-    found, gatherers = exchange(hosts, plan, "foreign", foreign=1)
+    found, exchanges = one_round(hosts, plan, "foreign", foreign=1)
     for slot in (0, 2, 3):
         assert_same(found[slot], expected(plan, slot, missing=[1]))
-        (one,) = gatherers[slot].missing
+        (one,) = exchanges[slot].missing
         assert (one.slot, one.kind) == (1, "refused")
 
 

@@ -1,4 +1,4 @@
-"""Validation in the gatherer: it accepts finite models with the signature of the run."""
+"""Validation in the exchange: it accepts finite models with the signature of the run."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from flwr_gossip.clients.gatherer import Gatherer, ModelValidator, initial_arrays
+from flwr_gossip.clients.exchange import Exchange, ModelValidator
+from flwr_gossip.clients.exchange.fetcher import initial_arrays
 from flwr_gossip.server_free import models, topologies
 from flwr_gossip.server_free.compression import compress, get_quantizer
 from flwr_gossip.server_free.errors import ModelError, PeerError
@@ -41,15 +42,15 @@ class Link:
         raise NotImplementedError
 
 
-def gatherer(link: Link, expected: models.Model, node: int = 0) -> Gatherer:
+def exchange(link: Link, expected: models.Model, node: int = 0) -> Exchange:
     plan = Plan(topologies.complete(2), AllActive(2), 3)
     validator = ModelValidator(models.signature(expected))
-    return Gatherer(plan, node, link, FetchTimeouts(), validator)  # type: ignore[arg-type]
+    return Exchange(plan, node, link, FetchTimeouts(), validator)  # type: ignore[arg-type]
 
 
 def fetched(link: Link, expected: models.Model) -> Any:
     id = ModelId(round=1, slot=1, node=1)
-    return gatherer(link, expected)._fetch([id], FetchTimeouts())[0]
+    return exchange(link, expected)._fetcher.fetch(id)
 
 
 @pytest.mark.parametrize("value", [np.nan, np.inf])
@@ -65,7 +66,7 @@ def test_a_model_that_was_good_for_another_training_is_refused() -> None:
     link = Link(SMALL)
     assert fetched(link, SMALL) is link.model
     with pytest.raises(ModelError, match=r"this model has 'w' of shape \(3,\)"):
-        gatherer(link, LARGE).validator.check(link.model, "this model")
+        exchange(link, LARGE)._fetcher.validator.check(link.model, "this model")
     assert fetched(link, SMALL) is link.model
 
 
@@ -106,9 +107,9 @@ def test_a_coded_model_that_lies_is_damaged() -> None:
 def test_a_model_of_a_round_that_was_not_asked_for_is_refused(stated: str) -> None:
     link = Link(models.with_metadata(SMALL, round=stated))
     link.context = RunContext("t", b"k" * 32, 0, "s", ("a", "b"), first=1, last=8)
-    reader, rounds = gatherer(link, SMALL), dict[int, int]()
+    reader, rounds = exchange(link, SMALL)._fetcher, dict[int, int]()
     reader.max_staleness = 2
-    [answer] = reader._fetch_each([ModelId(round=4, slot=1, node=1)], FetchTimeouts(), rounds)
+    [answer] = reader.fetch_each([ModelId(round=4, slot=1, node=1)], FetchTimeouts(), rounds)
     assert isinstance(answer, Missing)
     assert (answer.kind, "allowed are 2 to 8" in answer.reason) == ("refused", True)
     assert not rounds
@@ -117,4 +118,6 @@ def test_a_model_of_a_round_that_was_not_asked_for_is_refused(stated: str) -> No
 def test_good_models_are_mixed_for_every_reader() -> None:
     link = Link(SMALL)
     for node in (0, 1):
-        np.testing.assert_array_equal(gatherer(link, SMALL, node).mixed(node, 1)["w"], SMALL["w"])
+        np.testing.assert_array_equal(
+            exchange(link, SMALL, node).mix(node, 1).model["w"], SMALL["w"]
+        )

@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from flwr_gossip.clients.gatherer import MISSING as NAME
-from flwr_gossip.clients.gatherer import noted_missing, with_note
+from flwr_gossip.clients.exchange.validator import MISSING as NAME
+from flwr_gossip.clients.exchange.validator import noted_missing, with_note
 from flwr_gossip.server_free.errors import WireError
 from flwr_gossip.server_free.messages import MissingModel
 from flwr_gossip.server_free.models import with_metadata

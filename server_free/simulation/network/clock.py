@@ -7,7 +7,7 @@ model, transfers from and to it count as missing, and later rounds do not wait f
 
 With ``max_staleness``, a node begins a round with the newest models that exist. If it is slow, it
 first skips the rounds that a neighbour has already trained. This is the rule of a deployment (see
-``clients/gatherer.py``), with one difference: there, a node may mix models of later rounds than it
+``clients/exchange/``), with one difference: there, a node may mix models of later rounds than it
 asks for. Here it first joins the later round, and then mixes the models of its neighbours in that
 round. So models depend only on those of earlier rounds, and can be computed in this order.
 """

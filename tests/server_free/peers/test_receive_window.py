@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from flwr_gossip.clients.gatherer import Gatherer, ModelValidator
+from flwr_gossip.clients.exchange import Exchange, ModelValidator
 from flwr_gossip.server_free import models, topologies
 from flwr_gossip.server_free import serialization as codecs
 from flwr_gossip.server_free.mixing import mix
@@ -72,19 +72,21 @@ def publish(links: list[PeerClient], nodes: list[int]) -> None:
         links[node].publish(ModelId(1, node, node), model_of(node), readers=[0])
 
 
-def gatherer(link: PeerClient, timeouts: FetchTimeouts) -> Gatherer:
+def exchange(link: PeerClient, timeouts: FetchTimeouts) -> Exchange:
     plan = Plan(topologies.complete(NUM_NODES), AllActive(NUM_NODES), 3)
     gate = ModelValidator(models.signature(model_of(0)))
-    return Gatherer(plan, 0, link, timeouts, gate)
+    return Exchange(plan, 0, link, timeouts, gate)
 
 
 def test_of_many_sources_three_are_held_at_most_and_the_mix_is_that_of_all(
     links: list[PeerClient], most_held: Callable[[], int]
 ) -> None:
     publish(links, list(range(NUM_NODES)))
-    mixed = gatherer(links[0], PATIENT).mixed(0, 1)
+    mixed = exchange(links[0], PATIENT).mix(0, 1).model
     everyone = {node: model_of(node) for node in range(NUM_NODES)}
-    weights = {source.slot: source.weight for source in gatherer(links[0], PATIENT).plan.row(0, 1)}
+    weights = {
+        source.slot: source.weight for source in exchange(links[0], PATIENT)._fetcher.plan.row(0, 1)
+    }
     expected = mix(everyone, weights, own=0)
     assert all(mixed[name].tobytes() == expected[name].tobytes() for name in expected)
     assert most_held() <= MOST_HELD
@@ -95,8 +97,8 @@ def test_a_source_that_never_comes_keeps_the_others_from_nothing(
 ) -> None:
     there = [0, 2, 3, 5]
     publish(links, there)
-    gathering = gatherer(links[0], HASTY)
-    mixed = gathering.mixed(0, 1)
+    gathering = exchange(links[0], HASTY)
+    mixed = gathering.mix(0, 1).model
     expected = mix({n: model_of(n) for n in there}, dict.fromkeys(there, 1 / NUM_NODES), own=0)
     assert mixed["w"].tobytes() == expected["w"].tobytes()
     assert [(one.holder, one.used) for one in gathering.missing] == [

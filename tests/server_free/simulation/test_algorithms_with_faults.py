@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from apps import SIZE, Calls, initial, play, quadratic_app, to_vector
-from flwr_gossip.clients.gatherer import Gatherer
+from flwr_gossip.clients.exchange.fetcher import Fetcher
 from flwr_gossip.server_free.algorithms import GradientTracking
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import Missing, ModelId
@@ -87,15 +87,15 @@ def test_missing_models_in_the_vectorized_runtime(make: Make) -> None:
 def test_missing_models_at_clients(
     make: Make, over_grpc: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    plan, accept, calls = make().plan(NODES, ROUNDS), Gatherer._accept, Calls()
+    plan, accept, calls = make().plan(NODES, ROUNDS), Fetcher._accept, Calls()
     missing = dropped(plan)
 
-    def damaging(self: Gatherer, id: ModelId, answer: Any, rounds: Any) -> Any:
+    def damaging(self: Fetcher, id: ModelId, answer: Any, rounds: Any) -> Any:
         if (plan.slot(self.node, min(id.round + 1, ROUNDS)), id.round, id.slot) in missing:
             answer = Missing(id, "damaged", "its checksum is wrong")
         return accept(self, id, answer, rounds)
 
-    monkeypatch.setattr(Gatherer, "_accept", damaging)
+    monkeypatch.setattr(Fetcher, "_accept", damaging)
     with ExitStack() as stack:
         grid: dict[str, Any] = {}
         if over_grpc:

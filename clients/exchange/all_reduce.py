@@ -1,0 +1,169 @@
+"""Exact averages in parts: each node of a group averages one part of the models for all others.
+
+See :mod:`.parts` for the idea. A node publishes its half-step model in parts, each for
+the node that averages it. When these nodes start the next round, they fetch their part of all
+models, publish its average, and fetch the other averages.
+
+The result is the same as with whole models, except for rounding. If another node has averaged its
+part from other models than this one, this one averages that part itself. If its own model is
+missing, or if different models are missing in different parts, it fetches all parts of each model.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from ...server_free import parts
+from ...server_free.mixing import Mixture, mix
+from ...server_free.models import Model, metadata_of, with_metadata
+from ...server_free.parts import Array
+from ...server_free.peers.types import Missing, ModelId
+from ...server_free.plans import VACANT, in_turn
+from .averaging import Averaging, Mixed, Publication
+from .fetcher import Fetcher, NotArrived
+
+ABSENT = "absent"
+"""Name of the metadata with the slots whose models are not in an average."""
+
+
+@dataclass(slots=True)
+class AllReduce:
+    """An :class:`.Averaging` in parts, which falls back on ``whole`` if the parts disagree."""
+
+    fetcher: Fetcher
+    whole: Averaging
+
+    def encode(self, slot: int, round: int, h: Model) -> tuple[list[Publication], Model]:
+        """Return the parts of a half-step model, and the model that readers see."""
+        fetcher = self.fetcher
+        messages: list[Publication] = []
+        seen = h
+        for part_slot in fetcher.parts.group(slot, round):
+            part = fetcher.parts.part(round, part_slot, owner=slot)
+            content = part.of(h)
+            number = part.number(slot, fetcher.plan.num_slots)
+            message, decoded = fetcher.validator.compressor.encode(
+                number, round, content, whole=True
+            )
+            if decoded is not content:
+                seen = parts.empty(fetcher.validator.signature) if seen is h else seen
+                part.write(decoded, seen)
+            readers = {fetcher.plan.next_holder(part_slot, round)} - {fetcher.node, VACANT}
+            messages.append(
+                Publication(fetcher.parts.part_id(round, part_slot, fetcher.node), message, readers)
+            )
+        return messages, seen
+
+    def average(self, slot: int, round: int) -> Mixed:
+        """Return the average of the group; the next holders of its other slots must do the same."""
+        average = self._in_parts(slot, round)
+        if average is None:
+            return self.whole.average(slot, round)
+        if self.fetcher.plan.algorithm.own:
+            average = dict(self.fetcher.private(slot, round, average)) | average
+        return Mixed(average, round + 1)
+
+    def _in_parts(self, slot: int, round: int) -> dict[str, np.ndarray] | None:
+        """Return the mixed model if the group can average in parts, else None."""
+        fetcher = self.fetcher
+        part, absent = self._reduce(slot, round)
+        fetcher.report_dead_nodes(absent)
+        average = self._gather(slot, round, part, absent)
+        if average is None or not absent:
+            return average
+        # The average is over the other models. The weight of the missing ones goes to the own slot.
+        sources = fetcher.plan.row(slot, round)
+        (holder,) = (source.node for source in sources if source.slot == slot)
+        own = fetcher.fetch(ModelId(round, slot, holder))
+        if isinstance(own, Missing):
+            return None
+        fetcher.record_missing(absent, slot, "the slot's own model")
+        share = len(absent) / len(sources)
+        return mix({0: own, 1: average}, {0: share, 1: 1.0 - share}, own=0)
+
+    def _average_id(self, round: int, node: int) -> ModelId:
+        """Return the id of the average that ``node`` computes when it mixes ``round``.
+
+        It counts as a model of the next round. The node may have joined after this one had ended,
+        and its peer would say that no more models of it will come.
+        """
+        return ModelId(round + 1, 4 * self.fetcher.plan.num_slots + 1, node)
+
+    def _reduce(self, slot: int, round: int) -> tuple[Model, NotArrived]:
+        """Average the part of ``slot`` for the whole group, and publish the result.
+
+        Returns the average as all nodes see it, with the own bool and integer tensors, and the
+        models that did not arrive.
+        """
+        fetcher = self.fetcher
+        average, absent = self._reduced(slot, round, slot)
+        floats = {name: array for name, array in average.items() if array.dtype.kind == "f"}
+        message, seen = fetcher.validator.compressor.encode(slot, round, floats, whole=True)
+        readers = {
+            fetcher.plan.next_holder(other, round) for other in fetcher.parts.group(slot, round)
+        }
+        others = readers - {fetcher.node, VACANT}
+        fetcher.link.publish(
+            self._average_id(round, fetcher.node),
+            with_metadata(message, **{ABSENT: _slots(absent)}),
+            others,
+        )
+        return {**average, **seen}, absent
+
+    def _gather(
+        self, slot: int, round: int, own: Model, absent: NotArrived
+    ) -> dict[str, Array] | None:
+        """Return the whole average, from the ``own`` part and those that the others publish.
+
+        ``own`` and ``absent`` are the result of :meth:`_reduce`. Returns None if the slot's own
+        model is absent, or if other models are absent in other parts.
+        """
+        fetcher = self.fetcher
+        if any(source.slot == slot for source, _ in absent):
+            return None
+        average = parts.empty(fetcher.validator.signature)
+        fetcher.parts.part(round, slot, owner=slot).write(own, average)
+        left = [
+            one.slot for one in in_turn(fetcher.plan.row(slot, round), slot) if one.slot != slot
+        ]
+        holders = {other: fetcher.plan.next_holder(other, round) for other in left}
+        ids = {s: self._average_id(round, node) for s, node in holders.items() if node != VACANT}
+        answers = fetcher.link.fetch_each(list(ids.values()), fetcher.timeouts)
+        for (other, id), answer in zip(ids.items(), answers, strict=True):
+            part = fetcher.parts.accept(replace(id, round=round), answer, other)
+            if isinstance(part, Missing) or isinstance(answer, Missing):
+                continue
+            if metadata_of(answer).get(ABSENT) != _slots(absent):
+                continue  # it was averaged from other models
+            fetcher.parts.part(round, other).write(part, average)
+            fetcher.parts.surplus[id.node] += 1
+            left.remove(other)
+        for other in left:
+            part, also_absent = self._reduced(slot, round, other)
+            if _slots(also_absent) != _slots(absent):
+                return None
+            fetcher.parts.part(round, other).write(part, average)
+        return average
+
+    def _reduced(self, slot: int, round: int, part_slot: int) -> tuple[Model, NotArrived]:
+        """Return the average of one part over the models that arrived, and those that did not."""
+        fetcher = self.fetcher
+        sources, absent = in_turn(fetcher.plan.row(slot, round), part_slot), NotArrived()
+        wanted = [fetcher.parts.part_id(round, part_slot, source.node) for source in sources]
+        answers = fetcher.link.fetch_each(wanted, fetcher.timeouts)
+        mixture = Mixture(own=VACANT)  # so that the others share the weight of the absent models
+        for source, answer in zip(sources, answers, strict=True):
+            id = ModelId(round, source.slot, source.node)
+            part = fetcher.parts.accept(id, answer, part_slot, owner=source.slot)
+            if isinstance(part, Missing):
+                absent.append((source, part))
+            else:
+                mixture.add(source.slot, part, source.weight)
+        return mixture.finish(), absent
+
+
+def _slots(absent: NotArrived) -> str:
+    """Return the slots of the absent models as text, to compare them."""
+    return ",".join(str(slot) for slot in sorted(source.slot for source, _ in absent))

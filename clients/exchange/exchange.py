@@ -1,0 +1,121 @@
+"""Both directions of a node's exchange: it mixes the models of a round, and publishes its own."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from ...server_free.messages import MissingModel
+from ...server_free.models import Model
+from ...server_free.peers.client.connect import PeerClient
+from ...server_free.peers.types import FetchTimeouts, ModelId, Traffic
+from ...server_free.plans import VACANT, Plan
+from .all_reduce import AllReduce
+from .averaging import Averaging, Mixed
+from .fetcher import Fetcher, Latest, initial_arrays
+from .mean import MeanModel
+from .validator import ModelValidator, with_note
+from .whole_models import WholeModels
+
+
+class Exchange:
+    """Publishes and mixes models for one node during one message.
+
+    Parameters
+    ----------
+    plan : Plan
+        The sources of each mixed model, and their weights.
+    node : int
+        Index of this node.
+    link : PeerClient
+        The connection to the peers.
+    timeouts : FetchTimeouts
+        How long to wait for a model.
+    validator : ModelValidator
+        Decodes and checks the models.
+    model_bytes : int (default: 0)
+        The size of a model, or 0 if this run exchanges whole models only; see :class:`.AllReduce`.
+    max_staleness : int (default: 0)
+        How many rounds older a model may be than the one that is asked for.
+    log_context : str (default: "")
+        The run and the training, for the log line of each missing model. Without it there are no
+        such lines.
+    """
+
+    def __init__(
+        self,
+        plan: Plan,
+        node: int,
+        link: PeerClient,
+        timeouts: FetchTimeouts,
+        validator: ModelValidator,
+        *,
+        model_bytes: int = 0,
+        max_staleness: int = 0,
+        log_context: str = "",
+    ) -> None:
+        self._fetcher = Fetcher(
+            plan, node, link, timeouts, validator, model_bytes, max_staleness, log_context
+        )
+        self._whole = WholeModels(self._fetcher)
+        self._in_parts = AllReduce(self._fetcher, self._whole)
+        self.link = link
+        self.mean = MeanModel(self._fetcher)
+
+    @property
+    def missing(self) -> list[MissingModel]:
+        """The models that did not arrive so far, here or at the holders of fetched models."""
+        return self._fetcher.missing
+
+    @property
+    def traffic(self) -> Traffic:
+        """The traffic so far, in which a model that came in parts counts once."""
+        return self._fetcher.parts.in_models(self.link.traffic)
+
+    def mix(self, slot: int, round: int, *, trains: bool = False) -> Mixed:
+        """Return the mixed model of ``slot``, from the half-step models of ``round``.
+
+        Round 0 stands for the initial arrays. If this node ``trains`` the slot next, the next
+        holders of all slots mix this round now, so they can share the work.
+        """
+        fetcher = self._fetcher
+        if round == 0:
+            return Mixed(dict(initial_arrays(self.link, fetcher.timeouts)), next_round=1)
+        known = len(self.missing)
+        averaging = self._averaging(slot, round) if trains else self._whole
+        mixed = averaging.average(slot, round)
+        if trains:
+            fetcher.latest = None  # it is part of the mixed model, and the training needs memory
+        missing = [one for one in self.missing[known:] if one.reader == fetcher.node]
+        return replace(mixed, missing=missing) if missing else mixed
+
+    def publish(
+        self, slot: int, round: int, h: Model, private: Model, missing: Sequence[MissingModel] = ()
+    ) -> None:
+        """Publish the half-step model ``h``, with a note of the models ``missing`` in its start.
+
+        Only the slot's next holder gets the ``private`` arrays.
+        """
+        fetcher = self._fetcher
+        # The peer keeps the last model of a segment, whoever has read it. It will be read again: by
+        # this node, by evaluations, and by other readers if the next segment has fewer live nodes.
+        last = round == self.link.context.last
+        publications, seen = self._averaging(slot, round).encode(slot, round, h)
+        for id, message, readers in publications:
+            noted = with_note(message, missing) if missing else message
+            self.link.publish(id, noted, readers, keep=last)
+        compressor = fetcher.validator.compressor
+        next_holders = {fetcher.plan.next_holder(slot, round)} - {fetcher.node, VACANT}
+        published = kept = private
+        if compressor.feeds_back:
+            published = kept = {**private, **h}
+        elif private and next_holders:
+            # The negative number selects random bits that no model uses.
+            published, kept = compressor.encode(~slot, round, private, whole=last)
+        own = ModelId(round, slot, fetcher.node)
+        fetcher.latest = Latest(own, seen, kept)
+        if published and (next_holders or last):
+            self.link.publish(fetcher.private_id(own), published, next_holders, keep=last)
+
+    def _averaging(self, slot: int, round: int) -> Averaging:
+        return self._in_parts if self._fetcher.parts.group(slot, round) else self._whole

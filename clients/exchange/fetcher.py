@@ -1,0 +1,233 @@
+"""Fetches validated models, and deals with those that do not arrive.
+
+If all models of a sum are missing, these are tried in turn: the slot's latest model that can still
+be fetched, the node's own last model, and the initial arrays. Each missing model is logged and
+reported to the ServerApp.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field, replace
+
+from ...server_free import models
+from ...server_free.compression import (
+    claimed_signature,
+    decompress,
+    is_compressed,
+)
+from ...server_free.errors import ModelError, PeerError, WireError
+from ...server_free.logs import RateLimitedLog, brief
+from ...server_free.messages import FROM_SCRATCH, MissingModel
+from ...server_free.models import Model
+from ...server_free.peers.client.connect import PeerClient
+from ...server_free.peers.types import INITIAL, FetchTimeouts, Missing, ModelId
+from ...server_free.plans import Plan, Source
+from ..records import plain
+from .model_parts import ModelParts
+from .validator import ModelValidator
+
+ROUND = "round"
+"""Name of the metadata with the round of a model, in runs with the option ``max_staleness``."""
+
+_SLOT_REACH = 4
+"""Rounds to search backwards for a slot's latest model; peers keep at least the last two."""
+
+_OWN_REACH = 64
+"""Rounds to search backwards for the node's own last model."""
+
+_NODE_IS_DOWN = frozenset({"unreachable", "silent", "not-started", "late", "gone"})
+"""Values of ``Missing.kind`` that concern the whole node, and not just a single model."""
+
+
+NotArrived = list[tuple[Source, Missing]]
+
+
+def initial_arrays(link: PeerClient, timeouts: FetchTimeouts) -> Model:
+    """Return the initial arrays from the own peer; raises ``PeerError`` if it has lost them."""
+    model = link.fetch([INITIAL], timeouts)[0]
+    if isinstance(model, Missing):
+        raise PeerError(
+            f"this client's own peer does not hold the initial arrays ({model.reason}). A peer "
+            "keeps them over a restart only with the option --store DIR: add it, then start the "
+            "run again."
+        )
+    return model
+
+
+@dataclass(frozen=True, slots=True)
+class Latest:
+    """The latest publication of this node: the half-step model as its readers decode it.
+
+    ``private`` is what only the slot's next holder needs; see :meth:`Fetcher.private_id`.
+    """
+
+    id: ModelId
+    seen: Model
+    private: Model
+
+
+@dataclass(slots=True)
+class Fetcher:
+    """Fetches models for one node during one message; see :class:`.Exchange` for the arguments.
+
+    Attributes
+    ----------
+    latest : Latest, optional
+        The node's own newest half-step model, which then need not be fetched.
+    missing : list of MissingModel
+        The models that did not arrive here, and those that the holders of fetched models have
+        noted.
+    """
+
+    plan: Plan
+    node: int
+    link: PeerClient
+    timeouts: FetchTimeouts
+    validator: ModelValidator
+    model_bytes: int
+    max_staleness: int
+    log_context: str
+    latest: Latest | None = None
+    missing: list[MissingModel] = field(default_factory=list)
+    log: RateLimitedLog = field(default_factory=RateLimitedLog)
+    parts: ModelParts = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.parts = ModelParts(
+            self.plan, self.node, self.validator, self.missing, self.model_bytes
+        )
+
+    def fetch(self, id: ModelId, timeouts: FetchTimeouts | None = None) -> Model | Missing:
+        """Return one validated model, or why it is missing."""
+        (answer,) = self.fetch_each([id], timeouts)
+        return answer
+
+    def fetch_each(
+        self,
+        wanted: Sequence[ModelId],
+        timeouts: FetchTimeouts | None = None,
+        rounds: dict[int, int] | None = None,
+    ) -> Iterator[Model | Missing]:
+        """Yield the validated answers in the order of ``wanted``.
+
+        With ``rounds``, models of other rounds will do; it gets their rounds, by slot.
+        """
+        timeouts = timeouts or self.timeouts
+        own = self.latest.id if self.latest else None
+        remote = [part for id in wanted if id != own for part in self.parts.ids(id)]
+        max_staleness = 0 if rounds is None else self.max_staleness
+        fetched = iter(self.link.fetch_each(remote, timeouts, max_staleness) if remote else ())
+        for id in wanted:
+            if self.latest and id == own:
+                yield self.latest.seen
+            elif self.parts.ids(id) != [id]:
+                yield self.parts.join(id, fetched)
+            else:
+                # No name for the model here either.
+                yield self._accept(id, next(fetched), rounds)
+
+    def _accept(
+        self, id: ModelId, answer: Model | Missing, rounds: dict[int, int] | None
+    ) -> Model | Missing:
+        """Validate an answer and, with ``rounds``, the round that its holder states."""
+        if rounds is not None and not isinstance(answer, Missing):
+            oldest, last = max(1, id.round - self.max_staleness), self.link.context.last
+            text = models.metadata_of(answer).get(ROUND, str(id.round))
+            used = int(text) if text.isdecimal() and len(text) < 16 else 0
+            if not oldest <= used <= last:
+                reason = f"its round is {brief(text)!r}, allowed are {oldest} to {last}"
+                return Missing(id, "refused", reason)
+            if used != id.round:
+                rounds[id.slot] = used
+        return self.validator.accept(id, answer, self.missing)
+
+    def private_id(self, id: ModelId) -> ModelId:
+        """Return the id of the private part of a model.
+
+        A slot's next holder needs more than the other readers: the arrays that its algorithm hands
+        on without mixing and, if compression errors are fed back, the model before its compression.
+        They are published as a model of their own, under a slot number that no plan uses.
+        """
+        return replace(id, slot=id.slot + self.plan.num_slots)
+
+    def private(self, slot: int, round: int, mixed: Model) -> Model:
+        """Return the private part of a slot's model, or an empty one if it is missing or invalid.
+
+        Each of its arrays must be finite and look like the one of ``mixed`` that it belongs to.
+        """
+        id = ModelId(round=round, slot=slot, node=self.plan.active(round)[slot])
+        if self.latest is not None and self.latest.id == id:
+            return self.latest.private
+        private = self.link.fetch([self.private_id(id)], self.timeouts)[0]
+        if isinstance(private, Missing):
+            return {}
+        try:
+            for spec in claimed_signature(private):
+                other = mixed.get(spec.name, mixed.get(plain(spec.name)))
+                if other is None or (other.shape, other.dtype.name) != (spec.shape, spec.dtype):
+                    return {}
+            found = decompress(private) if is_compressed(private) else private
+            models.check_finite(found, str(id))
+        except (ModelError, WireError):
+            return {}
+        return found
+
+    def fallback(self, slot: int, round: int) -> tuple[Model, str]:
+        """Return a replacement for a mixed model without any source, and its description."""
+        # These models were published long ago or never will be, so there is nothing to wait for.
+        no_wait = replace(self.timeouts, start_s=0.01, ceiling_s=0.01)
+        for earlier, holder in self.plan.holders_before(slot, round, _SLOT_REACH):
+            answer = self.fetch(ModelId(round=earlier, slot=slot, node=holder), no_wait)
+            if not isinstance(answer, Missing):
+                return answer, f"slot {slot} of round {earlier} from node {holder}"
+        own = self._own_last_model(round, no_wait)
+        if own is not None:
+            return own
+        return initial_arrays(self.link, self.timeouts), FROM_SCRATCH
+
+    def _own_last_model(self, round: int, no_wait: FetchTimeouts) -> tuple[Model, str] | None:
+        if self.latest is not None:
+            return self.latest.seen, f"this node's model of round {self.latest.id.round}"
+        for earlier in range(round, max(0, round - _OWN_REACH), -1):
+            slot = self.plan.slot(self.node, earlier)
+            if slot is not None:
+                id = ModelId(round=earlier, slot=slot, node=self.node)
+                answer = self.fetch(id, no_wait)
+                if isinstance(answer, Missing):
+                    return None  # then the older ones are gone too
+                return answer, f"this node's model of round {earlier}"
+        return None
+
+    def report_dead_nodes(self, missing: NotArrived) -> None:
+        """Report dead nodes to the own peer, so that other nodes need not wait for them too."""
+        dead = {
+            source.node: answer.reason
+            for source, answer in missing
+            if answer.kind in _NODE_IS_DOWN and source.node != self.node
+        }
+        new = {n: reason for n, reason in dead.items() if n not in self.link.known_missing}
+        if new:
+            self.link.report_missing(new)
+
+    def record_missing(self, missing: NotArrived, slot: int, used: str) -> None:
+        """Log the missing models and add them to the report; ``used`` is what replaced them."""
+        for source, answer in missing:
+            if self.log_context:
+                self.log.warning(
+                    f"gossip: missing {self.log_context} round={answer.id.round} "
+                    f"slot={source.slot} node={source.node} reader={self.node} reader-slot={slot}: "
+                    f"{answer.kind}: {brief(answer.reason, 300)}; used {used}"
+                )
+            self.missing.append(
+                MissingModel(
+                    round=answer.id.round,
+                    slot=source.slot,
+                    holder=source.node,
+                    reader=self.node,
+                    reader_slot=slot,
+                    kind=answer.kind,
+                    reason=answer.reason,
+                    used=used,
+                )
+            )

@@ -1,0 +1,94 @@
+"""Half-step models that are published in parts: the ids of the parts, and their reassembly.
+
+All nodes derive the parts from the plan and the size of the model, so nothing has to be agreed on.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
+
+from ...server_free import parts
+from ...server_free.messages import MissingModel
+from ...server_free.models import Model
+from ...server_free.parts import Array, Part
+from ...server_free.peers.types import Missing, ModelId, Traffic
+from ...server_free.plans import Plan
+from .validator import ModelValidator
+
+
+@dataclass(slots=True)
+class ModelParts:
+    """The parts of the models that one node publishes and reads during one message.
+
+    Parameters
+    ----------
+    plan, node, validator, missing
+        Those of the :class:`.Fetcher`.
+    model_bytes : int
+        The size of a model; 0 if this run exchanges whole models only.
+    surplus : Counter of int
+        Holder -> how many more transfers it made than there are models in the plan.
+    """
+
+    plan: Plan
+    node: int
+    validator: ModelValidator
+    missing: list[MissingModel]
+    model_bytes: int
+    surplus: Counter[int] = field(default_factory=Counter)
+
+    def group(self, slot: int, round: int) -> tuple[int, ...]:
+        """Return the slots whose models of ``round`` are averaged in parts, or () for none."""
+        return parts.group(self.plan, slot, round, self.model_bytes)
+
+    def in_models(self, traffic: Traffic) -> Traffic:
+        """Return the traffic with the number of models instead of transfers, as in a forecast."""
+        links = {
+            holder: (max(1, number - self.surplus[holder]), seconds)
+            for holder, (number, seconds) in traffic.links.items()
+        }
+        return replace(traffic, fetches=traffic.fetches - self.surplus.total(), links=links)
+
+    def part(self, round: int, part_slot: int, owner: int | None = None) -> Part:
+        """Return the part that the next holder of the slot ``part_slot`` averages.
+
+        ``owner`` is the slot to whose model it belongs, or None for the average.
+        """
+        group = self.group(part_slot, round)
+        place, has_rest = group.index(part_slot), part_slot == owner
+        return Part(self.validator.signature, len(group), place, has_rest)
+
+    def part_id(self, round: int, part_slot: int, node: int) -> ModelId:
+        """Return the id of a part of the half-step model of ``node``; no plan has such slots."""
+        return ModelId(round, 3 * self.plan.num_slots + 1 + part_slot, node)
+
+    def ids(self, id: ModelId) -> list[ModelId]:
+        """Return the ids of the parts in which the model ``id`` was published, or itself."""
+        is_half_step = id.round > 0 and id.slot < self.plan.num_slots
+        group = self.group(id.slot, id.round) if is_half_step else ()
+        return [self.part_id(id.round, part_slot, id.node) for part_slot in group] or [id]
+
+    def join(self, id: ModelId, answers: Iterator[Model | Missing]) -> Model | Missing:
+        """Return the model ``id`` from the answers for its parts, or why one of them is missing."""
+        model, missing = dict[str, Array](), None
+        if id.node != self.node:
+            self.surplus[id.node] += len(self.group(id.slot, id.round)) - 1
+        for part_slot in self.group(id.slot, id.round):
+            answer = self.accept(id, next(answers), part_slot, owner=id.slot)
+            if isinstance(answer, Missing):
+                missing = missing or answer
+            else:
+                model = model or parts.empty(self.validator.signature)
+                self.part(id.round, part_slot, owner=id.slot).write(answer, model)
+        return missing or model
+
+    def accept(
+        self, id: ModelId, answer: Model | Missing, part_slot: int, owner: int | None = None
+    ) -> Model | Missing:
+        """Return a part of the model ``id`` after its validation, or why that model is missing."""
+        if isinstance(answer, Missing):
+            return Missing(id, answer.kind, answer.reason)
+        expected = self.part(id.round, part_slot, owner).signature()
+        return self.validator.accept(id, answer, self.missing, expected)

@@ -1,0 +1,128 @@
+"""The checks of received models, and the notes of missing models that travel with them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from ...server_free import models
+from ...server_free.compression import (
+    Compressor,
+    Direct,
+    NoBase,
+    claimed_signature,
+    is_compressed,
+)
+from ...server_free.errors import ModelError, PlanError, WireError
+from ...server_free.messages import MissingModel
+from ...server_free.models import Model, Signature
+from ...server_free.peers.types import Missing, ModelId
+from ..records import split, travels_alone
+
+MISSING = "missing"
+"""Name of the metadata in which a model carries a note of missing models.
+
+To recompute a run, one must know which models were missing in each sum. A client reports them to
+the ServerApp at the end of its message. In case it dies before that, it also notes them in the
+model that it publishes, and the nodes that fetch this model report them too.
+"""
+
+MAX_NOTE = 1 << 20
+"""Characters that a note may have."""
+
+
+@dataclass(slots=True)
+class ModelValidator:
+    """Decodes and checks the models that a node receives during one message.
+
+    Parameters
+    ----------
+    signature : tuple of TensorSpec
+        The names, shapes and dtypes that all models of the run have; () checks none.
+    compressor : Compressor
+        Decodes the models.
+    """
+
+    signature: Signature
+    compressor: Compressor = field(default_factory=Direct)
+
+    def accept(
+        self,
+        id: ModelId,
+        answer: Model | Missing,
+        missing: list[MissingModel],
+        signature: Signature | None = None,
+    ) -> Model | Missing:
+        """Return the decoded model, and add the models that its holder missed to ``missing``.
+
+        An invalid model counts as missing, with the reason: a remote fault never raises here.
+        ``signature`` replaces that of the run if the answer is only a part of a model.
+        """
+        signature = self.signature if signature is None else signature
+        if isinstance(answer, Missing):
+            return answer
+        whose = f"the model of node {id.node} from round {id.round}"
+        try:
+            if self.signature and is_compressed(answer):
+                # Before decoding, so that a foreign model costs neither time nor memory.
+                main = tuple(spec for spec in claimed_signature(answer) if travels_alone(spec.name))
+                if main != signature:
+                    raise ModelError(
+                        f"{whose} is compressed and has other names, shapes or dtypes than the "
+                        "initial arrays."
+                    )
+            missing += noted_missing(answer, id.node)
+            model = self.compressor.decode(id.slot, id.round, answer)
+            self.check(model, whose, signature)
+            return model
+        except ModelError as error:
+            return Missing(id, "refused", str(error))
+        except WireError as error:
+            kind = "no-base" if isinstance(error, NoBase) else "damaged"
+            return Missing(id, kind, f"{whose}: {error}")
+
+    def check(self, model: Model, whose: str, signature: Signature | None = None) -> None:
+        """Raise ``ModelError`` unless the model has the signature and finite values.
+
+        By default, the signature is that of the run. A read-only model remembers that it passed, so
+        nodes that share a process check it once.
+        """
+        signature = self.signature if signature is None else signature
+        if isinstance(model, models.ReadOnlyModel) and model.valid_signature == signature:
+            return
+        main, _ = split(model, ())
+        if self.signature:
+            models.check_signature(main, signature, whose)
+        models.check_finite(model, whose)
+        if isinstance(model, models.ReadOnlyModel):
+            model.valid_signature = signature
+
+
+def with_note(model: Model, missing: Sequence[MissingModel]) -> Model:
+    """Return ``model`` with a note of the missing models, unless there are far too many."""
+    text = MissingModel.dump(list(missing))
+    return models.with_metadata(model, **{MISSING: text}) if len(text) <= MAX_NOTE else model
+
+
+def noted_missing(model: Model, holder: int) -> list[MissingModel]:
+    """Return the missing models that ``holder`` has noted in the metadata of its model.
+
+    Raises
+    ------
+    WireError
+        If the note is invalid, or about models that other nodes were missing.
+    """
+    note = models.metadata_of(model).get(MISSING)
+    if note is None:
+        return []
+    if len(note) > MAX_NOTE:
+        raise WireError(
+            f"its note of missing models has {len(note)} characters, allowed are {MAX_NOTE}"
+        )
+    try:
+        missing = MissingModel.load(note)
+    except PlanError as error:
+        raise WireError(f"its note of missing models cannot be read: {error}") from None
+    if any(one.reader != holder for one in missing):
+        raise WireError("it notes models that were missing at other nodes")
+    return missing

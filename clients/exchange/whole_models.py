@@ -1,0 +1,151 @@
+"""The weighted or robust sum of whole models.
+
+The mixed model of slot s is z = sum_r W[s, r] h[r], over the half-step models h that arrive. The
+weight of missing models goes to the own slot.
+
+With the option ``max_staleness``, a model that is not there yet is replaced by another one of the
+same node. This is bounded staleness, as in Q. Ho et al., "More Effective Distributed ML via a Stale
+Synchronous Parallel Parameter Server", NeurIPS 2013, with one difference: there, a slow worker
+still does all its work, and in the end the others wait for it. Here it skips rounds.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field
+from itertools import chain
+
+import numpy as np
+
+from ...server_free.compression.choco import with_residual
+from ...server_free.messages import StaleModel
+from ...server_free.mixing import Mixture, RobustMixture
+from ...server_free.models import Model, with_metadata
+from ...server_free.peers.types import Missing, ModelId
+from ...server_free.plans import Source, in_turn
+from ..records import shown
+from .averaging import Mixed, Publication
+from .fetcher import ROUND, Fetcher, NotArrived
+
+Shapes = dict[str, tuple[tuple[int, ...], np.dtype[np.generic]]]
+
+
+@dataclass(slots=True)
+class WholeModels:
+    """An :class:`.Averaging` in which each node fetches the models of all its neighbours.
+
+    ``began`` is the monotonic time at which the message arrived.
+    """
+
+    fetcher: Fetcher
+    began: float = field(default_factory=time.monotonic)
+
+    def encode(self, slot: int, round: int, h: Model) -> tuple[list[Publication], Model]:
+        """Return the compressed model, and the model that readers see."""
+        fetcher = self.fetcher
+        last = round == fetcher.link.context.last
+        message, seen = fetcher.validator.compressor.encode(slot, round, h, whole=last)
+        readers = fetcher.plan.readers(fetcher.node, round)
+        if fetcher.max_staleness:
+            message = with_metadata(message, **{ROUND: str(round)})
+            # Do not keep each model for a slow node, which will skip most of them.
+            readers = readers if last else ()
+        return [Publication(ModelId(round, slot, fetcher.node), message, readers)], seen
+
+    def average(self, slot: int, round: int) -> Mixed:
+        """Return the sum of the models that arrive, or the fallback if none does.
+
+        Only models of the last round of a segment are never stale. The segment ends when all nodes
+        have trained that round, so there is nothing to gain.
+        """
+        fetcher = self.fetcher
+        plan = fetcher.plan
+        feeds_back = fetcher.validator.compressor.feeds_back
+        sources = in_turn(plan.row(slot, round), slot)
+        wanted = [ModelId(round, source.slot, source.node) for source in sources]
+        rounds: dict[int, int] = {}  # slot -> round of its model, if it is another one
+        may_be_stale = fetcher.max_staleness > 0 and round < fetcher.link.context.last
+        answers = fetcher.fetch_each(wanted, rounds=rounds if may_be_stale else None)
+        own: Model | Missing = {}
+        if (feeds_back or plan.algorithm.own) and sources and sources[0].slot == slot:
+            own = next(answers)
+            answers = chain([own], answers)
+        expected = Shapes()
+        absent = NotArrived()
+        mixture = RobustMixture(slot, plan.robust) if plan.robust else Mixture(slot)
+        for source in sources:
+            # Bind no name to the answer: it would keep a model in memory while the next one is
+            # received, and the models may be large. Only robust mixing keeps them all.
+            problem = add_model(mixture, source, round, next(answers), expected)
+            if problem is not None:
+                absent.append((source, problem))
+                rounds.pop(source.slot, None)
+        next_round = self._next_round(round, rounds.values())
+        stale = [
+            StaleModel(fetcher.node, round, *one, next_round) for one in sorted(rounds.items())
+        ]
+        fetcher.report_dead_nodes(absent)
+        if len(absent) == len(sources):
+            model, used = fetcher.fallback(slot, round)
+            fetcher.record_missing(absent, slot, used)
+            return Mixed(dict(model), next_round)
+        has_own = all(source.slot != slot for source, _ in absent)
+        fetcher.record_missing(
+            absent, slot, "the slot's own model" if has_own else "the other models"
+        )
+        mixed = mixture.finish()
+        if own and not isinstance(own, Missing):
+            private = fetcher.private(slot, round, mixed)
+            mixed = dict(private) | (with_residual(mixed, private, own) if feeds_back else mixed)
+        return Mixed(mixed, next_round, _clipped(mixture, sources), stale)
+
+    def _next_round(self, round: int, others: Collection[int]) -> int:
+        """Return the round to train after ``round``, for which models of ``others`` were used.
+
+        A node that has mostly waited trains all rounds, even if some neighbours are ahead. Only
+        nodes that are slow themselves may skip rounds. The neighbours of a slow node would
+        otherwise do so each time that they have waited for it. They would then be too far ahead of
+        it, and wait again.
+        """
+        link = self.fetcher.link
+        if not others or link.traffic.waited_s > (time.monotonic() - self.began) / 2:
+            return round + 1
+        return min(max(round, *others) + 1, link.context.last)
+
+
+def _clipped(mixture: Mixture | RobustMixture, sources: Sequence[Source]) -> list[int]:
+    if not isinstance(mixture, RobustMixture):
+        return []
+    far = [source.node for source in sources if mixture.kept.get(source.slot, 1.0) < 0.5]
+    # If all are far, there were too few neighbours to tell who differs from the others.
+    return far if len(far) < len(mixture.kept) else []
+
+
+def add_model(
+    mixture: Mixture | RobustMixture,
+    source: Source,
+    round: int,
+    answer: Model | Missing,
+    expected: Shapes,
+) -> Missing | None:
+    """Add a model to the mixture, or return why it is left out.
+
+    The model itself was validated on arrival. The records that travel with it have no signature
+    to compare with, so their arrays must have the ``expected`` shapes and dtypes: those of the
+    own slot's model or, if that is missing, of the first model added.
+    """
+    if isinstance(answer, Missing):
+        return answer
+    found = {name: (array.shape, array.dtype) for name, array in answer.items()}
+    for name, (shape, dtype) in found.items():
+        others = expected.get(name, (shape, dtype))
+        if others != (shape, dtype):
+            reason = (
+                f"node {source.node} sent {shown(name)!r} of shape {shape} and dtype {dtype}, "
+                f"others have {others[0]} and {others[1]}"
+            )
+            return Missing(ModelId(round, source.slot, source.node), "refused", reason)
+    expected.update(found)
+    mixture.add(source.slot, answer, source.weight)
+    return None
