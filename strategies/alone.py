@@ -13,6 +13,7 @@ from ..server_free.logs import log
 from ..server_free.plans import VACANT, Plan
 from ..server_free.runs.reader import ALONE
 from .gossip import Gossip
+from .mean_model import Serves
 from .recording import Recording
 from .results import GossipResult
 from .roster import Roster
@@ -62,13 +63,15 @@ class Alone(Gossip):
             )
             return self._execute(roster, own)
 
+    def _serves(self, arguments: StartArguments) -> Serves:
+        return "never"  # the models have nothing in common, and stay where they are
+
     def _run(
         self,
         training: TrainingRun,
         arguments: StartArguments,
         is_stop_requested: Callable[[], bool] = lambda: False,
     ) -> None:
-        training.serves = "never"  # the models have nothing in common, and stay where they are
         super()._run(training, arguments, is_stop_requested)
         if is_stop_requested() and training.last < arguments.num_rounds:
             # As a finished run, it would make the common model look better than it is.
@@ -88,6 +91,8 @@ class Alone(Gossip):
             training.exchange(
                 planner.evaluation_messages(training.plan, last, arguments.evaluate, live)
             )
-            for node, metrics in training.per_node.metrics.pop(last, {}).items():
-                if not training.reports[node].missing:  # else it has evaluated another model
+            for node, metrics in training.messenger.per_node.metrics.pop(last, {}).items():
+                if not training.messenger.reports[
+                    node
+                ].missing:  # else it has evaluated another model
                     training.result.cross_site.setdefault(owners[node], {})[node] = metrics

@@ -43,8 +43,9 @@ from ..server_free.runs.writer import (
     now,
     recorded_settings,
 )
+from .messenger import PerNode
 from .results import METRICS, take_new
-from .run import PerNode, TrainingRun
+from .run import TrainingRun
 from .settings import Settings
 
 MAX_MISSING_ROWS = 10_000
@@ -107,7 +108,7 @@ class RunRecorder:
     def add_rounds(self) -> None:
         """Record the rounds of a segment, before the evaluation."""
         training, now_s = self.training, self.seconds()
-        evaluated = training.pauses or training.evaluations_due
+        evaluated = training.pauses or training.evaluations.due
         self.is_due = bool(evaluated) or now_s - self.written_s >= _EVERY_S
         if self.is_due:
             self.marks.append((training.last, now_s))
@@ -126,7 +127,7 @@ class RunRecorder:
         for one in missing_models:
             missing.setdefault(one.holder, one.reason)
         rows += map(MissingModelRow, missing_models[: max(0, MAX_MISSING_ROWS - num_before)])
-        costs, training.per_node = training.per_node, PerNode()
+        costs, training.messenger.per_node = training.messenger.per_node, PerNode()
         segment = SegmentRow(
             first=self.first,
             last=training.last,
@@ -165,8 +166,8 @@ class RunRecorder:
     def _evaluations(self) -> list[Row]:
         rows: list[Row] = []
         for round, seconds, metrics in self._new("evaluate_metrics_clientapp"):
-            idle = self.training.idle_after(round)
-            active = self.training.per_node.metrics.get(round, {})
+            idle = self.training.evaluations.idle_after(self.training.plan, round)
+            active = self.training.messenger.per_node.metrics.get(round, {})
             nodes = {node: one.metrics for node, one in idle.items()} | active
             older = {node: one.round for node, one in idle.items()}
             rows.append(EvaluationRow(round, seconds, metrics, dict(sorted(nodes.items())), older))
@@ -274,7 +275,7 @@ class Recording:
                 show([end])
                 if writer:
                     result = training.result
-                    has_model = status == "finished" and training.serves != "never"
+                    has_model = status == "finished" and training.mean.serves != "never"
                     if result.served_round or has_model:
                         round = result.served_round
                         writer.model(

@@ -92,7 +92,11 @@ class Rehearsal:
         now, last = clock.seconds(), training.last
         is_first = not self._rounds
         first = 1 if is_first else self._rounds[-1][1] + 1
-        took_s = now - self._resumed_s if self._sequential else training.segment_s()
+        took_s = (
+            now - self._resumed_s
+            if self._sequential
+            else training.messenger.segment_s(training.last)
+        )
         self._rounds.append((first, last, took_s))
         self._trained_s = now
         if is_first:
@@ -135,7 +139,7 @@ class Rehearsal:
             for option, other in self._alternatives(speed).items()
         }
         received, sent = self._traffic()
-        roster, reports = training.roster, training.measured
+        roster, reports = training.roster, training.messenger.measured
         sites = tuple(
             SiteForecast(
                 name=member.identity,
@@ -169,7 +173,7 @@ class Rehearsal:
         steady: dict[int, float] = {}
         evaluation: dict[int, float] = {}
         links: dict[Pair, float] = {}
-        for node, reports in self.training.measured.items():
+        for node, reports in self.training.messenger.measured.items():
             trained = [one.rounds_s for one in reports if one.rounds_s]
             trained = trained[1:] or trained
             if trained:
@@ -281,7 +285,9 @@ class Rehearsal:
         """Return node -> bytes that it receives from other nodes, and that it sends to them."""
         plan, arguments, planner = self.plan, self.arguments, self.training.planner
         last, computed, every = plan.num_rounds, self._num_computed(plan), arguments.evaluate_every
-        reports = [one for own in self.training.measured.values() for one in _with_fetches(own)]
+        reports = [
+            one for own in self.training.messenger.measured.values() for one in _with_fetches(own)
+        ]
         fetched = sum(one.bytes_fetched for one in reports)
         half_step = fetched / max(1, sum(one.fetches for one in reports))  # maybe compressed
         whole = encoded_bytes(signature(from_record(planner.initial.shared)))
@@ -307,7 +313,7 @@ class Rehearsal:
         add(fetches(plan, last, holders(plan, last)), half_step)
         mean_holder, averaged = self._averaged(last)
         add(averaged, whole)
-        evaluators = planner.evaluators(plan, last) if self.training.evaluates else {}
+        evaluators = planner.evaluators(plan, last) if self.training.evaluations.enabled else {}
         if self.training.shares_mean and not plan.robust:
             nodes = dict.fromkeys([*evaluators, *self.training.roster.saving])
             sources = mean_sources(nodes, mean_holder, planner.runtime.deployed)

@@ -74,7 +74,7 @@ class RunLog:
             rounds = range(max(self._last + 1, training.planner.resumed), done + 1)
             evaluated = [round for round in rounds if round in nodes or round in server]
             num_silent = done - self._last
-            if training.idle and self._evaluates_early and not self._before[0]:
+            if training.evaluations.idle and self._evaluates_early and not self._before[0]:
                 log(INFO, "Idle nodes count in the metrics too, with their older models.")
         for round in evaluated:
             cells = _evaluation_cells(nodes.get(round, {}), server.get(round, {}))

@@ -19,6 +19,7 @@ from ..server_free.logs import log
 from ..server_free.plans import Plan
 from ..server_free.searches import Pass, Search, SearchCandidate
 from .client_errors import NO_EVALUATE, lacks_evaluate
+from .mean_model import Serves
 from .metrics import train_metrics
 from .results import SearchResult, TrafficTotal, Trial
 from .roster import Roster
@@ -180,14 +181,8 @@ class TeleportationSearch(Decentralized):
             config = ConfigRecord({**arguments.train, self.learning_rate_key: rate})
             arguments = replace(arguments, train=config)
         self._trials = [(one_k, Trial(one_k.num_active, rate)) for one_k in one.candidates]
-        with self._open_run(roster, one.plan, arguments) as training:
-            # Only the best candidate's models are fetched, see _run_evaluation.
-            training.serves = "never"
-            training.idle = None  # all nodes evaluate the current models of each candidate
-            training.scheduler.pauses = training.waits_for_metrics = True
-            training.result = self._result = result = SearchResult(
-                arrays=arguments.initial, learning_rate=rate, failures=roster.failures
-            )
+        self._result = result = SearchResult(arrays=arguments.initial, learning_rate=rate)
+        with self._open_run(roster, one.plan, arguments, result) as training:
             self._run(training, arguments)
         result.trials = tuple(trial for _, trial in self._trials)
         return result
@@ -200,6 +195,9 @@ class TeleportationSearch(Decentralized):
 
     # --- one pass ---------------------------------------------------------------------------
 
+    def _serves(self, arguments: StartArguments) -> Serves:
+        return "never"  # only the best candidate's models are fetched, see _run_evaluation
+
     def _evaluate_every(self, num_rounds: int) -> int:
         return self.settings.evaluate_every or num_rounds
 
@@ -209,7 +207,7 @@ class TeleportationSearch(Decentralized):
         """Put the segment's train metrics into the trials, round by round."""
         training = self._current
         aggregate = self.settings.train_metrics_aggr_fn or train_metrics
-        for round, records in training.metrics_by_round(list(replies)).items():
+        for round, records in training.messenger.metrics_by_round(list(replies)).items():
             active = training.plan.active(round)
             for candidate, trial in self._trials:
                 nodes = {active[slot] for slot in candidate.slots}
@@ -235,11 +233,10 @@ class TeleportationSearch(Decentralized):
         if last < arguments.num_rounds:
             return
         candidate, trial = min(self._trials, key=lambda pair: self._sort_key(pair[1]))
-        training.served = {}
         training.fetch(candidate.slots, arguments.train)
         # The metrics of the nodes are those of the candidate that was evaluated last.
-        training.per_node.metrics.clear()
-        training.close_segment()
+        training.messenger.per_node.metrics.clear()
+        training.mean.enter(training.result, training.plan, training.last)
         result = self._result
         result.num_active, result.slots = candidate.num_active, candidate.slots
         result.train_metrics_clientapp = trial.train_metrics
@@ -254,17 +251,16 @@ class TeleportationSearch(Decentralized):
     ) -> MetricRecord | None:
         """Return a candidate's metrics after the current round, from the nodes or the server."""
         if self.settings.fraction_evaluate == 0.0:
-            training.served = {}
             training.fetch(candidate.slots, arguments.train)
-            if not training.served or arguments.evaluate_fn is None:
+            if not training.mean.served or arguments.evaluate_fn is None:
                 return None
-            return arguments.evaluate_fn(training.last, training.mean_model())
+            return arguments.evaluate_fn(training.last, training.mean.arrays(training.plan))
         evaluators = training.planner.evaluators(training.plan, training.last, candidate.slots)
         messages = training.planner.evaluation_messages(
             training.plan, training.last, arguments.evaluate, evaluators
         )
         metrics = self.aggregate_evaluate(training.last, training.exchange(messages))
-        if metrics is None and any(map(lacks_evaluate, training.reasons)):
+        if metrics is None and any(map(lacks_evaluate, training.messenger.reasons)):
             raise PlanError(_NO_CRITERION)
         return metrics
 

@@ -30,12 +30,14 @@ from ..server_free.plans import Plan
 from ..server_free.validation import check_int
 from .checkpoints import Checkpoint, SavedRun, open_checkpoint
 from .client_errors import NO_EVALUATE, why_unevaluated
+from .codec_choice import CodecChoice
 from .initial import InitialModel
 from .joining import assemble
+from .mean_model import Serves
 from .metrics import active_metrics, evaluate_metrics, missing_metrics, train_metrics
 from .recording import Recording
 from .rehearsal import MOST_ROUNDS, Rehearsal
-from .results import GossipResult
+from .results import GossipResult, SearchResult
 from .roster import Roster
 from .run import TrainingRun
 from .run_log import RunLog
@@ -92,7 +94,7 @@ def evaluate_at_server(training: TrainingRun, evaluate_fn: EvaluateFn | None) ->
         metrics = evaluate_fn(last, result.arrays)
         if metrics is not None:
             result.evaluate_metrics_serverapp[last] = metrics
-    elif training.wants_models(last):
+    elif training.mean.is_wanted(training.plan, last):
         text = "no model could be fetched after round %d; the newest one is from round %d."
         log(WARNING, text, last, result.served_round)
 
@@ -255,13 +257,13 @@ class Decentralized(Strategy):
         aggregate = self.settings.train_metrics_aggr_fn or train_metrics
         last: MetricRecord | None = None
         key = self.settings.weighted_by_key
-        for round, records in training.metrics_by_round(replies).items():
+        for round, records in training.messenger.metrics_by_round(replies).items():
             last = aggregate(list(records.values()), key)
             history = training.result.train_metrics_clientapp
             history[round] = last
             if len(history) == 1 and (line := missing_metrics(list(records.values()), key)):
                 log(WARNING, "%s", line)  # once per run
-        return (training.mean_model() if training.served else None), last
+        return (training.mean.arrays(training.plan) if training.mean.served else None), last
 
     def configure_evaluate(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
@@ -273,15 +275,19 @@ class Decentralized(Strategy):
         also ask all nodes that save the final model to do so.
         """
         training, planner = self._current, self._current.planner
-        evaluators = planner.evaluators(training.plan, server_round) if training.evaluates else {}
+        evaluators = (
+            planner.evaluators(training.plan, server_round) if training.evaluations.enabled else {}
+        )
         return planner.evaluation_messages(
             training.plan,
             server_round,
             config,
             evaluators,
-            mean_holder=training.mean_holder if training.shares_mean else None,
+            mean_holder=training.mean.holder if training.shares_mean else None,
             digest=training.result.digest,
-            save_as=type(self).__name__ if training.is_over and training.has_final_model else "",
+            save_as=type(self).__name__
+            if training.is_over and training.mean.has_final_model
+            else "",
         )
 
     def aggregate_evaluate(
@@ -301,10 +307,13 @@ class Decentralized(Strategy):
         if not contents:
             return None
         aggregate = self.settings.evaluate_metrics_aggr_fn or evaluate_metrics
-        key, idle = self.settings.weighted_by_key, training.idle_after(server_round).values()
+        key, idle = (
+            self.settings.weighted_by_key,
+            training.evaluations.idle_after(training.plan, server_round).values(),
+        )
         older = [RecordDict({"metrics": MetricRecord(one.metrics)}) for one in idle]
         metrics = aggregate(contents + older, key)
-        if training.idle and aggregate is evaluate_metrics:
+        if training.evaluations.idle and aggregate is evaluate_metrics:
             metrics.update(active_metrics(contents, key))
         training.result.evaluate_metrics_clientapp[server_round] = metrics
         return metrics
@@ -371,7 +380,7 @@ class Decentralized(Strategy):
             with stop_requests(folder, in_process) as is_stop_requested:
                 self._run(training, arguments, is_stop_requested)
                 is_stopped = is_stop_requested()
-        if self.settings.compare != "none" and training.evaluates and not is_stopped:
+        if self.settings.compare != "none" and training.evaluations.enabled and not is_stopped:
             from .alone import Alone  # it is a strategy too, so it imports this module
 
             alone = Alone(self.settings, folder)
@@ -396,8 +405,13 @@ class Decentralized(Strategy):
 
     @contextmanager
     def _open_run(
-        self, roster: Roster, plan: Plan, arguments: StartArguments
+        self,
+        roster: Roster,
+        plan: Plan,
+        arguments: StartArguments,
+        search: SearchResult | None = None,
     ) -> Iterator[TrainingRun]:
+        """Yield a run. One that adds to a ``search`` pauses to evaluate each candidate's models."""
         initial, timeout_s = arguments.initial, arguments.timeout_s
         checkpoint, saved = arguments.checkpoint, arguments.saved
         concurrent = getattr(roster.grid, "max_workers", 1) >= plan.num_nodes
@@ -428,10 +442,10 @@ class Decentralized(Strategy):
                     log(INFO, "This runtime runs clients sequentially; using rounds_per_message=1.")
                 fixed = 1
             every = arguments.evaluate_every
-            pauses = arguments.evaluate_fn is not None or arguments.should_stop is not None
+            waits = arguments.should_stop is not None or search is not None
+            pauses = arguments.evaluate_fn is not None or waits
             training = TrainingRun(
                 plan=plan,
-                roster=roster,
                 planner=SegmentPlanner(
                     settings=self.settings,
                     roster=roster,
@@ -449,12 +463,12 @@ class Decentralized(Strategy):
                 scheduler=SegmentScheduler(
                     plan.num_rounds, every, fixed, timeout_s, pauses, resumed
                 ),
-                serves="always" if arguments.evaluate_fn else "end",
-                waits_for_metrics=arguments.should_stop is not None,
-                last=resumed,
-                result=saved.result if saved else GossipResult(arrays=initial),
+                result=search or (saved.result if saved else GossipResult(arrays=initial)),
+                serves=self._serves(arguments),
+                waits_for_metrics=waits,
+                counts_idle=search is None,
             )
-            if self.settings.fraction_evaluate > 0 and not training.evaluates:
+            if self.settings.fraction_evaluate > 0 and not training.evaluations.enabled:
                 log(
                     WARNING,
                     "No node evaluates: the ClientApp has no evaluate function. %s",
@@ -476,6 +490,9 @@ class Decentralized(Strategy):
                 training.result.plan = training.plan
                 self._training = None
 
+    def _serves(self, arguments: StartArguments) -> Serves:
+        return "always" if arguments.evaluate_fn else "end"
+
     def _evaluate_every(self, num_rounds: int) -> int:
         return self.settings.evaluate_every or max(1, math.ceil(num_rounds / 10))
 
@@ -486,6 +503,7 @@ class Decentralized(Strategy):
         is_stop_requested: Callable[[], bool] = lambda: False,
     ) -> None:
         checkpoint, recorder = arguments.checkpoint, arguments.recording.recorder
+        codec_choice = CodecChoice(training.planner, training.result.codecs)
         if checkpoint and not arguments.saved:
             checkpoint.begin(type(self).__name__, training)
         if training.plan.num_rounds:
@@ -500,15 +518,21 @@ class Decentralized(Strategy):
             if first == training.planner.resumed + 1:
                 training.check_resumed()
             num_rounds = training.last - first + 1
-            training.scheduler.record_duration(num_rounds, training.segment_s(), wall_s)
-            training.choose_codec()
+            training.scheduler.record_duration(
+                num_rounds, training.messenger.segment_s(training.last), wall_s
+            )
+            if not training.is_over:
+                codec_choice.update(training.last + 1, training.messenger.reports.values())
             self.aggregate_train(first, replies)
             training.roster.check_alive()
-            for round, evaluations in training.evaluations(first, replies).items():
+            due = training.evaluations.split(
+                training.plan, first, training.last, training.messenger, replies
+            )
+            for round, evaluations in due.items():
                 self._add_evaluation(training, round, evaluations)
             if training.pauses:
                 training.fetch_models(arguments.train)
-            training.add_distances()
+            training.evaluations.add_distances()
             log(DEBUG, "[ROUND %d/%d]", training.last, training.plan.num_rounds)
             recorder.add_rounds()
             if training.pauses:
@@ -535,13 +559,17 @@ class Decentralized(Strategy):
             return
         # Without should_stop, a pause is only for the server's evaluation. Idle nodes have not
         # evaluated the models of this round in any case.
-        evaluated = training.pauses and training.waits_for_metrics and not training.idle
+        evaluated = (
+            training.pauses
+            and training.evaluations.waits_for_metrics
+            and not training.evaluations.idle
+        )
         if not self.settings.rehearsal:
             log(INFO, "Stopping early after round %d", training.last)
         training.plan = replace(training.plan, num_rounds=training.last)
         if training.result.served_round < training.last:
             training.fetch_models(arguments.train)
-            training.add_distances()
+            training.evaluations.add_distances()
         if training.shares_mean or training.roster.saving or not evaluated:
             self._run_evaluation(training, arguments)
 
@@ -549,11 +577,11 @@ class Decentralized(Strategy):
         """Evaluate at the nodes and at the server after the current round."""
         round, grid = training.last, training.roster.grid
         arrays, config = training.result.arrays, arguments.evaluate
-        if training.is_over and training.has_final_model and training.roster.saving:
+        if training.is_over and training.mean.has_final_model and training.roster.saving:
             training.readmit()  # so that nodes that came back save the final model too
         if training.is_over:
             training.result.node_evaluations.clear()  # the final models replace the older ones
-        if training.is_over or training.waits_for_metrics:
+        if training.is_over or training.evaluations.waits_for_metrics:
             messages = list(self.configure_evaluate(round, arrays, config, grid))
             if messages:
                 self._add_evaluation(training, round, training.exchange(messages))
@@ -562,12 +590,12 @@ class Decentralized(Strategy):
 
     def _add_evaluation(self, training: TrainingRun, round: int, replies: list[Message]) -> None:
         """Add the nodes' metrics after ``round`` to the result."""
-        if not training.evaluates:
+        if not training.evaluations.enabled:
             return
         metrics = self.aggregate_evaluate(round, replies)
         if metrics is None:
-            training.evaluates = bool(training.roster.evaluating)
-            why = why_unevaluated(training.reasons)
+            training.evaluations.enabled = bool(training.roster.evaluating)
+            why = why_unevaluated(training.messenger.reasons)
             log(WARNING, "no node evaluated after round %d: %s", round, why)
 
     @property

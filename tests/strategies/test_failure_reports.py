@@ -17,8 +17,7 @@ from flwr_gossip.server_free.flower_internals import ErrorCode
 from flwr_gossip.server_free.messages import RECORD, MissingModel
 from flwr_gossip.server_free.reachability import Probed, Unreachable
 from flwr_gossip.server_free.simulation import InProcessGrid
-from flwr_gossip.strategies import Gossip, GossipResult
-from flwr_gossip.strategies import run as training_module
+from flwr_gossip.strategies import Gossip, GossipResult, messenger
 from flwr_gossip.strategies.joining import assemble
 from flwr_gossip.strategies.roster import Roster
 
@@ -58,7 +57,7 @@ def run_with_report(
     missing: MissingModel, monkeypatch: pytest.MonkeyPatch, grace_s: float = 0.0
 ) -> GossipResult:
     """Run four segments of two rounds; nodes 1 and 2 take long to reply to the third."""
-    monkeypatch.setattr(training_module, "_GRACE_S", grace_s)
+    monkeypatch.setattr(messenger, "_GRACE_S", grace_s)
     looked_again, polled = Event(), Event()
     fields = {"missing": missing, "looked_again": looked_again, "polled": polled}
     grid_type = type("Grid", (Reporting,), fields)
@@ -103,7 +102,7 @@ def test_a_node_that_is_reported_dead_may_still_reply(monkeypatch: pytest.Monkey
 
 def test_one_node_cannot_report_all_others_dead(monkeypatch: pytest.MonkeyPatch) -> None:
     """It replies first, and names three nodes that are still at work."""
-    monkeypatch.setattr(training_module, "_GRACE_S", 0.0)
+    monkeypatch.setattr(messenger, "_GRACE_S", 0.0)
     polls, has_reported = itertools.count(), Event()
 
     class Lying(InProcessGrid):

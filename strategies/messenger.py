@@ -1,0 +1,293 @@
+"""Sends the messages of a run, reads the replies, and decides which nodes have failed.
+
+A failed node does not stop the others.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from logging import INFO, WARNING
+from typing import Any
+
+from flwr.app import (
+    Message,
+    MetricRecord,
+    RecordDict,
+)
+
+from ..server_free.errors import GossipError, ModError, PlanError
+from ..server_free.flower_internals import RequestMessage, content_bytes
+from ..server_free.logs import WaitLog, brief, log, node_list
+from ..server_free.messages import (
+    EVALUATION_RECORD,
+    RECORD,
+    EvaluationRequest,
+    Measured,
+    MissingModel,
+    Report,
+)
+from ..server_free.plans import Plan
+from ..server_free.runs.rows import Metrics
+from ..server_free.unsupported import why_unsupported
+from .budgets import add_spent
+from .client_errors import lacks_evaluate, reason_of
+from .joining import AWAY
+from .metrics import per_round
+from .replies import PendingMessages, Reported, read_reply
+from .results import GossipResult
+from .roster import Roster
+from .segments import SegmentPlanner, SegmentScheduler
+
+_GRACE_S = 5.0
+"""Seconds to wait for the reply of a node that its neighbours reported dead."""
+
+_MAX_REASON = 2_000
+"""Characters of a failure's reason. The errors of PyTorch name all layers that do not fit."""
+
+_REFUSED = (
+    "Flower accepts no message for it: its SuperNode has left, or Flower's log line above says why"
+)
+
+
+@dataclass(slots=True)
+class PerNode:
+    """Traffic, working time and metrics of each node since the last row about a segment.
+
+    Attributes
+    ----------
+    bytes : dict of int to (int, int)
+        Node -> bytes fetched and bytes published.
+    seconds : dict of int to float
+        Node -> wall seconds spent in the rounds.
+    metrics : dict of int to dict
+        Round -> node -> metrics of its evaluation after that round.
+    returned : list of int
+        Nodes that came back after a failure.
+    """
+
+    bytes: dict[int, tuple[int, int]] = field(default_factory=dict)
+    seconds: dict[int, float] = field(default_factory=dict)
+    metrics: dict[int, dict[int, Metrics]] = field(default_factory=dict)
+    returned: list[int] = field(default_factory=list)
+
+    def add_report(self, node: int, report: Report) -> None:
+        """Add the traffic and the time of a node's reply."""
+        fetched, published = self.bytes.get(node, (0, 0))
+        self.bytes[node] = fetched + report.bytes_fetched, published + report.bytes_published
+        if report.seconds:
+            self.seconds[node] = self.seconds.get(node, 0.0) + report.seconds
+
+    def add_metrics(self, round: int, node: int, record: object) -> None:
+        """Add what a node has measured in an evaluation."""
+        if isinstance(record, MetricRecord):
+            self.metrics.setdefault(round, {})[node] = dict(record.items())
+
+
+@dataclass(slots=True)
+class Messenger:
+    """Exchanges messages with the nodes, and adds their traffic and failures to the result.
+
+    Attributes
+    ----------
+    requests : dict of int to mapping
+        Flower node id -> its request in the newest exchange of messages.
+    reports : dict of int to Reported
+        Node -> its valid report in that exchange.
+    reasons : list of str
+        The failures in the newest exchange of messages, in the order of arrival.
+    known_missing : set of MissingModel
+        Missing models that were reported already, possibly by another node.
+    measured : dict of int to list of Measured
+        Node -> what it reported in a rehearsal, in the order of the messages.
+    """
+
+    roster: Roster
+    planner: SegmentPlanner
+    scheduler: SegmentScheduler
+    result: GossipResult
+    requests: dict[int, Mapping[str, Any]] = field(default_factory=dict)
+    reports: dict[int, Reported] = field(default_factory=dict)
+    reasons: list[str] = field(default_factory=list)
+    known_missing: set[MissingModel] = field(init=False)
+    measured: dict[int, list[Measured]] = field(default_factory=dict)
+    per_node: PerNode = field(default_factory=PerNode)
+
+    def __post_init__(self) -> None:
+        self.known_missing = set(self.result.missing_models)  # not empty in a resumed run
+
+    def exchange(self, plan: Plan, messages: Sequence[Message]) -> list[Message]:
+        """Send the messages, process the reports in the replies, and return the replies.
+
+        A node that does not reply is absent from then on.
+        """
+        roster, timeout_s = self.roster, self.planner.timeout_s
+        requests = self.requests = {
+            m.metadata.dst_node_id: m.values if isinstance(m, RequestMessage) else m.content[RECORD]
+            for m in messages
+        }
+        # All requests are about the same rounds. A segment starts from the models of the round
+        # before it.
+        request: Mapping[str, Any] = next(iter(requests.values()), {"round": 0})
+        roster.start_exchange(request["first"] - 1 if "first" in request else request["round"])
+        self.reports, self.reasons = {}, []
+        had_none = self.result.without_budget
+        self.result.traffic.bytes_through_server += sum(
+            m.nbytes if isinstance(m, RequestMessage) else content_bytes(m.content)
+            for m in messages
+        )
+        what, expected_s = self._describe_request(request)
+        waiting = WaitLog(expected_s)
+        why_silent = dict.fromkeys(requests, f"no reply within timeout={timeout_s:g} s")
+        pending = PendingMessages(roster.grid)
+        for message in pending.push(messages):
+            why_silent[message.metadata.dst_node_id] = _REFUSED
+        replies: list[Message] = []
+        give_up_at = math.inf
+        for fresh in pending.poll(timeout_s):
+            for reply in fresh:
+                self._process_reply(plan, reply)
+                replies.append(reply)
+                waiting.restart()
+            if not pending.messages:
+                break
+            silent = {roster.node_of(node_id) for node_id in pending.node_ids}
+            # Wait a little longer for nodes that others report dead: they may only be slow. A few
+            # nodes are not believed about most of the others, since one of them could lie.
+            is_minority = 2 * len(silent) <= len(requests)
+            is_hopeless = is_minority and silent <= roster.reported_dead().keys()
+            give_up_at = min(give_up_at, time.monotonic() + _GRACE_S) if is_hopeless else math.inf
+            if time.monotonic() >= give_up_at:
+                break
+            waiting.update(f"{what}: still waiting for {node_list(silent)}")
+        answered = {reply.metadata.src_node_id for reply in replies}
+        dead = roster.reported_dead()
+        for node_id in requests:
+            if node_id not in answered:
+                node = roster.node_of(node_id)
+                roster.mark_absent(node, dead.get(node, why_silent[node_id]))
+        roster.log_exchange()
+        if stopped := self.result.without_budget - had_none:
+            text = "%s: no more training, since another round would exceed max_epsilon=%s."
+            log(INFO, text, node_list(stopped), self.planner.settings.max_epsilon)
+        self.result.unreachable = roster.unreachable_pairs()
+        self.result.missing_models += roster.missing
+        # So that the last digits of a mean do not depend on who was faster.
+        return sorted(replies, key=lambda reply: roster.node_of(reply.metadata.src_node_id))
+
+    def _describe_request(self, request: Mapping[str, Any]) -> tuple[str, float]:
+        """Describe a request for the log, and estimate its seconds of training."""
+        first, last = int(request.get("first", 0)), int(request.get("last", 0))
+        if not first:
+            return f"evaluation after round {request.get('round', 0)}", 0.0
+        if first > last:
+            what = (
+                f"models after round {last}"
+                if "sketch" in request or "collect" in request
+                else "peers"
+            )
+            return what, 0.0
+        rounds = f"round {first}" if first == last else f"rounds {first} to {last}"
+        return rounds, (last - first + 1) * (self.scheduler.seconds_per_round or 0.0)
+
+    def _process_reply(self, plan: Plan, reply: Message) -> None:
+        requests = self.requests
+        node_id = reply.metadata.src_node_id
+        node = self.roster.node_of(node_id)
+        if node_id not in requests:
+            log(WARNING, "Ignored a reply from Flower node %d: it was asked nothing.", node_id)
+            return
+        evaluating = requests[node_id]["kind"] == EvaluationRequest.KIND
+        try:
+            if reply.has_error():
+                raise ModError(reason_of(reply.error))
+            self.result.traffic.bytes_through_server += content_bytes(reply.content)
+            request, signature = requests[node_id], self.planner.signature
+            reported = read_reply(node, reply.content, plan.num_nodes, request, signature)
+        except GossipError as error:
+            self._failed(node, reply, str(error), evaluating=evaluating)
+            return
+        report, self.reports[node] = reported.report, reported
+        if reported.privacy:
+            add_spent(self.result.privacy, node, reported.privacy, self.planner.resumed)
+        # A missing model is reported more than once: a holder's readers pass on which models it was
+        # missing, sometimes several segments later.
+        fresh = [one for one in dict.fromkeys(reported.missing) if one not in self.known_missing]
+        self.known_missing.update(fresh)
+        self.roster.add_report(node, fresh, reported.probed)
+        self.result.stale_models += reported.stale
+        self.per_node.add_report(node, report)
+        if self.planner.settings.rehearsal:
+            self.measured.setdefault(node, []).append(reported.measured)
+        self.result.traffic.bytes_between_clients += report.bytes_fetched
+        self.result.traffic.bytes_relayed += report.bytes_relayed
+        if report.clipped:
+            # A node can only speak of the models that it has read. In Gossip, slots are nodes.
+            rounds = (round - 1 for round in report.rounds if round > 1)
+            read = Counter(one.node for round in rounds for one in plan.row(node, round))
+            self.result.clipped += Counter(report.clipped) & read
+        if report.evaluation_failure:
+            traceback = "" if report.failure else report.traceback
+            self._failed(node, reply, report.evaluation_failure, traceback, evaluating=True)
+        if report.failure:
+            self._failed(node, reply, report.failure, report.traceback, evaluating)
+
+    def _failed(
+        self, node: int, reply: Message, reason: str, traceback: str = "", evaluating: bool = False
+    ) -> None:
+        """Record a failure; a node that only failed to evaluate stays live, as in FedAvg.
+
+        The node wrote the reason, so it is cut to one printable line.
+        """
+        reason = brief(" ".join(reason.split()), _MAX_REASON)
+        self.reasons.append(reason)
+        away = reply.has_error() and reply.error.code in AWAY
+        if evaluating and lacks_evaluate(reason):
+            self.roster.evaluating.discard(node)
+            return  # logged once for all nodes, after the evaluation
+        reason = why_unsupported(reason) or reason
+        if evaluating and not away:
+            self.roster.record_failure(node, reason, traceback)
+        else:
+            self.roster.mark_absent(node, reason, traceback)
+
+    def segment_s(self, last: int) -> float:
+        """Return the wall time of the segment's rounds, in seconds.
+
+        This is the shortest time among the nodes that trained the last round, the time of the node
+        that started last. The others first waited for its process to start, which does not count
+        as time for rounds.
+        """
+        reported = self.reports.values()
+        to_the_end = [one.report.seconds for one in reported if one.report.rounds[-1:] == [last]]
+        return min(to_the_end, default=max((one.report.seconds for one in reported), default=0.0))
+
+    def metrics_by_round(
+        self, replies: Iterable[Message], evaluating: bool = False
+    ) -> dict[int, dict[int, RecordDict]]:
+        """Return round -> node -> metrics of the training or evaluation, in the nodes' order.
+
+        Nodes with invalid metrics are left out, and the failure is recorded.
+        """
+        found: dict[int, dict[int, RecordDict]] = {}
+        for reply in replies:
+            node = self.roster.node_of(reply.metadata.src_node_id)
+            if node not in self.reports or reply.has_error():
+                continue
+            report = self.reports[node].report
+            record = reply.content.get(EVALUATION_RECORD if evaluating else "metrics")
+            stacked = record if isinstance(record, MetricRecord) else MetricRecord()
+            rounds, odd = report.rounds, report.odd_metrics
+            if evaluating:
+                rounds, odd = report.evaluated, report.odd_evaluations
+            try:
+                by_round = per_round(rounds, stacked, odd)
+            except PlanError as error:
+                self.roster.record_failure(node, f"metrics of node {node}: {error}")
+                continue
+            for round, metrics in by_round.items():
+                found.setdefault(round, {})[node] = metrics
+        return {t: dict(sorted(found[t].items())) for t in sorted(found)}
