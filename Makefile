@@ -51,7 +51,7 @@ help:
 	@echo "make reproduce    repeat the experiments of both papers; figures in runs/"
 	@echo "make docs         build the documentation in site/"
 	@echo "make release      build and check the files for PyPI in dist/; uploads nothing"
-	@echo "make clean        remove all build results (make distclean: also .venv)"
+	@echo "make clean        remove build results, but not runs/ (make distclean: also .venv)"
 
 demo: $(STAMP)
 	@$(BIN)/python examples/demo.py $(ARGS)
@@ -162,7 +162,7 @@ $(STAMP): pyproject.toml constraints.txt
 	@touch $@
 
 clean:
-	rm -rf build dist runs site *.egg-info .mypy_cache .pytest_cache .ruff_cache .hypothesis
+	rm -rf build dist site *.egg-info .mypy_cache .pytest_cache .ruff_cache .hypothesis
 	find . -name __pycache__ -not -path './.venv/*' -prune -exec rm -rf {} +
 
 distclean: clean

@@ -26,7 +26,7 @@ from ..server_free.errors import ModError, PeerError
 from ..server_free.files import to_json
 from ..server_free.flower_internals import Mod, from_record, to_record
 from ..server_free.messages import BUDGET_RECORD, LOCAL_DP, OPACUS, Mechanism, PrivacySpent
-from ..server_free.migrations import PRIVACY_COUNT
+from ..server_free.migrations.formats import PRIVACY_COUNT
 from ..server_free.models import metadata_of, with_metadata
 from ..server_free.peers.client.connect import PeerClient
 from ..server_free.peers.types import FetchTimeouts, Missing, ModelId

@@ -19,7 +19,7 @@ import msgspec
 
 from .errors import WireError
 from .files import to_json
-from .migrations import MODEL_FILE
+from .migrations.formats import MODEL_FILE
 from .models import TensorSpec
 from .serialization import Chunk, EncodedModel, check_specs, crc32
 

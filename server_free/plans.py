@@ -23,7 +23,7 @@ from . import topologies
 from .algorithms import DSGD, Algorithm, get_algorithm, name_of, options_of
 from .errors import PlanError
 from .files import to_json
-from .migrations import PLAN
+from .migrations.formats import PLAN
 from .schedules import AllActive, Schedule, Teleport
 from .topologies import Topology
 from .validation import check_int

@@ -46,7 +46,7 @@ from ..server_free.messages import (
     StaleModel,
     plugin_version,
 )
-from ..server_free.migrations import CHECKPOINT
+from ..server_free.migrations.formats import CHECKPOINT
 from ..server_free.model_files import read_model, to_parts
 from ..server_free.models import Model, check_signature, signature
 from ..server_free.peers.client.connect import describe

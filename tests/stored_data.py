@@ -200,7 +200,8 @@ def write_samples():
 
 def numbers():
     """Return the numbers of all formats and protocols, with their fields or a digest of them."""
-    from flwr_gossip.server_free import messages, migrations
+    from flwr_gossip.server_free import messages
+    from flwr_gossip.server_free.migrations import formats
     from flwr_gossip.server_free.peers import peer_pb2, types
     from flwr_gossip.server_free.runs.rows import Row
     from flwr_gossip.strategies.checkpoints import RunHead, SavedSegment
@@ -226,9 +227,9 @@ def numbers():
         return " ".join(sorted({name for one in structs for name in one.__struct_fields__}))
 
     fields = declared(messages)
-    formats = [one for one in vars(migrations).values() if isinstance(one, migrations.Format)]
+    known = [one for one in vars(formats).values() if isinstance(one, formats.Format)]
     return {
-        "formats": {one.name: one.number for one in formats},
+        "formats": {one.name: one.number for one in known},
         # The samples lack the fields of the options that they do not use.
         "fields": {"checkpoint": names(RunHead, SavedSegment), "run folder": names(*get_args(Row))},
         "protocols": {

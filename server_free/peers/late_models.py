@@ -32,7 +32,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from ..errors import PeerError, one_line
 from ..files import to_json, write_whole
-from ..migrations import AWAITED_MODEL
+from ..migrations.formats import AWAITED_MODEL
 from ..models import Model, content_digest, metadata_of, short
 from ..runs.saved_models import ModelInfo, save_model
 from .client.connect import connect

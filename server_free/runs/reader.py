@@ -22,7 +22,7 @@ from ..compat.runs import OldRun, OldRunConfig, old_run_fields
 from ..errors import RunError
 from ..files import to_json
 from ..messages import MissingModel
-from ..migrations import RUN_CONFIG, RUN_ROWS
+from ..migrations.formats import RUN_CONFIG, RUN_ROWS
 from ..plans import Plan
 from .rows import (
     CrossSiteRow,

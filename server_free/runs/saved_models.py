@@ -17,7 +17,7 @@ import numpy as np
 from ..errors import RunError
 from ..files import write_whole
 from ..logs import log
-from ..migrations import SAVED_MODEL
+from ..migrations.formats import SAVED_MODEL
 from ..models import Model
 from .reader import MODEL
 

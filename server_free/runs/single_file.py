@@ -14,7 +14,7 @@ import msgspec
 from ..errors import PlanError, RunError
 from ..files import read_text
 from ..messages import Count
-from ..migrations import RUN_ROWS
+from ..migrations.formats import RUN_ROWS
 from .reader import Run, RunConfig, parse_rows, sorted_rows
 from .rows import SegmentRow
 

@@ -17,7 +17,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from ..errors import PlanError
 from ..files import read_text
-from ..migrations import TOPOLOGY
+from ..migrations.formats import TOPOLOGY
 from .base import Topology, Weights, check_num_nodes, check_sums, undirected
 
 if TYPE_CHECKING:

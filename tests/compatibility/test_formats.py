@@ -16,7 +16,7 @@ from safetensors.numpy import save_file
 
 import flwr_gossip
 from apps import play
-from flwr_gossip.server_free import messages, migrations, model_files, simulation, topologies
+from flwr_gossip.server_free import messages, model_files, simulation, topologies
 from flwr_gossip.server_free.errors import (
     CheckpointError,
     NoNodesLeft,
@@ -26,6 +26,7 @@ from flwr_gossip.server_free.errors import (
     RosterError,
     RunError,
 )
+from flwr_gossip.server_free.migrations import formats
 from flwr_gossip.server_free.peers.late_models import AwaitedModel
 from flwr_gossip.server_free.peers.server import host
 from flwr_gossip.server_free.runs import read_run
@@ -113,8 +114,8 @@ def test_each_change_has_a_new_number_and_a_migration(earlier, later, tmp_path):
     for found, about in ((before, old), (after, new)):
         for name, fields in about.get("fields", {}).items():
             found[name].update(fields.split())
-    for one in vars(migrations).values():
-        if isinstance(one, migrations.Format) and one.name in old["formats"]:
+    for one in vars(formats).values():
+        if isinstance(one, formats.Format) and one.name in old["formats"]:
             number = old["formats"][one.name]
             if number == new["formats"][one.name]:  # readers ignore fields that they do not know
                 assert before[one.name] <= after[one.name], WHAT_TO_DO
@@ -124,8 +125,8 @@ def test_each_change_has_a_new_number_and_a_migration(earlier, later, tmp_path):
 
 def test_the_manual_lists_the_formats():
     page = (ROOT / "docs/upgrade.md").read_text().replace("| |", "|  |")
-    for one in vars(migrations).values():
-        if isinstance(one, migrations.Format):
+    for one in vars(formats).values():
+        if isinstance(one, formats.Format):
             assert f"| {one.name} | {one.number} | {', '.join(map(str, one.steps))} |" in page
 
 

@@ -37,7 +37,7 @@ from ...files import (
     write_whole,
 )
 from ...logs import RateLimitedLog
-from ...migrations import STORE
+from ...migrations.formats import STORE
 from ...model_files import read_model, to_parts
 from ..types import INITIAL, KEY_BYTES, ModelId
 from .training import StoredModel, TrainingState

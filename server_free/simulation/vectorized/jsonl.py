@@ -10,7 +10,7 @@ from pathlib import Path
 
 from ...errors import PlanError
 from ...files import FOR_ALL, write_whole
-from ...migrations import HISTORY
+from ...migrations.formats import HISTORY
 
 Record = dict[str, float]
 """The measurements of one round: name -> value."""

@@ -1,0 +1,112 @@
+"""The formats of all stored data, and their upgrades from earlier releases.
+
+Only this package knows old formats. A reader passes what it has found to :meth:`Format.upgrade`,
+and gets it back in the current format. That happens in memory, so old data also open on a full or
+read-only disk, and a crash cannot harm them. Each file has its own number. A run that goes on with
+old data can therefore replace one file after another, each of them atomically.
+
+To change a format, raise its number here and add a step from the former number. CONTRIBUTING.md has
+the rest.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any, TypeVar
+
+from ..errors import CheckpointError, GossipError, PeerError, PlanError, RunError
+from ..logs import brief
+from ..messages import plugin_version
+from . import checkpoints, fields, run_folders, stores
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class Format:
+    """A kind of stored data.
+
+    Parameters
+    ----------
+    name : str
+        Its name in messages.
+    number : int
+        The format that this release writes.
+    error : type
+        The exception for data that cannot be upgraded.
+    steps : mapping of int to callable
+        Old number -> the function that converts it to the next number here, or to the current one.
+        Numbers that no release wrote are left out.
+    unnumbered : callable, optional
+        Returns the number of content that states none. By default, such content is refused.
+    """
+
+    name: str
+    number: int
+    error: type[GossipError]
+    steps: Mapping[int, Callable[[Any], Any]] = field(default_factory=dict)
+    unnumbered: Callable[[Any], int] | None = None
+
+    def check(self, stated: object, where: object, version: object = "") -> int:
+        """Return the ``stated`` number; raise ``error`` if this release cannot read that format.
+
+        ``where`` names the data, and ``version`` the release that wrote them, if it is known.
+        """
+        text = brief(str(stated), 18)
+        number = int(text) if text.isdecimal() else -1
+        if number == self.number or number in self.steps:
+            return number
+        if number > self.number:
+            writer = f" ({brief(str(version), 40)})" if version else ""
+            raise self.error(
+                f"{where} was written by a newer release of flwr-gossip{writer}: it has "
+                f"{self.name} format {number}, and version {plugin_version()} reads up to "
+                f"{self.number}. Upgrade flwr-gossip on this machine."
+            )
+        raise self.error(
+            f"{where} has {self.name} format {text}, which no release of flwr-gossip writes. "
+            "Restore it from a copy, or open it with the program that wrote it."
+        )
+
+    def upgrade(self, content: T, stated: object, where: object, version: object = "") -> T:
+        """Return ``content`` in the current format; ``stated`` is its number, None if it has none.
+
+        Raises ``error`` as :meth:`check` does, and if old content is damaged.
+        """
+        if stated is None and self.unnumbered:
+            stated = self.unnumbered(content)
+        found = self.check(stated, where, version)
+        try:
+            for number in sorted(self.steps):
+                if number >= found:
+                    content = self.steps[number](content)
+        except (LookupError, TypeError, ValueError, AttributeError, RecursionError) as error:
+            reason = f"it has no {error}" if isinstance(error, KeyError) else str(error)
+            raise self.error(f"{where} is damaged: {brief(reason, 200)}.") from None
+        return content
+
+
+def _first(content: object) -> int:
+    return 1
+
+
+RUN_CONFIG = Format("run folder", 2, RunError, {1: run_folders.config_1_to_2})
+RUN_ROWS = Format("run folder", RUN_CONFIG.number, RunError, {1: run_folders.rows_1_to_2}, _first)
+SAVED_MODEL = Format(
+    "saved model", 1, RunError, {0: run_folders.model_0_to_1}, run_folders.model_number
+)
+CHECKPOINT = Format(
+    "checkpoint", 4, CheckpointError, {1: checkpoints.journal_1_to_3, 3: checkpoints.journal_3_to_4}
+)
+MODEL_FILE = Format("model file", 3, PeerError, {1: stores.model_1_to_3})
+STORE = Format(
+    "store", 3, PeerError, {1: stores.record_1_to_2, 2: stores.record_2_to_3}, stores.record_number
+)
+AWAITED_MODEL = Format("awaited model", 2, PeerError, {1: stores.awaited_1_to_2}, _first)
+PRIVACY_COUNT = Format("privacy count", 1, PeerError, unnumbered=_first)
+# These three state their number only from format 2 on. In a history it would be a new column for
+# users' own programs, and checkpoints identify a topology by the digest of its bytes.
+HISTORY = Format("history", 1, PlanError, unnumbered=_first)
+PLAN = Format("plan", 1, PlanError, {0: fields.plan_0_to_1}, fields.plan_number)
+TOPOLOGY = Format("topology", 1, PlanError, unnumbered=_first)
