@@ -49,7 +49,8 @@ def test_a_client_that_hangs_is_named(
 ) -> None:
     app = quadratic_app(before_train=slow(1, caplog, text))
     strategy = Gossip("alone", rounds_per_message=1, fraction_evaluate=0.0)
-    result = play(strategy, app, 3, 2, grid={"max_workers": workers})
+    # Not the last round, in which the node that computes the mean would wait too.
+    result = play(strategy, app, 3, 3, grid={"max_workers": workers})
     assert not result.failures
 
 
