@@ -47,6 +47,16 @@ LONGEST_FIRST = (
 )
 """The slowest files. If they started last, they would run alone at the end."""
 
+LANES = {
+    **dict.fromkeys(
+        ["test_secure_deployment", "test_machines", "test_formulas", "test_dependencies"],
+        "supernodes",
+    ),
+    **dict.fromkeys(["test_deployment", "test_sharded"], "simulation"),
+}
+"""Files whose integration tests run one after another. The servers of Flower and Ray poll all the
+time, so if many of them slow each other down, they also use more processor time."""
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
@@ -102,7 +112,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     items.sort(key=lambda item: rank.get(item.path, len(rank)))
     for item in items:
         # A group runs in one worker, so its fixtures are set up once.
-        group = "simulation" if "simulation" in item.fixturenames else item.nodeid.split("::")[0]
+        group = item.nodeid.split("::")[0]
+        if "simulation" in item.fixturenames:
+            group = "simulation"
+        elif item.get_closest_marker("integration"):
+            group = LANES.get(item.path.stem, group)
         item.add_marker(pytest.mark.xdist_group(group))
 
 

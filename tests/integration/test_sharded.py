@@ -28,7 +28,7 @@ from flwr_gossip.server_free.simulation import InProcessGrid, ShardedGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
 from flwr_gossip.strategies.strategy import Decentralized
 from machines import Machine, machines, why_not
-from reference import dense
+from reference import Train, Vector, dense
 from source_tree import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.integration, pytest.mark.timeout(900)]
@@ -70,22 +70,26 @@ def _ray() -> Iterator[None]:
     ray.shutdown()
 
 
-@pytest.mark.parametrize("name", STRATEGIES)
-def test_the_numbers_are_those_of_a_single_process(name: str) -> None:
-    results = [
-        play(STRATEGIES[name](), quadratic_app(), NODES, ROUNDS, initial("float64"), **kind)
-        for kind in ({}, {"grid_type": ShardedGrid, "grid": {"shards": 2}})
-    ]
-    one, sharded = results
-    np.testing.assert_array_equal(to_vector(sharded.arrays), to_vector(one.arrays))
-    assert sharded.evaluate_metrics_clientapp == one.evaluate_metrics_clientapp
-    assert sharded.train_metrics_clientapp == one.train_metrics_clientapp
-    assert sharded.consensus_distance == one.consensus_distance
-    assert not sharded.missing_models and not sharded.failures
+class TestOneGrid:
+    """Its shards take long to start, and must end before other tests need their cores."""
 
+    @pytest.fixture(scope="class")
+    @classmethod
+    def grid(cls) -> Iterator[ShardedGrid]:
+        with ShardedGrid(quadratic_app(), NODES, shards=2) as grid:
+            yield grid
 
-def test_a_grid_can_train_several_times() -> None:
-    with ShardedGrid(quadratic_app(), NODES, shards=2) as grid:
+    @pytest.mark.parametrize("name", STRATEGIES)
+    def test_the_numbers_are_those_of_a_single_process(self, name: str, grid: ShardedGrid) -> None:
+        one = play(STRATEGIES[name](), quadratic_app(), NODES, ROUNDS, initial("float64"))
+        sharded = STRATEGIES[name]().start(grid, initial("float64"), ROUNDS)
+        np.testing.assert_array_equal(to_vector(sharded.arrays), to_vector(one.arrays))
+        assert sharded.evaluate_metrics_clientapp == one.evaluate_metrics_clientapp
+        assert sharded.train_metrics_clientapp == one.train_metrics_clientapp
+        assert sharded.consensus_distance == one.consensus_distance
+        assert not sharded.missing_models and not sharded.failures
+
+    def test_a_grid_can_train_several_times(self, grid: ShardedGrid) -> None:
         for rounds in (ROUNDS, 3):
             result = Gossip("ring").start(grid, initial("float64"), rounds)
             assert not result.missing_models
@@ -97,17 +101,26 @@ def test_a_shard_that_dies_is_started_again() -> None:
 
     with ShardedGrid(quadratic_app(), NODES, shards=2) as grid:
 
-        def on_round(round: int, result: GossipResult) -> None:
+        def should_stop(round: int, result: GossipResult) -> bool:
             if round == 3:
                 ray.kill(grid._workers[1].actor)
-            time.sleep(0.03)  # else the run would be over before the new process has started
+            if started := grid._workers[1].started:
+                ray.get(started, timeout=600)  # else the run might end before the new process is up
+            return False
 
         strategy = Gossip("ring", evaluate_every=1)
-        result = strategy.start(grid, initial("float64"), 200, on_round=on_round)
+        result = strategy.start(grid, initial("float64"), 12, should_stop=should_stop)
     assert result.failures.keys() == set(range(4, NODES))
     assert {reasons[0] for reasons in result.failures.values()} == {"its shard has died"}
     assert result.plan is not None and len(result.plan.live[-1][1]) == NODES  # all are back
-    check_reference(result, 200)
+    back = result.plan.live[-1][0]
+
+    def train(z: Vector, node: int, round: int) -> Vector:
+        # These have lost their own models with the shard, and none of their neighbours was live.
+        from_scratch = round == back and node in (5, 6, 7)
+        return local_update(to_vector(initial("float64")) if from_scratch else z, node, round)
+
+    check_reference(result, 12, train)
 
 
 def test_the_sweep_in_the_documentation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -129,11 +142,11 @@ def test_more_shards_than_cores_are_refused() -> None:
         ShardedGrid(quadratic_app(), NODES, shards=3)
 
 
-def check_reference(result: GossipResult, rounds: int) -> None:
+def check_reference(result: GossipResult, rounds: int, train: Train = local_update) -> None:
     """Compare the final model with the dense reference, with the same models missing."""
     assert result.plan is not None
     missing = {(one.reader_slot, one.round, one.slot) for one in result.missing_models}
-    models = dense(result.plan, to_vector(initial("float64")), local_update, rounds, missing)
+    models = dense(result.plan, to_vector(initial("float64")), train, rounds, missing)
     mean = models[list(result.served_slots)].mean(axis=0)
     np.testing.assert_allclose(to_vector(result.arrays), mean, rtol=1e-10, atol=1e-12)
 
