@@ -193,7 +193,9 @@ class Tail:
         first, self.lines = self.lines + 1, self.lines + len(whole)
         if not whole:
             return []
-        return parse_rows(RUN_ROWS.upgrade(whole, self._format(), self.path), self.path, first)
+        whole = RUN_ROWS.upgrade(whole, self._format(), self.path)
+        rows = (parse_row(one, f"{self.path} line {n}") for n, one in enumerate(whole, first))
+        return [row for row in rows if row is not None]
 
     def _format(self) -> object:
         """Return the format that the configuration beside the file states, None without one."""
@@ -201,12 +203,6 @@ class Tail:
             if self.path.name == METRICS:
                 return json.loads(self.path.with_name(CONFIG).read_bytes())["format"]
         return None
-
-
-def parse_rows(lines: Iterable[bytes], path: Path, first: int = 1) -> list[Row]:
-    """Return the rows of known kinds in the lines of a file, which begin with line ``first``."""
-    rows = (parse_row(line, f"{path} line {number}") for number, line in enumerate(lines, first))
-    return [row for row in rows if row is not None]
 
 
 def read_config(folder: Path) -> RunConfig:

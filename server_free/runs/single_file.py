@@ -6,6 +6,7 @@ An optional first row of kind "config" describes the run. The others are those o
 from __future__ import annotations
 
 from dataclasses import replace
+from logging import WARNING
 from pathlib import Path
 from typing import Any
 
@@ -13,10 +14,11 @@ import msgspec
 
 from ..errors import PlanError, RunError
 from ..files import read_text
+from ..logs import listed, log
 from ..messages import Count
 from ..migrations.formats import RUN_ROWS
-from .reader import Run, RunConfig, parse_rows, sorted_rows
-from .rows import SegmentRow
+from .reader import Run, RunConfig, sorted_rows
+from .rows import SegmentRow, parse_row
 
 _MAX_BYTES = 1 << 30
 
@@ -45,13 +47,23 @@ def read_single_file(path: Path) -> Run:
         raise RunError(str(error)) from None
     except (msgspec.MsgspecError, RecursionError):
         first = {}  # a row with NaN, or a mistake that is reported with the other rows
+    has_description = first.get("kind") == "config"
     try:
-        given = msgspec.convert(first if first.get("kind") == "config" else {}, _Description)
+        given = msgspec.convert(first if has_description else {}, _Description)
     except msgspec.ValidationError as error:
         raise RunError(f'{path} has an invalid row of kind "config": {error}.') from None
-    # Empty lines become rows of no kind, so that errors have the right line numbers.
-    lines = [line.strip() or b'{"kind": ""}' for line in lines]
-    rows = parse_rows(RUN_ROWS.upgrade(lines, given.format, path, given.version), path)
+    rows = []
+    skipped = []
+    for number, line in enumerate(RUN_ROWS.upgrade(lines, given.format, path, given.version), 1):
+        if not line.strip():
+            continue
+        if row := parse_row(line, f"{path} line {number}"):
+            rows.append(row)
+        else:
+            skipped.append(str(number))
+    if unknown := skipped[1:] if has_description else skipped:
+        text = '%s: skipped line %s, whose "kind" is unknown; for metrics, write "evaluation".'
+        log(WARNING, text, path, listed(unknown))
     if not rows:
         raise RunError(f'{path} has no metrics: write a row of kind "evaluation" for each round.')
     strategy = given.strategy or "FedAvg"

@@ -26,6 +26,12 @@ def test_all_evaluations_are_read_with_their_costs(text, tmp_path):
     assert (reading.name, found) == ("FedProx", [(1, 4, 800, 3.0), (3, 12, 2400, 1.5)])
 
 
+def test_a_misspelt_kind_is_not_skipped_in_silence(tmp_path, caplog):
+    (tmp_path / "a.jsonl").write_text(TEXT.replace("evaluation", "Evaluation", 1))
+    read_all([tmp_path / "a.jsonl"])
+    assert 'skipped line 2, whose "kind" is unknown' in caplog.text
+
+
 def test_the_description_may_be_left_out(tmp_path):
     files = [tmp_path / "a.jsonl", tmp_path / "b.jsonl"]
     files[0].write_text(TEXT)
