@@ -21,3 +21,11 @@ if of_flower or "/ray/" in sys.argv[0]:
 if program == "flwr-clientapp":
     # Its package also imports the SuperNode's command, and with it a database that no client uses.
     sys.modules["flwr.supernode.cli.flower_supernode"] = SimpleNamespace(flower_supernode=None)
+
+installs_packages = os.environ.get("FLWR_DISABLE_RUNTIME_DEPENDENCY_INSTALLATION") == "0"
+if program == "flwr-simulation" and installs_packages:
+    import flwr.supercore.exit.exit
+
+    # Flower has five seconds to delete the run's packages and then report the result. On a busy
+    # machine that is too short, and a finished run counts as failed for lack of a heartbeat.
+    flwr.supercore.exit.exit.FORCE_EXIT_TIMEOUT_SECONDS = 120
