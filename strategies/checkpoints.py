@@ -7,8 +7,8 @@ models of the nodes, in ``peer``.
 
 The training itself continues from the nodes' own models. In a deployment their peers keep these.
 
-A resume writes nothing until its settings and nodes are accepted. It then records its number, and
-everything else stays until its first segment is saved.
+A resume writes nothing until its settings and nodes are accepted. It then records its number. The
+checkpoint's round and its models stay until the first new segment is saved.
 """
 
 from __future__ import annotations

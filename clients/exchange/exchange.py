@@ -13,7 +13,7 @@ from ...server_free.plans import VACANT, Plan
 from .all_reduce import AllReduce
 from .averaging import Averaging, Mixed
 from .fetcher import Fetcher, Latest, initial_arrays
-from .mean import MeanModel
+from .mean import MeanExchange
 from .validator import ModelValidator, with_note
 from .whole_models import WholeModels
 
@@ -60,7 +60,7 @@ class Exchange:
         self._whole = WholeModels(self._fetcher)
         self._in_parts = AllReduce(self._fetcher, self._whole)
         self.link = link
-        self.mean = MeanModel(self._fetcher)
+        self.mean = MeanExchange(self._fetcher)
 
     @property
     def missing(self) -> list[MissingModel]:

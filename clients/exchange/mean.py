@@ -20,7 +20,7 @@ MEAN = -1
 
 
 @dataclass(frozen=True, slots=True)
-class MeanModel:
+class MeanExchange:
     """A node's share in computing the mean model, and in passing it on."""
 
     fetcher: Fetcher

@@ -24,7 +24,7 @@ from typer.testing import CliRunner
 from apps import initial, local_update, play, quadratic_app, to_vector
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.clients.cli.app import app as cli
-from flwr_gossip.clients.exchange.mean import MeanModel
+from flwr_gossip.clients.exchange.mean import MeanExchange
 from flwr_gossip.server_free.models import Model, content_digest
 from flwr_gossip.server_free.peers import late_models
 from flwr_gossip.server_free.peers.server.host import PeerHost
@@ -194,12 +194,12 @@ def test_all_live_nodes_save_the_mean_after_failures(
 def test_a_node_cannot_pass_on_another_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    offer = MeanModel.offer_final
+    offer = MeanExchange.offer_final
 
-    def lie(self: MeanModel, model: Model, about: Mapping[str, str]) -> None:
+    def lie(self: MeanExchange, model: Model, about: Mapping[str, str]) -> None:
         offer(self, {name: array + 1 for name, array in model.items()}, about)
 
-    monkeypatch.setattr(MeanModel, "offer_final", lie)
+    monkeypatch.setattr(MeanExchange, "offer_final", lie)
     result = deployed(Gossip("ring"), tmp_path)
     assert [info.digest for _, info in saved(tmp_path).values()] == [result.digest] * 5
     assert "no mean model from node 1: its digest is not" in caplog.text

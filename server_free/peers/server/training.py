@@ -166,7 +166,6 @@ class TrainingState:
                 f"{self.checkpoint} or further. Resume from the newest copy of the checkpoint"
             )
         self.key, self.finished, self.resumed, self.run_no = key, False, resumed, run_no
-        self.checkpoint = min(self.checkpoint, resumed)
         dropped = [
             id
             for id in self.ids()
