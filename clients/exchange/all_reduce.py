@@ -39,6 +39,20 @@ _MOST_TIES = 256  # keeps the metadata small; further ties hold only up to round
 Ties = set[tuple[str, str]]
 
 
+@dataclass(frozen=True, slots=True)
+class _Reduced:
+    """The ``average`` of one part over the models that arrived; the others are ``absent``.
+
+    ``rounded`` are the names of the tensors that any of their holders has compressed, and ``ties``
+    those that all of them have.
+    """
+
+    average: Model
+    absent: NotArrived
+    rounded: set[str]
+    ties: Ties
+
+
 @dataclass(slots=True)
 class AllReduce:
     """An :class:`.Averaging` in parts, which falls back on ``whole`` if the parts disagree."""
@@ -91,12 +105,13 @@ class AllReduce:
     def _in_parts(self, slot: int, round: int) -> dict[str, np.ndarray] | None:
         """Return the mixed model if the group can average in parts, else None."""
         fetcher = self.fetcher
-        part, absent, ties = self._reduce(slot, round)
+        reduced = self._reduce(slot, round)
+        absent = reduced.absent
         fetcher.report_dead_nodes(absent)
-        average = self._gather(slot, round, part, absent)
+        average = self._gather(slot, round, reduced.average, absent)
         if average is None:
             return None
-        for name, other in sorted(ties):
+        for name, other in sorted(reduced.ties):
             average[name] = average[other].copy()
         if not absent:
             return average
@@ -121,14 +136,14 @@ class AllReduce:
         """
         return ModelId(round + 1, 0, node, Kind.AVERAGE)
 
-    def _reduce(self, slot: int, round: int) -> tuple[Model, NotArrived, Ties]:
+    def _reduce(self, slot: int, round: int) -> _Reduced:
         """Average the part of ``slot`` for the whole group, and publish the result.
 
-        Returns the average as all nodes see it, with the own bool and integer tensors, the
-        models that did not arrive, and the arrays that are tied in all others.
+        Returns the average as all nodes see it, with the own bool and integer tensors.
         """
         fetcher = self.fetcher
-        average, absent, rounded, ties = self._reduced(slot, round, slot)
+        reduced = self._reduced(slot, round, slot)
+        average, rounded = reduced.average, reduced.rounded
         floats = {name: array for name, array in average.items() if array.dtype.kind in "fc"}
         # An algorithm with state would keep this error, which the other nodes cannot know.
         exact = frozenset(floats if fetcher.plan.algorithm.own else floats.keys() - rounded)
@@ -142,10 +157,10 @@ class AllReduce:
         others = readers - {fetcher.node, VACANT}
         fetcher.link.publish(
             self._average_id(round, fetcher.node),
-            with_metadata(message, **{ABSENT: _slots(absent)}),
+            with_metadata(message, **{ABSENT: _slots(reduced.absent)}),
             others,
         )
-        return {**average, **seen}, absent, ties
+        return replace(reduced, average={**average, **seen})
 
     def _gather(
         self, slot: int, round: int, own: Model, absent: NotArrived
@@ -176,20 +191,14 @@ class AllReduce:
             fetcher.parts.surplus[id.node] += 1
             left.remove(other)
         for other in left:
-            part, also_absent, *_ = self._reduced(slot, round, other)
-            if _slots(also_absent) != _slots(absent):
+            reduced = self._reduced(slot, round, other)
+            if _slots(reduced.absent) != _slots(absent):
                 return None
-            fetcher.parts.part(round, other).write(part, average)
+            fetcher.parts.part(round, other).write(reduced.average, average)
         return average
 
-    def _reduced(
-        self, slot: int, round: int, part_slot: int
-    ) -> tuple[Model, NotArrived, set[str], Ties]:
-        """Return the average of one part over the models that arrived, and those that did not.
-
-        Also returns the names of the tensors that any of their holders has compressed, and the
-        ties that all of them have.
-        """
+    def _reduced(self, slot: int, round: int, part_slot: int) -> _Reduced:
+        """Fetch one part of all models that ``slot`` mixes, and average it."""
         fetcher = self.fetcher
         sources, absent = in_turn(fetcher.plan.row(slot, round), part_slot), NotArrived()
         wanted = [ModelId(round, part_slot, source.node, Kind.PART) for source in sources]
@@ -210,12 +219,8 @@ class AllReduce:
                     rounded |= rounded_names(answer)
                     notes.add(metadata_of(answer).get(TIED, ""))
                 counters |= {name: one for name, one in part.items() if one.dtype.kind in "biu"}
-        return (
-            counters | mixture.finish(),
-            absent,
-            rounded,
-            _ties(notes, fetcher.validator.signature),
-        )
+        ties = _ties(notes, fetcher.validator.signature)
+        return _Reduced(counters | mixture.finish(), absent, rounded, ties)
 
 
 def _ties(notes: set[str], signature: Signature) -> Ties:
