@@ -262,7 +262,7 @@ class OneShard(InProcessGrid):
 
 
 def test_a_sharded_grid_refuses_a_checkpoint_except_in_a_rehearsal(tmp_path: Path) -> None:
-    with pytest.raises(PlanError, match="a ShardedGrid writes no checkpoints"):
+    with pytest.raises(PlanError, match="a simulation on Ray writes no checkpoints"):
         play(Gossip(checkpoint=tmp_path), quadratic_app(), NODES, 2, grid_type=OneShard)
     strategy = Gossip(checkpoint=tmp_path, rehearsal=True)
     assert play(strategy, quadratic_app(), NODES, 2, grid_type=OneShard).forecast
