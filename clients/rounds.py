@@ -104,7 +104,7 @@ class _Runner:
     ServerApp, if it asked for one. ``mixing`` is the traffic without that for the mean model.
     ``unevaluated`` is the mixed model of the current round, if its evaluation was postponed.
     ``added`` are further records for the train function, from the user's ``configure_train``.
-    ``backoff`` has the failures in a row within this segment.
+    ``backoff`` has the failures in a row within this segment, which the ServerApp cannot know yet.
     """
 
     request: SegmentRequest
@@ -237,6 +237,7 @@ class _Runner:
             trained, metrics = self._call_train(session, budget, untrained[0])
         except Exception as error:
             self._add_failure(round, error)
+            self.backoff.add_failure(session.plan, round)
             return _half_step(algorithm, *untrained, kept)
         self.backoff = Backoff()
         unchanged.clear()
@@ -256,6 +257,7 @@ class _Runner:
         if reply.has_error():
             raise ModError(reply.error.reason or f"error code {reply.error.code}")
         trained, beside = self.adapter.arrays(reply.content, given)
+        self.report.travelled = sorted({*self.report.travelled, *beside})
         metrics = self.adapter.metrics(reply.content)
         if self.request.run.wants_train_records and (
             records := records_in(self.adapter, reply, without=reply.content.keys())
@@ -279,7 +281,6 @@ class _Runner:
             self.report.traceback = traceback
         self.report.failed_rounds[round] = reason or type(error).__name__
         self.report.is_invalid = isinstance(error, ModelError)
-        self.backoff.add_failure(round)
 
     def _measure(self, round: int, algorithm: Algorithm, state: State) -> None:
         """Sketch and evaluate the mixed model of ``round``, if the ServerApp asks for it."""

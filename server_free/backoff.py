@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from .plans import VACANT, Plan
+
 PATIENCE = 5
 """Failures in a row after which a node pauses. Until then it tries every round, as with FedAvg."""
 
@@ -12,7 +14,7 @@ PATIENCE = 5
 class Backoff:
     """The failures of a node since its last successful training.
 
-    Each pause has as many rounds as have passed since the first of them, so the pauses double.
+    Each pause has half as many rounds as have passed since the first of them.
 
     Attributes
     ----------
@@ -22,15 +24,24 @@ class Backoff:
         The round of the first one.
     paused_until : int
         The last round of the current pause.
+    is_harmless : bool
+        Whether the latest failure has cost the other nodes nothing, so that no pause follows.
     """
 
     count: int = 0
     since: int = 0
     paused_until: int = 0
+    is_harmless: bool = False
 
-    def add_failure(self, round: int) -> None:
-        """Count a failure in ``round``."""
+    def add_failure(self, plan: Plan, round: int, has_crashed: bool = False) -> None:
+        """Count a failure in ``round``.
+
+        If all active nodes average exactly, the others count alike without this node's model, as
+        with FedAvg. Only a crash does harm then, since they may have to wait for the node.
+        """
+        held = tuple(slot for slot, node in enumerate(plan.active(round)) if node != VACANT)
+        self.is_harmless = not has_crashed and plan.group(held[0], round, least=2) == held
         self.count += 1
         self.since = self.since or round
-        if self.count >= PATIENCE:
-            self.paused_until = round + (round - self.since + 1)
+        if self.count >= PATIENCE and not self.is_harmless:
+            self.paused_until = round + (round - self.since + 1) // 2

@@ -529,6 +529,8 @@ class Report(Payload, frozen=False, kw_only=True):  # type: ignore[misc]
         The models of other rounds that the node has mixed.
     lacks_mean : bool
         Whether the mean model did not arrive, so that the node evaluated or saved another one.
+    travelled : list of str
+        The names in the option ``travelling`` under which the train function has returned a record.
     """
 
     KIND: ClassVar[str] = "report"
@@ -558,6 +560,7 @@ class Report(Payload, frozen=False, kw_only=True):  # type: ignore[misc]
     unpublished: Count = 0
     stale_models: list[StaleModel] = []
     lacks_mean: bool = False
+    travelled: list[str] = []
 
     def _fields(self) -> dict[str, Any]:
         return {"fields": _encoded(self)}

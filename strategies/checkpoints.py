@@ -27,6 +27,7 @@ from flwr.app import ArrayRecord, MetricRecord
 from flwr.serverapp import Grid
 
 from ..server_free.algorithms import name_of, options_of
+from ..server_free.backoff import Backoff
 from ..server_free.errors import CheckpointError, ModelError, PeerError, RunError, WireError
 from ..server_free.files import (
     FolderInUse,
@@ -68,7 +69,11 @@ _WAIT_S = 10.0
 
 
 class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segment"):
-    """The additions of a segment to the plan and the result; see :class:`GossipResult`."""
+    """The additions of a segment to the plan and the result; see :class:`GossipResult`.
+
+    ``lost`` are the nodes that the run has lost in this segment, and ``failing`` is that of
+    :class:`.Retries`. They decide who takes part in the next segments.
+    """
 
     last: int
     plan: str = ""
@@ -87,6 +92,8 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
     node_evaluations: dict[int, NodeEvaluation | None] = {}  # None: the entry was deleted
     first_trained: list[tuple[int, int]] = []
     verdict: Verdict = Verdict()
+    lost: list[int] = []
+    failing: dict[int, Backoff] = {}
 
     @staticmethod
     def of(last: int, result: GossipResult, written: dict[str, int]) -> SavedSegment:
@@ -177,6 +184,8 @@ class SavedRun:
         The number of the latest run of this training, counted from 0.
     result : GossipResult
         The result of the rounds up to ``last``.
+    lost, failing
+        As in the last :class:`SavedSegment`.
     """
 
     folder: Path
@@ -186,6 +195,8 @@ class SavedRun:
     last: int = 0
     run_no: int = 0
     result: GossipResult = field(default_factory=GossipResult)
+    lost: list[int] = field(default_factory=list)
+    failing: dict[int, Backoff] = field(default_factory=dict)
 
     def check(self, strategy: str, settings: Settings, plan: Plan, initial: ArrayRecord) -> None:
         """Raise ``CheckpointError`` for the first field in which the new run differs."""
@@ -238,6 +249,15 @@ class SavedRun:
             reason = f"not ready when the run was resumed after round {self.last}"
             roster.mark_absent(node, reason)
         return roster
+
+    def restore_failures(self, training: TrainingRun) -> None:
+        """Let the nodes that have failed return no earlier than in an unbroken run.
+
+        Call this after the nodes have registered the run: the peer of a lost node may have models.
+        """
+        training.retries.failing = self.failing
+        if others := training.roster.live.difference(self.lost):
+            training.roster.live = others
 
     def _misfit(self, field: str, given: object, stored: str) -> CheckpointError:
         return CheckpointError(
@@ -313,6 +333,9 @@ class Checkpoint:
             plan = training.plan.to_json()
             segment = SavedSegment.of(last, result, written)
             segment.plan = "" if plan == self._plan else plan
+            planned = training.plan.live_in(last) or range(training.plan.num_nodes)
+            segment.lost = sorted(set(planned) - training.roster.live)
+            segment.failing = training.retries.failing
             now, before = dict(result.node_evaluations), self._evaluations
             changed = (node for node in before | now if now.get(node) is not before.get(node))
             segment.node_evaluations = {node: now.get(node) for node in changed}
@@ -366,7 +389,7 @@ class Checkpoint:
             if isinstance(entry, Resumption):
                 saved.run_no = entry.run_no
             else:
-                saved.last = entry.last
+                saved.last, saved.lost, saved.failing = entry.last, entry.lost, entry.failing
                 entry.restore(saved.result)
         result, served = saved.result, saved.result.served_round
         result.arrays = to_record(self._read_model(_served(served)) if served else saved.initial)

@@ -47,6 +47,8 @@ def run_segments(
         checkpoint.begin(type(strategy).__name__, training)
     if training.plan.num_rounds:
         training.connect()
+    if arguments.saved:
+        arguments.saved.restore_failures(training)
     complete = training.last_complete_round
     provenance = Provenance(training)
     while not training.is_over:

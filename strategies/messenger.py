@@ -262,6 +262,17 @@ class Messenger:
         else:
             self.roster.mark_absent(node, reason, traceback)
 
+    def check_travelling(self) -> None:
+        """Warn of names in ``travelling`` that no training of the newest segment has returned."""
+        trained = [one.report for one in self.reports.values() if one.report.rounds]
+        for name in self.planner.settings.travelling if trained else ():
+            if not any(name in report.travelled for report in trained):
+                text = (
+                    "travelling has %r, but so far no train function has returned an ArrayRecord "
+                    "of that name. Return one beside the model, or correct the name."
+                )
+                log(WARNING, text, name)
+
     def take_per_node(self) -> PerNode:
         """Return the nodes' traffic, times and metrics since the last call."""
         taken, self.per_node = self.per_node, PerNode()

@@ -35,9 +35,12 @@ class Retries:
     has_trained: bool = False
     is_stalled: bool = False
     _invalid: set[int] = field(default_factory=set)  # nodes whose last failure was their model
-    _logged: set[int] = field(default_factory=set)  # nodes whose pauses the log has announced
+    _failed: set[int] = field(default_factory=set)  # nodes that have failed in this run
+    _logged: dict[int, int] = field(default_factory=dict)  # node -> end of its pause in the log
 
-    def add_segment(self, nodes: Iterable[int], reports: Mapping[int, Reported], last: int) -> None:
+    def add_segment(
+        self, plan: Plan, nodes: Iterable[int], reports: Mapping[int, Reported], last: int
+    ) -> None:
         """Count the failures of the ``nodes`` that were asked to train up to round ``last``.
 
         No node stays live if nodes fail and none has ever trained: the app has a mistake. Nor if
@@ -50,7 +53,7 @@ class Retries:
             rounds, failures = (report.rounds, list(report.failed_rounds)) if report else ([], [])
             trained.update(rounds)
             failed.update(failures)
-            if node not in self.roster.live:  # it has lost the rest of the segment
+            if has_crashed := node not in self.roster.live:  # it has lost the rest of the segment
                 failures.append(last)
             if report and report.is_invalid:
                 self._invalid.add(node)
@@ -58,12 +61,12 @@ class Retries:
                 self._invalid.discard(node)
             if rounds:
                 self.failing.pop(node, None)
-                if node in self._logged:
-                    self._logged.remove(node)
+                if self._logged.pop(node, 0):
                     log(INFO, "node %d trains again.", node)
             for round in failures:
                 if not rounds or round > rounds[-1]:
-                    self.failing.setdefault(node, Backoff()).add_failure(round)
+                    self.failing.setdefault(node, Backoff()).add_failure(plan, round, has_crashed)
+                    self._failed.add(node)
         self.has_trained |= bool(trained)
         if self.has_trained:
             if failed - trained and not self.is_stalled:
@@ -72,12 +75,12 @@ class Retries:
             self.is_stalled = last not in trained
             if self.roster.live <= self._invalid & self._persistent():
                 self.roster.live.clear()
-        elif self.roster.live <= self.failing.keys() or len(self.failing) >= _ENOUGH_NODES:
+        elif self.roster.live <= self._failed or len(self._failed) >= _ENOUGH_NODES:
             self.roster.live.clear()
             for reasons in self.roster.failures.values():
                 del reasons[1:]  # the error names the last one, and later rounds only repeat it
 
-    def without_paused(self, nodes: set[int], first: int) -> set[int]:
+    def without_paused(self, nodes: set[int], first: int, num_rounds: int) -> set[int]:
         """Return those of ``nodes`` that train in the segment that starts with ``first``.
 
         If all of them keep failing, none pauses: there is nobody whom they could harm.
@@ -86,18 +89,24 @@ class Retries:
         if nodes <= persistent:
             return nodes
         paused = {node for node in nodes & persistent if self.failing[node].paused_until >= first}
-        if new := paused - self._logged:
-            text = "%s: %d or more failures in a row. Further attempts follow after growing pauses."
-            log(WARNING, text, node_list(new), PATIENCE)
-            self._logged |= new
+        new = dict({(n, self.failing[n].paused_until) for n in paused} - self._logged.items())
+        for end in sorted(set(new.values())):
+            group = {node for node in new if new[node] == end}
+            attempt = f"before round {end + 1}" if end < num_rounds else "in the rest of the run"
+            text = "%s: %d or more failures in a row, so no further attempt %s."
+            level = INFO if group <= self._logged.keys() else WARNING
+            log(level, text, node_list(group), PATIENCE, attempt)
+        self._logged |= new
         return nodes - paused
 
     def last_round(self, plan: Plan, first: int, last: int) -> int:
         """Return the end of a segment: the first round of a node that has failed repeatedly.
 
         If it fails again, the others are then not left with a gap in their topology for long.
+        A segment also ends with a pause, since only the next one can take the node back.
         """
-        doubtful = {node for node, one in self.failing.items() if one.count > 1}
+        last = min([last, *(end for end in self._logged.values() if end >= first)])
+        doubtful = {n for n, one in self.failing.items() if one.count > 1 and not one.is_harmless}
         nodes = plan.live_in(first) or range(plan.num_nodes)
         if not doubtful or doubtful.isdisjoint(nodes) or doubtful.issuperset(nodes):
             return last

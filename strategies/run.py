@@ -156,7 +156,7 @@ class TrainingRun:
         # A node that trains alone keeps its slot, or it would evaluate another node's model.
         training = self.roster.live - (self.result.without_budget if self.quorum else set())
         if self.plan.topology.spec != "alone":
-            training = self.retries.without_paused(training, first)
+            training = self.retries.without_paused(training, first, self.plan.num_rounds)
         plan = self.plan.with_live(first, training)
         is_new, self.plan = plan.live != self.plan.live, plan
         held = [slot for slot, node in enumerate(plan.active(first)) if node != VACANT]
@@ -182,7 +182,9 @@ class TrainingRun:
         if first == self.planner.resumed + 1:
             self._check_resumed()
         asked = [request.node for request in self.messenger.requests.values()]
-        self.retries.add_segment(asked, self.messenger.reports, self.last)
+        if not self.retries.has_trained:
+            self.messenger.check_travelling()
+        self.retries.add_segment(self.plan, asked, self.messenger.reports, self.last)
         if self.is_over and self.plan.topology.spec == "alone":
             # The initial arrays must not pass for what such a node achieves by itself.
             self.roster.live -= {n for n, one in self.retries.failing.items() if one.since == 1}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 import time
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from logging import INFO, WARNING
 from pathlib import Path
@@ -14,6 +15,7 @@ from flwr.app import ArrayRecord
 
 from ..server_free.logs import brief, log, size_text
 from ..server_free.models import short
+from ..server_free.plans import Plan
 from ..server_free.runs.display import clock_text, epsilon_text
 from .results import GossipResult, SearchResult
 from .run import TrainingRun
@@ -113,6 +115,8 @@ class RunLog:
             log(INFO, "The largest epsilon of a node is %s.", epsilon_text(result.epsilon))
         if result.digest:
             log(INFO, "The final model has the digest %s.", short(result.digest))
+        if result.plan and result.plan.has_idle_nodes and not isinstance(result, SearchResult):
+            _log_turns(result.plan)
         verdict = str(result.verdict)
         for line in result.problems():
             if line != verdict:
@@ -149,6 +153,17 @@ class RunLog:
         log(INFO, "%s", "  ".join(row))
         self._num_rows += 1
         self._last, self._written = round, time.monotonic()
+
+
+def _log_turns(plan: Plan) -> None:
+    """Log how often the nodes were active, if some had less than a third of the turns of others."""
+    counts = Counter(node for t in range(1, plan.num_rounds + 1) for node in plan.active(t))
+    turns = [counts[node] for node in range(plan.num_nodes)]
+    if max(turns) > 3 * min(turns):
+        text = (
+            "The nodes had %d to %d turns to train; %d of %d had none. More rounds even this out."
+        )
+        log(INFO, text, min(turns), max(turns), turns.count(0), len(turns))
 
 
 def _evaluation_cells(nodes: Mapping[str, Any], server: Mapping[str, Any]) -> Cells:

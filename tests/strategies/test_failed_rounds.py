@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from itertools import combinations, product
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -123,20 +126,73 @@ def test_the_others_count_alike_if_a_node_keeps_failing(
 
     app = quadratic_app(update=towards_own_axis, before_train=raising(fails, error))
     zeros = to_record(np.zeros(11), "float64")
-    result = play(Gossip(fraction_evaluate=0.0), app, 6, 90, zeros, grid={"max_workers": workers})
+    result = play(Gossip(fraction_evaluate=0.0), app, 6, 105, zeros, grid={"max_workers": workers})
     shares = np.delete(to_vector(result.arrays)[:6], 1)
-    # Each attempt moves the shares by about 1 %, which later rounds make up for.
+    # Each attempt moves the shares by a few per cent, which the pause after it makes up for.
     np.testing.assert_allclose(shares, shares.mean(), rtol=0.03)
     if error is RuntimeError:
-        assert attempts == [1, 2, 3, 4, 5, 6, 7, 13, 25, 49]
-    assert len(attempts) <= 10
+        assert attempts == [1, 2, 3, 4, 5, 6, 7, 10, 15, 22, 33, 49, 73]
+    assert len(attempts) <= 13
 
 
 def test_a_node_that_has_recovered_trains_again(grid: dict[str, Any]) -> None:
     calls = Calls()
-    app = quadratic_app(calls, before_train=raising(lambda n, t: n == 1 and 3 <= t <= 9))
-    play(Gossip("ring", fraction_evaluate=0.0), app, NODES, 15, grid=grid)
-    assert [round for node, round in calls.trained if node == 1] == [1, 2, 13, 14, 15]
+    app = quadratic_app(calls, before_train=raising(lambda n, t: n == 1 and 3 <= t <= 10))
+    play(Gossip("ring", fraction_evaluate=0.0, rounds_per_message=5), app, NODES, 16, grid=grid)
+    assert [round for node, round in calls.trained if node == 1] == [1, 2, 15, 16]
+
+
+@pytest.mark.parametrize(
+    "strategy",
+    [Gossip("complete", rounds_per_message=5), Teleportation(3, "complete", rounds_per_message=5)],
+    ids=["gossip", "teleportation"],
+)
+def test_no_node_pauses_if_all_average_exactly(strategy: Gossip, grid: dict[str, Any]) -> None:
+    app = quadratic_app(before_train=raising(lambda node, round: node == 1))
+    result = play(strategy, app, NODES, 12, grid=grid)
+    turns = [t for t in range(1, 13) if 1 in strategy.plan(NODES, 12).active(t)]
+    assert len(result.failures[1]) == len(turns) > 6
+    assert result.plan.live == ()
+
+
+def test_a_node_that_keeps_crashing_pauses_also_if_all_average_exactly() -> None:
+    app = quadratic_app(before_train=raising(lambda node, round: node == 1, Crash))
+    result = play(Gossip("complete", fraction_evaluate=0.0), app, NODES, 20)
+    assert [t for t in range(1, 21) if 1 in result.plan.active(t)] == [1, 3, 5, 7, 9, 14]
+
+
+def resumed_runs() -> Iterator[Any]:
+    """Yield a strategy, the error of node 1, its failed rounds, and the round of the checkpoint."""
+    cases = [(Crash, (3, 5), 5), (RuntimeError, range(2, 11), 6), (Crash, range(2, 13), 10)]
+    more = [(Crash, rounds, 5) for size in (1, 2) for rounds in combinations(range(3, 7), size)]
+    more += [(error, range(1, 13), saved) for error in (Crash, RuntimeError) for saved in (3, 8, 9)]
+    strategies = {
+        "gossip": partial(Gossip, "ring"),
+        "teleportation": partial(Teleportation, 4, "ring"),
+    }
+    for (name, strategy), case in product(strategies.items(), dict.fromkeys(cases + more)):
+        marks = () if case in cases else pytest.mark.slow
+        id = f"{name}, {case[0].__name__} in {case[1]}, saved in {case[2]}"
+        yield pytest.param(strategy, *case, marks=marks, id=id)
+
+
+@pytest.mark.parametrize(("strategy", "error", "rounds", "saved"), list(resumed_runs()))
+def test_a_resumed_run_treats_failed_nodes_like_an_unbroken_one(
+    strategy: Any, error: type[BaseException], rounds: Sequence[int], saved: int, tmp_path: Path
+) -> None:
+    def on_round(round: int, result: object) -> None:
+        if round > saved:
+            raise InterruptedError
+
+    app = quadratic_app(before_train=raising(lambda n, t: n == 1 and t in rounds, error))
+    strategy, last = partial(strategy, fraction_evaluate=0.0), saved + 5
+    expected = play(strategy(), app, 5, last)
+    with pytest.raises(InterruptedError):
+        play(strategy(checkpoint=tmp_path / "saved"), app, 5, last, on_round=on_round)
+    result = play(strategy(resume=tmp_path / "saved"), app, 5, last)
+    assert result.plan.live == expected.plan.live
+    assert result.failures == expected.failures
+    np.testing.assert_array_equal(to_vector(result.arrays), to_vector(expected.arrays))
 
 
 def test_the_traffic_of_a_round_does_not_grow() -> None:

@@ -6,7 +6,7 @@ they fail, and its configs. Set ``SEEDS=200`` in the environment to try more tha
 
 import os
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 import pytest
@@ -16,6 +16,7 @@ from flwr.serverapp.strategy import FedAvg
 
 from common.apps import over_grpc, peers, play
 from flwr_gossip.clients import gossip_mod
+from flwr_gossip.server_free.backoff import PATIENCE
 from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.strategies import Gossip
 
@@ -43,6 +44,7 @@ class App:
     failures: frozenset  # of (node, round)
     has_schedule: bool
     returns_frozen: bool
+    rounds: int = ROUNDS
 
     @staticmethod
     def of(seed):
@@ -52,7 +54,7 @@ class App:
         sizes = rng.choice([1, 7, 60, 2000], rng.integers(2, 6)).tolist()
         # The last node never fails: FedAvg has no model after a round without a reply.
         turns = [(node, t) for node in range(len(sizes) - 1) for t in range(2, ROUNDS + 1)]
-        return App(
+        app = App(
             kinds={NAMES[kind] if is_named else str(i): kind for i, kind in enumerate(kinds)},
             dtype=rng.choice(["float32", "float64"]).item(),
             width=rng.choice([3, 30_000]).item(),  # large models are averaged in parts
@@ -61,6 +63,12 @@ class App:
             has_schedule=rng.random() < 0.5,
             returns_frozen=not is_named or rng.random() < 0.7,
         )
+        if rng.random() < 0.5:
+            return app
+        # One node fails for long enough to pause in another topology, and then recovers.
+        node, first, length = rng.integers([0, 1, PATIENCE], [len(sizes) - 1, 3, PATIENCE + 2])
+        outage = {(int(node), t) for t in range(first, first + length)}
+        return replace(app, failures=app.failures | outage, rounds=int(first + length))
 
     def initial(self):
         weight = np.linspace(-1.0, 1.0, self.width).astype(self.dtype)
@@ -115,7 +123,7 @@ class App:
         kind = Scheduled if self.has_schedule else base
         strategy = kind(fraction_evaluate=0.0, min_available_nodes=nodes, **options)
         start = {"grid": grid, "train_config": ConfigRecord({"lr": 0.3})}
-        return play(strategy, self.client(), nodes, ROUNDS, self.initial(), **start)
+        return play(strategy, self.client(), nodes, self.rounds, self.initial(), **start)
 
 
 @pytest.mark.parametrize("over_peers", [False, True], ids=["in one process", "over peers"])
@@ -129,9 +137,9 @@ def test_a_generated_app_gives_the_model_of_fedavg(seed, over_peers):
         if over_peers:
             grid = over_grpc(stack.enter_context(peers(len(app.sizes))))
             # A hook is called for each round, so it decides the length of the segments itself.
-            options |= {} if app.has_schedule else {"rounds_per_message": ROUNDS}
+            options |= {} if app.has_schedule else {"rounds_per_message": app.rounds}
         result = app.run(Gossip, grid, **options)
-    assert sorted(result.train_metrics_clientapp) == list(range(1, ROUNDS + 1)), app
+    assert sorted(result.train_metrics_clientapp) == list(range(1, app.rounds + 1)), app
     found, initial = from_record(result.arrays), from_record(app.initial())
     by_kind = {kind: found[name] for name, kind in app.kinds.items()}
     for name, kind in app.kinds.items():

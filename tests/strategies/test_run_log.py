@@ -9,9 +9,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from flwr.app import MetricRecord
+from flwr.app import Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
 
 from common.apps import Crash, play, quadratic_app
+from flwr_gossip.clients import gossip_mod
 from flwr_gossip.strategies import Gossip, Teleportation, TeleportationSearch, run_log
 from report_pages import page_of
 
@@ -112,7 +114,34 @@ def test_a_search_has_a_row_for_each_candidate(log: pytest.LogCaptureFixture) ->
     assert [row.split()[:2] for row in rows] == [["3/3", "1"], ["3/3", "2"], ["3/3", "4"]]
 
 
-def test_a_node_that_always_fails_is_named_once(log: pytest.LogCaptureFixture) -> None:
+def test_uneven_turns_are_logged(log: pytest.LogCaptureFixture) -> None:
+    play(Teleportation(3, fraction_evaluate=0.0), quadratic_app(), 4, 12)
+    assert "turns to train" not in log.text
+    play(Teleportation(2), quadratic_app(), 5, 1)
+    assert "The nodes had 0 to 1 turns to train; 3 of 5 had none." in log.text
+
+
+def test_a_travelling_record_that_is_never_returned_is_named_once(
+    log: pytest.LogCaptureFixture,
+) -> None:
+    def with_velocity(msg, context, call_next):
+        reply = call_next(msg, context)
+        reply.content["velocity"] = reply.content["arrays"].copy()
+        return reply
+
+    app = ClientApp(mods=[gossip_mod, with_velocity])
+
+    @app.train()
+    def train(msg, context):
+        content = {"arrays": msg.content["arrays"], "metrics": MetricRecord({"num-examples": 1})}
+        return Message(RecordDict(content), reply_to=msg)
+
+    play(Gossip(travelling=["velocity", "optimiser"], fraction_evaluate=0.0), app, 3, 3)
+    (warning,) = (one for one in log.messages if one.startswith("travelling has"))
+    assert warning.startswith("travelling has 'optimiser', but so far no train function")
+
+
+def test_a_failing_node_is_named_once_per_pause(log: pytest.LogCaptureFixture) -> None:
     """Node 1 fails in two rounds only; node 2 is asked again and again, and always fails."""
 
     def before_train(node: int, round: int) -> None:
@@ -125,8 +154,10 @@ def test_a_node_that_always_fails_is_named_once(log: pytest.LogCaptureFixture) -
     assert len(result.failures[2]) > 4
     lines = [message.splitlines()[0] for message in log.messages]
     about = [line.partition(" (")[0] for line in lines if "node " in line]
-    paused = "node 2: 5 or more failures in a row. Further attempts follow after growing pauses."
-    assert about == ["node 1", "node 2", paused]
+    paused = "node 2: 5 or more failures in a row, so no further attempt "
+    ends = [f"before round {round}." for round in (14, 19, 26, 37) if round <= ROUNDS]
+    ends.append("in the rest of the run.")
+    assert about == ["node 1", "node 2", *(paused + end for end in ends)]
     assert len(result.failures[1]) == 2
     assert log.text.count("Traceback") == 2
     assert f"Node 2 failed {len(result.failures[2])} times, the last time: round" in log.text
