@@ -244,6 +244,7 @@ class _Runner:
         if trained and not budget.charge(metrics):
             return _half_step(algorithm, *untrained, kept)
         self.metrics.append(metrics)
+        session.exchange.validator.frozen.find((trained or untrained)[0], untrained[0])
         return _half_step(algorithm, *(trained or untrained), kept)
 
     def _call_train(

@@ -147,6 +147,11 @@ def check_signature(model: Model, expected: Signature, whose: str) -> None:
             advice = "Every node must use the same model."
             if array.dtype.kind == "f" and np.dtype(spec.dtype).kind in "biu":
                 advice += " For fractions, give this array as floats in initial_arrays."
+            if any(one.shape == (0,) and model[one.name].size for one in expected):
+                advice = (
+                    "With robust, no array may get its length in the training, as observers do: "
+                    "run one batch through the model before you take its initial arrays."
+                )
             raise ModelError(
                 f"{whose} has {spec.name!r} of shape {array.shape} and dtype {array.dtype.name}, "
                 f"expected is shape {spec.shape} and dtype {spec.dtype}. {advice}"

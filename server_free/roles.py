@@ -5,7 +5,7 @@ decide alike, in every runtime and after a resume. Two things cannot be known in
 each node applies a rule that depends only on the array at hand:
 
 - An array is a constant for as long as it has its initial bits.
-- Weights that were all positive at first may be a variance with an unusual name. While the
+- Weights without a negative number at first may be a variance with an unusual name. While the
   training keeps them so, neither an algorithm nor a codec takes them to zero or below.
 """
 
@@ -48,12 +48,15 @@ _STATISTICS = re.compile(
     r"(running|moving)_(mean|var|variance|std)$|(min|max)_val$|batch_stats"
     r"|(fake_quant|activation_post_process)\.(scale|eps)$"
 )
-_VARIANCE = re.compile(r"(^|[._/])(?<!log_)(var|variance|std|stddev|cov|covariance)s?_?$", re.I)
+_VARIANCE = re.compile(
+    r"(^|[._/'])(?<!log_)(var|variance|std|stddev|cov|covariance)s?_?('])?([./]value)?$", re.I
+)
 _COUNTER = re.compile(r"(^|[._/])(num_batches_tracked|iterations?|steps?|count(er)?s?|n_iter)_?$")
 _NO_QUANTITY = re.compile(
     r"seed|rng|random|state|index|indices|classes|labels|(^|[._/])ids?$|zero_point|enabled$"
 )
 _PARAMETER = re.compile(r"(weight|bias|kernel|gamma|beta)$|^[wWb]\d*$")
+_SIGNED = re.compile(r"^.$|^[\d_]+$|:0$|bias|coef|intercept|theta|log|mean")
 
 _NORMALIZATION = re.compile(r".P$|(?<=[ZN]).P|ZP(?=ZP)")
 """Finds a mean and a variance among consecutive vectors of one length; see :func:`_sign`.
@@ -145,8 +148,11 @@ class Roles(msgspec.Struct, frozen=True, omit_defaults=True):
         known = self.checksums.get(name)
         return known is not None and known[0] == _sampled(array) and known[1] == _checksum(array)
 
-    def handling(self, model: Model) -> Handling:
-        """Return what a codec must observe for a model and the records beside it."""
+    def handling(self, model: Model, frozen: Collection[str] = ()) -> Handling:
+        """Return what a codec must observe for a model and the records beside it.
+
+        ``frozen`` are arrays that the last training has not changed, although an earlier one has.
+        """
         exact, unchanged, fragile = set[str](), set[str](), set[str]()
         tied: dict[str, str] = {}
         first: dict[object, str] = {}
@@ -158,6 +164,8 @@ class Roles(msgspec.Struct, frozen=True, omit_defaults=True):
             if self.is_unchanged(name, array):
                 unchanged.add(name)
                 continue
+            if name in frozen:
+                unchanged.add(name)
             if role == Role.OPTIMIZER or self.is_positive(name, array):
                 fragile.add(name)
             record, _, plain = name.rpartition(SEPARATOR)
@@ -172,6 +180,15 @@ class Roles(msgspec.Struct, frozen=True, omit_defaults=True):
         """Return whether an array may be a variance, although its role is not that of one."""
         may_be = name in self.positive or self.of(name, array) == Role.OPTIMIZER
         return may_be and array.dtype.kind == "f" and bool(array.min(initial=0) >= 0)
+
+    def unprotected(self, model: Model) -> list[str]:
+        """Return the named weights that begin as too few zeros to tell a variance from a bias."""
+        return [
+            name
+            for name, array in model.items()
+            if self.is_trained(name, array) and 0 < array.size < _MANY and not array.any()
+            if not (name in self.named or _PARAMETER.search(name) or _SIGNED.search(name))
+        ]
 
     def kept_positive(self, name: str, moved: Array, valid: Array) -> Array:
         """Return ``moved``, with the numbers of ``valid`` wherever a variance would be invalid."""
@@ -324,6 +341,10 @@ def _by_order(model: Model) -> Iterator[tuple[str, Role]]:
         is_mean = "mean" in before and model[before].shape == model[name].shape
         if is_mean and _VARIANCE.search(name):
             yield before, Role.STATISTICS
+        # Flax NNX sorts the arrays of BatchNorm by name, so that the scale comes between the two.
+        mean = "mean".join(name.rsplit("var", 1))
+        if mean != name and mean in model and _by_itself(name, model[name]) == Role.STATISTICS:
+            yield mean, Role.STATISTICS
     # A list has numbers for names. With other names, the order would mislead more than it tells.
     start = 0
     for shape, group in groupby(names, key=lambda name: model[name].shape):
@@ -331,7 +352,11 @@ def _by_order(model: Model) -> Iterator[tuple[str, Role]]:
         start += len(run)
         if len(shape) != 1 or not all(name[-1:].isdigit() for name in run):
             continue
-        for pair in _NORMALIZATION.finditer("".join(_sign(model[name]) for name in run)):
+        signs = "".join(_sign(model[name]) for name in run)
+        if layers := re.match("Z?((ZZPP)+)", signs):  # NNX: shift, mean, scale, variance
+            yield from ((name, Role.STATISTICS) for name in run[slice(*layers.span(1))][1::2])
+            continue
+        for pair in _NORMALIZATION.finditer(signs):
             yield from ((name, Role.STATISTICS) for name in run[pair.start() : pair.end()])
             if pair.end() == len(run) and start < len(names) and model[names[start]].ndim == 0:
                 yield names[start], Role.COUNTERS  # FedAvg turns that of BatchNorm into a float
@@ -349,8 +374,8 @@ def _growing(model: Model) -> dict[str, int]:
 
 
 def _may_be_variance(name: str, array: Array) -> bool:
-    """Return whether an array is positive, and has too many numbers to be so by chance."""
-    if _PARAMETER.search(name) or not array.size or array.min() <= 0:
+    """Return whether an array has no negative number, and too many to stay so by chance."""
+    if _PARAMETER.search(name) or not array.size or array.min() < 0:
         return False
     return array.size >= _MANY or bool((array == 1).all())
 

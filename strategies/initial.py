@@ -9,6 +9,8 @@ import numpy as np
 from flwr.app import ArrayRecord
 from msgspec.structs import replace
 
+from ..server_free.algorithms import DSGD
+from ..server_free.compression.codec import NONE
 from ..server_free.errors import PlanError
 from ..server_free.flower_internals import from_record, to_record
 from ..server_free.logs import counted, listed, log
@@ -70,8 +72,8 @@ class InitialModel:
         """True if models can be averaged in parts, which are fixed slices of the floats."""
         return not (self.integer_weights or self.roles.growing)
 
-    def log_roles(self) -> None:
-        """State the roles that were found, and warn of integer weights and tied private arrays."""
+    def log_roles(self, settings: Settings) -> None:
+        """State the roles that were found, and warn of arrays that may come to harm."""
         found = self.roles.found
         groups = {role: [name for name in found if found[name] == role] for role in Role}
         groups[Role.OPTIMIZER] += [f"record {name}" for name in self.roles.travelling]
@@ -90,6 +92,14 @@ class InitialModel:
                 "roles={%r: 'counters'}."
             )
             log(WARNING, text, listed(integers), integers[0])
+        is_plain = settings.codec == NONE and type(settings.method) is DSGD
+        if not is_plain and (unsure := self.roles.unprotected(from_record(self.shared))):
+            text = (
+                "These arrays count as weights, so the algorithm or codec may take them to zero or "
+                "below: %s. For a variance, write roles={%r: 'statistics'}; 'weights' ends this "
+                "warning."
+            )
+            log(WARNING, text, listed(unsure), unsure[0])
         private = list(self.private)
         if tied := next(self.roles.aliases(from_record(self.whole), private, private), None):
             text = (

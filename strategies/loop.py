@@ -13,6 +13,7 @@ from pathlib import Path
 from flwr.app import Message, MessageType
 from flwr.serverapp.strategy import Strategy
 
+from ..server_free.algorithms.registry import warn_of_bias
 from ..server_free.logs import log
 from ..server_free.runs.reader import STOP
 from .budgets import ends_run
@@ -51,6 +52,7 @@ def run_segments(
         arguments.saved.restore_failures(training)
     complete = training.last_complete_round
     provenance = Provenance(training)
+    has_gaps = False
     while not training.is_over:
         first = training.last + 1
         replies = training.train(first, hooks.train_messages(first))
@@ -66,6 +68,9 @@ def run_segments(
         log(DEBUG, "[ROUND %d/%d]", training.last, training.plan.num_rounds)
         recorder.add_rounds()
         provenance.check_exchange()
+        if not has_gaps and (result.missing_models or len(roster.live) < training.plan.num_nodes):
+            has_gaps = True
+            warn_of_bias(training.plan.algorithm)
         if training.pauses:
             evaluate()
 

@@ -139,7 +139,7 @@ class Decentralized(SegmentStrategy):
                     self._follow(checkpoint.saved.plan)
                 self.summary()
                 run_log.start(initial_arrays, every)
-                initial.log_roles()
+                initial.log_roles(settings)
                 arguments = StartArguments(
                     initial=initial,
                     num_rounds=num_rounds,

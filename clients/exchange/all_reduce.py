@@ -65,7 +65,7 @@ class AllReduce:
         fetcher = self.fetcher
         messages: list[Publication] = []
         seen = h
-        handling = fetcher.options.roles.handling(h)
+        handling = fetcher.options.roles.handling(h, fetcher.validator.frozen.arrays)
         # Tied arrays are cut in different places, so they cannot be rounded alike.
         tied = {*handling.tied, *handling.tied.values()}
         places = {spec.name: place for place, spec in enumerate(fetcher.validator.signature)}

@@ -8,7 +8,7 @@ from functools import partial
 
 import numpy as np
 
-from ...server_free.algorithms import State
+from ...server_free.algorithms import Momentum, State
 from ...server_free.algorithms.weights_only import for_clients
 from ...server_free.compression import Codec, Compressor, Direct
 from ...server_free.compression.choco import Choco
@@ -118,10 +118,14 @@ class Exchange:
         # The peer keeps the last model of a segment, whoever has read it. It will be read again: by
         # this node, by evaluations, and by other readers if the next segment has fewer live nodes.
         last = round == self.link.context.last
+        frozen = self.validator.frozen
+        if isinstance(fetcher.plan.algorithm, Momentum):  # corrections must still sum to zero
+            h = {**h, **frozen.arrays}
         publications, seen = self._averaging(slot, round).encode(slot, round, h)
         fetcher.examples.by_slot[slot] = examples
+        frozen.by_slot[slot], frozen.arrays = list(frozen.arrays), {}
         for id, message, readers in publications:
-            message = fetcher.examples.attach(message, slot)
+            message = frozen.attach(fetcher.examples.attach(message, slot), slot)
             message = message if is_trained else with_metadata(message, **{UNTRAINED: "1"})
             noted = with_note(message, missing) if missing else message
             self.link.publish(id, noted, readers, keep=last)

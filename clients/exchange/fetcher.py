@@ -117,7 +117,9 @@ class Fetcher:
 
     def handling(self, h: Model) -> Handling:
         """Return what the codec must observe for a half-step model."""
-        return ALL_WEIGHTS if self.options.codec == NONE else self.options.roles.handling(h)
+        if self.options.codec == NONE:
+            return ALL_WEIGHTS
+        return self.options.roles.handling(h, self.validator.frozen.arrays)
 
     @property
     def allows_stale(self) -> bool:

@@ -12,6 +12,7 @@ from ...server_free.models import Model, content_digest
 from ...server_free.peers.types import Kind, Missing, ModelId, final_id
 from ...server_free.plans import VACANT, Source
 from .fetcher import Fetcher
+from .frozen import only_rounded
 from .whole_models import Shapes, add_model
 
 
@@ -24,8 +25,9 @@ class MeanExchange:
     def offer(self, slot: int, round: int, model: Model, kind: Kind = Kind.MIXED) -> None:
         """Store the mixed model of ``slot``, or the mean, for other nodes."""
         fetcher = self.fetcher
-        message = fetcher.examples.attach(model, slot) if kind == Kind.MIXED else model
-        fetcher.link.publish(ModelId(round, slot, fetcher.node, kind), message, (), keep=True)
+        if kind == Kind.MIXED:
+            model = fetcher.validator.frozen.attach(fetcher.examples.attach(model, slot), slot)
+        fetcher.link.publish(ModelId(round, slot, fetcher.node, kind), model, (), keep=True)
 
     def compute(self, slots: Sequence[int], round: int, offer: bool) -> tuple[Model, list[int]]:
         """Return the mean of the mixed models that the holders of ``slots`` offer.
@@ -36,13 +38,18 @@ class MeanExchange:
         active = self.fetcher.plan.active(round)
         mixture, averaged = self.fetcher.examples.mixture(VACANT, is_exact=True), list[int]()
         expected = Shapes()
+        frozen: Model = {}
         wanted = [ModelId(round, slot, active[slot], Kind.MIXED) for slot in slots]
         answers = self.fetcher.fetch_each(wanted)
         for slot in slots:
             source = Source(slot, active[slot], 1.0 / len(slots))
-            if add_model(mixture, source, round, next(answers), expected) is None:
+            answer = next(answers)
+            if add_model(mixture, source, round, answer, expected) is None:
                 averaged.append(slot)
+                frozen = frozen or self.fetcher.validator.frozen.of(slot, answer)
+            del answer  # before the next model is received
         mean = mixture.finish()
+        mean |= only_rounded(frozen, mean)
         if offer and mean:
             self.offer(0, round, mean, Kind.MEAN)
         return mean, averaged

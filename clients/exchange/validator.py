@@ -20,6 +20,7 @@ from ...server_free.models import Model, Signature, TensorSpec
 from ...server_free.peers.types import FAILED, MAX_REASON, Kind, Missing, ModelId
 from ...server_free.roles import BY_NAME, Roles
 from ..records import split, travels_alone
+from .frozen import Frozen
 
 MISSING = "missing"
 """Name of the metadata in which a model carries a note of missing models.
@@ -56,6 +57,10 @@ class ModelValidator:
     compressor: Compressor = field(default_factory=Direct)
     roles: Roles = BY_NAME
     trained_by: set[int] = field(default_factory=set)
+    frozen: Frozen = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.frozen = Frozen(self.signature, self.roles)
 
     def accept(
         self,
@@ -89,6 +94,8 @@ class ModelValidator:
             self.check(model, whose, signature)
             if id.kind == Kind.HALF_STEP and UNTRAINED not in models.metadata_of(answer):
                 self.trained_by.add(id.node)
+            if id.kind in (Kind.HALF_STEP, Kind.MIXED):
+                self.frozen.read(id.slot, answer)
             return model
         except ModelError as error:
             return Missing(id, "refused", str(error))

@@ -28,6 +28,7 @@ from ...server_free.weighting import WeightedMixture
 from ..records import shown
 from .averaging import Mixed, Publication
 from .fetcher import ROUND, Fetcher, NotArrived
+from .frozen import only_rounded
 
 AnyMixture = Mixture | RobustMixture | WeightedMixture
 Shapes = dict[str, tuple[tuple[int, ...], np.dtype[np.generic]]]
@@ -72,7 +73,7 @@ class WholeModels:
         may_be_stale = fetcher.allows_stale and round < fetcher.link.context.last
         answers = fetcher.fetch_each(wanted, rounds=rounds if may_be_stale else None)
         own: Model | Missing = {}
-        if (feeds_back or plan.algorithm.own) and sources and sources[0].slot == slot:
+        if sources and sources[0].slot == slot:
             own = next(answers)
             answers = chain([own], answers)
         expected = Shapes()
@@ -110,11 +111,12 @@ class WholeModels:
             absent, slot, "the slot's own model" if has_own else "the other models"
         )
         mixed = mixture.finish()
-        if own and not isinstance(own, Missing):
+        if own and not isinstance(own, Missing) and (feeds_back or plan.algorithm.own):
             private = fetcher.private(slot, round, mixed)
             if feeds_back:
                 mixed = with_residual(mixed, private, own, fetcher.options.roles)
             mixed = dict(private) | mixed
+        mixed |= only_rounded(fetcher.validator.frozen.of(slot, own), mixed)
         return Mixed(mixed, next_round, _clipped(mixture, sources), stale)
 
     def _next_round(self, round: int, others: Collection[int]) -> int:

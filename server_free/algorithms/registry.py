@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import asdict, is_dataclass
 from importlib import import_module
+from logging import WARNING
 from typing import Any
 
 import msgspec
 import numpy as np
 
 from ..errors import PlanError, one_line
+from ..logs import log
 from ..tracebacks import with_place
 from .algorithm import Algorithm, State, Vector
 from .dsgd import DSGD
@@ -114,6 +116,19 @@ def keeps_noise(algorithm: Algorithm) -> bool:
     """Return whether the rounding errors of a codec can add up in the algorithm's state."""
     has_state = bool(algorithm.own or algorithm.mixed)
     return has_state and type(algorithm).after_rounding is Algorithm.after_rounding
+
+
+def warn_of_bias(algorithm: Algorithm) -> None:
+    """Warn that models were missing, if the algorithm's corrections need all of them."""
+    if not isinstance(algorithm, ExactDiffusion | GradientTracking):
+        return
+    effect = "for good" if algorithm.keep == 1 else "until the error has faded"
+    advice = f", or algorithm={type(algorithm).__name__}(keep=0.99)" if algorithm.keep == 1 else ""
+    text = (
+        "Models were missing, or nodes were away. With algorithm %r, this shifts the common model "
+        "%s. If nodes or links are unreliable, use momentum=0.9 instead%s."
+    )
+    log(WARNING, text, algorithm.name, effect, advice)
 
 
 def name_of(algorithm: Algorithm) -> str:

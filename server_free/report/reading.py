@@ -18,6 +18,7 @@ from ..plans import Plan
 from ..runs.reader import ALONE, CONFIG, Run, RunConfig, read_run
 from ..runs.single_file import read_single_file
 from ..runs.verdict import Verdict
+from ..schedules import Teleport
 from ..topologies.live import num_parts
 from ..weighting import EXAMPLES
 
@@ -191,13 +192,20 @@ def read_all(paths: Sequence[Path]) -> list[Reading]:
         for name in row.metrics
     ) or any(_settings(run.config, None).get("weighting") == EXAMPLES for run in runs)
     readings = [_reading(run, weighted) for run in runs]
-    names = _names([reading.settings for reading in readings])
+    names = _names([{"strategy": "", "base": _base(r)} | r.settings for r in readings])
     return [replace(r, name=name) for r, name in zip(readings, names, strict=True)]
 
 
 def _read(path: Path) -> Run:
     is_file = path.suffix.lower() == ".jsonl" and not path.is_dir()
     return read_single_file(path) if is_file else read_run(path)
+
+
+def _base(reading: Reading) -> str:
+    """Return the built-in strategy from which that of a run is derived."""
+    if reading.plan is None:
+        return plain(reading.run.config.strategy.get("base") or "with a server", 40)
+    return "Teleportation" if isinstance(reading.plan.schedule, Teleport) else "Gossip"
 
 
 def _names(settings: Sequence[dict[str, str]]) -> list[str]:
@@ -210,7 +218,7 @@ def _names(settings: Sequence[dict[str, str]]) -> list[str]:
             values = [settings[place].get(key, "default") for place in alike]
             for place, value in zip(alike, values, strict=True):
                 if len(set(values)) > 1:
-                    text = value if key in ("strategy", "topology") else f"{key}={value}"
+                    text = value if key in ("strategy", "base", "topology") else f"{key}={value}"
                     parts[place] = (*group, text)
     named = (own or (settings[0]["strategy"],) for own in parts)
     return [plain(f"{a} ({', '.join(more)})" if more else a, 60) for a, *more in named]
@@ -274,7 +282,7 @@ def _spreads(
         mean = next((values[kind] for kind in kinds if kind in values), None)
         if is_finite(mean) and name.replace("_", "-") != "num-examples":
             given = [values.get(f"{name}-min"), values.get(f"{name}-max")]
-            given += [node.get(name) for node in nodes.values()]
+            given += [measured(node, name) for node in nodes.values()]
             ends = [value for value in given if is_finite(value)] or [math.nan]
             worst, best = (max, min) if is_loss(name) else (min, max)
             found[plain(name + suffix, 40)] = Spread(mean, worst(ends), best(ends))
@@ -284,6 +292,12 @@ def _spreads(
 def is_finite(value: Any) -> TypeGuard[float]:
     """Return whether a metric is a finite number; it may also be a list or missing."""
     return isinstance(value, int | float) and math.isfinite(value)
+
+
+def measured(metrics: Mapping[str, Any], name: str) -> float:
+    """Return a metric of a node; NaN if it is no finite number, or the node has no examples."""
+    is_empty = metrics.get("num-examples", metrics.get("num_examples")) == 0
+    return value if is_finite(value := metrics.get(name)) and not is_empty else math.nan
 
 
 def _settings(config: RunConfig, plan: Plan | None) -> dict[str, str]:

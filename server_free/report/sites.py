@@ -11,7 +11,7 @@ import numpy as np
 
 from ..logs import listed
 from ..runs.reader import ALONE
-from .reading import Reading, is_finite, is_loss
+from .reading import Reading, is_finite, is_loss, measured
 
 FEWEST = 10
 """Examples that a site needs for a verdict of its own."""
@@ -95,7 +95,7 @@ def sites(together: Reading, baseline: Reading, metric: str) -> list[Site]:
             with_others,
             TOO_FEW if size < FEWEST or math.isnan(gain) else verdict,
             best(
-                filter(is_finite, (o.get(node, {}).get(metric) for o in others.values())),
+                filter(is_finite, (measured(o.get(node, {}), metric) for o in others.values())),
                 default=math.nan,
             ),
             _mean({node: own[node], **others[node]}, metric) if node in others else math.nan,
@@ -148,7 +148,7 @@ def _examples(metrics: Mapping[str, Any]) -> float:
 
 def _mean(nodes: Mapping[int, Mapping[str, Any]], metric: str) -> float:
     """Return the mean of a metric over the nodes, weighted by their examples, or NaN."""
-    known = [(_examples(own), own[metric]) for own in nodes.values() if is_finite(own.get(metric))]
+    known = [(_examples(o), o[metric]) for o in nodes.values() if is_finite(measured(o, metric))]
     if not known:  # for instance the loss of a model that has diverged
         return math.nan
     sizes, values = zip(*known, strict=True)
@@ -157,9 +157,9 @@ def _mean(nodes: Mapping[int, Mapping[str, Any]], metric: str) -> float:
 
 def _estimate(metrics: Mapping[str, Any], metric: str) -> Score:
     """Return a metric, and its interval if it is a share (Wilson 1927), which lies in 0..1."""
-    value, size = metrics.get(metric), _examples(metrics)
-    if not is_finite(value) or is_loss(metric) or not 0 <= value <= 1:
-        return Score(value if is_finite(value) else math.nan)
+    value, size = measured(metrics, metric), _examples(metrics)
+    if is_loss(metric) or not 0 <= value <= 1:
+        return Score(value)
     centre = (value * size + _Z**2 / 2) / (size + _Z**2)
     half = _Z * math.sqrt(value * (1 - value) * size + _Z**2 / 4) / (size + _Z**2)
     low, high = np.clip([centre - half, centre + half], 0, 1)  # only rounding can exceed these

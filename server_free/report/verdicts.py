@@ -18,7 +18,7 @@ from .sites import GAINED, LOST, NOTHING, Site, baseline, overall, sites, summar
 
 MAX_DISTANCE = 0.1  # nodes agree if their models are closer; see Reading.distance
 MAX_FALSE_ALARM = 0.01  # probability that any node is called odd if all are equally good
-MAX_EXAMPLES = 10_000  # more examples of a node would show differences that do not matter
+MOST_COUNTED = 10_000  # more examples of a node would show differences that do not matter
 
 AXES = {"updates": "local updates", "bytes": "MB sent", "seconds": "seconds", "round": "rounds"}
 """Costs in an ``Evaluation``, and their names."""
@@ -113,7 +113,7 @@ def nodes_below(nodes: Mapping[int, Mapping[str, Any]], metric: str) -> list[int
     from scipy.stats import hypergeom
 
     known = [
-        (node, min(size, MAX_EXAMPLES), own[metric])
+        (node, min(size, MOST_COUNTED), own[metric])
         for node, own in nodes.items()
         if is_finite(size := own.get("num-examples", own.get("num_examples"))) and size >= 1
         if is_finite(own.get(metric)) and 0 <= own[metric] <= 1

@@ -137,7 +137,7 @@ class EndRow(msgspec.Struct, OldRow, frozen=True, tag_field="kind", tag="end"):
     """The end of the run: its last round, and the status "finished" or "failed".
 
     ``missing_left_out`` counts the missing models that have no row, because there were too many.
-    ``verdict`` is None if the run was not judged, as with FedAvg or the vectorized runtime.
+    ``verdict`` is None if the run was not judged, as with FedAvg.
     """
 
     round: int

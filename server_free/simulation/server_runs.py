@@ -229,6 +229,7 @@ def server_run_config(
     name, options = strategy, dict[str, Any]()
     if not isinstance(strategy, str):
         name, options = type(strategy).__name__, recorded_settings(vars(strategy))
+    bases = (one.__name__ for one in type(strategy).__mro__ if one.__module__.startswith("flwr."))
     plain = {k: v for k, v in options.items() if isinstance(v, bool | int | float | str)}
     model = from_record(arrays) if isinstance(arrays, ArrayRecord) else {}
     config = RunConfig(
@@ -236,7 +237,7 @@ def server_run_config(
         training="",
         flower_run=None,
         runtime="unknown",
-        strategy={"name": name, "description": name, "settings": plain},
+        strategy={"name": name, "base": next(bases, name), "description": name, "settings": plain},
         num_nodes=0,
         num_slots=0,
         num_rounds=0,

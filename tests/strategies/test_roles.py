@@ -103,6 +103,7 @@ POSITIVE = np.abs(SIGNED)
         ([MATRIX, POSITIVE, SIGNED, POSITIVE, POSITIVE, np.array(8.0)], "wwwssc"),  # after FedAvg
         ([MATRIX, ZEROS, ONES, ZEROS, ZEROS, ONES, MATRIX, ZEROS], "wwwwssww"),  # Keras
         ([ZEROS, ONES, ZEROS, ONES, ZEROS, MATRIX], "sswwww"),  # Flax
+        ([*[ZEROS, ZEROS, ONES, ONES] * 2, ZEROS, MATRIX], "wswswswsww"),  # Flax NNX
         ([MATRIX, SIGNED, ONES, ZEROS, ONES, ZEROS, MATRIX], "wwwwwww"),  # two LayerNorms
         ([MATRIX.astype("i1"), np.array([True, False]), np.array([3])], "wcc"),
     ],
@@ -131,6 +132,13 @@ def test_the_roles_in_a_list(arrays: list[np.ndarray], expected: str) -> None:
 )
 def test_the_role_of_a_named_array(name: str, array: np.ndarray, role: Role) -> None:
     assert find_roles({name: array}, {}).found == {name: role}
+
+
+@pytest.mark.parametrize("form", ["bn/{}", "bn/{}/value", "['bn']['{}'].value"])
+def test_the_names_of_flax_nnx(form: str) -> None:
+    layer = {"bias": ZEROS, "mean": ZEROS, "scale": ONES, "var": ONES}
+    roles = find_roles({form.format(name): array for name, array in layer.items()}, {})
+    assert "".join(role[0] for role in roles.found.values()) == "wsws"
 
 
 VARIANCES = np.logspace(-9, 0, 300).astype("f4")
@@ -387,3 +395,69 @@ def test_observers_get_their_shapes_in_the_first_training(codec: str, deployed: 
         found = final(strategy, update, initial, rounds, deployed)
         assert [array.size for array in found.values()] == [13_000, 4, 4, 1, 4, 4]
         np.testing.assert_allclose(found["5"], factor * POSITIVE, rtol=1e-6)
+
+
+@pytest.mark.parametrize(
+    ("options", "size", "deployed"),
+    [
+        ({}, 300, False),
+        ({"momentum": 0.9}, 300, False),
+        ({"momentum": 0.9, "codec": "block-int8:lossy", "weighting": "examples"}, 300, False),
+        ({"momentum": 0.9, "codec": "bf16", "num_active": 3}, 300, False),
+        ({"momentum": 0.9, "codec": "block-int8:lossy"}, 13_000, False),
+        pytest.param({"codec": "bf16", "rounds_per_message": 2}, 300, True, marks=pytest.mark.slow),
+        pytest.param({"codec": "fp16", "momentum": 0.9}, 13_000, True, marks=pytest.mark.slow),
+    ],
+    ids=str,
+)
+def test_a_layer_that_is_frozen_later_keeps_its_bits(
+    options: dict[str, Any], size: int, deployed: bool
+) -> None:
+    seen: dict[int, set[bytes]] = {}
+
+    def update(model: Arrays, node: int, round: int) -> Arrays:
+        seen.setdefault(round, set()).add(model["body"].tobytes())
+        head = {"head": model["head"] + 1}
+        return head | ({"body": model["body"] + normal(size, seed=node)} if round < 4 else {})
+
+    kind = Teleportation if "num_active" in options else Gossip
+    initial = {"body": normal(size), "head": SIGNED}
+    found = final(kind(topology="complete", **options, **QUIET), update, initial, 8, deployed)
+    assert not seen[3] & seen[4]
+    assert all(seen[round] == seen[4] for round in range(5, 9))
+    assert found["body"].tobytes() in seen[4]
+    if not options:
+        right = final(FedAvg(fraction_evaluate=0.0), lambda m, *a: m | update(m, *a), initial, 8)
+        np.testing.assert_allclose(found["body"], right["body"], atol=1e-5)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"momentum": 0.9}, {"algorithm": "gradient-tracking"}, {"codec": "block-int8:lossy"}],
+    ids=str,
+)
+def test_a_variance_without_a_name_may_begin_as_zeros(options: dict[str, Any]) -> None:
+    def update(model: Arrays, node: int, round: int) -> Arrays:
+        assert round == 1 or model["0"].min() > 0
+        return {"0": 0.1 * model["0"] + VARIANCES * (1 + node) * (100 if round < 3 else 1)}
+
+    with grid_of(app_of(update), False) as grid:
+        result = Gossip("chain", **options, **QUIET).start(
+            grid, to_record({"0": 0 * VARIANCES}), 12
+        )
+    assert not result.failures
+    assert from_record(result.arrays)["0"].min() > 0
+
+
+def test_a_few_zeros_that_may_be_a_variance_are_named(caplog: pytest.LogCaptureFixture) -> None:
+    initial = {"fc.bias": ZEROS, "spread": ZEROS}
+    for options in ({}, {"momentum": 0.9}, {"momentum": 0.9, "roles": {"spread": "weights"}}):
+        final(Gossip(**options, **QUIET), lambda m, *_: m, initial, 1)
+    assert caplog.text.count("roles={'spread': 'statistics'}") == 1
+
+
+def test_robust_refuses_growing_observers_in_the_first_training() -> None:
+    initial = {"w": ZEROS, "scale": ONES[:1], "min_val": ONES[:0], "max_val": ONES[:0]}
+    app = app_of(lambda model, *_: dict.fromkeys(model, ONES))
+    with InProcessGrid(app, 4) as grid, pytest.raises(NoNodesLeft, match="run one batch through"):
+        Gossip("complete", robust=1, **QUIET).start(grid, to_record(initial), 3)

@@ -349,8 +349,10 @@ class Timeline:
             reader, size = round.averaging.get(job.slot, job), self.model_bytes
             if reader is not job:
                 group = self._plan.group(job.slot, before.number)
+                # An algorithm with state would keep a codec's error, so its averages are exact.
+                average = self._whole_bytes if self._plan.algorithm.own else size
+                self._connect(round.averaging, group, job, ceil(average / len(group)))
                 size = ceil(size / len(group))
-                self._connect(round.averaging, group, job, size)
             self._connect(before.jobs, sources[job.slot], reader, size)
         transfers = round.transfers
         remote = [one for one in transfers if one.sender is not one.receiver]

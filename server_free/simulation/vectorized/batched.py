@@ -6,6 +6,7 @@ import copy
 import math
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass
+from logging import WARNING
 from typing import Any, cast
 
 import torch
@@ -17,6 +18,7 @@ from torch.random import fork_rng
 
 from ...compat.members import OldLayout
 from ...errors import ModelError, PlanError, one_line
+from ...logs import listed, log
 from ...models import Signature, TensorSpec
 from ...rng import random_words, uniforms
 from ..network.distributions import Ints
@@ -236,6 +238,7 @@ class BatchedModel:
         _check_types(model, loss)
         self.model = copy.deepcopy(model).to(_device(model, device))
         self.loss = loss
+        _warn_of_shared_memory(model)
         trained = trained_parameters(self.model)
         self.layout = Layout.of(trained)
         start = torch.cat([parameter.detach().reshape(-1) for parameter in trained.values()])
@@ -301,6 +304,19 @@ class BatchedModel:
                 "torch.func cannot train many copies of this model at once. If the model branches "
                 f"on the values of tensors, use torch.where instead of if: {error}"
             ) from error
+
+    def warn_of_unused(self, inputs: Tensor, targets: Tensor) -> None:
+        """Warn of parameters that get no gradient, which torch's optimizers would leave alone."""
+        trained = trained_parameters(self.model)
+        with torch.enable_grad():
+            value = self._try(inputs, targets)
+            gradients = torch.autograd.grad(value, list(trained.values()), allow_unused=True)
+        if unused := [name for name, one in zip(trained, gradients, strict=True) if one is None]:
+            text = (
+                "Weight decay and codecs also change the parameters that get no gradient: %s. To "
+                "keep them as they are, set their requires_grad to False."
+            )
+            log(WARNING, text, listed(unused))
 
     def allows_padding(self, inputs: Tensor, targets: Tensor) -> bool:
         """Return whether padding a batch of these samples leaves its gradients and loss unchanged.
@@ -381,6 +397,18 @@ class BatchedModel:
     def _outputs_of(self, views: Views, inputs: Tensor) -> Tensor:
         parameters = dict(zip(self.layout.names, views, strict=True))
         return cast(Tensor, functional_call(self.model, parameters, (inputs,)))
+
+
+def _warn_of_shared_memory(model: nn.Module) -> None:
+    """Warn of parameters that are tied only through their memory, which a copy does not keep."""
+    first: dict[int, str] = {}
+    for name, one in model.named_parameters():
+        if one.requires_grad and one.numel() and first.setdefault(one.data_ptr(), name) != name:
+            text = (
+                "The parameters %r and %r share their memory, but are trained separately here. To "
+                "tie them, let both layers use the same Parameter."
+            )
+            log(WARNING, text, first[one.data_ptr()], name)
 
 
 def _random_states(inputs: Tensor) -> list[Tensor]:

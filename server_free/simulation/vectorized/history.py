@@ -22,6 +22,7 @@ from ...plans import Plan
 from ...runs.display import Show, run_display
 from ...runs.reader import RunConfig
 from ...runs.rows import EndRow, SimulatedRow, Status
+from ...runs.verdict import Verdict
 from ...runs.writer import RunFolder, RunWriter, now
 from ...schedules import Teleport
 from ...versions import plugin_version
@@ -54,12 +55,15 @@ class RunRecord:
             slots = ",".join(map(str, range(result.plan.num_slots)))
             self.writer.model(result.mean_arrays, self._last, slots=slots)
         end = result.diverged_at
-        self.end(None if end is None else f"it diverged in round {end}", result.plan)
+        self.end(
+            None if end is None else f"it diverged in round {end}", result.plan, result.verdict
+        )
 
-    def end(self, error: str | None, plan: Plan) -> None:
+    def end(self, error: str | None, plan: Plan, verdict: Verdict | None = None) -> None:
         """Display and write the end of the run, which failed if there is an error."""
         status: Status = "failed" if error else "finished"
-        row = EndRow(self._last, round(time.monotonic() - self._began, 3), status, error)
+        seconds = round(time.monotonic() - self._began, 3)
+        row = EndRow(self._last, seconds, status, error, verdict=verdict)
         self._show([row])
         if self.writer:
             self.writer.end(row, plan.to_json())
@@ -148,6 +152,8 @@ class SimulationResult:
         belongs to node i.
     shares : (k,) float64 or None
         With ``weighting="examples"``: the weights of the slots in the mean model.
+    verdict : Verdict
+        The reasons to distrust the final model. As text, it is "" if all is well.
     """
 
     history: list[Record]
@@ -159,6 +165,7 @@ class SimulationResult:
     nodes: dict[int, NodeUsage] = field(default_factory=dict)
     slot_metrics: dict[str, NDArray[np.float64]] = field(default_factory=dict)
     shares: NDArray[np.float64] | None = None
+    verdict: Verdict = field(default_factory=Verdict)
 
     def __repr__(self) -> str:
         """Return one line with the last round's record."""

@@ -26,12 +26,14 @@ from torch import nn
 
 from ... import parts
 from ...algorithms import check_algorithm
+from ...algorithms.registry import warn_of_bias
 from ...compression import coded_bytes
 from ...compression.codec import NONE, Codec
 from ...errors import PlanError
 from ...logs import log
 from ...options import Place, check_run, refuse
 from ...plans import Plan
+from ...runs.verdict import Verdict
 from ...validation import check_int, check_number
 from ...weighting import EXAMPLES
 from ..network.distributions import Floats
@@ -237,6 +239,8 @@ def simulate(
         raise PlanError("evaluate_nodes is True, but there are no test_data; give both.")
     batched.check(node_data.inputs[:2], node_data.targets[:2])
     batched.check_batches(*node_data.extremes())
+    if weight_decay or options.codec != NONE:
+        batched.warn_of_unused(node_data.inputs[:2], node_data.targets[:2])
     evaluator = None
     if test_data is not None:
         evaluator = Evaluator(batched, "test_data", test_data, metrics)
@@ -340,9 +344,27 @@ def simulate(
             dict(training.usage),
             slot_metrics,
             training.mixer.shares(len(history)) if history else None,
+            _verdict(training, history),
         )
         run.finish(result)
+    if any(record.get("missing") or record["active"] < plan.num_slots for record in history):
+        warn_of_bias(plan.algorithm)
+    if text := str(result.verdict):
+        log(WARNING, "%s", text)
     return result
+
+
+def _verdict(training: Trainer, history: Sequence[Record]) -> Verdict:
+    plan, usage = training.plan, training.usage
+    # Of idle nodes it is not known whether they would have had a turn.
+    asked = range(plan.num_nodes) if usage and not plan.has_idle_nodes else ()
+    is_missing = any(record.get("missing") for record in history)
+    return Verdict(
+        no_exchange=is_missing and not any(one.received for one in usage.values()),
+        is_untrained=bool(history) and not training.has_learned,
+        left_out=tuple(node for node in asked if node not in usage or not usage[node].rounds),
+        num_compared=plan.num_slots,
+    )
 
 
 def _rounds_within(max_seconds: float, plan: Plan, new_timeline: Callable[[Plan], Timeline]) -> int:

@@ -135,6 +135,7 @@ class Trainer:
         self._z, self._own = _side_by_side(first), dict(first.own)
         self._h = self._z.clone()
         self._samples = 0
+        self.has_learned = False
         self._seconds = self._median_s = 0.0
         self._step = self.timeline.play(1) if self.timeline and plan.num_rounds else None
         self.usage = defaultdict[int, NodeUsage](NodeUsage)  # on a simulated network
@@ -322,6 +323,8 @@ class Trainer:
                         self.model.check_batches(nodes, inputs, targets)
                     raise
                 self.optimizer.step(views, gradients, velocities, rate)
+                if rate and not self.has_learned:
+                    self.has_learned = any(gradient.any() for gradient in gradients)
                 losses.append(values.detach().double())
         return torch.stack(losses).mean(dim=0)
 

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import math
+import re
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from flwr.serverapp.strategy import FedAvg
 from scipy.stats import binomtest
 
 from flwr_gossip.server_free.aggregation import aggregate
@@ -25,6 +28,7 @@ from flwr_gossip.server_free.report.verdicts import remarks, verdict
 from flwr_gossip.server_free.runs.reader import ALONE
 from flwr_gossip.server_free.runs.rows import CrossSiteRow, EvaluationRow, Metrics, Row
 from flwr_gossip.server_free.schedules import AllActive
+from flwr_gossip.server_free.simulation.server_runs import server_run_config
 from flwr_gossip.server_free.topologies import from_spec
 from report_pages import page_of, rows_of, write_fedavg
 from run_samples import sample_config, write_sample
@@ -274,3 +278,29 @@ def test_a_gain_needs_an_interval_of_the_difference_above_0(
     own, common = accuracies([0.1], [10]), accuracies([right / 10], [10])
     run, base = read_all([write_pair(tmp_path / "run", own, common)])
     assert sites(run, base, "accuracy")[0].verdict == expected
+
+
+@pytest.mark.parametrize(
+    "odd", [{"accuracy": 0.0, "num-examples": 0}, {"accuracy": math.nan, "num-examples": 50}]
+)
+def test_a_site_without_a_result_does_not_bend_the_mean(odd: Metrics, tmp_path: Path) -> None:
+    own, common = ([*[{"accuracy": a, "num-examples": 400}] * 2, odd] for a in (0.5, 0.9))
+    folder = write_pair(tmp_path / "run", own, common, [CrossSiteRow(0, 1.0, {1: own[1], 2: odd})])
+    run, base = read_all([folder])
+    found = sites(run, base, "accuracy")
+    assert [site.verdict for site in found] == [GAINED, GAINED, TOO_FEW]
+    assert found[0].alone_everywhere == 0.5 and math.isnan(found[2].other)
+    mean = overall(found, "accuracy")
+    assert mean and (mean.alone.value, mean.together.value, mean.examples) == (0.5, 0.9, 800)
+    assert run.evaluations[-1].metrics["accuracy"].worst == 0.9
+    assert not re.search(r"\bnan\b", page_of(folder).words())
+
+
+def test_subclasses_of_one_name_are_told_apart_by_their_bases(tmp_path: Path) -> None:
+    mine = type("Mine", (FedAvg,), {})()
+    config = replace(sample_config(), strategy={"name": "Mine"})
+    server = replace(config, strategy=server_run_config(mine, None, {}).strategy, plan_json="")
+    folders = [
+        write_sample(tmp_path / name, one, []) for name, one in (("a", config), ("b", server))
+    ]
+    assert [one.name for one in read_all(folders)] == ["Teleportation", "FedAvg"]

@@ -85,7 +85,7 @@ def test_missing_models_in_the_vectorized_runtime(make: Make) -> None:
 @pytest.mark.parametrize("over_grpc", [False, True])
 @pytest.mark.slow_but_first
 def test_missing_models_at_clients(
-    make: Make, over_grpc: bool, monkeypatch: pytest.MonkeyPatch
+    make: Make, over_grpc: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     plan, accept, calls = make().plan(NODES, ROUNDS), Fetcher._accept, Calls()
     missing = dropped(plan)
@@ -106,6 +106,8 @@ def test_missing_models_at_clients(
         result = play(strategy, app, NODES, ROUNDS, initial("float64"), grid=grid)
     assert {(one.reader_slot, one.round, one.slot) for one in result.missing_models} == missing
     check_clients(result, calls)
+    is_biased = plan.algorithm.name in ("exact-diffusion", "gradient-tracking")
+    assert caplog.text.count("use momentum=0.9 instead") == is_biased
 
 
 @pytest.mark.parametrize("make", GOSSIP.values(), ids=GOSSIP)
@@ -142,3 +144,12 @@ def test_the_error_of_an_absence_fades_if_gradient_tracking_forgets() -> None:
         return float(np.abs(vectorized(plan).mean(axis=0) - TARGETS.mean(axis=0)).max())
 
     assert error(keep=0.95) < 1e-3 < 0.1 < error(keep=1.0)
+
+
+@pytest.mark.parametrize("name", ["momentum", "exact diffusion", "gradient tracking"])
+def test_simulate_warns_once_if_missing_models_bias_an_algorithm(
+    name: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    for network in (Network(), LOSSY):
+        vectorized(GOSSIP[name]().plan(NODES, ROUNDS), network=network)
+    assert caplog.text.count("use momentum=0.9 instead") == (name != "momentum")

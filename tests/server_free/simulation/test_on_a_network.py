@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import networkx as nx
 import numpy as np
@@ -217,3 +218,42 @@ def test_bad_input() -> None:
         run(Gossip("ring"), network=Network(), replan_every=0)
     with pytest.raises(PlanError, match=r"peer_timeout is -1.0, allowed is a finite number from 0"):
         run(Gossip("ring"), network=Network(), peer_timeout=-1.0)
+
+
+def test_averages_in_parts_are_not_compressed_with_momentum() -> None:
+    size, nodes = 16_384, 4
+    data = [(np.zeros((1, 1), "f4"), np.ones((1, size), "f4"))] * nodes
+
+    def sent(**options: Any) -> int:
+        model, strategy = Point(x=np.zeros(size, "f4")), Gossip("complete", **options)
+        settings: dict[str, Any] = {"num_rounds": 2, "learning_rate": RATE, "network": Network()}
+        return int(simulate(model, half_square, data, strategy, **settings).history[0]["bytes"])
+
+    assert sent(codec="bf16") == (nodes - 1) * size * (2 + 2)
+    assert sent(codec="bf16", momentum=0.9) == (nodes - 1) * size * (2 + 4)
+
+
+def test_the_verdict_is_in_the_result_the_log_and_the_record(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    assert not str(run(Gossip("ring"), network=Network()).verdict)
+    away = OnlineTrace({node: [(0.0, np.inf)] * (node != 2) for node in range(N)})
+    assert run(Gossip("ring"), network=Network(availability=away)).verdict.left_out == (2,)
+    data = [(np.zeros((1, 1)), TARGETS[:1])] * 3
+    still = simulate(Point(x=X0), half_square, data, Gossip(), num_rounds=2, learning_rate=0.0)
+    assert still.verdict.is_untrained
+    cut_off = run(Gossip("ring"), network=Network(loss_probability=1.0), folder=tmp_path / "run")
+    assert cut_off.verdict.no_exchange
+    assert caplog.messages[-1] == str(cut_off.verdict)
+    assert read_all([tmp_path / "run"])[0].verdict == cut_off.verdict
+
+
+def test_parameters_that_torch_would_train_otherwise_are_named(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    model = torch.nn.Linear(1, 3).double()
+    model.twin = torch.nn.Parameter(model.weight.T)
+    data = [(np.ones((1, 1)), TARGETS[:1])] * 3
+    simulate(model, half_square, data, Gossip(), num_rounds=1, learning_rate=RATE, weight_decay=0.1)
+    assert caplog.text.count("'weight' and 'twin' share their memory") == 1
+    assert caplog.text.count("get no gradient: twin.") == 1
