@@ -20,6 +20,13 @@ log = logging.getLogger(LOGGER).log
 """Write to Flower's log: ``log(logging.INFO, "%d nodes", 8)``."""
 
 
+def warn_once(logged: set[str], topic: str, text: str, *args: object) -> None:
+    """Log a warning unless its ``topic`` is in ``logged``, and add the topic to that set."""
+    if topic not in logged:
+        logged.add(topic)
+        log(logging.WARNING, text, *args)
+
+
 def brief(text: str, most: int = 64) -> str:
     """Return text from another machine as one printable line of at most ``most`` characters."""
     cut = text if len(text) <= most else f"{text[:most]}..."

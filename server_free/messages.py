@@ -376,6 +376,8 @@ class PrivacySpent(msgspec.Struct, frozen=True):
         The number of rounds that the node has counted.
     warnings : tuple of str
         Limits of this count, for the log.
+    is_silent : bool
+        True if the ServerApp has raised epsilon only because the node's next report is missing.
     """
 
     epsilon: dict[Mechanism, NonNegative]
@@ -383,6 +385,7 @@ class PrivacySpent(msgspec.Struct, frozen=True):
     rounds_left: Count | None = None
     rounds: Count = 0
     warnings: Annotated[tuple[str, ...], msgspec.Meta(max_length=8)] = ()
+    is_silent: bool = False
 
 
 @dataclass(frozen=True, slots=True)

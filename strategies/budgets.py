@@ -1,4 +1,4 @@
-"""The nodes' privacy budgets at the ServerApp: their epsilons, and when they end a run.
+"""The ServerApp's ledger of the privacy that the nodes have used up.
 
 Each node counts for itself (``clients/privacy.py``), and only the rounds with noise. The ServerApp
 knows which rounds a node has trained, so it can tell whether a count covers all of them.
@@ -10,11 +10,11 @@ import math
 import re
 from collections.abc import Collection, Iterable, Mapping, Set
 from dataclasses import dataclass, field
-from logging import INFO, WARNING
+from logging import INFO
 
 from msgspec.structs import replace
 
-from ..server_free.logs import brief, log, node_list
+from ..server_free.logs import brief, log, node_list, warn_once
 from ..server_free.messages import (
     LOCAL_DP,
     MAX_TEXT,
@@ -24,21 +24,13 @@ from ..server_free.messages import (
     SegmentRequest,
     WorkRequest,
 )
-from ..server_free.plans import VACANT, Plan
+from .quorum import QUORUM
 from .replies import Reported
-from .results import GossipResult, SearchResult, rounds_left
+from .results import GossipResult, SearchResult
 from .settings import Settings
-
-QUORUM = 0.75
-"""The share of the nodes that must have a budget for a run to go on.
-
-A model forgets the data of nodes that no longer train. With this share, no other node gets more
-than 4/3 of an equal weight.
-"""
 
 _MECHANISMS: tuple[Mechanism, ...] = (LOCAL_DP, OPACUS)
 _NOTHING = PrivacySpent({}, {})
-_SILENT = "models may have been published after the last report"
 
 
 @dataclass(slots=True)
@@ -83,7 +75,7 @@ class PrivacyLedger:
             text = "the checkpoint has no privacy count, so epsilon may leave out rounds 1 to"
             self._add_gap(nodes, f"{text} {resumed}")
         for node, count in self.counts.items():
-            if _SILENT in count.warnings:
+            if count.is_silent:
                 self.silent.add(node)
             else:
                 unbounded = [name for name, value in count.epsilon.items() if value == math.inf]
@@ -166,64 +158,22 @@ class PrivacyLedger:
             if node in self.silent:  # it keeps to the maximum, also if nobody hears of it
                 epsilon = dict.fromkeys(used, self.settings.max_epsilon or math.inf)
                 if used and self.settings.max_epsilon is None:
-                    unbounded.setdefault(f"{_SILENT}. The next report corrects this", set()).add(
-                        node
-                    )
+                    reason = "models may have been published after the last report"
+                    unbounded.setdefault(f"{reason}. A new one may correct this", set()).add(node)
             for reason in gaps.values():
                 unbounded.setdefault(reason, set()).add(node)
             epsilon |= dict.fromkeys(used if self.is_partial else gaps, math.inf)
-            warnings = (_SILENT,) if node in self.silent and not gaps else ()
-            self.result.privacy[node] = replace(count, epsilon=epsilon, warnings=warnings)
+            is_silent = node in self.silent and not gaps
+            self.result.privacy[node] = replace(
+                count, epsilon=epsilon, warnings=(), is_silent=is_silent
+            )
         for reason, nodes in unbounded.items():
             self._warn(node_list(nodes), f"no finite epsilon, since {reason}")
 
     def _warn(self, who: str, text: str) -> None:
         """Log a warning, unless there was one that differs only in its numbers."""
-        if (kind := re.sub(r"[\d.]+", "", text)) not in self.logged:
-            self.logged.add(kind)
-            log(WARNING, "%s: %s.", who, text)
+        warn_once(self.logged, re.sub(r"[\d.]+", "", text), "%s: %s.", who, text)
 
 
 def _sum(one: dict[Mechanism, float], other: dict[Mechanism, float]) -> dict[Mechanism, float]:
     return {name: one.get(name, 0.0) + other.get(name, 0.0) for name in one | other}
-
-
-def lacks_quorum(live: Set[int], without_budget: Set[int], quorum: float = QUORUM) -> bool:
-    """Return whether too few nodes have a privacy budget for the run to go on."""
-    able = len(live - without_budget)
-    return bool(without_budget) and (not able or able < quorum * (able + len(without_budget)))
-
-
-def ends_run(live: Set[int], without_budget: Set[int], quorum: float) -> bool:
-    """Return whether the budgets end the run after this segment, and log why."""
-    if not lacks_quorum(live, without_budget, quorum):
-        return False
-    able = live - without_budget
-    who = f"Only {node_list(able)}" if able else "No node"
-    log(INFO, "%s could train another round within max_epsilon, so the run ends.", who)
-    return True
-
-
-def last_affordable(
-    plan: Plan, spent: Mapping[int, PrivacySpent], live: Set[int], rounds: range, quorum: float
-) -> int:
-    """Return the round of ``rounds`` after which the budgets are expected to end the segment.
-
-    That is when the quorum is lost, or when no active node has a budget. Until then, nodes without
-    one pass on the mixed models.
-    """
-    left = rounds_left(spent)
-    if not left:
-        return rounds[:2][-1]  # a short segment shows what a round costs
-    # Until a node has trained, the smallest budget of the others stands for its own.
-    left = dict.fromkeys(live, min(filter(None, left.values()), default=1)) | left
-    without_budget = {node for node in left if not left[node]}
-    for round in rounds:
-        training = [n for n in plan.active(round) if n != VACANT and left.get(n)]
-        if not training:
-            return max(rounds[0], round - 1)
-        left |= {node: left[node] - 1 for node in training}
-        without_budget |= {node for node in training if not left[node]}
-        if lacks_quorum(live, without_budget, quorum):
-            return round
-    return rounds[-1]

@@ -14,7 +14,7 @@ from flwr.serverapp.strategy import Strategy
 from ..server_free.aggregation import aggregate, has_nan, with_examples
 from ..server_free.errors import PlanError
 from ..server_free.flower_internals import metrics_of
-from ..server_free.logs import log
+from ..server_free.logs import log, warn_once
 from ..server_free.plans import Plan
 from ..server_free.weighting import EXAMPLES, SizeCheck
 from .run import TrainingRun
@@ -133,12 +133,11 @@ class SegmentStrategy(Strategy):
         """Log once for each metric that the means leave out some of its values."""
         nodes = with_examples(list(map(metrics_of, records)), self.settings.weighted_by_key)
         names = {name for node in nodes for name, value in node.items() if has_nan(value)}
-        for name in sorted(names - self._warnings):
+        for name in sorted(names):
             text = (
                 "metric %r is NaN at a node in round %d; means and extremes leave such values out."
             )
-            log(WARNING, text, name, round)
-        self._warnings |= names
+            warn_once(self._warnings, name, text, name, round)
 
     def _messages(self, round: int, arrays: ArrayRecord, config: ConfigRecord) -> list[Message]:
         """Return copies of the run's next messages, with the records that FedAvg's have."""

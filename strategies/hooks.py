@@ -9,12 +9,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from copy import deepcopy
 from dataclasses import dataclass, field
-from logging import WARNING
 
 from flwr.app import ArrayRecord, ConfigRecord, Message, MessageType, RecordDict
 from msgspec.structs import replace
 
-from ..server_free.logs import log
+from ..server_free.logs import warn_once
 from ..server_free.messages import RECORD, SegmentRequest, read_request
 from .contract import SegmentStrategy, overrides
 from .run import TrainingRun
@@ -64,17 +63,16 @@ class Hooks:
             self._warn(f"{_ONE_ROUND} {_OLD_ARRAYS}")
         elif names:
             self._warn(f"%s overrides {' and '.join(names)}. {_OLD_ARRAYS}")
-        if "configure_train" not in names:
-            return
-        if planner.resumed:
+        hooks = " or ".join(names)
+        if names and planner.resumed:
             self._warn(
-                "%s.configure_train is not called again for the rounds before the checkpoint. If "
-                "it changes the config step by step, compute the values from server_round instead."
+                f"%s gets no call of {hooks} for the rounds before the checkpoint. If it changes "
+                "the config step by step, compute the values from server_round instead."
             )
-        if planner.settings.compare != "none":
+        if names and planner.settings.compare != "none":
             self._warn(
-                "%s.configure_train does not apply while the nodes train alone for the comparison: "
-                "they get train_config as it was passed to start."
+                f"%s gets no call of {hooks} while the nodes train alone for the comparison: they "
+                "get the configs as they were passed to start."
             )
 
     def train_messages(self, first: int) -> list[Message]:
@@ -157,9 +155,7 @@ class Hooks:
         return drafts
 
     def _warn(self, text: str) -> None:
-        if text not in self.strategy._warnings:
-            self.strategy._warnings.add(text)
-            log(WARNING, text, type(self.strategy).__name__)
+        warn_once(self.strategy._warnings, text, text, type(self.strategy).__name__)
 
 
 def _by_node(messages: Iterable[Message]) -> dict[int, Message]:

@@ -16,10 +16,10 @@ from flwr.serverapp.strategy import Strategy
 from ..server_free.algorithms.registry import warn_of_bias
 from ..server_free.logs import log
 from ..server_free.runs.reader import STOP
-from .budgets import ends_run
 from .contract import SegmentStrategy
 from .hooks import Hooks
 from .provenance import Provenance
+from .quorum import ends_run
 from .run import TrainingRun
 from .startup import StartArguments
 

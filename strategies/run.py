@@ -14,10 +14,10 @@ from ..server_free.logs import brief, log, node_list
 from ..server_free.messages import FROM_SCRATCH, MAX_TEXT, RECORD, EvaluationRequest
 from ..server_free.plans import VACANT, Plan
 from ..server_free.topologies import num_parts, resized
-from .budgets import QUORUM, last_affordable
 from .evaluations import Evaluations
 from .mean_model import MeanModel
 from .messenger import Messenger
+from .quorum import QUORUM, last_affordable
 from .results import GossipResult
 from .retries import Retries
 from .segments import SegmentPlanner, SegmentScheduler, Task

@@ -27,11 +27,11 @@ from ..server_free.plans import Plan
 from ..server_free.validation import check_int
 from ..server_free.weighting import SizeCheck
 from .alone import train_alone
-from .budgets import lacks_quorum
 from .checkpoints import open_checkpoint
 from .contract import SegmentStrategy
 from .initial import InitialModel
 from .loop import evaluate_at_server, run_segments, stop_requests
+from .quorum import lacks_quorum
 from .recording import Recording
 from .rehearsal import rehearse
 from .results import GossipResult

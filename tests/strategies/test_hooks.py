@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -297,3 +298,23 @@ def test_messages_live_as_long_as_the_timeout() -> None:
 
     play(Gossip(), quadratic_app(), NODES, 2, grid_type=Observed, timeout=100_000)
     assert min(lifetimes) > 100_000
+
+
+@pytest.mark.parametrize("hook", ["configure_train", "configure_evaluate"])
+def test_rounds_without_a_hook_are_named_once(
+    hook: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    called = []
+
+    def note(self: Any, server_round: int, *arguments: Any) -> Any:
+        called.append(server_round)
+        return getattr(Gossip, hook)(self, server_round, *arguments)
+
+    own = type("Own", (Gossip,), {hook: note})
+    play(own(checkpoint=tmp_path), quadratic_app(), NODES, 2)
+    assert "gets no call" not in caplog.text
+    play(own(resume=tmp_path), quadratic_app(), NODES, 4)
+    play(own(compare="alone"), quadratic_app(), NODES, 2)
+    assert called == [1, 2, 3, 4, 1, 2]
+    for when in ("for the rounds before the checkpoint", "while the nodes train alone"):
+        assert caplog.text.count(f"Own gets no call of {hook} {when}") == 1
