@@ -4,7 +4,7 @@ Flower's ``LocalDpMod`` draws from numpy's global generator, which train functio
 also changes arrays in place, which misses scalars, integers and imaginary parts. So its result is
 computed again here, with the same parameters and a generator that nobody else can seed.
 
-Opacus draws from PyTorch's global generator inside the train function, so a seed is only detected.
+Opacus draws its noise inside the train function, so a seed is only detected.
 """
 
 from __future__ import annotations
@@ -12,9 +12,12 @@ from __future__ import annotations
 import math
 import secrets
 import sys
+import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass, field
+from functools import cache
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -37,6 +40,12 @@ from .records import records_of
 _SEEDS_BY_HAND = 2**32
 """Seeds that people choose are below this number; PyTorch's own have 64 random bits."""
 
+_FIRST_STEPS: ContextVar[dict[Any, _Generator]] = ContextVar("first_steps")
+"""The app's own noise generators in the current training -> their states after the first step."""
+
+_SEEN: set[int] = set()
+"""The hashes of all such states in this process. If one occurs again, so has the noise."""
+
 
 @dataclass(slots=True)
 class NoisyTraining:
@@ -49,8 +58,8 @@ class NoisyTraining:
     is_perturbed : bool
         Whether that mod has perturbed all that the latest call returned.
     drew_seeded, is_predictable : bool
-        Whether the latest call drew from PyTorch's generator while it had a seed, and whether later
-        calls will do so too.
+        Whether the latest call drew from PyTorch's global generator while it had a seed, and
+        whether a seed will determine the noise of later calls too.
     withheld : list of str
         The arrays that training has changed, but that leave unchanged since they take no noise.
     """
@@ -121,15 +130,27 @@ class NoisyTraining:
 
     @contextmanager
     def _watch_torch(self) -> Iterator[None]:
-        """Note whether the block draws from PyTorch's generator with a seed, if Opacus may."""
+        """Note whether the block draws from a generator with a seed, if Opacus may."""
         before = _torch_generator()
-        yield
+        own: dict[Any, _Generator] = {}
+        token = _FIRST_STEPS.set(own)
+        if before.state:
+            _watch_optimizers()
+        try:
+            yield
+        finally:
+            _FIRST_STEPS.reset(token)
         self.drew_seeded = self.is_predictable = False
         if "opacus" in sys.modules and (after := _torch_generator()).seed < _SEEDS_BY_HAND:
             self.drew_seeded = after != before
             # In a deployment each message has its own process, which sets the seed again.
             is_set_again = after.seed != before.seed or not self.run.local
             self.is_predictable = self.drew_seeded and is_set_again
+        for generator, first in own.items():
+            default = type(generator)(generator.device).initial_seed()  # the same everywhere
+            if first.seed < _SEEDS_BY_HAND or first.seed == default or hash(first) in _SEEN:
+                self.is_predictable = True
+            _SEEN.add(hash(first))
 
 
 class _Generator(NamedTuple):
@@ -137,13 +158,35 @@ class _Generator(NamedTuple):
     state: bytes = b""
 
 
-def _torch_generator() -> _Generator:
-    """Return the state of PyTorch's global generator, or the default if the app has no PyTorch."""
+def _torch_generator(own: Any = None) -> _Generator:
+    """Return the state of ``own`` or of the global generator; the default without PyTorch."""
     if sys.modules.get("torch") is None:
         return _Generator()
     import torch  # waits if another thread is still importing it
 
-    return _Generator(torch.initial_seed(), torch.get_rng_state().numpy().tobytes())
+    generator = own or torch.default_generator
+    return _Generator(generator.initial_seed(), generator.get_state().numpy().tobytes())
+
+
+@cache
+def _watch_optimizers() -> None:
+    """Register the hook for good: its removal would disturb optimizers in other threads."""
+    from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+    register_optimizer_step_pre_hook(_note_noise_generator)
+
+
+def _note_noise_generator(*_: object) -> None:
+    """Note the ``noise_generator`` of the optimizer of Opacus that is taking a step, if any."""
+    if "opacus" not in sys.modules or (own := _FIRST_STEPS.get(None)) is None:
+        return
+    # PyTorch passes only the optimizer that Opacus wraps, so look for the wrapper in the stack.
+    for frame, _line in traceback.walk_stack(sys._getframe()):
+        if frame.f_globals.get("__name__", "").startswith("opacus."):
+            optimizer = frame.f_locals.get("self")
+            generator = getattr(optimizer, "generator", None)
+            if generator and generator not in own and not getattr(optimizer, "secure_mode", False):
+                own[generator] = _torch_generator(generator)
 
 
 def _like(trained: Model, given: Model) -> Model:

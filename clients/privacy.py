@@ -44,6 +44,11 @@ _OPACUS_METRICS = {
 _DELTA = 1e-5
 """Default of "dp-delta", the value in the examples of Opacus and of ``LocalDpMod``."""
 
+_SEEDED = (
+    "the noise of Opacus has a fixed seed, so others can compute it. Call torch.seed() before the "
+    "training, and leave out noise_generator"
+)
+
 _INSTALL: dict[Mechanism, str] = {LOCAL_DP: "'flwr[dp]>=1.39'", OPACUS: "opacus"}
 
 
@@ -83,7 +88,7 @@ class PrivacyBudget:
     is_exceeded : bool
         True after a round that was too expensive. Its model was not published.
     unbounded : set of Mechanism
-        The mechanisms whose noise a model of this segment has lacked.
+        The mechanisms whose noise a published model has lacked. They are stored with the count.
     warnings : dict of str to str
         Topic -> a warning for the ServerApp's log.
     """
@@ -107,17 +112,21 @@ class PrivacyBudget:
         """Count a round before its model is published; ``metrics`` are those of its training.
 
         Returns False if the model must not be published, since it would exceed the maximum. Raises
-        ``ModError`` if there is a maximum but no noise.
+        ``ModError`` if there is a maximum but no fresh noise.
         """
         releases = self._releases(metrics)
-        spent = dict(self._load()) if any(releases.values()) else {}
+        has_noise = any(releases.values())
+        # A round without noise is stored too, since the client may be killed before it reports.
+        # Only apps that have shown no sign of noise are spared the requests to the peer.
+        is_stored = has_noise or self.key in self.state or local_noise([self.train.mod])
+        spent = dict(self._load()) if is_stored else {}
         for name, release in releases.items():
             if release is not None:
                 rounds = dict(spent.get(name, {}))
                 rounds[release] = rounds.pop(release, 0) + 1
                 spent[name] = rounds
         if self.max_epsilon is not None:
-            if not spent:
+            if not has_noise:
                 raise ModError(
                     f"max_epsilon is {self.max_epsilon:g}, but the models have no noise that could "
                     "be counted: write @app.train(mods=[LocalDpMod(...)]), or return the train "
@@ -132,12 +141,14 @@ class PrivacyBudget:
                     )
                 return False
         self.unbounded |= {name for name, release in releases.items() if release is None}
-        if spent:
+        if is_stored:
             arrays: dict[str, np.ndarray] = {
                 name: np.array([[*release, count] for release, count in rounds.items()])
                 for name, rounds in spent.items()
             }
-            account = with_metadata(arrays, format=str(PRIVACY_COUNT.number))
+            account = with_metadata(
+                arrays, format=str(PRIVACY_COUNT.number), unbounded=" ".join(sorted(self.unbounded))
+            )
             self.link.publish(ModelId.account(self.link.context.node), account, ())
             self.state[self.key] = to_record(arrays)
             self.spent = spent
@@ -154,17 +165,18 @@ class PrivacyBudget:
         if opacus and train.drew_seeded:
             sys.modules["torch"].seed()  # the next round gets fresh noise, or shows a new seed
         if opacus and train.is_predictable:
+            if self.max_epsilon is not None:
+                raise ModError(f"max_epsilon is {self.max_epsilon:g}, but {_SEEDED}.")
             self.unbounded.add(OPACUS)
-            self.warnings["seed"] = (
-                "PyTorch's generator has a fixed seed, so others can compute the noise of Opacus. "
-                "Call torch.seed() before the training"
-            )
+            self.warnings["seed"] = _SEEDED
         if opacus and abs(math.remainder(1 / opacus.sample_rate, 1)) * opacus.sample_rate > 1e-6:
-            opacus = _with_whole_batches(opacus)
+            # For batch size / examples, the loader with the fewest batches has drop_last=True.
+            batches = math.floor(1 / opacus.sample_rate)
             self.warnings["rate"] = (
-                f"dp-sample-rate is {metrics['dp-sample-rate']:g}, but Opacus samples at "
-                "1 / len(loader). Return that number, or epsilon may be too low"
+                f"dp-sample-rate is {opacus.sample_rate:g}, but Opacus samples at 1 / len(loader), "
+                f"so 1 / {batches} is counted. The exact rate may give a lower epsilon"
             )
+            opacus = opacus._replace(sample_rate=1 / batches)
         return {LOCAL_DP: local_noise([train.mod]) if train.is_perturbed else None, OPACUS: opacus}
 
     def report(self, remaining: int) -> PrivacySpent | None:
@@ -215,6 +227,8 @@ class PrivacyBudget:
             else:
                 where = f"the privacy count of node {self.link.context.node}"
                 found = PRIVACY_COUNT.upgrade(found, metadata_of(found).get("format"), where)
+                lacking = metadata_of(found).get("unbounded", "").split()
+                self.unbounded |= {name for name in _INSTALL if name in lacking}
             self.spent = {
                 name: {Release(*row[:-1]): int(row[-1]) for row in found[name].tolist()}
                 for name in _INSTALL
@@ -246,15 +260,6 @@ def _opacus_noise(metrics: Mapping[str, Any]) -> Release | None:
     for name, most in _OPACUS_METRICS.items():
         check_number(f"the train metric {name}", found.get(name), 1e-15, most)
     return Release(*(float(found[name]) for name in _OPACUS_METRICS))
-
-
-def _with_whole_batches(noise: Release) -> Release:
-    """Correct a rate of batch size / examples, if the steps are epochs with ``drop_last=True``.
-
-    Opacus samples at 1 / len(loader), which is more than this rate if the loader drops a batch.
-    """
-    batches = math.floor(1 / noise.sample_rate)
-    return noise if noise.steps % batches else noise._replace(sample_rate=1 / batches)
 
 
 def _largest_epsilon(spent: Mapping[Mechanism, Rounds]) -> float:

@@ -45,6 +45,8 @@ class PrivacyLedger:
         Node and mechanism -> why its count leaves something out. This is never undone.
     silent : set of int
         The nodes that were asked to train, and have not reported a count since.
+    heard : set of int
+        The nodes that have reported a count since the run was started or resumed.
     is_partial : bool
         True while further trainings of the same ``start`` are not counted: the other passes of a
         search, or that of ``compare="cross-site"``. No epsilon is finite then.
@@ -59,6 +61,7 @@ class PrivacyLedger:
     counts: dict[int, PrivacySpent] = field(default_factory=dict)
     gaps: dict[tuple[int, Mechanism], str] = field(default_factory=dict)
     silent: set[int] = field(default_factory=set)
+    heard: set[int] = field(default_factory=set)
     is_partial: bool = False
     is_alone: bool = False
     logged: set[str] = field(default_factory=set)
@@ -86,6 +89,10 @@ class PrivacyLedger:
         had_none = self.result.without_budget
         asked = {r.node for r in requests if isinstance(r, SegmentRequest) and r.first <= r.last}
         self.silent |= asked - replies.keys()
+        if self.settings.max_epsilon is None:
+            # Until it has a count, a node does not store that a round lacked the noise of Opacus.
+            reason = "a report was lost before the first count. Set max_epsilon to rule out rounds"
+            self._add_gap(asked - replies.keys() - self.heard, f"{reason} without noise", [OPACUS])
         for node in sorted(replies):
             report = replies[node].report
             count = report.privacy or _NOTHING
@@ -103,6 +110,7 @@ class PrivacyLedger:
                 self._warn(f"node {node}", brief(warning, MAX_TEXT))
             self.counts[node] = count
             self.silent.discard(node)
+            self.heard.add(node)
         self._enter()
         if stopped := self.result.without_budget - had_none:
             text = (

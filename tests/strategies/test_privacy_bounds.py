@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import secrets
 from collections.abc import Callable, Sequence
 from math import inf
 from pathlib import Path
@@ -20,7 +21,7 @@ from flwr.clientapp.mod import LocalDpMod
 from common.apps import play
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.clients.privacy import Release, total_epsilon
-from flwr_gossip.server_free.errors import GossipError
+from flwr_gossip.server_free.errors import GossipError, NoNodesLeft
 from flwr_gossip.server_free.flower_internals import from_record, to_record
 from flwr_gossip.server_free.report import page, read_all
 from flwr_gossip.server_free.simulation import InProcessGrid
@@ -89,6 +90,17 @@ def once(
     result = play(Gossip(fraction_evaluate=0, **options), app, 1, 1, to_record(model))
     assert not result.failures
     return from_record(result.arrays)
+
+
+class Lossy(InProcessGrid):
+    """Loses the replies with the metric "lost", as if the client was killed after publishing."""
+
+    def pull_messages(self, message_ids: Any) -> list[Message]:
+        replies = list(super().pull_messages(message_ids))
+        for place, reply in enumerate(replies):
+            if reply.has_content() and reply.content.get("metrics", {}).get("lost") == [1]:
+                replies[place] = Message(Error(0, "killed"), metadata=reply.metadata)
+        return replies
 
 
 def opacus_epsilon(rounds: int, rate: float = 0.05, steps: int = 20) -> float:
@@ -205,14 +217,6 @@ def test_a_resumed_run_remembers_rounds_without_noise(plain: int, tmp_path: Path
 def test_a_node_that_does_not_report_may_have_trained(returns: bool, limit: float | None) -> None:
     whole, trained = opacus_epsilon(10), []
 
-    class Lossy(InProcessGrid):
-        def pull_messages(self, message_ids: Any) -> list[Message]:
-            replies = list(super().pull_messages(message_ids))
-            for place, reply in enumerate(replies):
-                if reply.has_content() and reply.content.get("metrics", {}).get("lost") == [1]:
-                    replies[place] = Message(Error(0, "killed"), metadata=reply.metadata)
-            return replies
-
     def metrics(node: int, round: int) -> dict[str, Any]:
         trained.append(node)
         return OPACUS | {"lost": int((node, round) == (1, 2 if returns else 10))}
@@ -223,6 +227,41 @@ def test_a_node_that_does_not_report_may_have_trained(returns: bool, limit: floa
     expected = opacus_epsilon(trained.count(1)) if returns else limit or inf
     assert list(result.failures) == [1]
     assert result.epsilon == {"Opacus": pytest.approx({0: whole, 1: expected})}
+
+
+@pytest.mark.parametrize("plain", [1, 2], ids=["before the first count", "after it"])
+@pytest.mark.parametrize("mechanism", ["Opacus", pytest.param("LocalDpMod", marks=counted)])
+def test_a_round_without_noise_is_known_without_its_report(mechanism: str, plain: int) -> None:
+    pytest.importorskip("opacus")
+
+    class Skips(LocalDpMod):
+        def __call__(self, msg: Message, ctxt: Context, call_next: Any) -> Message:
+            where = ctxt.node_config["partition-id"], msg.content["config"]["server-round"]
+            if where == (1, plain):
+                return call_next(msg, ctxt)
+            return super().__call__(msg, ctxt, call_next)
+
+    noise, mods = (OPACUS, []) if mechanism == "Opacus" else ({}, [Skips(1, 2, 1, 1e-5)])
+    app = app_of(step, mods, lambda *where: {"lost": 1} if where == (1, plain) else noise)
+    with Lossy(app, 2, progress=False) as grid:
+        result = Gossip().start(grid, to_record({"w": np.zeros(2)}), 10)
+    assert result.privacy[1].rounds and not result.privacy[1].is_silent  # it has come back
+    assert result.epsilon[mechanism][0] < result.epsilon[mechanism][1] == inf
+
+
+def test_a_silent_node_gets_its_epsilon_back_in_a_resumed_run(tmp_path: Path) -> None:
+    pytest.importorskip("opacus")
+    trained, start = [], to_record({"w": np.zeros(2)})
+
+    def metrics(node: int, round: int) -> dict[str, Any]:
+        trained.append(node)
+        return OPACUS | {"lost": int((node, round) == (1, 2))}
+
+    app = app_of(metrics=metrics)
+    with Lossy(app, 2, progress=False) as grid:
+        assert Gossip(checkpoint=tmp_path).start(grid, start, 2).epsilon["Opacus"][1] == inf
+    epsilon = run(app, 4, resume=tmp_path).epsilon["Opacus"][1]
+    assert epsilon == pytest.approx(opacus_epsilon(trained.count(1)))
 
 
 @pytest.mark.parametrize("empty", [1, 2])
@@ -284,18 +323,57 @@ def test_the_noise_of_opacus_is_fresh_or_not_counted(where: str) -> None:
         assert epsilon == {0: inf, 1: inf}
 
 
+@pytest.mark.parametrize("seed", ["small", "default", "large", "global", "fresh"])
+def test_seeded_opacus_has_no_epsilon_and_cannot_keep_a_maximum(
+    seed: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    expected, large = opacus_epsilon(2), secrets.randbits(62) + 2**32
+    import torch
+    from opacus.optimizers import DPOptimizer
+
+    def train(model: Arrays, node: int, round: int) -> Arrays:
+        generator = torch.Generator()
+        if seed == "global":
+            generator = torch.manual_seed(0)
+        elif seed == "fresh":
+            generator.seed()
+        elif seed != "default":
+            generator.manual_seed(large if seed == "large" else 10 * round + node)
+        weights: Any = torch.nn.Parameter(torch.tensor(model["w"]))
+        weights.grad_sample = torch.ones(1, 2, dtype=weights.dtype)
+        DPOptimizer(
+            torch.optim.SGD([weights], lr=0.1),
+            noise_multiplier=1.0,
+            max_grad_norm=1.0,
+            expected_batch_size=1,
+            generator=None if seed == "global" else generator,
+        ).step()
+        return {"w": weights.detach().numpy()}
+
+    app = app_of(train, metrics=lambda *_: OPACUS)
+    value = expected if seed == "fresh" else inf
+    assert run(app, 2).epsilon == {"Opacus": pytest.approx({0: value, 1: value})}
+    assert caplog.text.count("has a fixed seed") == (seed != "fresh")
+    if seed == "fresh":
+        assert not run(app, 2, max_epsilon=50.0).failures
+    else:
+        with pytest.raises(NoNodesLeft, match=r"max_epsilon is 50, but .* fixed seed"):
+            run(app, 2, max_epsilon=50.0)
+
+
+@pytest.mark.parametrize("steps", [2, 3, 4], ids="{} steps".format)
 @pytest.mark.parametrize("drop_last", [False, True])
 def test_batch_size_by_examples_is_at_least_the_rate_of_opacus(
-    drop_last: bool, caplog: pytest.LogCaptureFixture
+    drop_last: bool, steps: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     opacus = pytest.importorskip("opacus.data_loader")
     from torch.utils.data import DataLoader
 
     loader = DataLoader([(0.0,)] * 250, batch_size=64, drop_last=drop_last)
     rate = opacus.DPDataLoader.from_data_loader(loader).sample_rate
-    metrics = OPACUS | {"dp-sample-rate": 64 / 250, "dp-steps": len(loader)}
+    metrics = OPACUS | {"dp-sample-rate": 64 / 250, "dp-steps": steps}
     epsilon = run(app_of(metrics=lambda *_: metrics), 2).epsilon["Opacus"][0]
-    assert 1 <= epsilon / opacus_epsilon(2, rate, len(loader)) < 1.05
+    assert epsilon == opacus_epsilon(2, 1 / 3, steps) >= opacus_epsilon(2, rate, steps)
     assert sum("1 / len(loader)" in line for line in caplog.messages) == 1
 
 
@@ -333,6 +411,16 @@ def test_a_node_that_stops_before_the_others_is_named(caplog: pytest.LogCaptureF
     assert (result.served_round, result.without_budget) == (6, {1})
     (warning,) = (line for line in caplog.messages if "forgets" in line)
     assert warning.startswith("node 1: no privacy budget left")
+
+
+@pytest.mark.parametrize("ends_with_first", [False, True])
+def test_the_shares_if_one_budget_ends_early(ends_with_first: bool) -> None:
+    app = app_of(towards_own_data, metrics=lambda node, _: OPACUS | {"dp-steps": 5 if node else 20})
+    strategy = Gossip(max_epsilon=opacus_epsilon(10) + 1e-6, rounds_per_message=1)
+    stop = (lambda _, result: bool(result.without_budget)) if ends_with_first else None
+    result = play(strategy, app, 4, 100, to_record({"w": np.zeros(4)}), should_stop=stop)
+    shares = [1 / 4] * 4 if ends_with_first else [0, 1 / 3, 1 / 3, 1 / 3]
+    np.testing.assert_allclose(result.arrays["w"].numpy(), shares, atol=0.01)
 
 
 def test_teleportation_ends_within_a_long_segment() -> None:
