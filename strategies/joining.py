@@ -190,7 +190,7 @@ def _gather(
             break
         silent = sorted(pending.node_ids)
         names = f"; no reply yet from Flower node(s) {silent[:8]}" if silent else ""
-        required = len(members) + missing
+        required = len(members) + max(missing, len(silent))
         waiting.update(f"{len(members)} of {required} nodes are ready{names}: still waiting")
     return list(members.values()), sorted(pending.node_ids)
 

@@ -104,6 +104,10 @@ class RunLog:
         metrics = _metric_cells(evaluations[max(evaluations)]) if evaluations else {}
         for name, value in list(metrics.items())[:1]:
             text += f", with {name} {value}"
+            last = evaluations[max(evaluations)]
+            weighted = {k.removesuffix("-weighted"): v for k, v in last.items() if "-weighted" in k}
+            if (by_examples := _metric_cells(weighted).get(name, value)) != value:
+                text += f" ({by_examples} weighted by examples, as FedAvg reports it)"
             if result.alone:  # the table above is that of the nodes alone
                 text += " after training together"
         log(INFO, "%s.", text)
