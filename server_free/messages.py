@@ -45,7 +45,7 @@ BUDGET_RECORD = "flwr-gossip.budget"
 EVALUATION_RECORD = "flwr-gossip.evaluation"
 """Key of the user's evaluate config in a segment's message, and of the metrics in its reply."""
 
-PROTOCOL = 17
+PROTOCOL = 18
 """Protocol version; increase it when a message, the plan or the sampling changes."""
 
 SERVER = "the ServerApp"
