@@ -9,14 +9,14 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, ClassVar
 
 import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 
 from ..server_free.errors import ModelError, ModError
 from ..server_free.flower_internals import Placement, from_record, metrics_of, to_record
-from ..server_free.messages import PRIVATE_RECORD, PlainRecords, RunSetup
+from ..server_free.messages import OLD_METRICS, OLD_RESULT, PRIVATE_RECORD, PlainRecords, RunSetup
 from ..server_free.models import Model, same_bits
 from ..server_free.roles import Roles
 from .records import plain_records, record_of, records_of, state_key
@@ -33,7 +33,7 @@ def adapter_for(
     If there are private layers, ``content`` has their initial values, or ``state`` has this node's
     own ones already.
     """
-    adapter: MessageApiAdapter | ClientFnAdapter = ClientFnAdapter()
+    adapter: MessageApiAdapter | ClientFnAdapter = ClientFnAdapter(run.as_sent)
     if not placement.legacy:
         adapter = MessageApiAdapter(run.arrays_key, run.config_key, run.options.travelling)
     initial = record_of(content, PRIVATE_RECORD, ArrayRecord)
@@ -53,6 +53,7 @@ class MessageApiAdapter:
     arrays_key: str = "arrays"
     config_key: str = "config"
     travelling: tuple[str, ...] = ()
+    as_sent: ClassVar[bool] = False
 
     def wrap(
         self, model: Model, beside: Mapping[str, Model], config: ConfigRecord, evaluating: bool
@@ -97,7 +98,12 @@ class MessageApiAdapter:
 
 @dataclass(frozen=True, slots=True)
 class ClientFnAdapter:
-    """The adapter for ``ClientApp(client_fn=...)`` with a ``Client`` or ``NumPyClient``."""
+    """The adapter for ``ClientApp(client_fn=...)`` with a ``Client`` or ``NumPyClient``.
+
+    With ``as_sent``, the config and the records are those that Flower's old strategies know.
+    """
+
+    as_sent: bool = False
 
     def wrap(
         self, model: Model, beside: Mapping[str, Model], config: ConfigRecord, evaluating: bool
@@ -128,11 +134,26 @@ class ClientFnAdapter:
             for key, value in record.items():
                 found[{"num_examples": "num-examples"}.get(key, key)] = value
             self._check_status(content, name.partition(".")[0])
+        counted = {
+            k: v for k, v in found.items() if k == "num-examples"
+        }  # a metric cannot change it
         for name, config in records_of(content, ConfigRecord).items():
             if name.endswith(".metrics"):
                 numeric = {k: v for k, v in config.items() if isinstance(v, int | float)}
                 found |= {k: int(v) if isinstance(v, bool) else v for k, v in numeric.items()}
-        return found
+        return found | counted
+
+    def records(self, content: RecordDict) -> PlainRecords:
+        """Return the result's fields and its metrics of all types, if they are wanted."""
+        if not self.as_sent:
+            return {}
+        configs = records_of(content, ConfigRecord).items()
+        sent = {k: v for name, one in configs if name.endswith(".metrics") for k, v in one.items()}
+        return {
+            "metrics": ("metrics", self.metrics(content)),
+            OLD_RESULT: ("config", metrics_of(content)),
+            OLD_METRICS: ("config", sent),
+        }
 
     @staticmethod
     def _check_status(content: RecordDict, prefix: str) -> None:
@@ -158,6 +179,11 @@ class PrivateLayers:
     key: str
     roles: Roles
     _trained: dict[str, np.ndarray] = field(default_factory=dict)
+
+    @property
+    def as_sent(self) -> bool:
+        """As in :class:`ClientFnAdapter`."""
+        return self.inner.as_sent
 
     def wrap(
         self, model: Model, beside: Mapping[str, Model], config: ConfigRecord, evaluating: bool
@@ -219,10 +245,12 @@ its reply back. The methods raise ``ModError`` if the reply is invalid."""
 def records_in(adapter: Adapter, reply: Message, without: Collection[str]) -> PlainRecords:
     """Return the records of a reply, except for the ArrayRecords ``without``.
 
-    Those of a ``client_fn`` are Flower's and not the user's, so only its metrics are reported.
+    Those of a ``client_fn`` are Flower's and not the user's, so usually only its metrics count.
     """
     inner = adapter.inner if isinstance(adapter, PrivateLayers) else adapter
-    return plain_records(reply.content, without) if isinstance(inner, MessageApiAdapter) else {}
+    if isinstance(inner, ClientFnAdapter):
+        return inner.records(reply.content)
+    return plain_records(reply.content, without)
 
 
 def views_of(model: Model, content: RecordDict) -> tuple[Model, dict[str, Model]]:

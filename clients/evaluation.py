@@ -40,7 +40,7 @@ def run_evaluation(
 
     The reply has a report and the user's metrics, but no arrays.
     """
-    config = config_in(request.round, user_config(request, msg))
+    config = config_in(request.round, user_config(request, msg), adapter.as_sent)
     report = Report()
     metrics = MetricRecord()
     evaluation_s = 0.0

@@ -227,7 +227,8 @@ class _Runner:
         pauses = others and round <= self.backoff.paused_until
         if budget.is_used_up() or pauses or self.request.sits_out:
             return _half_step(algorithm, start, beside, kept)
-        config = config_in(round, self.config)
+        own = self.request.train_configs.get(round, self.config)
+        config = config_in(round, own, self.adapter.as_sent)
         self.msg.content = self.adapter.wrap(start, beside, config, evaluating=False)
         untrained = views_of(start, self.msg.content)
         _share_memory(unchanged, join(start, beside), join(*untrained))
@@ -301,7 +302,8 @@ class _Runner:
 
     def _evaluate(self, round: int, model: Model) -> None:
         """Run the user's evaluate function. If it fails, the training goes on, as with FedAvg."""
-        config = config_in(round, self.evaluate_config)
+        own = self.request.evaluate_configs.get(round, self.evaluate_config)
+        config = config_in(round, own, self.adapter.as_sent)
         self.msg.content = self.adapter.wrap(model, {}, config, evaluating=True)
         self.msg.metadata.message_type = MessageType.EVALUATE
         try:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from logging import WARNING
@@ -176,13 +176,14 @@ def user_config(request: Request, msg: Message) -> ConfigRecord:
     return others[0] if others else ConfigRecord()
 
 
-def config_in(round: int, config: ConfigRecord) -> ConfigRecord:
+def config_in(round: int, config: Mapping[str, Any], as_sent: bool = False) -> ConfigRecord:
     """Return a copy of the user's config with the round; the user's function may modify it."""
-    copied = config.copy()
+    copied = config.copy() if isinstance(config, ConfigRecord) else ConfigRecord(dict(config))
     for key, value in config.items():
         if isinstance(value, list):
             copied[key] = value.copy()
-    copied["server-round"] = round
+    if not as_sent:
+        copied["server-round"] = round
     return copied
 
 

@@ -17,9 +17,11 @@ from inspect import getclosurevars
 from io import BytesIO
 from itertools import islice
 from traceback import walk_stack
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
+from flwr import common, server
 from flwr.app import (
     Array,
     ArrayRecord,
@@ -39,6 +41,8 @@ from flwr.common.config import fuse_dicts as fuse_dicts
 from flwr.common.config import parse_config_args as parse_config_args
 from flwr.common.constant import ErrorCode as ErrorCode
 from flwr.common.constant import SType
+from flwr.server.compat.app import start_grid
+from flwr.server.compat.grid_client_proxy import GridClientProxy
 from flwr.serverapp import Grid
 from flwr.supercore.run import Run as Run
 from flwr.supercore.task_identity import TaskIdentity
@@ -50,6 +54,25 @@ Mod = Callable[[Message, Context, ClientAppCallable], Message]
 
 LOCAL_DP_MODS = (LocalDpMod, _LegacyLocalDpMod)
 """Flower's mods that add noise at the node: for the message API, and for a ``client_fn``."""
+
+old = SimpleNamespace(
+    Code=common.Code,
+    EvaluateRes=common.EvaluateRes,
+    FitRes=common.FitRes,
+    Parameters=common.Parameters,
+    Status=common.Status,
+    bytes_to_ndarray=common.bytes_to_ndarray,
+    ndarrays_to_parameters=common.ndarrays_to_parameters,
+    parameters_to_ndarrays=common.parameters_to_ndarrays,
+    GridClientProxy=GridClientProxy,
+    Server=server.Server,
+    SimpleClientManager=server.SimpleClientManager,
+    Strategy=server.strategy.Strategy,
+    FedAvg=server.strategy.FedAvg,
+    FedProx=server.strategy.FedProx,
+    FaultTolerantFedAvg=server.strategy.FaultTolerantFedAvg,
+)
+"""The names of Flower's old server API, which ``ServerApp(server_fn=...)`` still runs."""
 
 _MAX_DEPTH = 200
 
@@ -168,6 +191,18 @@ def find_placement() -> Placement:
     return Placement(num_mods_before=0, legacy=False)
 
 
+def running_server() -> tuple[Any, Any, Grid] | None:
+    """Return the ``Server`` that has called an old strategy, its ``ServerConfig``, and the grid.
+
+    Flower tells a strategy none of them, so they come from the call stack.
+    """
+    for frame, _ in islice(walk_stack(sys._getframe(1)), _MAX_DEPTH):
+        if frame.f_code is start_grid.__code__:
+            found = frame.f_locals
+            return found["initialized_server"], found["initialized_config"], found["grid"]
+    return None
+
+
 def mods_in(call_next: ClientAppCallable) -> list[Mod]:
     """Return the mods that run in ``call_next``, the outermost one first.
 
@@ -269,6 +304,18 @@ def _varint_bytes(number: int) -> int:
 #
 # Flower stores each array as the bytes of an .npy file. Apart from the training itself, reading and
 # writing them is the largest cost of a round. So it is done here with fewer copies than in Flower.
+
+
+def record_with(content: Any) -> ArrayRecord:
+    """Return a record that keeps its arrays in the mapping ``content``, without reading it."""
+    record = ArrayRecord()
+    record.__dict__["_data"] = content
+    return record
+
+
+def content_of(record: ArrayRecord) -> Any:
+    """Return the mapping in which a record keeps its arrays."""
+    return record.__dict__["_data"]
 
 
 def from_record(record: ArrayRecord) -> dict[str, np.ndarray]:

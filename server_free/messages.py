@@ -45,6 +45,9 @@ BUDGET_RECORD = "flwr-gossip.budget"
 EVALUATION_RECORD = "flwr-gossip.evaluation"
 """Key of the user's evaluate config in a segment's message, and of the metrics in its reply."""
 
+OLD_RESULT, OLD_METRICS = "result", "result.metrics"
+"""Keys of the fields and of all metrics that a ``client_fn`` has returned, among its records."""
+
 PROTOCOL = 18
 """Protocol version; increase it when a message, the plan or the sampling changes."""
 
@@ -167,6 +170,8 @@ class RunSetup(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         Whether the client reports its :class:`Measured` times.
     wants_train_records, wants_evaluate_records : bool
         Whether the client reports the records that these functions return, for code of the user.
+    as_sent : bool
+        Whether a ``client_fn`` gets its config without "server-round", and reports its results too.
     """
 
     training: str
@@ -184,6 +189,7 @@ class RunSetup(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     measures: bool
     wants_train_records: bool = False
     wants_evaluate_records: bool = False
+    as_sent: bool = False
 
     @cached_property
     def plan(self) -> Plan:
@@ -240,6 +246,7 @@ class SegmentRequest(Request, frozen=True, kw_only=True):
     the mean of their models. With ``offer``, it also offers the mean to all others.
 
     A node that ``sits_out`` does not train, and its readers do without its models.
+    ``train_configs`` and ``evaluate_configs`` replace the config of the message in some rounds.
 
     ``max_epsilon`` is the option of the strategy, or 0 without a maximum.
     If all nodes get the same model in the end, ``final_key`` is the public key with which the
@@ -261,6 +268,8 @@ class SegmentRequest(Request, frozen=True, kw_only=True):
     offer: bool = False
     average: list[int] = []
     sits_out: bool = False
+    train_configs: dict[int, dict[str, Any]] = {}
+    evaluate_configs: dict[int, dict[str, Any]] = {}
     max_epsilon: float = 0.0
     final_key: bytes = b""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from .adapted import serverless
 from .gossip import Gossip
 from .results import GossipResult, SearchResult, Trial
 from .saving import save_result
@@ -18,4 +19,5 @@ __all__ = [
     "TeleportationSearch",
     "Trial",
     "save_result",
+    "serverless",
 ]

@@ -328,8 +328,10 @@ class Checkpoint:
         result, last, written = training.result, training.last, dict(self._written)
         try:
             self._check_models(training)
-            if result.served_round == last:
-                self._write_model(_served(last), from_record(result.arrays))
+            # The mean of an earlier round may have been fetched since that round was saved.
+            served = result.served_round
+            if served == last or (served and not (self.folder / _served(served)).exists()):
+                self._write_model(_served(served), from_record(result.arrays))
             plan = training.plan.to_json()
             segment = SavedSegment.of(last, result, written)
             segment.plan = "" if plan == self._plan else plan

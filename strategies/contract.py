@@ -27,6 +27,9 @@ class SegmentStrategy(Strategy):
     metrics_at_end = False
     """If true, the metrics are recorded when the run ends, because they can change until then."""
 
+    reports_as_sent = False
+    """If true, clients get their configs and return their records as with Flower's strategies."""
+
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
         self._training: TrainingRun | None = None

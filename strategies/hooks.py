@@ -17,6 +17,7 @@ from ..server_free.logs import warn_once
 from ..server_free.messages import RECORD, SegmentRequest, read_request
 from .contract import SegmentStrategy, overrides
 from .run import TrainingRun
+from .settings import Settings
 from .startup import StartArguments
 
 _PACKAGE = f"{__package__}."
@@ -45,7 +46,9 @@ class Hooks:
     training: TrainingRun
     arguments: StartArguments
     _evaluated: int = field(init=False)  # the last round for which configure_evaluate was called
-    _evaluation: dict[int, Message] = field(default_factory=dict)  # its messages, by Flower node id
+    _evaluation: dict[int, RecordDict] = field(
+        default_factory=dict
+    )  # its records, by Flower node id
     _first_configs: tuple[ConfigRecord, ConfigRecord] = field(init=False)
 
     def __post_init__(self) -> None:
@@ -82,7 +85,8 @@ class Hooks:
         drafts = training.start_segment(first, config)
         if not overrides(self.strategy, "configure_train"):
             return drafts
-        return self._merged(drafts, self._call("configure_train", first, config, drafts))
+        written = self._call("configure_train", first, config, drafts)
+        return with_records(drafts, written, self.strategy.settings)
 
     def evaluation_messages(self) -> list[Message]:
         """Return the messages of an evaluation after the current round."""
@@ -94,10 +98,10 @@ class Hooks:
         if self._evaluated < round:
             self._evaluation = self._call("configure_evaluate", round, config, drafts)
             self._evaluated = round
-        elif other := next(iter(self._evaluation.values()), None):
+        elif (other := next(iter(self._evaluation.values()), None)) is not None:
             # The run ends early, so the round is evaluated again, perhaps by further nodes.
             self._evaluation = dict.fromkeys(_by_node(drafts), other) | self._evaluation
-        return self._merged(drafts, self._evaluation)
+        return with_records(drafts, self._evaluation, self.strategy.settings)
 
     def close(self) -> None:
         """Restore the configs if another training follows, which must start from the same ones."""
@@ -117,8 +121,8 @@ class Hooks:
 
     def _call(
         self, name: str, round: int, config: ConfigRecord, drafts: list[Message]
-    ) -> dict[int, Message]:
-        """Return a hook's messages by Flower node id; its ``super()`` returns the ``drafts``."""
+    ) -> dict[int, RecordDict]:
+        """Return a hook's records by Flower node id; its ``super()`` returns the ``drafts``."""
         training, key = self.training, self.strategy.settings.arrayrecord_key
         training.drafts, arrays = drafts, ArrayRecord(dict(training.result.arrays))
         hook = getattr(self.strategy, name)
@@ -130,32 +134,34 @@ class Hooks:
                 f"%s.{name} changes the arrays, which has no effect: the nodes get their models "
                 "from each other. Change them in the ClientApp."
             )
-        return messages
-
-    def _merged(self, drafts: list[Message], written: Mapping[int, Message]) -> list[Message]:
-        """Return the ``drafts`` with the records of the hook's messages.
-
-        A node without one of these neither trains nor evaluates, but must still tell its readers,
-        or pass on and save the final model.
-        """
-        settings = self.strategy.settings
-        for node_id, draft in _by_node(drafts).items():
-            if (own := written.get(node_id)) is None:
-                request = read_request(dict(draft.content[RECORD].items()))
-                if isinstance(request, SegmentRequest):
-                    request = replace(request, sits_out=True)
-                else:
-                    request = replace(request, evaluate=False)
-                draft.content[RECORD] = ConfigRecord(request.to_values())
-                draft.metadata.message_type = MessageType.TRAIN
-                continue
-            plugin = {k: record for k, record in draft.content.items() if k.startswith(RECORD)}
-            users = {k: r for k, r in own.content.items() if k != settings.arrayrecord_key}
-            draft.content = RecordDict({settings.configrecord_key: ConfigRecord()} | users | plugin)
-        return drafts
+        return {node_id: message.content for node_id, message in messages.items()}
 
     def _warn(self, text: str) -> None:
         warn_once(self.strategy._warnings, text, text, type(self.strategy).__name__)
+
+
+def with_records(
+    drafts: list[Message], written: Mapping[int, RecordDict], settings: Settings
+) -> list[Message]:
+    """Return the ``drafts`` with the records that the user's code has ``written`` for each node.
+
+    A node without any neither trains nor evaluates, but must still tell its readers,
+    or pass on and save the final model.
+    """
+    for node_id, draft in _by_node(drafts).items():
+        if (own := written.get(node_id)) is None:
+            request = read_request(dict(draft.content[RECORD].items()))
+            if isinstance(request, SegmentRequest):
+                request = replace(request, sits_out=True)
+            else:
+                request = replace(request, evaluate=False)
+            draft.content[RECORD] = ConfigRecord(request.to_values())
+            draft.metadata.message_type = MessageType.TRAIN
+            continue
+        plugin = {k: record for k, record in draft.content.items() if k.startswith(RECORD)}
+        users = {k: r for k, r in own.items() if k != settings.arrayrecord_key}
+        draft.content = RecordDict({settings.configrecord_key: ConfigRecord()} | users | plugin)
+    return drafts
 
 
 def _by_node(messages: Iterable[Message]) -> dict[int, Message]:

@@ -7,6 +7,7 @@ import signal
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from logging import DEBUG, INFO, WARNING
 from pathlib import Path
 
@@ -41,56 +42,89 @@ def run_segments(
         Replaces the evaluation at the nodes and at the server whenever the run pauses for one.
     """
     hooks = Hooks(strategy, training, arguments)
-    evaluate = evaluate or (lambda: _evaluate(hooks))
-    checkpoint, recorder = arguments.checkpoint, arguments.recording.recorder
-    result, roster, messenger = training.result, training.roster, training.messenger
-    if checkpoint and not arguments.saved:
-        checkpoint.begin(type(strategy).__name__, training)
-    if training.plan.num_rounds:
-        training.connect()
-    if arguments.saved:
-        arguments.saved.restore_failures(training)
-    complete = training.last_complete_round
-    provenance = Provenance(training)
-    has_gaps = False
+    loop = Loop(
+        strategy, training, arguments, evaluate or (lambda: _evaluate(hooks)), is_stop_requested
+    )
     while not training.is_over:
+        loop.train(hooks.train_messages)
+        if training.pauses:
+            loop.evaluate()
+        loop.complete()
+    hooks.close()
+
+
+@dataclass
+class Loop:
+    """The two halves of each segment. Between them, the caller evaluates if the run pauses.
+
+    ``evaluate`` is called here only if the run ends early.
+    """
+
+    strategy: SegmentStrategy
+    training: TrainingRun
+    arguments: StartArguments
+    evaluate: Callable[[], None]
+    is_stop_requested: Callable[[], bool]
+
+    def __post_init__(self) -> None:
+        training, arguments = self.training, self.arguments
+        if arguments.checkpoint and not arguments.saved:
+            arguments.checkpoint.begin(type(self.strategy).__name__, training)
+        if training.plan.num_rounds:
+            training.connect()
+        if arguments.saved:
+            arguments.saved.restore_failures(training)
+        self._complete = training.last_complete_round
+        self._provenance = Provenance(training)
+        self._has_gaps = False
+
+    def train(self, messages: Callable[[int], list[Message]]) -> dict[int, list[Message]]:
+        """Train the next segment, with the ``messages`` for its first round.
+
+        Returns the replies to the evaluations within the segment, by round.
+        """
+        training, roster = self.training, self.training.roster
         first = training.last + 1
-        replies = training.train(first, hooks.train_messages(first))
-        provenance.add_segment(first, replies)
-        strategy.aggregate_train(first, replies)
+        replies = training.train(first, messages(first))
+        self._provenance.add_segment(first, replies)
+        self.strategy.aggregate_train(first, replies)
         roster.check_alive()
-        due = training.evaluations.split(training.plan, first, training.last, messenger, replies)
+        plan, last = training.plan, training.last
+        due = training.evaluations.split(plan, first, last, training.messenger, replies)
         for round, evaluations in due.items():
-            _aggregate(strategy, training, round, evaluations)
+            add_evaluation(self.strategy, training, round, evaluations)
         if training.pauses:
             training.fetch_models()
         training.evaluations.add_distances()
-        log(DEBUG, "[ROUND %d/%d]", training.last, training.plan.num_rounds)
-        recorder.add_rounds()
-        provenance.check_exchange()
-        if not has_gaps and (result.missing_models or len(roster.live) < training.plan.num_nodes):
-            has_gaps = True
-            warn_of_bias(training.plan.algorithm)
-        if training.pauses:
-            evaluate()
+        log(DEBUG, "[ROUND %d/%d]", last, plan.num_rounds)
+        self.arguments.recording.recorder.add_rounds()
+        self._provenance.check_exchange()
+        has_gaps = bool(training.result.missing_models) or len(roster.live) < plan.num_nodes
+        if has_gaps and not self._has_gaps:
+            self._has_gaps = True
+            warn_of_bias(plan.algorithm)
+        return due
 
-        is_done = arguments.should_stop is not None and arguments.should_stop(training.last, result)
+    def complete(self, is_done: bool = False) -> None:
+        """End the run if that is asked for, and log, record and save the segment."""
+        training, arguments, result = self.training, self.arguments, self.training.result
+        if arguments.should_stop is not None and arguments.should_stop(training.last, result):
+            is_done = True
         is_spent = not training.is_over and ends_run(
-            roster.live, result.without_budget, training.quorum
+            training.roster.live, result.without_budget, training.quorum
         )
-        if (is_done or is_stop_requested() or is_spent) and not training.is_over:
-            _stop_early(training, evaluate, provenance)
-        provenance.judge()
+        if (is_done or self.is_stop_requested() or is_spent) and not training.is_over:
+            _stop_early(training, self.evaluate, self._provenance)
+        self._provenance.judge()
 
         arguments.log.add_segment(training)
         if arguments.on_round:
-            for round in range(complete + 1, training.last_complete_round + 1):
+            for round in range(self._complete + 1, training.last_complete_round + 1):
                 arguments.on_round(round, result)
-            complete = training.last_complete_round
-        recorder.add_segment()
-        if checkpoint:  # last, so that the checkpoint includes the evaluation
-            checkpoint.save(training)
-    hooks.close()
+            self._complete = training.last_complete_round
+        arguments.recording.recorder.add_segment()
+        if arguments.checkpoint:  # last, so that the checkpoint includes the evaluation
+            arguments.checkpoint.save(training)
 
 
 def _evaluate(hooks: Hooks) -> None:
@@ -105,12 +139,12 @@ def _evaluate(hooks: Hooks) -> None:
         if messages:
             replies = training.exchange(messages)
             if any(message.metadata.message_type == MessageType.EVALUATE for message in messages):
-                _aggregate(hooks.strategy, training, training.last, replies)
+                add_evaluation(hooks.strategy, training, training.last, replies)
             training.roster.check_alive()
     evaluate_at_server(training, hooks.arguments)
 
 
-def _aggregate(
+def add_evaluation(
     strategy: Strategy, training: TrainingRun, round: int, replies: list[Message]
 ) -> None:
     """Add the nodes' metrics after ``round`` to the result."""

@@ -55,6 +55,7 @@ class TrainingRun:
         self.last = self.planner.resumed
         self.messenger = Messenger(self.roster, self.planner, self.scheduler, self.result)
         self.drafts: list[Message] = []
+        self._planned = 0
         self.retries = Retries(self.roster)
         self.result.failures = self.roster.failures
 
@@ -117,15 +118,21 @@ class TrainingRun:
         self.planner.started -= set(returned)  # their peers may be other ones, or be empty
         self.messenger.per_node.returned += returned
 
+    def plan_segment(self, first: int) -> None:
+        """Decide, once, which nodes take part from round ``first`` on; returned ones do again."""
+        if first > self._planned:
+            self._planned = first
+            self.readmit()
+            self._plan_without_absent(first)
+
     def start_segment(self, first: int, config: ConfigRecord) -> list[Message]:
         """Start the segment whose first round is ``first`` and return its messages.
 
-        Nodes that came back take part again. If the run continues only after an evaluation of the
-        last round, the holders of that round mix once more.
+        If the run continues only after an evaluation of the last round, the holders of that round
+        mix once more.
         """
-        self.readmit()
+        self.plan_segment(first)
         self.mean = MeanModel(self.planner, self.mean.serves)
-        self._plan_without_absent(first)
         last = self.retries.last_round(self.plan, first, self.scheduler.last_round(first))
         if self.planner.settings.max_epsilon is not None:
             spent, rounds = self.result.privacy, range(first, last + 1)
@@ -195,9 +202,20 @@ class TrainingRun:
             self.planner.compression.update(self.last + 1, measured)
         return replies
 
-    def evaluation_messages(self, round: int, config: ConfigRecord, name: str) -> list[Message]:
-        """Return the messages of an evaluation; nodes save the final model under ``name``."""
-        evaluators = self.planner.evaluators(self.plan, round) if self.evaluations.enabled else {}
+    def evaluation_messages(
+        self,
+        round: int,
+        config: ConfigRecord,
+        name: str,
+        evaluators: Mapping[int, int] | None = None,
+    ) -> list[Message]:
+        """Return the messages of an evaluation; nodes save the final model under ``name``.
+
+        ``evaluators`` is node -> slot. Default: a sample of ``fraction_evaluate``.
+        """
+        if evaluators is None:
+            is_on = self.evaluations.enabled
+            evaluators = self.planner.evaluators(self.plan, round) if is_on else {}
         return self.planner.evaluation_messages(
             self.plan,
             round,
@@ -222,8 +240,8 @@ class TrainingRun:
             # The segment did not end with a mixing step: its clients ran sequentially, or
             # should_stop ended the run where no evaluation was planned.
             self.request(self.mean.mixing_tasks(self.plan, self.last))
-        if not self.mean.served:
-            self.fetch(self.mean.slots(self.plan, self.last))
+        if not self.mean.served and (slots := self.mean.slots(self.plan, self.last)):
+            self.fetch(slots)
         self.mean.enter(self.result, self.plan, self.last)
 
     def fetch(self, slots: Sequence[int]) -> None:

@@ -99,6 +99,10 @@ class RunLog:
 
     def end(self, result: GossipResult, folders: Iterable[Path]) -> None:
         """Log the result, what it cost, what went wrong, where to see more, and the verdict."""
+        if result.forecast:
+            for line in str(result.forecast).splitlines():
+                log(INFO, "%s", line)
+            return
         text = f"Finished in {clock_text(self.seconds())}"
         evaluations = result.evaluate_metrics_clientapp or result.evaluate_metrics_serverapp
         metrics = _metric_cells(evaluations[max(evaluations)]) if evaluations else {}

@@ -161,6 +161,8 @@ class SegmentPlanner:
         for a neighbour that is still training.
     wants_evaluate_records : bool (default: False)
         Whether code of the user reads the replies of the evaluate function.
+    as_sent : bool (default: False)
+        As in :class:`.RunSetup`.
     whole_models : bool (default: False)
         Whether the training never exchanges models in parts, as its checkpoint may demand.
     signing_key : Ed25519PrivateKey
@@ -177,6 +179,7 @@ class SegmentPlanner:
     evaluate_config: ConfigRecord
     timeout_s: float
     wants_evaluate_records: bool = False
+    as_sent: bool = False
     resumed: int = 0
     run_no: int = 0
     checkpoint: int = -1
@@ -328,8 +331,9 @@ class SegmentPlanner:
             arrays_key=settings.arrayrecord_key,
             config_key=settings.configrecord_key,
             lost=self.roster.absent(),
-            wants_train_records=settings.train_metrics_aggr_fn is not None,
-            wants_evaluate_records=self.wants_evaluate_records,
+            wants_train_records=self.as_sent or settings.train_metrics_aggr_fn is not None,
+            wants_evaluate_records=self.as_sent or self.wants_evaluate_records,
+            as_sent=self.as_sent,
             measures=settings.rehearsal or self.runtime.deployed,
         )
 

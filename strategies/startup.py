@@ -64,11 +64,11 @@ class StartArguments:
         """The state of the earlier run to resume, or None for a new run."""
         return self.checkpoint.saved if self.checkpoint else None
 
-    def roster(self, grid: Grid, settings: Settings) -> Roster:
-        """Wait for the nodes and return them."""
+    def roster(self, grid: Grid, settings: Settings, least: int = 0) -> Roster:
+        """Wait for the nodes, by default for ``least`` of them or more, and return them."""
         if self.saved:
             return self.saved.restore_roster(grid, settings)
-        members = assemble(grid, settings.min_available_nodes, settings.join_timeout)
+        members = assemble(grid, settings.min_available_nodes, settings.join_timeout, least)
         return Roster(grid, members, settings.unreachable)
 
 
@@ -133,6 +133,7 @@ def open_run(
             evaluate_config=arguments.evaluate,
             timeout_s=arguments.timeout_s,
             wants_evaluate_records=reads_records,
+            as_sent=strategy.reports_as_sent,
             resumed=resumed,
             run_no=run_no,
             checkpoint=resumed if checkpoint else -1,

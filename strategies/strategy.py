@@ -7,7 +7,8 @@ A run is assembled in :mod:`.startup` and trained in :mod:`.loop`, which calls t
 from __future__ import annotations
 
 import math
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from functools import cache, partial
 from logging import INFO, WARNING
@@ -36,6 +37,7 @@ from .recording import Recording
 from .rehearsal import rehearse
 from .results import GossipResult
 from .roster import Roster
+from .run import TrainingRun
 from .run_log import RunLog
 from .settings import Options, Settings, check_arguments
 from .startup import EvaluateFn, OnRound, ShouldStop, StartArguments, open_run
@@ -111,6 +113,30 @@ class Decentralized(SegmentStrategy):
         NoNodesLeft
             The message names the field or node, the value, and what to do.
         """
+        callbacks = (evaluate_fn, should_stop, on_round)
+        with self._starting(
+            grid, initial_arrays, num_rounds, timeout, train_config, evaluate_config, *callbacks
+        ) as arguments:
+            result = self._finished_result(arguments)
+            if result is None:
+                result = self._execute(arguments.roster(grid, self.settings), arguments)
+        arguments.log.end(result, arguments.recording.written)
+        return result
+
+    @contextmanager
+    def _starting(
+        self,
+        grid: Grid,
+        initial_arrays: ArrayRecord,
+        num_rounds: int = 3,
+        timeout: float = 3600,
+        train_config: ConfigRecord | None = None,
+        evaluate_config: ConfigRecord | None = None,
+        evaluate_fn: EvaluateFn | None = None,
+        should_stop: ShouldStop | None = None,
+        on_round: OnRound | None = None,
+    ) -> Iterator[StartArguments]:
+        """Check the arguments of ``start``, and hold the run's folder and checkpoint."""
         num_rounds = check_int("num_rounds", num_rounds, least=0)
         check_arguments(
             grid,
@@ -140,7 +166,7 @@ class Decentralized(SegmentStrategy):
                 self.summary()
                 run_log.start(initial_arrays, every)
                 initial.log_roles(settings)
-                arguments = StartArguments(
+                yield StartArguments(
                     initial=initial,
                     num_rounds=num_rounds,
                     timeout_s=timeout,
@@ -155,19 +181,9 @@ class Decentralized(SegmentStrategy):
                     check_options=cache(partial(check_run, settings.changed(), *places)),
                     checkpoint=checkpoint,
                 )
-                result = self._finished_result(arguments)
-                if result is None:
-                    roster = arguments.roster(grid, self.settings)
-                    result = self._execute(roster, arguments)
         except GossipError as error:
             # The message says what to do; our own frames would only bury the user's line.
             raise error.with_traceback(None) from None
-        if result.forecast:
-            for line in str(result.forecast).splitlines():
-                log(INFO, "%s", line)
-        else:
-            run_log.end(result, recording.written)
-        return result
 
     def _follow(self, earlier: Plan) -> None:
         """Take what the user has left open from the plan of the run to resume."""
@@ -198,26 +214,33 @@ class Decentralized(SegmentStrategy):
 
     def _execute(self, roster: Roster, arguments: StartArguments) -> GossipResult:
         """Run the strategy's plan from the first round, or the resumed one, to the end."""
-        plan = self.plan(len(roster.members), arguments.num_rounds)
+        plan = self._plan_of(roster, arguments)
         if self.settings.rehearsal:
             return rehearse(self, roster, plan, arguments)
-        if self.settings.compare != "none" and plan.num_rounds == 0:
-            raise PlanError("compare needs a run with 1 or more rounds; num_rounds is 0.")
-        if arguments.saved:
-            plan = replace(plan, live=arguments.saved.plan.live)
         with open_run(self, roster, plan, arguments) as training:
             if training.last == 0:
                 evaluate_at_server(training, arguments)  # the initial arrays
             with stop_requests(training, arguments.recording.written) as is_stop_requested:
                 run_segments(self, training, arguments, is_stop_requested)
                 is_stopped = is_stop_requested()
-        result = training.result
-        if self.settings.compare != "none" and training.evaluations.enabled and not is_stopped:
+        if not is_stopped:
+            self._compare(training, arguments)
+        return training.result
+
+    def _plan_of(self, roster: Roster, arguments: StartArguments) -> Plan:
+        """Return the plan for these nodes, with the absences of the run to resume."""
+        plan = self.plan(len(roster.members), arguments.num_rounds)
+        if self.settings.compare != "none" and plan.num_rounds == 0 and not self.settings.rehearsal:
+            raise PlanError("compare needs a run with 1 or more rounds; num_rounds is 0.")
+        return replace(plan, live=arguments.saved.plan.live) if arguments.saved else plan
+
+    def _compare(self, training: TrainingRun, arguments: StartArguments) -> None:
+        """Let each node train alone after the run, if the option ``compare`` asks for it."""
+        if self.settings.compare != "none" and training.evaluations.enabled:
             try:
-                result.alone = train_alone(self.settings, training, arguments)
+                training.result.alone = train_alone(self.settings, training, arguments)
             except GossipError as error:  # the app still gets the model that it has trained
                 log(WARNING, "The nodes could not be compared: %s", error)
-        return result
 
     def _evaluate_every(self, num_rounds: int) -> int:
         return self.settings.evaluate_every or max(1, math.ceil(num_rounds / 10))

@@ -257,7 +257,8 @@ def _recorded(start: Callable[..., Result], grid: RecordingGrid) -> Callable[...
     @wraps(start)
     def recorded(strategy: Strategy, *args: Any, **kwargs: Any) -> Result:
         # If there is a recorder, the start of a subclass has called this one.
-        folder = None if grid.recorder else claim(default_folder(type(strategy).__name__))
+        is_recorded = grid.recorder or getattr(strategy, "records_itself", False)
+        folder = None if is_recorded else claim(default_folder(type(strategy).__name__))
         if folder is None:
             return start(strategy, *args, **kwargs)
         log(INFO, "The run's folder: %s", folder.path)

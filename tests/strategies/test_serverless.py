@@ -1,0 +1,279 @@
+"""``serverless`` gives the result of a Message API strategy, and its code keeps working."""
+
+import logging
+from copy import deepcopy
+
+import numpy as np
+import pytest
+from flwr.app import Array, ConfigRecord, MetricRecord
+from flwr.serverapp.strategy import FedAvg, FedMedian, FedProx, Result
+
+from flower_projects import INITIAL, SIZES, Project, assert_close
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.strategies import GossipResult, serverless
+from flwr_gossip.strategies.adapted import traits
+
+EVERYWHERE = pytest.mark.parametrize("over_peers", [False, True], ids=["simulated", "peers"])
+HISTORIES = ("train_metrics_clientapp", "evaluate_metrics_clientapp", "evaluate_metrics_serverapp")
+
+
+def assert_same(ours, theirs):
+    assert_close(ours.arrays, theirs.arrays)
+    for name in HISTORIES:
+        wanted = {t: pytest.approx(dict(one)) for t, one in getattr(theirs, name).items()}
+        assert {t: dict(one) for t, one in getattr(ours, name).items()} == wanted
+
+
+def total(round, arrays):
+    return MetricRecord({"total": float(arrays["0"].numpy().sum())})
+
+
+def fetched(caplog):
+    return [line for line in caplog.messages if "needed the mean model" in line]
+
+
+class Saving(FedAvg):
+    def __init__(self, rounds, **options):
+        super().__init__(**options)
+        self.rounds, self.saved, self.sites = rounds, {}, set()
+
+    def configure_train(self, server_round, arrays, config, grid):
+        config["rate"] = 0.5 / server_round
+        return super().configure_train(server_round, arrays, config, grid)
+
+    def aggregate_train(self, server_round, replies):
+        replies = list(replies)
+        self.sites |= {r.content["about"]["site"] for r in replies if not r.has_error()}
+        arrays, metrics = super().aggregate_train(server_round, replies)
+        if server_round in self.rounds:
+            self.saved[server_round] = arrays
+        return arrays, metrics
+
+
+class OwnLoop(FedAvg):
+    def start(self, grid, initial_arrays, num_rounds=3, stop_after=0):
+        result, arrays, self.models = Result(), initial_arrays, []
+        for round in range(1, (stop_after or num_rounds) + 1):
+            messages = self.configure_train(
+                round, arrays, ConfigRecord({"rate": 0.1 * round}), grid
+            )
+            arrays, metrics = self.aggregate_train(round, grid.send_and_receive(messages))
+            self.models.append(arrays)
+            result.arrays, result.train_metrics_clientapp[round] = arrays, metrics
+            replies = grid.send_and_receive(
+                self.configure_evaluate(round, arrays, ConfigRecord(), grid)
+            )
+            result.evaluate_metrics_clientapp[round] = self.aggregate_evaluate(round, replies)
+        return result
+
+
+@EVERYWHERE
+@pytest.mark.parametrize("evaluate_fn", [None, total])
+@pytest.mark.parametrize("make", [FedAvg, lambda: FedProx(proximal_mu=0.2)], ids=["avg", "prox"])
+def test_the_result_is_that_of_the_strategy(make, evaluate_fn, over_peers):
+    failures = frozenset({(1, 2), (1, 3), (0, 5)})
+    theirs = Project(failures=failures).start(make(), evaluate_fn=evaluate_fn)
+    project = Project(failures=failures, over_peers=over_peers)
+    ours = project.start(serverless(make()), evaluate_fn=evaluate_fn)
+    assert isinstance(ours, GossipResult)
+    assert_same(ours, theirs)
+
+
+@pytest.mark.parametrize("fraction_evaluate", [0.0, 1.0])
+def test_a_plain_strategy_needs_few_messages_and_no_model(fraction_evaluate, caplog):
+    caplog.set_level(logging.INFO, logger="flwr")
+    project = Project(rounds=30, over_peers=True)
+    ours = project.start(serverless(FedAvg(fraction_evaluate=fraction_evaluate)))
+    assert project.messages <= 8 * project.num_nodes
+    assert not fetched(caplog)
+    assert_same(ours, Project(rounds=30).start(FedAvg(fraction_evaluate=fraction_evaluate)))
+
+
+@EVERYWHERE
+def test_a_subclass_gets_the_mean_in_the_rounds_in_which_it_keeps_it(over_peers, caplog):
+    caplog.set_level(logging.INFO, logger="flwr")
+    plain, adapted = Saving({2, 5}), Saving({2, 5})
+    theirs = Project().start(plain)
+    assert_same(Project(over_peers=over_peers).start(serverless(adapted)), theirs)
+    for round in (2, 5):
+        assert_close(deepcopy(adapted.saved[round]), plain.saved[round])
+    assert adapted.sites == plain.sites
+    assert type(adapted) is Saving
+    assert "after 1 round before the last" in fetched(caplog)[0]
+
+
+@EVERYWHERE
+@pytest.mark.parametrize("stop_after", [0, 2])
+def test_a_loop_of_the_project_keeps_working(stop_after, over_peers):
+    plain, adapted = OwnLoop(), OwnLoop()
+    theirs = Project().start(plain, stop_after=stop_after)
+    ours = Project(over_peers=over_peers).start(serverless(adapted), stop_after=stop_after)
+    assert_same(ours, theirs)
+    for found, wanted in zip(adapted.models, plain.models, strict=True):
+        assert_close(found, wanted)
+
+
+@EVERYWHERE
+@pytest.mark.parametrize("make", [FedAvg, lambda **options: Saving((), **options)])
+def test_a_fraction_is_fedavg_over_the_sampled_nodes(make, over_peers):
+    project = Project(num_nodes=6, over_peers=over_peers)
+    result = project.start(serverless(make(fraction_train=0.5, fraction_evaluate=0.7)))
+    assert result.plan.num_slots == 3
+    arrays, losses = INITIAL, {}
+    configs = {call[1]: call[3] for call in project.calls if call[0] == "train"}
+    for round, nodes in project.asked("train").items():
+        assert nodes == sorted(result.plan.active(round))
+        trained = [Project().train(arrays, node, round, configs[round]) for node in nodes]
+        weights = [SIZES[node] for node in nodes]
+        arrays = [np.average(layer, 0, weights) for layer in zip(*trained, strict=True)]
+        testers = project.asked("evaluate")[round]
+        assert len(testers) == 4
+        own = [Project().loss(arrays, node, round, {}) for node in testers]
+        losses[round] = np.average(own, weights=[3 + node for node in testers])
+    assert_close(result.arrays, arrays)
+    found = {t: one["loss"] for t, one in result.evaluate_metrics_clientapp.items()}
+    assert found == pytest.approx(losses)
+
+
+@EVERYWHERE
+def test_nodes_that_the_project_selects_are_the_ones_that_train(over_peers):
+    class Selecting(FedAvg):
+        def _construct_messages(self, record, node_ids, message_type):
+            chosen = sorted(node_ids)[record["config"]["server-round"] % 2 :: 2]
+            return super()._construct_messages(record, chosen, message_type)
+
+    theirs, project = Project(), Project(over_peers=over_peers)
+    ours = project.start(serverless(Selecting()))
+    assert_same(ours, theirs.start(Selecting()))
+    assert project.asked("train") == theirs.asked("train")
+    assert not ours.problems()
+
+
+def test_a_metric_function_with_a_state_steers_the_next_round():
+    def run(wrap, **options):
+        config = ConfigRecord({"rate": 0.4})
+
+        def slow_down(records, key):
+            config["rate"] /= 2
+            return MetricRecord()
+
+        strategy = wrap(FedAvg(evaluate_metrics_aggr_fn=slow_down))
+        return Project(**options).start(strategy, train_config=config)
+
+    assert_same(run(serverless, over_peers=True), run(lambda strategy: strategy))
+
+
+def look(self, replies, proceed):
+    replies[0].content["arrays"].to_numpy_ndarrays()
+
+
+def look_quietly(self, replies, proceed):
+    try:
+        look(self, replies, proceed)
+    except Exception:
+        return proceed(replies)
+
+
+def reweigh(self, replies, proceed):
+    replies[0].content["train-metrics"]["num-examples"] = 1
+    return proceed(replies)
+
+
+def scale(self, replies, proceed):
+    arrays, metrics = proceed(replies)
+    arrays["0"] = Array(0.99 * arrays["0"].numpy())
+    return arrays, metrics
+
+
+@pytest.mark.parametrize(
+    ("deed", "text"),
+    [
+        (look, "reads the arrays of a single node in round 3"),
+        (look_quietly, "reads the arrays of a single node in round 3"),
+        (lambda self, replies, proceed: proceed(replies[1:]), "averages only 3 of 4 replies"),
+        (reweigh, "changes the arrays or the weights"),
+        (scale, "changes or replaces the averaged model in round 3"),
+        (lambda self, replies, proceed: (None, proceed(replies)[1]), "changes or replaces"),
+    ],
+)
+def test_another_aggregation_stops_the_run_even_if_its_source_hides_it(deed, text, monkeypatch):
+    class Hidden(FedAvg):
+        def aggregate_train(self, server_round, replies):
+            def proceed(replies):
+                return super(Hidden, self).aggregate_train(server_round, replies)
+
+            return deed(self, replies, proceed) if server_round == 3 else proceed(replies)
+
+    monkeypatch.setattr(traits, "check_live", lambda kind: None)
+    seen, strategy = [], Hidden()
+    with pytest.raises(PlanError, match=text):
+        Project().start(serverless(strategy), evaluate_fn=lambda round, _: seen.append(round))
+    assert seen == [0, 1, 2]
+    assert type(strategy) is Hidden
+
+
+@pytest.mark.parametrize(
+    ("make", "text"),
+    [
+        (lambda: serverless(FedMedian()), "robust=1"),
+        (lambda: serverless(FedAvg), "allowed is an object"),
+        (lambda: serverless(serverless(FedAvg())), "only once"),
+        (lambda: serverless(FedAvg(), fraction_evaluate=0.5), r"set it in FedAvg\("),
+        (lambda: serverless(FedAvg(), codec="zip"), "codec"),
+    ],
+)
+def test_mistakes_are_reported_at_once(make, text):
+    with pytest.raises(PlanError, match=text):
+        make()
+
+
+def test_attributes_are_those_of_the_strategy():
+    strategy = serverless(Saving(()))
+    strategy.rounds = {1}
+    Project(rounds=2).start(strategy)
+    assert list(strategy.saved) == [1]
+
+
+@pytest.mark.parametrize("fraction", [1.0, 0.5])
+def test_a_resumed_run_calls_the_code_only_for_its_own_rounds(fraction, tmp_path):
+    def make():
+        return Saving(range(9), fraction_train=fraction)
+
+    def interrupt(round, arrays):
+        if round == 3:
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        Project().start(serverless(make(), checkpoint=tmp_path), evaluate_fn=interrupt)
+    strategy, whole = make(), Project().start(serverless(make()))
+    resumed = Project().start(serverless(strategy, resume=tmp_path))
+    assert list(strategy.saved) == [3, 4, 5]
+    assert_close(resumed.arrays, whole.arrays)
+    assert list(resumed.train_metrics_clientapp) == [1, 2, 3, 4, 5]
+
+
+@EVERYWHERE
+def test_the_options_work_as_usual(over_peers):
+    rounds = []
+    strategy = serverless(FedAvg(), topology="ring", evaluate_every=2, compare="alone")
+    result = Project(num_nodes=5, rounds=9, over_peers=over_peers).start(
+        strategy,
+        evaluate_fn=total,
+        should_stop=lambda round, result: round >= 4,
+        on_round=lambda round, result: rounds.append(round),
+    )
+    assert result.plan.topology.spec == "ring"
+    assert rounds == [1, 2, 3, 4]
+    assert list(result.evaluate_metrics_clientapp) == [2, 4]
+    assert list(result.evaluate_metrics_serverapp) == [0, 2, 4]
+    assert result.alone.evaluate_metrics_clientapp
+
+
+def test_a_rehearsal_gives_a_forecast():
+    assert Project().start(serverless(FedAvg(), rehearsal=True)).forecast
+
+
+def test_with_many_nodes_the_log_names_a_sparser_topology(caplog):
+    caplog.set_level(logging.INFO, logger="flwr")
+    Project(num_nodes=40, rounds=1).start(serverless(FedAvg(fraction_evaluate=0.0)))
+    assert any("39 others" in line and "base-graph:3" in line for line in caplog.messages)
