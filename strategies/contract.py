@@ -27,7 +27,7 @@ class SegmentStrategy(Strategy):
     metrics_at_end = False
     """If true, the metrics are recorded when the run ends, because they can change until then."""
 
-    reports_as_sent = False
+    _reports_as_sent = False
     """If true, clients get their configs and return their records as with Flower's strategies."""
 
     def __init__(self, settings: Settings) -> None:
@@ -127,9 +127,9 @@ class SegmentStrategy(Strategy):
     def initialize_parameters(self, client_manager: object) -> None:
         """Raise ``PlanError``: only Flower's old ``server_fn`` API calls this method."""
         raise PlanError(
-            f"{type(self).__name__} needs Flower's current ServerApp API; instead of server_fn "
-            "write app = ServerApp() and @app.main() above def main(grid, context), which calls "
-            "strategy.start(grid=grid, initial_arrays=ArrayRecord(...), num_rounds=...)."
+            f"{type(self).__name__} needs Flower's current ServerApp API. In a server_fn, write "
+            "strategy=serverless(FedAvg(...)). Or write app = ServerApp() and @app.main() above "
+            "def main(grid, context), which calls strategy.start(grid=grid, initial_arrays=...)."
         )
 
     def _warn_of_nan(self, records: Iterable[RecordDict], round: int) -> None:

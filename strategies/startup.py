@@ -133,7 +133,7 @@ def open_run(
             evaluate_config=arguments.evaluate,
             timeout_s=arguments.timeout_s,
             wants_evaluate_records=reads_records,
-            as_sent=strategy.reports_as_sent,
+            as_sent=strategy._reports_as_sent,
             resumed=resumed,
             run_no=run_no,
             checkpoint=resumed if checkpoint else -1,

@@ -125,7 +125,7 @@ MISTAKES: dict[str, tuple[Callable[[], object], str]] = {
     ),
     "strategy in an old ServerApp": (
         old_server_app,
-        r"Gossip needs .* instead of server_fn write .*@app\.main\(\)",
+        r"Gossip needs .* write strategy=serverless.*@app\.main\(\)",
     ),
     "strategy wrapped": (
         lambda: list(Gossip().configure_evaluate(1, ArrayRecord(), None, None)),  # type: ignore[arg-type]

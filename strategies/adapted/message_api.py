@@ -152,6 +152,8 @@ class _Run:
         metrics = self.evaluate_fn(round, self.handed(arrays))
         if metrics is not None:
             self.rounds.add_server_metrics(round, metrics)
+        if "start" not in self.rounds.strategy.traits.overridden:  # Flower's loop calls this last
+            self.rounds.end_round(round)
         return metrics
 
     def handed(self, arrays: ArrayRecord) -> ArrayRecord:
@@ -218,7 +220,10 @@ class _ForFlowersLoop(Strategy):
     def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> Any:
         """Return the strategy's metrics."""
         is_due = self.run.rounds.has(server_round, evaluating=True)
-        return self.strategy.aggregate_evaluate(server_round, replies) if is_due else None
+        metrics = self.strategy.aggregate_evaluate(server_round, replies) if is_due else None
+        if self.run.evaluate_fn is None:
+            self.run.rounds.end_round(server_round)
+        return metrics
 
     def summary(self) -> None:
         """Log the strategy's summary."""

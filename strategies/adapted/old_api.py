@@ -69,6 +69,8 @@ class OldApiStrategy(Facade, old.Strategy):  # type: ignore[misc, name-defined]
         return found
 
     def _end_after(self, round: int) -> None:
+        with self._run.rounds.guarded():
+            self._run.rounds.end_round(round)
         if round == self._run.rounds.arguments.num_rounds:
             object.__setattr__(self, "gossip_result", self._run.rounds.close())
 

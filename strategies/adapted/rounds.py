@@ -202,6 +202,11 @@ class Rounds:
         """Record the metrics of the strategy's own evaluation of the mean model."""
         self.result.evaluate_metrics_serverapp[round] = metrics
 
+    def end_round(self, round: int) -> None:
+        """Log and save the segment if it ends with this round, for which all code has run."""
+        if self.is_open and round == self.training.last:
+            self._complete()
+
     def close(self) -> GossipResult:
         """End the run after the current round, and return its result."""
         with self.guarded():

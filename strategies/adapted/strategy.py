@@ -35,7 +35,7 @@ _SPARSE = "base-graph:3"
 class Serverless(Decentralized):
     """Gossip, or Teleportation if the project's strategy samples some of the nodes."""
 
-    reports_as_sent = True
+    _reports_as_sent = True
 
     def __init__(self, traits: Traits, topology: str | Topology, options: Options) -> None:
         strategy = traits.strategy
