@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from functools import lru_cache
 from inspect import getclosurevars
@@ -19,6 +19,7 @@ from itertools import islice
 from traceback import walk_stack
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 from flwr import common, server
@@ -41,8 +42,11 @@ from flwr.common.config import fuse_dicts as fuse_dicts
 from flwr.common.config import parse_config_args as parse_config_args
 from flwr.common.constant import ErrorCode as ErrorCode
 from flwr.common.constant import SType
+from flwr.server.compat import app as _old_app
 from flwr.server.compat.app import start_grid
 from flwr.server.compat.grid_client_proxy import GridClientProxy
+from flwr.server.workflow import DefaultWorkflow
+from flwr.server.workflow.constant import MAIN_PARAMS_RECORD
 from flwr.serverapp import Grid
 from flwr.supercore.run import Run as Run
 from flwr.supercore.task_identity import TaskIdentity
@@ -201,6 +205,42 @@ def running_server() -> tuple[Any, Any, Grid] | None:
             found = frame.f_locals
             return found["initialized_server"], found["initialized_config"], found["grid"]
     return None
+
+
+@contextmanager
+def observed_old_runs(observe: Callable[..., AbstractContextManager[Any]]) -> Iterator[None]:
+    """Until the end of the block, run each old strategy inside ``with observe(...)``.
+
+    Its arguments are the strategy, the number of rounds, and a function that returns the server's
+    current tensors. Flower has no hook for this, so its two loops are replaced.
+    """
+    run_fl, run_workflow = vars(_old_app)["run_fl"], DefaultWorkflow.__call__
+
+    def serve(server: Any, config: Any) -> Any:
+        with observe(server.strategy, config.num_rounds, lambda: server.parameters.tensors):
+            return run_fl(server=server, config=config)
+
+    def work(workflow: Any, grid: Grid, context: Any) -> None:
+        def tensors() -> list[bytes]:
+            return [array.data for array in context.state.get(MAIN_PARAMS_RECORD, {}).values()]
+
+        with observe(context.strategy, context.config.num_rounds, tensors):
+            run_workflow(workflow, grid, context)
+
+    with patch.object(_old_app, "run_fl", serve), patch.object(DefaultWorkflow, "__call__", work):
+        yield
+
+
+def old_metrics_of(content: RecordDict) -> dict[str, Any] | str:
+    """Return the numbers in the reply of a ``client_fn``, or its complaint if it has failed."""
+    found = metrics_of(content)
+    found["num-examples"] = found.pop("num_examples", 0)
+    for name, record in content.config_records.items():
+        if name.endswith(".status") and record["code"]:
+            return str(record["message"])
+        if name.endswith(".metrics"):
+            found |= {k: float(v) for k, v in record.items() if isinstance(v, int | float)}
+    return found
 
 
 def mods_in(call_next: ClientAppCallable) -> list[Mod]:

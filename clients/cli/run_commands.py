@@ -88,7 +88,7 @@ def simulate_app(
         raise ValueError(
             "--shards and --gpus-per-shard need --ray, and --workers does not go with it"
         )
-    from ...server_free.simulation.app_folder import app_table, run_flower_app
+    from ...server_free.simulation.app_folder import app_table, make_importable, run_flower_app
 
     if quiet:
         logging.getLogger("flwr").setLevel(logging.WARNING)
@@ -100,6 +100,7 @@ def simulate_app(
     if ray:
         from ...server_free.simulation.sharded import ShardedGrid, start_ray
 
+        make_importable(app_dir)  # the shards inherit the path
         start_ray(app_dir)
         run(ShardedGrid, shards=shards, gpus_per_shard=gpus_per_shard)
     else:
@@ -108,7 +109,7 @@ def simulate_app(
 
 def missing_source(file: Path) -> str:
     """Return advice on how to make ``flwr run`` find this package; "" if none is needed."""
-    project = tomllib.loads(file.read_text("utf-8"))
+    project = tomllib.loads(file.read_text("utf-8-sig"))
     if not (source := package_source(project)):
         return ""
     table = "[tool.uv.sources]"

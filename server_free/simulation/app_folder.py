@@ -6,6 +6,7 @@ import importlib
 import sys
 import tomllib
 from collections.abc import Mapping, Sequence
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
@@ -41,9 +42,7 @@ def run_flower_app(
     table = app_table(folder)
     components = table.get("components", {})
     config = _run_config(table.get("config", {}), overrides)
-    path = str(folder.resolve())
-    if path not in sys.path:
-        sys.path.insert(0, path)  # never removed: the app may import more modules while it runs
+    make_importable(folder)
     server_app = _load_object(components, "serverapp", ServerApp, folder)
     client_app = _load_object(components, "clientapp", ClientApp, folder)
     context = Context(
@@ -58,11 +57,24 @@ def run_flower_app(
         server_app(grid=grid, context=context)
 
 
+def make_importable(folder: Path) -> None:
+    """Put the app on Python's path, for good: it may import more modules while it runs.
+
+    Flower only adds the folder itself, and finds a package in ``src/`` if that is installed. So
+    ``src/`` comes last, as if it were.
+    """
+    path, source = str(folder.resolve()), folder.resolve() / "src"
+    if path not in sys.path:
+        sys.path.insert(0, path)
+    if source.is_dir() and str(source) not in sys.path:
+        sys.path.append(str(source))
+
+
 def app_table(folder: Path) -> Mapping[str, Any]:
     """Return ``[tool.flwr.app]`` of the app's pyproject.toml; raise ``PlanError`` without it."""
     file = folder / "pyproject.toml"
     try:
-        content = tomllib.loads(file.read_text("utf-8"))
+        content = tomllib.loads(file.read_text("utf-8-sig"))
     except OSError as error:
         raise PlanError(f"{file}: {error.strerror}; give the folder of a Flower app.") from error
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
@@ -81,7 +93,7 @@ def _load_object(components: Mapping[str, Any], name: str, kind: type[Any], fold
         raise PlanError(f"{key} is {reference!r}, allowed is 'module:attribute'.")
     module, attribute = reference.split(":")
     try:
-        found = getattr(importlib.import_module(module), attribute)
+        found = attrgetter(attribute)(importlib.import_module(module))
     except (ImportError, AttributeError) as error:
         raise PlanError(f"{key} is {reference!r}, which cannot be imported: {error}") from error
     if not isinstance(found, kind):

@@ -80,6 +80,7 @@ class InProcessGrid(Grid):
         self._message_ids = count(1)
         self._pending: dict[str, Future[Message]] = {}
         self._pool = ThreadPoolExecutor(self.max_workers, thread_name_prefix="client")
+        self._only_worker = RLock()  # a server of Flower's old API sends from several threads
         self._running: dict[int, WaitLog] = {}  # node -> log of how long its client has run
         self._errors: set[str] = set()
         self._closed = Event()
@@ -138,7 +139,8 @@ class InProcessGrid(Grid):
             set_message_id(message, identifier)
             if self.max_workers == 1:
                 done: Future[Message] = Future()
-                done.set_result(self.call(message))
+                with self._only_worker:
+                    done.set_result(self.call(message))
                 self._pending[identifier] = done
             else:
                 self._pending[identifier] = self._pool.submit(self.call, message)

@@ -11,18 +11,29 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
-from functools import wraps
-from inspect import signature
+from functools import partial, wraps
+from inspect import getattr_static, signature
+from io import BytesIO
 from logging import INFO
+from threading import RLock
 from typing import Any
+from unittest.mock import patch
 
+import numpy as np
 from flwr.app import ArrayRecord, Message, MessageType, MetricRecord
 from flwr.serverapp.strategy import Result, Strategy
 
 from ..aggregation import aggregate
 from ..errors import one_line
-from ..flower_internals import content_bytes, from_record, metrics_of
+from ..flower_internals import (
+    content_bytes,
+    from_record,
+    metrics_of,
+    observed_old_runs,
+    old_metrics_of,
+)
 from ..logs import log
+from ..models import Model
 from ..runs.reader import RunConfig
 from ..runs.rows import (
     EndRow,
@@ -42,6 +53,8 @@ EvaluateFn = Callable[[int, ArrayRecord], MetricRecord | None]
 
 _START = signature(Strategy.start).parameters
 
+_OLD_RECORDS = ("fitins.", "fitres.", "evaluateins.", "evaluateres.")
+
 RUN_FOLDER = "_run_folder"
 """Attribute of a ``Result`` that was recorded: the path of its run folder."""
 
@@ -60,6 +73,8 @@ class _Round:
         Message type -> time of the last reply, in seconds since the start of the run.
     failures : dict of int to str
         Node -> the reason of its first error reply.
+    on_server : list of Row
+        The server's evaluation. In the old API it comes before that of the nodes.
     """
 
     number: int = 0
@@ -67,6 +82,7 @@ class _Round:
     metrics: dict[str, dict[int, Metrics]] = field(default_factory=dict)
     seconds: dict[str, float] = field(default_factory=dict)
     failures: dict[int, str] = field(default_factory=dict)
+    on_server: list[Row] = field(default_factory=list)
 
 
 class ServerRunRecorder:
@@ -105,7 +121,15 @@ class ServerRunRecorder:
             self._round.failures.setdefault(node, reply.error.reason or "no reason given")
             return
         self._bytes += content_bytes(reply.content)
-        self._round.metrics.setdefault(kind, {})[node] = metrics_of(reply.content)
+        metrics = (old_metrics_of if _is_old(reply) else metrics_of)(reply.content)
+        if isinstance(metrics, str):
+            self._round.failures.setdefault(node, metrics)
+        else:
+            self._round.metrics.setdefault(kind, {})[node] = metrics
+
+    def evaluated(self, server_round: int, metrics: Metrics) -> None:
+        """Record the server's evaluation."""
+        self._round.on_server.append(ServerEvaluationRow(server_round, self._seconds(), metrics))
 
     def recorded(self, evaluate_fn: EvaluateFn) -> EvaluateFn:
         """Return ``evaluate_fn``, with a row for each of its results."""
@@ -114,9 +138,8 @@ class ServerRunRecorder:
         def evaluate(server_round: int, arrays: ArrayRecord) -> MetricRecord | None:
             metrics = evaluate_fn(server_round, arrays)
             if metrics is not None:
+                self.evaluated(server_round, dict(metrics))
                 self._complete_round()
-                row = ServerEvaluationRow(server_round, self._seconds(), dict(metrics))
-                self.writer.write([row])
             return metrics
 
         return evaluate
@@ -132,6 +155,8 @@ class ServerRunRecorder:
 
     def _number_of(self, message: Message, kind: str, node: int) -> int:
         """Return the round of a message, which Flower's strategies write into the config."""
+        if _is_old(message) and message.metadata.group_id.isdecimal():
+            return int(message.metadata.group_id)
         for config in message.content.config_records.values():
             if isinstance(told := config.get("server-round"), int):
                 return told
@@ -146,6 +171,7 @@ class ServerRunRecorder:
         """Write the rows of the current round, unless that was done."""
         ended, self._round = self._round, _Round(self._round.number)
         if not ended.asked:
+            self.writer.write(ended.on_server)
             return
         rows: list[Row] = []
         if trained := ended.asked.get(MessageType.TRAIN):
@@ -166,7 +192,7 @@ class ServerRunRecorder:
             missing=dict(sorted(ended.failures.items())),
             bytes_through_server=self._bytes,
         )
-        self.writer.write([*rows, segment])
+        self.writer.write([*rows, segment, *ended.on_server])
         # The server may ask more nodes in some rounds than in others.
         mean = round(sum(self._num_trained) / max(1, len(self._num_trained)))
         if mean != self.writer.config.num_slots:
@@ -178,31 +204,40 @@ def _kind(message: Message) -> str:
     return message.metadata.message_type.split(".")[0]
 
 
+def _is_old(message: Message) -> bool:
+    """Return True for the messages of Flower's old API, whose records have fixed names."""
+    return any(name.startswith(_OLD_RECORDS) for name in message.content)
+
+
 class RecordingGrid(InProcessGrid):
     """An in-process grid that shows all messages to its ``recorder``, if there is one."""
 
     recorder: ServerRunRecorder | None = None
+    # An old server sends from several threads, which neither a recorder nor a ShardedGrid expects.
+    _lock = RLock()
 
     def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
         """Hand the messages to the clients."""
         messages = list(messages)
-        if self.recorder:
-            for message in messages:
-                self.recorder.sent(message)
-        return super().push_messages(messages)
+        with self._lock:
+            if self.recorder:
+                for message in messages:
+                    self.recorder.sent(message)
+            return super().push_messages(messages)
 
     def pull_messages(self, *args: Any, **kwargs: Any) -> Iterable[Message]:
         """Return the replies that are ready; each is returned only once."""
-        replies = list(super().pull_messages(*args, **kwargs))
-        if self.recorder:
-            for reply in replies:
-                self.recorder.received(reply)
+        with self._lock:
+            replies = list(super().pull_messages(*args, **kwargs))
+            if self.recorder:
+                for reply in replies:
+                    self.recorder.received(reply)
         return replies
 
 
 @contextmanager
 def recorded_starts(grid: RecordingGrid) -> Iterator[None]:
-    """Write a run folder for each call of a strategy's ``start`` until the end of the block.
+    """Write a run folder for each run of a strategy, of either API, until the end of the block.
 
     Flower has no hook for this, so ``start`` is replaced in each class that defines it: strategies
     of users may have a ``start`` of their own. Those of this package write their folder themselves.
@@ -210,7 +245,7 @@ def recorded_starts(grid: RecordingGrid) -> Iterator[None]:
     classes: list[type[Any]] = [Strategy]
     for one in classes:  # grows meanwhile
         classes += [sub for sub in one.__subclasses__() if sub not in classes]
-    with ExitStack() as stack:
+    with observed_old_runs(partial(_old_run, grid)), ExitStack() as stack:
         for one in classes:
             if "start" in vars(one) and not getattr(one, "records_itself", False):
                 stack.callback(setattr, one, "start", one.start)
@@ -243,12 +278,45 @@ def server_run_config(
         num_rounds=0,
         plan_json="",
         nodes=(),
-        parameters=sum(array.size for array in model.values()),
-        model_bytes=sum(array.nbytes for array in model.values()),
+        **_size_of(model),
         started=now(),
         hyperparameters=recorded_settings(settings),
     )
     return replace(config, **known)
+
+
+@contextmanager
+def _recording(
+    grid: RecordingGrid, strategy: Any, num_rounds: int, arrays: object = None, config: Any = None
+) -> Iterator[ServerRunRecorder | None]:
+    """Record the messages of the block in a new run folder, unless they have one already."""
+    # If there is a recorder, the start of a subclass has called that of its base class.
+    is_recorded = grid.recorder or getattr(strategy, "records_itself", False)
+    folder = None if is_recorded else claim(default_folder(type(strategy).__name__))
+    if folder is None:
+        yield None
+        return
+    log(INFO, "The run's folder: %s", folder.path)
+    about = server_run_config(
+        strategy,
+        arrays,
+        {**grid.run.override_config, **(config or {})},
+        runtime="in-process",
+        num_nodes=grid.num_nodes,
+        num_rounds=num_rounds,
+    )
+    key = getattr(strategy, "weighted_by_key", "num-examples")
+    grid.recorder = run = ServerRunRecorder(RunWriter(folder.path, about), grid.get_node_ids(), key)
+    failure = None
+    try:
+        yield run
+    except BaseException as error:
+        failure = one_line(error)
+        raise
+    finally:
+        grid.recorder = None
+        run.end(failure)
+        folder.release()
 
 
 def _recorded(start: Callable[..., Result], grid: RecordingGrid) -> Callable[..., Result]:
@@ -256,41 +324,62 @@ def _recorded(start: Callable[..., Result], grid: RecordingGrid) -> Callable[...
 
     @wraps(start)
     def recorded(strategy: Strategy, *args: Any, **kwargs: Any) -> Result:
-        # If there is a recorder, the start of a subclass has called this one.
-        is_recorded = grid.recorder or getattr(strategy, "records_itself", False)
-        folder = None if is_recorded else claim(default_folder(type(strategy).__name__))
-        if folder is None:
-            return start(strategy, *args, **kwargs)
-        log(INFO, "The run's folder: %s", folder.path)
         given = dict(zip([*_START][1:], args, strict=False)) | kwargs
-        config = server_run_config(
-            strategy,
-            given.get("initial_arrays"),
-            {**grid.run.override_config, **(given.get("train_config") or {})},
-            runtime="in-process",
-            num_nodes=grid.num_nodes,
-            num_rounds=given.get("num_rounds", _START["num_rounds"].default),
-        )
-        writer = RunWriter(folder.path, config)
-        key = getattr(strategy, "weighted_by_key", "num-examples")
-        grid.recorder = run = ServerRunRecorder(writer, grid.get_node_ids(), key)
-        if evaluate_fn := given.get("evaluate_fn"):
-            own = run.recorded(evaluate_fn)
-            args = tuple(own if value is evaluate_fn else value for value in args)
-            kwargs = {k: own if value is evaluate_fn else value for k, value in kwargs.items()}
-        failure = None
-        try:
+        num_rounds = given.get("num_rounds", _START["num_rounds"].default)
+        arrays, config = given.get("initial_arrays"), given.get("train_config")
+        with _recording(grid, strategy, num_rounds, arrays, config) as run:
+            if run and (evaluate_fn := given.get("evaluate_fn")):
+                own = run.recorded(evaluate_fn)
+                args = tuple(own if value is evaluate_fn else value for value in args)
+                kwargs = {k: own if value is evaluate_fn else value for k, value in kwargs.items()}
             result = start(strategy, *args, **kwargs)
-            if isinstance(result, Result):
-                vars(result)[RUN_FOLDER] = folder.path
-                writer.model(lambda: from_record(result.arrays), config.num_rounds)
+            if run and isinstance(result, Result):
+                vars(result)[RUN_FOLDER] = run.writer.folder
+                run.writer.model(lambda: from_record(result.arrays), num_rounds)
             return result
-        except BaseException as error:
-            failure = one_line(error)
-            raise
-        finally:
-            grid.recorder = None
-            run.end(failure)
-            folder.release()
 
     return recorded
+
+
+@contextmanager
+def _old_run(
+    grid: RecordingGrid, strategy: Any, num_rounds: int, tensors: Callable[[], list[bytes]]
+) -> Iterator[None]:
+    """Write a run folder for the block, in which a strategy of the old API runs."""
+    with _recording(grid, strategy, num_rounds) as run:
+        if run is None:
+            yield
+            return
+        evaluate = getattr_static(type(strategy), "evaluate")
+
+        def recorded(self: Any, server_round: int, *args: Any, **kwargs: Any) -> Any:
+            found = evaluate.__get__(self)(server_round, *args, **kwargs)
+            if found is not None and self is strategy:  # and not one that it wraps
+                metrics = {"loss": found[0], **(found[1] or {})}
+                numbers = {str(k): float(v) for k, v in metrics.items() if _is_number(v)}
+                run.evaluated(server_round, numbers)
+            return found
+
+        # In the class, since a strategy may copy or pickle itself.
+        with patch.object(type(strategy), "evaluate", recorded):
+            yield
+        # A project may serialize its model in its own way, as those with XGBoost do.
+        if all(tensor.startswith(np.lib.format.MAGIC_PREFIX) for tensor in tensors()):
+            model = {str(place): np.load(BytesIO(one)) for place, one in enumerate(tensors())}
+            run.writer.configure(**_size_of(model))
+            run.writer.model(lambda: model, num_rounds)
+
+
+def _is_number(value: object) -> bool:
+    return (
+        hasattr(value, "__float__")
+        and getattr(value, "ndim", 0) == 0
+        and not isinstance(value, str)
+    )
+
+
+def _size_of(model: Model) -> dict[str, Any]:
+    return {
+        "parameters": sum(array.size for array in model.values()),
+        "model_bytes": sum(array.nbytes for array in model.values()),
+    }

@@ -12,6 +12,7 @@ import pytest
 
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.simulation.app_folder import run_flower_app
+from simulated_apps import run_command
 
 CLIENT = """
 import numpy as np
@@ -143,3 +144,13 @@ def test_folders_that_are_no_app(tmp_path: Path, content: str | None, says: str)
             run_flower_app(tmp_path, 1)
     finally:
         sys.path[:] = before
+
+
+def test_a_src_layout_and_a_byte_order_mark(folder: Path) -> None:
+    (package,) = folder.glob("tiny_app_*")
+    (folder / "src").mkdir()
+    package.rename(folder / "src" / package.name)
+    project, file = folder / "pyproject.toml", folder / "out.json"
+    project.write_text(project.read_text(), "utf-8-sig")
+    run_command(["simulate", str(folder), "--nodes", "3", "--run-config", f'file="{file}"'])
+    assert json.loads(file.read_text())["w"] == pytest.approx([0.75] * 3)
