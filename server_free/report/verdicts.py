@@ -286,7 +286,7 @@ def remarks(readings: Sequence[Reading], metric: str) -> list[str]:
     best, *others = ranked(readings, metric)
     if others and best.is_weighted:
         found.append(
-            "Means over the nodes are weighted by examples here, because one run has no others. "
+            "Means over the nodes are weighted by examples here, as in at least one of the runs. "
             "So they can differ from those in the logs."
         )
     for reading in readings:

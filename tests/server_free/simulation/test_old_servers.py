@@ -17,9 +17,11 @@ from flwr.serverapp import ServerApp
 from safetensors.numpy import load_file
 
 from flwr_gossip.clients import gossip_mod
+from flwr_gossip.server_free.report import read_all
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.server_free.simulation.server_runs import RecordingGrid, recorded_starts
+from flwr_gossip.strategies import serverless
 
 NODES = 4
 STEP = 2.0  # the mean of 0, 1, 2 and 3 with the weights 1, 2, 3 and 4
@@ -126,3 +128,18 @@ def test_a_strategy_that_raises_leaves_a_failed_run(runs):
         simulated(FedAvg(evaluate_fn=lambda round, *_: (1 / (2 - round), {})))
     (run,) = map(read_run, runs.iterdir())
     assert (run.config.status, len(run.rounds)) == ("failed", 2)
+
+
+def test_a_serverless_run_has_one_folder_with_the_same_numbers(runs):
+    simulated(FedAvg(evaluate_fn=first_of))
+    simulated(serverless(FedAvg(evaluate_fn=first_of)))
+    before, after = readings = read_all(sorted(runs.iterdir()))
+    assert all(reading.is_weighted for reading in readings)
+    for rows in ("evaluations", "server_evaluations"):
+        for old, new in zip(getattr(before.run, rows), getattr(after.run, rows), strict=True):
+            shared = {
+                k: v
+                for k, v in old.metrics.items()
+                if k.endswith("-weighted") or rows != "evaluations"
+            }
+            assert {key: new.metrics[key] for key in shared} == pytest.approx(shared)
