@@ -1,0 +1,220 @@
+"""Make an app depend on this package, in a way that works on other machines too.
+
+``flwr run`` installs an app's dependencies with ``uv sync``, on each machine. This package is on no
+index, and the bare name could be a stranger's there, so the requirement names a URL, or a copy
+of the package inside the app.
+"""
+
+from __future__ import annotations
+
+import base64
+import io
+import json
+import re
+import zipfile
+from importlib.metadata import distribution
+from pathlib import Path
+from typing import Any
+
+import tomlkit
+from packaging.requirements import Requirement
+from packaging.specifiers import SpecifierSet
+from packaging.utils import canonicalize_name
+from packaging.version import Version
+
+NAME = "flwr-gossip"
+
+VENDORED = "vendored-flwr-gossip"
+"""The app's folder for a copy of this package. No build backend takes this name for a package."""
+
+# One Python file, because Flower leaves wheels and inner pyproject.toml files out of an app, and
+# whatever its .gitignore names, such as every folder `runs`.
+_SETUP = '''\
+"""A copy of flwr-gossip {version}, from which `flwr run` installs it on each machine.
+
+Generated; keep it with the app. After an upgrade, `flwr-gossip convert --apply` renews it.
+"""
+
+import base64
+import contextlib
+import io
+import tempfile
+import zipfile
+
+from setuptools import find_packages, setup
+
+ZIP_FILE = """
+{archive}"""
+
+with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
+    zipfile.ZipFile(io.BytesIO(base64.b64decode(ZIP_FILE))).extractall()
+    setup(
+        name="flwr-gossip",
+        version="{version}",
+        packages=find_packages(),
+        package_data={{"": ["*.html", "*.pyi", "py.typed"]}},
+        install_requires={required!r},
+        extras_require={extras!r},
+        entry_points={{"console_scripts": {scripts!r}}},
+    )
+'''
+
+
+def with_dependency(text: str) -> dict[str, str]:
+    """Return the files of an app whose pyproject.toml is ``text``, with this package added.
+
+    The result maps "pyproject.toml", and a copy of this package if it has no URL, to their texts.
+    Limits that exclude our versions of Flower or Python are raised. A source that the app already
+    names is kept. Raises ``ValueError`` for invalid TOML or an invalid requirement.
+    """
+    document: Any = tomlkit.parse(text)
+    project = _table(document, "project")
+    # uv resolves for every version of Python that the app allows, so the oldest one counts.
+    python = SpecifierSet(project.get("requires-python", ""))
+    if _is_too_old(python, "3.11"):
+        project["requires-python"] = ">=3.11"
+    elif python and "3.10.99" in python:
+        caps = sorted(str(limit) for limit in python if limit.operator in ("<", "<=", "!="))
+        project["requires-python"] = ",".join([">=3.11", *caps])
+    poetry = document.get("tool", {}).get("poetry", {}).get("dependencies")
+    if poetry and "dependencies" not in project:
+        has_copy = _add_for_poetry(poetry)
+    else:
+        has_copy = _add(document)
+    copy = {f"{VENDORED}/setup.py": _setup_script()} if has_copy else {}
+    included = document.get("tool", {}).get("flwr", {}).get("app", {}).get("fab-include")
+    if included:
+        included.extend([name for name in copy if name not in included])
+    return {"pyproject.toml": tomlkit.dumps(document), **copy}
+
+
+def _add(document: Any) -> bool:
+    """Add this package to the dependencies, and return whether they refer to the app's copy."""
+    project = document["project"]
+    if "dependencies" in project.get("dynamic", []):  # uv installs this group too
+        lines = _table(document, "dependency-groups").setdefault("dev", [])
+    else:
+        lines = project.setdefault("dependencies", [])
+    ours = Requirement(NAME)
+    place = None
+    for index, line in enumerate(lines):
+        given = Requirement(line if isinstance(line, str) else "a-group")
+        if canonicalize_name(given.name) == NAME:
+            ours, place = given, index
+        elif canonicalize_name(given.name) == "flwr" and _is_too_old(given.specifier, "1.38"):
+            given.specifier = SpecifierSet(">=1.38")
+            lines[index] = str(given)
+    tool = document.get("tool", {})
+    source = tool.get("uv", {}).get("sources", {}).get(NAME)
+    is_copy = source == {"path": VENDORED}
+    if ours.url or (source and not is_copy and place is not None):
+        return VENDORED in (ours.url or "")
+    has_hatch = document.get("build-system", {}).get("build-backend") == "hatchling.build"
+    # With {root:uri}, uv asks Hatch for the metadata, which fails if Flower left out the readme.
+    is_whole = "fab-include" not in tool.get("flwr", {}).get("app", {})
+    is_whole &= str(project.get("readme", ".md")).endswith(".md") and "dynamic" not in project
+    url = "" if source else _public_url()
+    if not url and not source and has_hatch and is_whole:
+        url = f"{{root:uri}}/{VENDORED}"
+    if url and has_hatch:
+        _table(document, "tool", "hatch", "metadata")["allow-direct-references"] = True
+    if not url and not source:
+        if "uv" in tool:  # below a dotted key, tomlkit would misplace a table that is not inline
+            tool["uv"].setdefault("sources", _inline())
+        _table(document, "tool", "uv", "sources")[NAME] = _inline(path=VENDORED)
+    is_copy = VENDORED in url or (not url and (is_copy or not source))
+    line = f"{NAME}[{','.join(sorted(ours.extras))}]" if ours.extras else NAME
+    if url:
+        line += f" @ {url}"
+    elif is_copy:  # pip ignores uv's sources, but PyPI accepts no version with a "+"
+        line += f"=={_version_of_copy()}"
+    if place is None:
+        lines.insert(0, line)
+    elif lines[place] != line:
+        lines[place] = line
+    return is_copy
+
+
+def _add_for_poetry(dependencies: Any) -> bool:
+    """Do the same as ``_add`` in [tool.poetry.dependencies]."""
+    for name, least, new in (("flwr", "1.38", ">=1.38"), ("python", "3.11", ">=3.11,<4")):
+        table, key = dependencies, name
+        if isinstance(table.get(name), dict):
+            table, key = table[name], "version"
+        first = re.search(r"\d+(\.\d+)*", str(table.get(key, "")))
+        if first and Version(first[0]) < Version(least):
+            table[key] = new
+    if not isinstance(dependencies.get(NAME), dict):
+        url = _public_url()
+        git = re.fullmatch(r"git\+(?P<git>.*)@(?P<rev>\w+)(#\w+=(?P<subdirectory>.*))?", url)
+        source = git.groupdict() if git else {"url": url} if url else {"path": VENDORED}
+        dependencies[NAME] = _inline(**source)
+    return bool(dependencies[NAME].get("path") == VENDORED)
+
+
+def _inline(**values: str | None) -> Any:
+    table = tomlkit.inline_table()
+    table.update({key: value for key, value in values.items() if value})
+    return table
+
+
+def _version_of_copy() -> str:
+    return f"{Version(distribution(NAME).version).public}+vendored"
+
+
+def _is_too_old(allowed: SpecifierSet, least: str) -> bool:
+    """Return whether ``allowed`` excludes version ``least`` and all later ones."""
+    named = [limit.version.removesuffix(".*") for limit in allowed]
+    tried = [least, f"{least}.99", *named, *(f"{Version(v).base_version}.1" for v in named)]
+    return not any(Version(v) >= Version(least) and v in allowed for v in tried)
+
+
+def _table(table: Any, *keys: str) -> Any:
+    """Return an inner table, which is made if it is missing."""
+    for key in keys:
+        if key not in table:
+            is_inline = isinstance(table, tomlkit.items.InlineTable)
+            table[key] = tomlkit.inline_table() if is_inline else tomlkit.table(key != keys[-1])
+        table = table[key]
+    return table
+
+
+def _public_url() -> str:
+    """Return the URL that this package was installed from; "" if other machines cannot use it."""
+    origin = json.loads(distribution(NAME).read_text("direct_url.json") or "{}")
+    url: str = origin.get("url", "file:")
+    if url.startswith("file:"):
+        return ""
+    parts = [f"subdirectory={origin['subdirectory']}"] if "subdirectory" in origin else []
+    if vcs := origin.get("vcs_info"):
+        url = f"{vcs['vcs']}+{url}@{vcs['commit_id']}"
+    elif digest := origin.get("archive_info", {}).get("hashes", {}).get("sha256"):
+        parts.insert(0, f"sha256={digest}")
+    return f"{url}#{'&'.join(parts)}" if parts else url
+
+
+def _setup_script() -> str:
+    """Return a setup.py that installs the files of this package, which it contains."""
+    import flwr_gossip
+
+    installed = distribution(NAME)
+    root = Path(flwr_gossip.__file__).parent
+    # In a checkout the subpackages are symbolic links, which rglob does not enter.
+    found = {path for entry in root.iterdir() for path in (entry, *entry.rglob("*"))}
+    content = io.BytesIO()
+    with zipfile.ZipFile(content, "w") as archive:
+        for path in sorted(p for p in found if p.suffix in (".py", ".pyi", ".html", ".typed")):
+            undated = zipfile.ZipInfo(path.relative_to(root.parent).as_posix())
+            archive.writestr(undated, path.read_bytes(), zipfile.ZIP_DEFLATED)
+    required: list[str] = []
+    extras: dict[str, list[str]] = {}
+    for line in installed.requires or []:
+        plain, _, extra = line.replace("'", '"').partition('; extra == "')
+        (extras.setdefault(extra.rstrip('"'), []) if extra else required).append(plain)
+    return _SETUP.format(
+        version=_version_of_copy(),
+        archive=base64.encodebytes(content.getvalue()).decode(),
+        required=required,
+        extras=extras,
+        scripts=[f"{point.name} = {point.value}" for point in installed.entry_points],
+    )
