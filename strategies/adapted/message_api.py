@@ -46,7 +46,7 @@ class MessageApiStrategy(Facade):
         ``should_stop`` and ``on_round`` are as in :meth:`.Gossip.start`. Returns a
         :class:`.GossipResult` with the metrics that the strategy has aggregated.
         """
-        strategy, rounds = self._strategy, Rounds(self._serverless())
+        strategy, rounds = self._strategy, Rounds(self._next_run())
         traits = rounds.strategy.traits
         given = _arguments(strategy, args, kwargs)
         if "start" in traits.overridden and rounds.strategy.settings.resume:
@@ -55,7 +55,7 @@ class MessageApiStrategy(Facade):
                 "with round 1. Leave resume out, or move that code to evaluate_fn or on_round."
             )
         start = dict(given, should_stop=should_stop, on_round=on_round)
-        if isinstance(strategy, FedProx):  # for long segments, a rehearsal, and training alone
+        if isinstance(strategy, FedProx):  # for a rehearsal and for training alone
             mu = {"proximal-mu": strategy.proximal_mu}
             start["train_config"] = ConfigRecord({**(given.get("train_config") or {}), **mu})
         run = _Run(rounds, start.pop("grid"), given.get("evaluate_fn"))

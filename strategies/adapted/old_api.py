@@ -37,7 +37,7 @@ class OldApiStrategy(Facade, old.Strategy):  # type: ignore[misc, name-defined]
     def evaluate(self, server_round: int, parameters: Any) -> Any:
         """Begin the run in round 0, and return the strategy's evaluation of the mean model."""
         if server_round == 0:
-            object.__setattr__(self, "_run", _Run(Rounds(self._serverless())))
+            object.__setattr__(self, "_run", _Run(Rounds(self._next_run())))
         with self._run.rounds.guarded():
             if server_round == 0:
                 self._run.open(parameters)

@@ -6,9 +6,11 @@ as usual, and the strategy gets their replies one round after another.
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
+from itertools import islice
 from logging import INFO
 from typing import Any
 
@@ -78,7 +80,12 @@ class Rounds:
         the strategy's methods that may steer each round, if there is any.
         """
         strategy = self.strategy
-        arguments = self.arguments = self._stack.enter_context(strategy._starting(grid, **start))
+        arguments = self._stack.enter_context(strategy._starting(grid, **start))
+        # The strategy gives a slow node the whole timeout, but neighbours wait a quarter of ours.
+        self.arguments = arguments = dataclasses.replace(
+            arguments, timeout_s=4 * arguments.timeout_s
+        )
+        self._config = arguments.train
         self._stack.enter_context(self._run)
         if finished := strategy._finished_result(arguments):
             self.result = finished
@@ -171,6 +178,9 @@ class Rounds:
             active = {ids[node] for node in plan.active(round) if node != VACANT}
             if plan.has_idle_nodes and not self.is_ahead and not written.keys() <= active:
                 self.models.stop("replaces nodes that super() has sampled by others")
+            if self.is_ahead and not plan.has_idle_nodes and len(written) < plan.num_nodes:
+                self.is_ahead = False  # a callback has lowered the fraction
+                self.training.scheduler.by_round = True
             self._advance(written)
         return self._take(round, False, written)
 
@@ -270,7 +280,9 @@ class Rounds:
         if not self.is_ahead:
             drafts = training.start_segment(first, ConfigRecord())
             return with_records(drafts, written, settings)
-        drafts = training.start_segment(first, self.arguments.train)
+        for content in islice(written.values(), 1):  # without a subclass, all get the same
+            self._config = content.config_records[settings.configrecord_key]
+        drafts = training.start_segment(first, self._config)
         if self.config_of:
             configs = {t: self.config_of(t, False) for t in range(first, training.last + 1)}
             due = training.evaluations.due if training.evaluations.enabled else []

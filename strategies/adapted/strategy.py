@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from logging import INFO
+from logging import INFO, WARNING
 from typing import Any
+from weakref import WeakSet
 
 from flwr.app import Message, RecordDict
 
@@ -30,6 +31,9 @@ _OF_THE_STRATEGY = (
 
 _MANY_NODES = 32
 _SPARSE = "base-graph:3"
+
+_TRAINED: WeakSet[Any] = WeakSet()
+"""The strategy objects with an optimizer that have had a run."""
 
 
 class Serverless(Decentralized):
@@ -123,11 +127,20 @@ class Facade:
 
     def __init__(self, strategy: Any, topology: str | Topology, options: Options) -> None:
         vars(self).update(_strategy=strategy, _arguments=(topology, options))
-        self._serverless()  # reports mistakes at once
+        Serverless(Traits.of(strategy), topology, options)  # reports mistakes at once
 
-    def _serverless(self) -> Serverless:
+    def _next_run(self) -> Serverless:
         """Return the strategy for one run; the project may have changed attributes before it."""
-        return Serverless(Traits.of(self._strategy), *self._arguments)
+        run = Serverless(Traits.of(self._strategy), *self._arguments)
+        if run.optimizer and self._strategy in _TRAINED:
+            text = (
+                "%s is started again, but the state of its optimizer ended with the previous run, "
+                "unlike at a server. To keep it, train all rounds in one run."
+            )
+            log(WARNING, text, run.traits.name)
+        if run.optimizer and not run.settings.rehearsal:
+            _TRAINED.add(self._strategy)
+        return run
 
     def __getattr__(self, name: str) -> Any:
         if "_strategy" not in vars(self):  # while it is copied or unpickled

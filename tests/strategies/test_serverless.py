@@ -163,6 +163,21 @@ def test_a_metric_function_with_a_state_steers_the_next_round():
     assert_same(run(serverless, over_peers=True), run(lambda strategy: strategy))
 
 
+def test_evaluate_fn_may_change_the_config_and_the_fraction():
+    def run(wrap, **options):
+        config, strategy = ConfigRecord({"rate": 0.4}), FedProx(proximal_mu=0.1)
+
+        def steer(round, arrays):
+            config["rate"] /= 2
+            strategy.fraction_train = 0.5 if round >= 3 else 1.0
+
+        project = Project(**options)
+        project.start(wrap(strategy), train_config=config, evaluate_fn=steer)
+        return sorted((call[1], call[3]["rate"]) for call in project.calls if call[0] == "train")
+
+    assert run(serverless, over_peers=True) == run(lambda strategy: strategy)
+
+
 def look(self, replies, proceed):
     replies[0].content["arrays"].to_numpy_ndarrays()
 
