@@ -8,14 +8,17 @@ break it. docs/architecture.md lists the files that also depend on how Flower be
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from functools import lru_cache
-from inspect import getclosurevars
+from importlib import import_module
+from inspect import getclosurevars, signature
 from io import BytesIO
 from itertools import islice
+from pathlib import Path
 from traceback import walk_stack
 from types import SimpleNamespace
 from typing import Any
@@ -43,7 +46,7 @@ from flwr.common.config import parse_config_args as parse_config_args
 from flwr.common.constant import ErrorCode as ErrorCode
 from flwr.common.constant import SType
 from flwr.server.compat import app as _old_app
-from flwr.server.compat.app import start_grid
+from flwr.server.compat.app import start_grid as start_grid
 from flwr.server.compat.grid_client_proxy import GridClientProxy
 from flwr.server.workflow import DefaultWorkflow
 from flwr.server.workflow.constant import MAIN_PARAMS_RECORD
@@ -241,6 +244,28 @@ def old_metrics_of(content: RecordDict) -> dict[str, Any] | str:
         if name.endswith(".metrics"):
             found |= {k: float(v) for k, v in record.items() if isinstance(v, int | float)}
     return found
+
+
+def start_functions() -> list[tuple[Any, str]]:
+    """Return each module from which a script can import a ``start_*`` function, and its name."""
+    names = ("start_server", "start_client", "start_numpy_client", "start_simulation")
+    places = ("server", "client", "simulation", "compat.server.app", "compat.client.app")
+    modules = [import_module(f"flwr.{place}") for place in places]
+    return [(module, name) for module in modules for name in names if hasattr(module, name)]
+
+
+def client_of(client_fn: Any, context: Context) -> Any:
+    """Return the ``Client`` of a ``client_fn`` that takes either a context or a ``cid``."""
+    # Flower's rule. Its own adapter would log a deprecation in each call.
+    first = next(iter(signature(client_fn).parameters.values()))
+    takes_cid = first.annotation in (str, "str") or first.name == "cid"
+    cid = str(context.node_config.get("partition-id", context.node_id))
+    return client_fn(cid if takes_cid else context).to_client()
+
+
+def is_installed_app(folder: Path) -> bool:
+    """Return True for a folder into which Flower has unpacked a FAB: ``apps/NAME.VERSION.HASH``."""
+    return bool(re.fullmatch(r".+\.\d+\.[0-9a-f]{8}", folder.name))
 
 
 def mods_in(call_next: ClientAppCallable) -> list[Mod]:

@@ -1,0 +1,129 @@
+"""Scripts give the same result as an app as they do on their own."""
+
+import os
+import socket
+import subprocess
+import sys
+from contextlib import ExitStack
+
+import numpy as np
+import pytest
+from flwr.app import Context, RecordDict
+
+from flwr_gossip.clients import Scripts, gossip_mod
+from flwr_gossip.server_free.errors import GossipError
+from flwr_gossip.server_free.simulation import InProcessGrid
+from flwr_gossip.strategies import serverless
+from script_projects import PAIR, SIMULATION, write
+
+COMMANDS = {"server-command": "server.py", "client-command": "client.py --site {partition-id+1}"}
+ALONE = {"server-command": "main.py"}
+SIMULATED = [7 / 3 * (1 - 0.5**round) for round in range(4)]
+
+
+def run(folder, config, wrap=serverless, nodes=3, kind=InProcessGrid, **options):
+    scripts = Scripts(str(folder / "app.py"))
+    with kind(scripts.client_app([gossip_mod]), nodes, run_config=config, **options) as grid:
+        scripts.server_app(wrap)(grid, Context(1, 1, {}, RecordDict(), config))
+    return np.loadtxt(folder / "result.txt")
+
+
+def by_hand():
+    sites = np.array([1, 2, 3])
+    targets = np.stack([sites, sites**2], axis=1)
+    generators = [np.random.RandomState(site) for site in sites]
+    weights, velocities, losses = np.zeros(2), np.zeros((3, 2)), []
+    for round in (1, 2, 3):
+        velocities = 0.9 * velocities + targets - weights + [g.normal(size=2) for g in generators]
+        weights = np.average(weights + 0.5 / round * velocities, axis=0, weights=sites)
+        losses.append(np.average(((weights - targets) ** 2).sum(axis=1), weights=sites))
+    return [*weights, *losses]
+
+
+@pytest.mark.parametrize("workers", [1, 3])
+@pytest.mark.parametrize("wrap", [serverless, lambda strategy: strategy])
+def test_each_client_of_a_pair_keeps_its_own_state(tmp_path, wrap, workers):
+    before = os.getcwd(), list(sys.argv), sys.modules["__main__"]
+    found = run(write(tmp_path, PAIR), COMMANDS, wrap, max_workers=workers)
+    np.testing.assert_allclose(found, by_hand(), rtol=1e-6)
+    assert (tmp_path / "log2.txt").read_text().split() == ["fit", "fit", "fit", "done"]
+    assert (os.getcwd(), sys.argv, sys.modules["__main__"]) == before
+
+
+@pytest.mark.parametrize(
+    ("site", "command"),
+    [
+        ('int(os.environ["SITE"])', "SITE={partition-id+1} client.py"),
+        ('int(input("Site?"))', "client.py <<< {partition-id+1}"),
+        ("parser.parse_args().site", " ; ".join(f"client.py --site {i}" for i in (1, 2, 3))),
+    ],
+)
+def test_other_ways_to_select_the_data(tmp_path, site, command):
+    client = PAIR["client.py"].replace("parser.parse_args().site", site)
+    write(tmp_path, PAIR | {"client.py": client})
+    found = run(tmp_path, COMMANDS | {"client-command": command})
+    np.testing.assert_allclose(found, by_hand(), rtol=1e-6)
+
+
+@pytest.mark.parametrize("workers", [1, 3])
+def test_simulated_clients_get_copies_of_the_variables(tmp_path, workers):
+    found = run(write(tmp_path, {"main.py": SIMULATION}), ALONE, max_workers=workers)
+    np.testing.assert_allclose(found, SIMULATED, atol=1e-9)
+
+
+def test_nodes_in_other_processes_draw_the_same_split_as_the_server(tmp_path):
+    script = SIMULATION.replace("losses = []", "print(np.random.rand(), file=open('drawn', 'a'))")
+    elsewhere = type("ShardedGrid", (InProcessGrid,), {})
+    found = run(write(tmp_path, {"main.py": script}), ALONE, kind=elsewhere)
+    np.testing.assert_allclose(found, SIMULATED, atol=1e-9)
+    on_server, at_node = (tmp_path / "drawn").read_text().split()
+    assert on_server == at_node
+
+
+@pytest.mark.parametrize(
+    ("config", "nodes", "text"),
+    [
+        (ALONE, 4, "num_clients=3, but there are 4 nodes.*--nodes 3"),
+        (COMMANDS, 2, "min_available_clients=3, but there are 2 nodes"),
+        ({"server-command": "client.py"}, 3, "'client.py' exited with 2"),
+        ({"server-command": "task.py"}, 3, "without starting a server"),
+        ({"server-command": "absent.py"}, 3, "names no script"),
+    ],
+)
+def test_mistakes_are_named(tmp_path, config, nodes, text):
+    with pytest.raises(GossipError, match=text):
+        run(write(tmp_path, PAIR | {"main.py": SIMULATION}), config, nodes=nodes)
+
+
+@pytest.mark.slow
+def test_the_pair_on_its_own_gives_the_same(tmp_path):
+    write(tmp_path, PAIR)
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        address = f"127.0.0.1:{free.getsockname()[1]}"
+    env = os.environ | {"ADDRESS": address, "FLWR_TELEMETRY_ENABLED": "0"}
+    with ExitStack() as stack:
+
+        def start(*arguments, **options):
+            process = subprocess.Popen(
+                [sys.executable, *arguments], cwd=tmp_path, env=env, **options
+            )
+            stack.enter_context(process)
+            stack.callback(process.kill)
+            return process
+
+        server = start("server.py", stderr=subprocess.PIPE, text=True)
+        assert any("gRPC server running" in line for line in server.stderr)
+        for site in "123":
+            start("client.py", "--site", site)
+        server.communicate(timeout=120)
+    wanted = np.loadtxt(tmp_path / "result.txt")
+    np.testing.assert_allclose(run(tmp_path, COMMANDS), wanted, rtol=1e-5)
+
+
+@pytest.mark.slow
+def test_the_simulation_on_its_own_gives_the_same(tmp_path):
+    pytest.importorskip("ray")
+    write(tmp_path, {"main.py": SIMULATION})
+    env = os.environ | {"FLWR_TELEMETRY_ENABLED": "0", "RAY_USAGE_STATS_ENABLED": "0"}
+    subprocess.run([sys.executable, "main.py"], cwd=tmp_path, env=env, check=True, timeout=200)
+    np.testing.assert_allclose(np.loadtxt(tmp_path / "result.txt"), SIMULATED, atol=1e-9)
