@@ -38,15 +38,15 @@ WORTHWHILE = 0.1
 def fetches(plan: Plan, round: int, slots: Mapping[int, int]) -> Counter[Pair]:
     """Return how many models go from node to node when the models of ``round`` are mixed.
 
-    ``slots`` maps each node that mixes to the slot for which it does. The state that belongs to a
+    ``slots`` maps each node that mixes to the slot for which it does. Each part of the state of a
     slot counts as a model of its own; only the next holder fetches it.
     """
     found: Counter[Pair] = Counter()
     for node, slot in slots.items():
         for source in plan.row(slot, round):
             if source.node != node:
-                has_state = source.slot == slot and bool(plan.algorithm.own)
-                found[node, source.node] += 1 + has_state
+                state = len(plan.algorithm.own) if source.slot == slot else 0
+                found[node, source.node] += 1 + state
     return found
 
 

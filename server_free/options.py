@@ -15,6 +15,7 @@ from typing import Any, ClassVar
 
 from .algorithms import Algorithm, get_algorithm
 from .algorithms.registry import keeps_noise
+from .algorithms.server_optimizers import ServerOptimizer
 from .compression.codec import AUTO, CHOICE, Codec
 from .errors import PlanError
 from .logs import log
@@ -109,6 +110,14 @@ def _corrects(chosen: Chosen) -> bool:
     return bool(method.mixed) or method.needs_same_node or method.needs_planned_weights
 
 
+def _is_server_step(chosen: Chosen) -> bool:
+    return isinstance(_algorithm(chosen), ServerOptimizer)
+
+
+def _is_unweighted_step(chosen: Chosen) -> bool:
+    return _is_server_step(chosen) and chosen.get("weighting") != "examples"
+
+
 def _saves_elsewhere(chosen: Chosen) -> bool:
     return chosen["checkpoint"] is not True and Path(chosen["checkpoint"]) != Path(chosen["resume"])
 
@@ -121,8 +130,8 @@ def _is_directed(chosen: Chosen) -> bool:
     return isinstance(chosen["topology"], Topology) and not chosen["topology"].symmetric
 
 
-def _is_sparse(chosen: Chosen) -> bool:
-    topology = chosen["Teleportation's topology"]
+def _is_sparse(chosen: Chosen, name: str = "Teleportation's topology") -> bool:
+    topology = chosen[name]
     return getattr(topology, "spec", topology) != "complete"
 
 
@@ -135,9 +144,11 @@ _AUTO = Option("codec", '"auto"', lambda chosen: chosen["codec"] == AUTO)
 _CHOCO = Option("codec", '"choco:..."', lambda chosen: Codec(chosen["codec"]).feeds_back)
 _DIRECT = Option("codec", "without choco", lambda c: c["codec"] != AUTO and not _CHOCO.test(c))
 _CORRECTING = Option("algorithm", "with corrections", _corrects)
+_SERVER_STEP = Option("algorithm", "of a server optimizer", _is_server_step)
 _CROSS_SITE = Option("compare", '"cross-site"', lambda chosen: chosen["compare"] == "cross-site")
 
 _ONE_OUT = "leave one of them out."
+_EXACT = "a server optimizer needs the same exact average at all nodes"
 _USE_GRID = "Leave it out, or run the app on an InProcessGrid."
 _USE_FIXED = (
     "Differences need readers that never change: use Gossip over a fixed topology, or "
@@ -201,6 +212,21 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
             "a slot's node; use momentum=0.9, or Gossip.",
             Option("algorithm", "for fixed nodes", lambda c: _algorithm(c).needs_same_node),
         ),
+        Refused(
+            Option("topology", 'other than "complete"', lambda c: _is_sparse(c, "topology")),
+            f"{_EXACT}: use topology='complete', or FedAvg with momentum=0.9.",
+            _SERVER_STEP,
+        ),
+        Refused(
+            (Place.SEARCH, Place.SIMULATE),
+            "takes no steps of a server optimizer. Run serverless(strategy) on an InProcessGrid.",
+            _SERVER_STEP,
+        ),
+        Refused(
+            (Place.DEPLOYMENT, *_SHARED_PEER),
+            "averages as Flower does only with weighting='examples': use that.",
+            Option("algorithm", "of a server optimizer, unweighted", _is_unweighted_step),
+        ),
     ),
     "momentum": (Refused(Option("algorithm"), f"momentum works only with d-sgd: {_ONE_OUT}"),),
     "robust": (
@@ -217,6 +243,7 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
     ),
     "max_staleness": (
         Refused(Option("robust"), f"a lying neighbour could make a node skip rounds: {_ONE_OUT}"),
+        Refused(_SERVER_STEP, f"{_EXACT}: leave max_staleness out."),
         Refused(_CHOCO, f"error feedback needs the models of all rounds: {_ONE_OUT}"),
         Refused(_CORRECTING, f"its corrections need the models of all rounds: {_ONE_OUT}"),
         Refused(
@@ -229,6 +256,7 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
         ),
     ),
     "codec": (
+        Refused(_SERVER_STEP, "its step would amplify the rounding errors: leave codec out."),
         Refused(_TELEPORTATION, f"has other holders in each round. {_USE_FIXED}", _CHOCO),
         Refused(
             Option("topology", "that changes", _changes),

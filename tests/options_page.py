@@ -92,7 +92,8 @@ def _named(option: Option) -> str:
 
 def _values(option: Option) -> str:
     if option.name == "algorithm" and option.values:
-        return ", ".join(f'"{name}"' for name in ALGORITHMS if option.is_in({"algorithm": name}))
+        names = (f'"{name}"' for name in ALGORITHMS if option.is_in({"algorithm": name}))
+        return ", ".join(names) or option.values
     return option.values
 
 

@@ -38,6 +38,8 @@ class Mixed:
         The models of other rounds that were used.
     missing : sequence of MissingModel
         The models that did not arrive.
+    is_average : bool
+        False if none did, so that ``model`` is a replacement.
     """
 
     model: dict[str, np.ndarray]
@@ -45,6 +47,7 @@ class Mixed:
     clipped: Sequence[int] = ()
     stale: Sequence[StaleModel] = ()
     missing: Sequence[MissingModel] = ()
+    is_average: bool = True
 
 
 class Averaging(Protocol):

@@ -9,6 +9,7 @@ from functools import partial
 import numpy as np
 
 from ...server_free.algorithms import Momentum, State
+from ...server_free.algorithms.server_optimizers import ServerOptimizer
 from ...server_free.algorithms.weights_only import for_clients
 from ...server_free.compression import Codec, Compressor, Direct
 from ...server_free.compression.choco import Choco
@@ -23,6 +24,7 @@ from .all_reduce import AllReduce
 from .averaging import Averaging, Mixed
 from .fetcher import ROUND, Fetcher, Latest, initial_arrays
 from .mean import MeanExchange
+from .server_step import ServerStep
 from .validator import UNTRAINED, ModelValidator, with_note
 from .whole_models import WholeModels
 
@@ -65,6 +67,9 @@ class Exchange:
         )
         self._whole = WholeModels(self._fetcher)
         self._in_parts = AllReduce(self._fetcher, self._whole)
+        self._step = None
+        if isinstance(plan.algorithm, ServerOptimizer):
+            self._step = ServerStep(self._fetcher, plan.algorithm)
         self.link = link
         self.mean = MeanExchange(self._fetcher)
 
@@ -88,16 +93,27 @@ class Exchange:
         if round == 0:
             return Mixed(dict(initial_arrays(self.link, fetcher.timeouts)), next_round=1)
         known = len(self.missing)
-        fetcher.examples.by_slot.clear()
-        self.validator.trained_by.clear()
-        averaging = self._averaging(slot, round) if trains else self._whole
-        mixed = averaging.average(slot, round)
+        average = partial(self._average, slot, trains)
+        mixed = self._step.after(slot, round, average, trains) if self._step else average(round)
         if trains:
             fetcher.latest = None  # it is part of the mixed model, and the training needs memory
         # Not those that this node has noted in its previous model: each note would repeat all.
         found = self.missing[known:]
         missing = [one for one in found if (one.reader, one.round) == (fetcher.node, round)]
         return replace(mixed, missing=missing) if missing else mixed
+
+    def _average(self, slot: int, trains: bool, round: int) -> Mixed:
+        fetcher = self._fetcher
+        fetcher.examples.by_slot.clear()
+        self.validator.trained_by.clear()
+        averaging = self._averaging(slot, round) if trains else self._whole
+        if self._step and averaging is self._whole and (row := fetcher.plan.row(slot, round)):
+            # All nodes compute the sum of the first slot, so that they get the same bits.
+            fetcher.reader_slot = slot
+            slot = row[0].slot
+        mixed = averaging.average(slot, round)
+        fetcher.reader_slot = None
+        return mixed
 
     def publish(
         self,
@@ -127,6 +143,7 @@ class Exchange:
         for id, message, readers in publications:
             message = frozen.attach(fetcher.examples.attach(message, slot), slot)
             message = message if is_trained else with_metadata(message, **{UNTRAINED: "1"})
+            message = self._step.attach(message) if self._step else message
             noted = with_note(message, missing) if missing else message
             self.link.publish(id, noted, readers, keep=last)
         next_holders = {fetcher.plan.next_holder(slot, round)} - {fetcher.node, VACANT}
@@ -137,7 +154,7 @@ class Exchange:
             private = self._after_rounding(private, h, seen)
         own = ModelId(round, slot, fetcher.node)
         fetcher.latest = Latest(own, seen, private, examples)
-        if private and (next_holders or last):
+        if private and (next_holders or last or self._step):
             self.link.publish(replace(own, kind=Kind.PRIVATE), private, next_holders, keep=last)
 
     def _after_rounding(self, private: Model, h: Model, seen: Model) -> Model:
@@ -169,6 +186,7 @@ class Exchange:
         notice: Model = with_metadata({}, **{FAILED: brief(reason, MAX_REASON), ROUND: str(round)})
         fetcher.examples.by_slot[slot] = 0.0
         notice = with_note(fetcher.examples.attach(notice, slot), missing)
+        notice = self._step.attach(notice) if self._step else notice
         for id in fetcher.parts.ids(own):
             self.link.publish(id, notice, readers, keep=last)
 

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
 from ...server_free import models
+from ...server_free.algorithms.server_optimizers import ServerOptimizer
 from ...server_free.compression import (
     claimed_signature,
     decompress,
@@ -91,6 +92,8 @@ class Fetcher:
     missing : list of MissingModel
         The models that did not arrive here, and those that the holders of fetched models have
         noted.
+    reader_slot : int, optional
+        The slot that reports name as the reader while this node computes the sum of another one.
     """
 
     plan: Plan
@@ -102,6 +105,7 @@ class Fetcher:
     log_context: str
     latest: Latest | None = None
     missing: list[MissingModel] = field(default_factory=list)
+    reader_slot: int | None = None
     log: RateLimitedLog = field(default_factory=RateLimitedLog)
     examples: Examples = field(init=False)
     parts: ModelParts = field(init=False)
@@ -178,6 +182,12 @@ class Fetcher:
         return self.validator.accept(id, answer, self.missing)
 
     def private(self, slot: int, round: int, mixed: Model) -> Model:
+        """Return what the slot's next holder adds to ``mixed``; a server step finds its own."""
+        if isinstance(self.plan.algorithm, ServerOptimizer):
+            return {}
+        return self.kept_by(slot, round, mixed)
+
+    def kept_by(self, slot: int, round: int, mixed: Model) -> Model:
         """Return the private part of a slot's model, or an empty one if it is missing or invalid.
 
         Each of its arrays must be finite and look like the one of ``mixed`` that it belongs to.
@@ -253,6 +263,7 @@ class Fetcher:
 
     def record_missing(self, missing: NotArrived, slot: int, used: str) -> None:
         """Log the missing models and add them to the report; ``used`` is what replaced them."""
+        slot = slot if self.reader_slot is None else self.reader_slot
         for source, answer in missing:
             if self.log_context:
                 self.log.warning(

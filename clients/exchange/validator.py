@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from ...server_free import models
+from ...server_free.algorithms.server_optimizers import START
 from ...server_free.compression import (
     Compressor,
     Direct,
@@ -51,12 +52,15 @@ class ModelValidator:
         They tell which arrays may have infinities.
     trained_by : set of int
         The nodes whose trained models were accepted since the last mixing began.
+    starts : dict of (round, node) to str
+        The digests that models carry for a server optimizer; see :mod:`.server_step`.
     """
 
     signature: Signature
     compressor: Compressor = field(default_factory=Direct)
     roles: Roles = BY_NAME
     trained_by: set[int] = field(default_factory=set)
+    starts: dict[tuple[int, int], str] = field(default_factory=dict)
     frozen: Frozen = field(init=False)
 
     def __post_init__(self) -> None:
@@ -87,6 +91,8 @@ class ModelValidator:
                     "initial arrays."
                 )
             missing += noted_missing(answer, id.node)
+            if (start := models.metadata_of(answer).get(START)) is not None:
+                self.starts[id.round, id.node] = start[:64]
             if (why := models.metadata_of(answer).get(FAILED)) is not None:
                 reason = f"node {id.node} has not trained: {brief(why, MAX_REASON)}"
                 return Missing(id, FAILED, reason)

@@ -102,10 +102,10 @@ class WholeModels:
                     others = [(one, why) for one, why in absent if one.slot != failed]
                     used = f"the untrained model of slot {failed}"
                     fetcher.record_missing(others or absent, slot, used)
-                    return Mixed(dict(untrained), next_round)
+                    return Mixed(dict(untrained), next_round, is_average=False)
             model, used = fetcher.fallback(slot, round)
             fetcher.record_missing(absent, slot, used)
-            return Mixed(dict(model), next_round)
+            return Mixed(dict(model), next_round, is_average=False)
         has_own = not is_exact and all(source.slot != slot for source, _ in absent)
         fetcher.record_missing(
             absent, slot, "the slot's own model" if has_own else "the other models"

@@ -244,6 +244,7 @@ def simulate(
     evaluator = None
     if test_data is not None:
         evaluator = Evaluator(batched, "test_data", test_data, metrics)
+    refuse({"algorithm": plan.algorithm}, Place.SIMULATE)  # also that of a plan without options
     check_algorithm(plan.algorithm, batched.start[None].clone())
     # On a network, nodes that average exactly share the work, as in a deployment.
     in_parts = network is not None and not options.max_staleness

@@ -1,0 +1,105 @@
+"""Flower's server optimizers, whose step each node takes itself after an exact average.
+
+T.-M. H. Hsu, H. Qi, M. Brown, arXiv:1909.06335 (FedAvgM), and S. Reddi et al., "Adaptive Federated
+Optimization", ICLR 2021, arXiv:2003.00295. The formulas are those of Flower's strategies, with the
+model x from which a round began, and d = mean - x. All slots have the same state.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Mapping
+from dataclasses import dataclass
+from math import sqrt
+from typing import Any, ClassVar
+
+import numpy as np
+from numpy.typing import NDArray
+
+from .algorithm import Algorithm, State, Vector
+
+Array = NDArray[Any]
+
+START = "server-model"
+"""Name of x in the state; the other arrays are the moments."""
+
+
+class ServerOptimizer(Algorithm):
+    """Carries the state through a training; ``clients/exchange/server_step.py`` calls the step."""
+
+    own: ClassVar[tuple[str, ...]] = (START, "server-momentum")
+
+    def init(self, model: Vector) -> State:
+        """Return the state with moments of zero."""
+        return State(model, own=dict.fromkeys(self.own, 0.0 * model) | {START: model})
+
+    def before_training(self, state: State) -> tuple[Vector, Mapping[str, Vector]]:
+        """Train from x, and keep the state."""
+        return state.model, state.own
+
+    def after_training(self, trained: Vector, kept: Mapping[str, Vector]) -> State:
+        """Publish the trained model."""
+        return State(trained, own=kept)
+
+    @abstractmethod
+    def step(self, round: int, mean: Array, *state: Array) -> tuple[Array, ...]:
+        """Return the state of one array after ``round``; both are in the order of ``own``."""
+
+
+@dataclass(frozen=True)
+class FedAvgM(ServerOptimizer):
+    """m <- server_momentum m + d, and x <- x + server_learning_rate m."""
+
+    server_learning_rate: float
+    server_momentum: float
+
+    def step(self, round: int, mean: Array, *state: Array) -> tuple[Array, ...]:
+        """Return x and m."""
+        x, m = state
+        m = max(self.server_momentum, 0.0) * m + (mean - x)
+        return x + self.server_learning_rate * m, m
+
+
+@dataclass(frozen=True)
+class FedAdagrad(ServerOptimizer):
+    """m <- beta_1 m + (1 - beta_1) d, v <- v + d^2, and x <- x + eta m / (sqrt(v) + tau)."""
+
+    eta: float
+    tau: float
+    beta_1: float
+    beta_2: float
+
+    # The last one is sqrt(v), since v itself would underflow in half precision.
+    own: ClassVar[tuple[str, ...]] = (*ServerOptimizer.own, "server-scale")
+
+    def step(self, round: int, mean: Array, *state: Array) -> tuple[Array, ...]:
+        """Return x, m and sqrt(v)."""
+        x, m, scale = state
+        delta = mean - x
+        m = self.beta_1 * m + (1 - self.beta_1) * delta
+        scale = np.sqrt(self._second_moment(scale**2, delta**2))
+        return x + self._rate(round) * m / (scale + self.tau), m, scale
+
+    def _second_moment(self, v: Array, square: Array) -> Array:
+        return np.asarray(v + square)
+
+    def _rate(self, round: int) -> float:
+        return self.eta
+
+
+class FedYogi(FedAdagrad):
+    """The same with v <- v - (1 - beta_2) d^2 sign(v - d^2)."""
+
+    def _second_moment(self, v: Array, square: Array) -> Array:
+        return np.asarray(v - (1 - self.beta_2) * square * np.sign(v - square))
+
+
+class FedAdam(FedAdagrad):
+    """The same with v <- beta_2 v + (1 - beta_2) d^2, and a bias correction of eta."""
+
+    def _second_moment(self, v: Array, square: Array) -> Array:
+        return np.asarray(self.beta_2 * v + (1 - self.beta_2) * square)
+
+    def _rate(self, round: int) -> float:
+        # As in Flower, rounds without a step count too, and the first exponent is 2.
+        return self.eta * sqrt(1 - self.beta_2 ** (round + 1)) / (1 - self.beta_1 ** (round + 1))

@@ -1,0 +1,302 @@
+"""Without a server, Flower's four server optimizers give the numbers that they give with one."""
+
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+
+import numpy as np
+import pytest
+from flwr.app import ArrayRecord, MetricRecord
+from flwr.common import ndarrays_to_parameters
+from flwr.server import strategy as old
+from flwr.serverapp import strategy as new
+
+import flower_projects
+from common.apps import Crash, CrashingApp
+from flower_projects import INITIAL, Project, assert_close
+from flwr_gossip.clients.exchange.fetcher import Fetcher
+from flwr_gossip.server_free.algorithms import server_optimizers
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.peers.types import Missing
+from flwr_gossip.strategies import Gossip, Teleportation, serverless
+
+SETTINGS = {
+    "FedAvgM": {"server_learning_rate": 0.7, "server_momentum": 0.6},
+    "FedAdam": {"eta": 0.2, "tau": 1e-3},
+    "FedYogi": {"eta": 0.2, "tau": 1e-3},
+    "FedAdagrad": {"eta": 0.2, "tau": 1e-3},
+}
+SLOW = pytest.mark.slow
+PEERS, PARTS = (pytest.param(place, marks=SLOW) for place in ("peers", "parts"))
+PLACES = pytest.mark.parametrize("place", ["simulated", PARTS])
+ALL_PLACES = pytest.mark.parametrize("place", ["simulated", PEERS, PARTS])
+FRACTIONS = pytest.mark.parametrize("fraction", [1.0, 0.6], ids=["all", "sampled"])
+STEP = server_optimizers.FedAvgM(0.7, 0.6)
+
+
+def make(name="FedAdam", **options):
+    return getattr(new, name)(**{"fraction_evaluate": 0.0, **SETTINGS[name], **options})
+
+
+@dataclass
+class Faulty(Project):
+    """``given`` has the arrays from which each (node, round) has trained to the end."""
+
+    num_nodes: int = 5
+    rounds: int = 8
+    crashes: frozenset = frozenset()
+    given: dict = field(default_factory=dict)
+
+    def train(self, arrays, node, round, config):
+        if (node, round) in self.crashes:
+            raise Crash("the power is off")
+        trained = super().train(arrays, node, round, config)
+        self.given[node, round] = arrays
+        return trained
+
+    def _grid(self, stack, app):
+        app.__class__ = CrashingApp
+        return super()._grid(stack, app)
+
+    def with_server(self, strategy):
+        """Return Flower's result if the same nodes deliver models, after comparing each round."""
+        every = {(node, t) for node in range(self.num_nodes) for t in range(1, self.rounds + 1)}
+        failures = frozenset(every - self.given.keys())
+        other = Faulty(self.num_nodes, self.rounds, failures)
+        means = {0: ArrayRecord(flower_projects.INITIAL)}
+        other.start(strategy, evaluate_fn=lambda round, arrays: means.update({round: arrays}))
+        return means
+
+
+def assert_like_flower(project, result, name="FedAdam"):
+    means = project.with_server(make(name))
+    for (_, round), arrays in project.given.items():
+        assert_close(arrays, means[round - 1])
+    assert_close(result.arrays, means[project.rounds])
+
+
+@pytest.fixture
+def project(place, monkeypatch):
+    if place == "parts":
+        monkeypatch.setattr(flower_projects, "INITIAL", [np.linspace(-1, 1, 12_000), np.zeros(2)])
+    return Faulty(over_peers=place != "simulated")
+
+
+@pytest.mark.parametrize("name", SETTINGS)
+def test_the_message_api_trains_evaluates_and_ends_as_with_a_server(name):
+    def run(wrap):
+        return Project().start(
+            wrap(make(name, fraction_evaluate=1.0)),
+            evaluate_fn=lambda _, arrays: MetricRecord({"sum": float(arrays["0"].numpy().sum())}),
+        )
+
+    ours, theirs = run(serverless), run(lambda one: one)
+    assert_close(ours.arrays, theirs.arrays)
+    for kind in ("evaluate_metrics_clientapp", "evaluate_metrics_serverapp"):
+        wanted = {t: pytest.approx(dict(one)) for t, one in getattr(theirs, kind).items()}
+        assert {t: dict(one) for t, one in getattr(ours, kind).items()} == wanted
+
+
+@pytest.mark.parametrize("name", SETTINGS)
+def test_the_old_api_ends_as_with_a_server(name):
+    def run(wrap):
+        initial = ndarrays_to_parameters(INITIAL)
+        strategy = getattr(old, name)(initial_parameters=initial, **SETTINGS[name])
+        return Project(rounds=3).serve(wrap(strategy))[0]
+
+    assert_close(run(serverless), run(lambda one: one))
+
+
+@ALL_PLACES
+@FRACTIONS
+def test_trainings_that_fail_here_and_there_or_everywhere(project, fraction):
+    everywhere = {(node, round) for node in range(5) for round in (2, 5, 8)}
+    project.failures = frozenset({(0, 1), (0, 3), (3, 6), *everywhere})
+    result = project.start(serverless(make(fraction_train=fraction), rounds_per_message=5))
+    assert {round for _, round in project.given} == {1, 3, 4, 6, 7}
+    assert_like_flower(project, result)
+
+
+@SLOW
+@FRACTIONS
+def test_many_simulated_nodes(fraction):
+    everywhere = {(node, 4) for node in range(16)}
+    failures = frozenset({(0, 2), (1, 2), (3, 5), *everywhere})
+    project = Faulty(16, 7, failures, crashes=frozenset({(0, 3), (5, 2)}))
+    assert_like_flower(project, project.start(serverless(make(fraction_train=fraction))))
+
+
+@ALL_PLACES
+@FRACTIONS
+def test_a_node_that_crashes_returns_to_the_current_moments(project, fraction):
+    project.rounds = 10
+    node = Teleportation(3).plan(5, 10).active(3)[0]
+    project.crashes = frozenset({(node, 3)})
+    strategy = make("FedYogi", fraction_train=fraction)
+    result = project.start(serverless(strategy, rounds_per_message=2))
+    assert any(one == node and round > 3 for one, round in project.given)
+    assert_like_flower(project, result, "FedYogi")
+
+
+@PLACES
+def test_the_state_outlives_the_only_node_of_a_round(project):
+    (node,) = Teleportation(1).plan(5, 8).active(4)
+    project.crashes = frozenset({(node, 4)})
+    strategy = make(fraction_train=0.2, min_train_nodes=1)
+    assert_like_flower(project, project.start(serverless(strategy, rounds_per_message=3)))
+
+
+@PLACES
+def test_nodes_without_examples(project, monkeypatch):
+    monkeypatch.setattr(flower_projects, "SIZES", [0, 30, 0, 7, 5, 0])
+    project.failures = frozenset({(1, 3), (3, 3), (4, 3)})
+    # Flower's own code would divide by zero in that round.
+    result = project.start(Gossip(algorithm=STEP, weighting="examples", fraction_evaluate=0.0))
+    project.given = {key: one for key, one in project.given.items() if key[1] != 3}
+    assert_like_flower(project, result, "FedAvgM")
+
+
+class Choosing(new.FedAdam):
+    def configure_train(self, server_round, arrays, config, grid):
+        messages = super().configure_train(server_round, arrays, config, grid)
+        ordered = sorted(messages, key=lambda message: message.metadata.dst_node_id)
+        return ordered[server_round % 2 :: 2]
+
+
+@PLACES
+def test_nodes_that_the_strategy_leaves_out(project):
+    result = project.start(serverless(Choosing(fraction_evaluate=0.0, **SETTINGS["FedAdam"])))
+    assert len(project.given) == 20
+    assert_like_flower(project, result)
+
+
+@PLACES
+@FRACTIONS
+def test_a_resumed_run_has_the_moments(project, fraction, tmp_path):
+    with ExitStack() as stack:
+        grid = project._grid(stack, project._message_app())
+        for option, rounds in (("checkpoint", 3), ("resume", 8)):
+            strategy = serverless(make(fraction_train=fraction), **{option: tmp_path / "saved"})
+            result = strategy.start(grid, ArrayRecord(flower_projects.INITIAL), rounds)
+    assert_like_flower(project, result)
+
+
+@PLACES
+@FRACTIONS
+def test_only_nodes_that_lack_the_state_fetch_it(project, fraction, monkeypatch):
+    fetched, kept_by = [], Fetcher.kept_by
+
+    def noting(self, slot, round, mixed):
+        if self.plan.active(round)[slot] != self.node:
+            fetched.append(self.plan.slot(self.node, round))
+        return kept_by(self, slot, round, mixed)
+
+    monkeypatch.setattr(Fetcher, "kept_by", noting)
+    result = project.start(serverless(make("FedAvgM", fraction_train=fraction)))
+    assert set(fetched) == (set() if fraction == 1 else {None})
+    assert_like_flower(project, result, "FedAvgM")
+
+
+@pytest.mark.parametrize("place", ["simulated", PEERS])
+def test_nodes_agree_again_after_a_model_was_lost_on_one_link(project, monkeypatch):
+    accept = Fetcher._accept
+
+    def losing(self, id, answer, rounds):
+        is_lost = (self.node, id.node, id.round) == (0, 1, 3)
+        return accept(self, id, Missing(id, "damaged", "a bad line") if is_lost else answer, rounds)
+
+    monkeypatch.setattr(Fetcher, "_accept", losing)
+    result = project.start(serverless(make("FedAdagrad")))
+    assert [(one.reader_slot, one.slot) for one in result.missing_models] == [(0, 1)]
+    starts = [{project.given[node, t][0].tobytes() for node in range(5)} for t in range(1, 9)]
+    assert [len(one) for one in starts] == [1, 1, 1, 2, 1, 1, 1, 1]
+
+
+def test_a_state_that_nobody_delivers_is_reported(monkeypatch):
+    monkeypatch.setattr(Fetcher, "kept_by", lambda *_: {})
+    result = Project(rounds=3).start(serverless(make()))
+    assert {one.used for one in result.missing_models} == {"no step, and moments of zero"}
+
+
+@pytest.mark.parametrize(("dtype", "tolerance"), [("float32", 1e-5), ("float16", 3e-2)])
+def test_arrays_keep_their_dtype(dtype, tolerance, monkeypatch):
+    wanted = Project().start(make()).arrays.to_numpy_ndarrays()
+    monkeypatch.setattr(flower_projects, "INITIAL", [one.astype(dtype) for one in INITIAL])
+    found = Project().start(serverless(make())).arrays.to_numpy_ndarrays()
+    for ours, theirs in zip(found, wanted, strict=True):
+        assert ours.dtype == dtype
+        np.testing.assert_allclose(ours, theirs, atol=tolerance)
+
+
+def test_statistics_are_only_averaged_and_constants_stay(monkeypatch):
+    class Partly(Project):
+        def train(self, arrays, *others):
+            return [*super().train(arrays[:2], *others), arrays[2]]
+
+    constant = np.array([-0.0, 0.1, 1 / 3])
+    monkeypatch.setattr(flower_projects, "INITIAL", [*INITIAL, constant])
+    found = Partly().start(serverless(make(), roles={"1": "statistics"})).arrays.to_numpy_ndarrays()
+    assert_close(found[:1], Partly().start(make()).arrays.to_numpy_ndarrays()[:1])
+    assert_close(found[1:2], Partly().start(new.FedAvg()).arrays.to_numpy_ndarrays()[1:2])
+    assert found[2].tobytes() == constant.tobytes()
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"topology": "ring"},
+        {"topology": "ring", "fraction": 0.6},
+        {"codec": "bf16"},
+        {"codec": "auto"},
+        {"robust": 1},
+        {"robust": 1, "weighting": "equal"},
+        {"max_staleness": 1},
+        {"weighting": "equal"},
+    ],
+    ids=str,
+)
+def test_inexact_averages_are_refused(options):
+    project, options = Project(num_nodes=5), dict(options)
+    strategy = make(fraction_train=options.pop("fraction", 1.0))
+    with pytest.raises(PlanError, match="|".join(options)):
+        project.start(serverless(strategy, **options))
+    assert project.calls == []
+
+
+def test_fedavgm_that_only_averages_works_on_any_topology():
+    wanted = Project().start(serverless(new.FedAvg(), topology="ring")).arrays
+    assert_close(Project().start(serverless(new.FedAvgM(), topology="ring")).arrays, wanted)
+
+
+def test_moments_of_an_earlier_run_are_refused():
+    strategy = make()
+    Project(rounds=1).start(strategy)
+    with pytest.raises(PlanError, match="has moments in m_t already"):
+        serverless(strategy)
+
+
+def test_the_option_algorithm_gives_the_same_or_is_refused():
+    found = Project().start(Gossip(algorithm=STEP, weighting="examples", compare="alone"))
+    assert_close(found.arrays, Project().start(make("FedAvgM")).arrays)
+    with pytest.raises(PlanError, match="only with weighting='examples'"):
+        Project().start(Gossip("complete", algorithm=STEP))
+    with pytest.raises(PlanError, match="a search takes no steps"):
+        Teleportation("auto", algorithm=STEP, weighting="examples")
+
+
+@SLOW
+def test_the_vectorized_simulation_refuses_it():
+    torch = pytest.importorskip("torch")
+    from flwr_gossip.server_free.simulation import simulate
+
+    data = [(torch.zeros(4, 2), torch.zeros(4, 1))] * 3
+    strategy = Gossip(algorithm=STEP, weighting="examples")
+    for given in (strategy, strategy.plan(3, 2)):
+        with pytest.raises(PlanError, match=r"simulate\(\) takes no steps"):
+            simulate(
+                torch.nn.Linear(2, 1),
+                torch.nn.functional.mse_loss,
+                data,
+                given,
+                num_rounds=2,
+                learning_rate=0.1,
+            )
