@@ -248,6 +248,8 @@ def verdict(readings: Sequence[Reading], metric: str) -> str:
     rest = f", followed by {listed(texts[level:], 3)}" if texts[level:] else ""
     if level == 1:
         return f"The best {metric} is {texts[0]}{rest}."
+    if len({as_text(metric, _result(reading, metric)) for reading in order[:level]}) == 1:
+        return f"The {metric} is the same: {listed(texts[:level], 3)}{rest}."
     return f"There is no clear winner: the {metric} is {listed(texts[:level], 3)}{rest}."
 
 
