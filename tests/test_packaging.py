@@ -18,6 +18,7 @@ from pathlib import Path
 import pytest
 
 import flwr_gossip
+from flwr_gossip.server_free.runs import read_run
 from source_tree import ROOT, module_name, package_dirs, package_folders, tracked_files
 
 # Builds the sdist, then the wheel from the sdist, with the setuptools that is installed here.
@@ -32,7 +33,7 @@ needs_git = pytest.mark.skipif(
 
 def shipped(path: str) -> bool:
     """Return True if the wheel must have the file in ``path``."""
-    suffixes = (".py", ".pyi", "py.typed", ".html")
+    suffixes = (".py", ".pyi", "py.typed", ".html", ".tmpl")
     return Path(path).parts[0] in package_folders() and path.endswith(suffixes)
 
 
@@ -195,6 +196,25 @@ def test_the_wheel_goes_beside_the_newest_flower(wheel: zipfile.ZipFile, tmp_pat
     assert (imports.returncode, imports.stdout.strip()) == (0, ""), imports.stderr
     example = ROOT / "examples" / "convert_existing" / "with_numpy"
     assert_an_app_trains(python, example, "num-server-rounds=2", tmp_path)
+    assert "torch" not in after
+    assert_a_new_app_learns(python, tmp_path / "first steps")
+
+
+def assert_a_new_app_learns(python: Path, folder: Path) -> None:
+    """Run the first commands of the README in ``folder``, with the packages of ``python`` only."""
+    folder.mkdir()
+    for command in ("new my-app", "simulate my-app --nodes 8", "report"):
+        run = subprocess.run(
+            [python.with_name("flwr-gossip"), *command.split()],
+            cwd=folder,
+            capture_output=True,
+            text=True,
+            timeout=250,
+            env={"PATH": str(python.parent), "HOME": str(folder)},
+        )
+        assert run.returncode == 0, run.stderr
+    (report,) = folder.glob("runs/*/report.html")
+    assert read_run(report.parent).evaluations[-1].metrics["accuracy"] > 0.8
 
 
 def pip(python: Path, *arguments: str) -> subprocess.CompletedProcess[str]:

@@ -21,6 +21,7 @@ import typer
 
 from ...server_free.errors import GossipError
 from .flags import TopologyOptions
+from .new import new_app
 from .peer import run_peer, run_supernode
 from .run_commands import make_report, show_models, simulate_app, stop_run, watch_run
 
@@ -124,6 +125,7 @@ def _print_error(text: str) -> None:
     print(text, file=sys.stderr)
 
 
+_add_command("new", new_app)
 _add_command("peer", run_peer)
 _add_command("supernode", run_supernode)
 _add_command("simulate", simulate_app)
