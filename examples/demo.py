@@ -1,8 +1,8 @@
-"""``make demo``: compare four strategies on 16 simulated nodes, in less than three minutes.
+"""``make demo``: compare five strategies on 16 simulated nodes, in a few minutes.
 
 Runs examples/quickstart in Flower's simulation with Teleportation, Gossip, every node alone, and
-Flower's FedAvg. All use the same data and the same number of local updates, of five SGD steps each.
-Topologies and algorithms are the defaults of the strategies.
+Flower's FedAvg with and without a server. All use the same data and the same number of local
+updates, of five SGD steps each. Topologies and algorithms are the defaults of the strategies.
 
 The learning rates are the best of .2 .4 .6 .8 1.2 on the nodes' own test data, over the seeds
 1 to 5: 0.6 for Teleportation, 0.8 for Gossip and FedAvg. Nodes alone use 0.8 too. Over the seeds
@@ -33,12 +33,14 @@ METHODS = {
     "gossip": "Gossip",
     "alone": "every node alone",
     "fedavg": "FedAvg",
+    "serverless": "serverless(FedAvg)",
 }
 
 LESSONS = """\
 What this shows:
-- With Teleportation and Gossip, only the initial and the final models go through the server. All
-  others go directly from client to client.
+- serverless(FedAvg) gives FedAvg's result. Only the initial and the final models go through the
+  server, and all others directly from client to client.
+- Teleportation and Gossip also need far less traffic between the clients.
 - With Teleportation every node is as accurate as with FedAvg, after the same number of local
   updates. Gossip is some points behind on such uneven data; Gossip(momentum=0.9) makes up for most
   of that.

@@ -29,7 +29,9 @@ DEADLINE_S = 250.0
 BY_TESTS = {
     "make test": "conftest.py",
     "make demo": "integration/test_examples.py",
-    "pip install ../flwr-gossip": "test_packaging.py",
+    "pip install ./flwr-gossip": "test_packaging.py",
+    "flwr-gossip new my-app": "test_packaging.py",
+    "flwr-gossip simulate my-app --nodes 8": "test_packaging.py",
     "flwr-gossip convert --apply": "clients/test_convert_command.py",
     "export FLWR_DISABLE_RUNTIME_DEPENDENCY_INSTALLATION=1": "integration/test_examples.py",
     "flwr-gossip report": "server_free/report/test_files.py",
@@ -107,6 +109,7 @@ def test_the_vectorized_runtime_runs(tmp_path: Path, monkeypatch: pytest.MonkeyP
 def test_the_simulation_runs_as_it_stands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FLWR_GOSSIP_RUNS", str(tmp_path))
     found = [command for command in commands() if command.startswith("flwr-gossip simulate")]
+    found = [command for command in found if command not in BY_TESTS]
     assert found
     for command in found:
         program, *arguments = shlex.split(command)

@@ -13,7 +13,7 @@ from rich.table import Table
 
 PROGRESS_S = 10.0
 ROUND = re.compile(r"(?:ROUND|:) +(\d+)/(\d+)")
-STRATEGY = re.compile(r"^(teleportation|gossip|alone|fedavg): ")
+STRATEGY = re.compile(r"^(teleportation|gossip|alone|fedavg|serverless): ")
 
 
 def console() -> Console:

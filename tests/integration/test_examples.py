@@ -20,7 +20,7 @@ from source_tree import ROOT
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
 
 QUICKSTART = ROOT / "examples" / "quickstart"
-METHODS = ("teleportation", "gossip", "alone", "fedavg")
+METHODS = ("teleportation", "gossip", "alone", "fedavg", "serverless")
 NODES = 4
 LOCAL_UPDATES = 24
 NUM_ACTIVE = 2
@@ -81,6 +81,14 @@ def test_the_quickstart_plays_every_strategy(summaries: dict[str, dict[str, floa
     # A guess is right one time in ten; alone, a node never sees most of the digits.
     for name in ("teleportation", "gossip", "fedavg"):
         assert summaries[name]["accuracy-mean"] > max(0.2, summaries["alone"]["accuracy-mean"])
+
+
+@pytest.mark.slow
+def test_the_serverless_run_equals_fedavg(summaries: dict[str, dict[str, float]]) -> None:
+    ours, theirs = summaries["serverless"], summaries["fedavg"]
+    for name in ("loss", "accuracy-mean", "accuracy-worst", "own-accuracy-mean"):
+        assert ours[name] == pytest.approx(theirs[name], rel=1e-4)
+    assert ours["bytes-through-server"] < theirs["bytes-through-server"] / 4
 
 
 @pytest.mark.slow

@@ -11,7 +11,7 @@ from flwr.app import ArrayRecord, ConfigRecord, Context, UserConfig
 from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import Strategy
 
-from flwr_gossip.strategies import Gossip, Teleportation
+from flwr_gossip.strategies import Gossip, Teleportation, serverless
 from quickstart.counting import CountingGrid
 from quickstart.fedavg import FedAvg
 from quickstart.summary import headline, summarize
@@ -71,7 +71,8 @@ def choose_strategy(name: str, settings: UserConfig, num_rounds: int) -> Strateg
             min_available_nodes=num_nodes,
             rounds_per_message=int(settings["rounds-per-message"]) or None,
         )
-    if name == "fedavg":
-        return FedAvg(num_nodes, evaluate_every=every, num_rounds=num_rounds)
-    known = "teleportation, gossip, alone, fedavg"
+    if name in ("fedavg", "serverless"):
+        strategy = FedAvg(num_nodes, evaluate_every=every, num_rounds=num_rounds)
+        return strategy if name == "fedavg" else serverless(strategy)
+    known = "teleportation, gossip, alone, fedavg, serverless"
     raise ValueError(f"run config strategy: {name!r} is not one of {known}")

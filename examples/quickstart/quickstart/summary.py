@@ -25,6 +25,7 @@ def summarize(
         "strategy": strategy,
         "rounds": num_rounds,
         "local-updates": num_rounds * active,
+        "loss": metrics["loss"],
         "accuracy-mean": metrics["accuracy"],
         "accuracy-worst": metrics["accuracy-min"],
         "own-accuracy-mean": metrics["local-accuracy"],
