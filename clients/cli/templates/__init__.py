@@ -1,0 +1,1 @@
+"""The files of the app that ``flwr-gossip new`` writes."""
