@@ -52,7 +52,7 @@ with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
         name="flwr-gossip",
         version="{version}",
         packages=find_packages(),
-        package_data={{"": ["*.html", "*.pyi", "py.typed"]}},
+        package_data={{"": ["*.html", "*.tmpl", "*.pyi", "py.typed"]}},
         install_requires={required!r},
         extras_require={extras!r},
         entry_points={{"console_scripts": {scripts!r}}},
@@ -203,7 +203,9 @@ def _setup_script() -> str:
     found = {path for entry in root.iterdir() for path in (entry, *entry.rglob("*"))}
     content = io.BytesIO()
     with zipfile.ZipFile(content, "w") as archive:
-        for path in sorted(p for p in found if p.suffix in (".py", ".pyi", ".html", ".typed")):
+        for path in sorted(
+            p for p in found if p.suffix in (".py", ".pyi", ".html", ".tmpl", ".typed")
+        ):
             undated = zipfile.ZipInfo(path.relative_to(root.parent).as_posix())
             archive.writestr(undated, path.read_bytes(), zipfile.ZIP_DEFLATED)
     required: list[str] = []
