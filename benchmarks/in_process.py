@@ -26,6 +26,10 @@ A second table is about the ShardedGrid. "together" is the share of a round in w
 the nodes trained. The updates per second with 16 and 64 cores are computed: the ServerApp's process
 works alone, and the rest of the CPU time is divided by the number of shards.
 
+With --scaling, the only table has the CPU seconds of a round with all nodes in an InProcessGrid,
+for Flower's FedAvg and for serverless(FedAvg()). The time of a run of one round is subtracted.
+
+    python benchmarks/in_process.py --scaling 10,100,1000 [--rounds R]
     python benchmarks/in_process.py [--quick] [--nodes N] [--sampled S] [--rounds R]
         [--cases linear,mlp,mlp-torch] [--shards 1,2,4]
 """
@@ -36,17 +40,29 @@ import argparse
 import json
 import logging
 import os
+import time
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
 
+from flwr.app import ConfigRecord
+from flwr.serverapp.strategy import FedAvg
 from rich.console import Console
 from rich.table import Table
 
 from common.in_process_app.in_process_app.client_app import app as client_app
-from common.in_process_app.in_process_app.task import CASES, NUM_ACTIVE, Measured, Play, measure
+from common.in_process_app.in_process_app.task import (
+    CASES,
+    NUM_ACTIVE,
+    Case,
+    Measured,
+    Play,
+    initial,
+    measure,
+)
 from flwr_gossip.server_free.simulation import InProcessGrid, ShardedGrid
 from flwr_gossip.server_free.simulation.sharded import start_ray
+from flwr_gossip.strategies import serverless
 from harness.local_flower import run_app, simulation_superlink
 
 APP = Path(__file__).parent / "common" / "in_process_app"
@@ -126,6 +142,34 @@ def add_rows(table: Table, case: str, runtimes: dict[str, list[Cost]]) -> None:
     table.add_section()
 
 
+def round_cpu_s(case: Case, nodes: int, rounds: int, has_server: bool) -> float:
+    """Return the CPU seconds of a round of FedAvg over all nodes, with or without a server."""
+
+    def run(num_rounds: int) -> float:
+        strategy = FedAvg(fraction_evaluate=0.0, min_available_nodes=nodes)
+        config = ConfigRecord({"training": case.training})
+        began = time.process_time()
+        with InProcessGrid(client_app, nodes) as grid:
+            start = (strategy if has_server else serverless(strategy)).start
+            start(grid, initial(case), num_rounds, train_config=config)
+        return time.process_time() - began
+
+    return (run(1 + rounds) - run(1)) / rounds
+
+
+def scaling_table(sizes: list[int], rounds: int) -> Table:
+    """Return the cost of a round for each number of nodes. Fewer nodes train more rounds."""
+    table = Table("parameters", "nodes", "FedAvg, CPU s", "serverless, CPU s", "ratio")
+    round_cpu_s(CASES["linear"], 2, 1, has_server=False)  # for the imports
+    for case in (CASES["linear"], Case((64, 512, 128, 10), "trivial")):
+        for nodes in sizes:
+            times = max(rounds, min(50, rounds * max(sizes) // nodes // 4))
+            theirs, own = (round_cpu_s(case, nodes, times, server) for server in (True, False))
+            values = f"{theirs:.4f}", f"{own:.4f}", f"{own / theirs:.1f}"
+            table.add_row(f"{case.num_parameters:,}", f"{nodes:,}", *values)
+    return table
+
+
 def parsed() -> argparse.Namespace:
     """Return the command-line options."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
@@ -134,6 +178,7 @@ def parsed() -> argparse.Namespace:
     parser.add_argument("--rounds", type=int, default=5, help="measured rounds")
     parser.add_argument("--cases", default=",".join(CASES), help="of " + ", ".join(CASES))
     parser.add_argument("--shards", default="1,2,4", help="sizes of the ShardedGrid")
+    parser.add_argument("--scaling", help="numbers of nodes for serverless(FedAvg()) and FedAvg")
     parser.add_argument("--quick", action="store_true", help="the smallest model only, 2 rounds")
     options = parser.parse_args()
     options.shards = [int(size) for size in options.shards.split(",")]
@@ -150,6 +195,10 @@ def main() -> None:
     console = Console()
     logging.getLogger("flwr").setLevel(logging.ERROR)
     load = ", ".join(f"{value:.1f}" for value in os.getloadavg())
+    if options.scaling:
+        console.print(f"{os.cpu_count()} cores, load average before: {load}", highlight=False)
+        console.print(scaling_table([int(size) for size in options.scaling.split(",")], rounds))
+        return
     console.print(
         f"{nodes:,} nodes; in a round: FedAvg {sampled}, Gossip all (ring), "
         f"Teleportation {NUM_ACTIVE}. {os.cpu_count()} cores, load average before: {load}",

@@ -111,13 +111,13 @@ def open_session(
         del initial  # else this frame would keep the arrays in memory until the segment ends
         # In a simulation all nodes share one terminal, and the ServerApp logs what is missing.
         log_context = "" if run.local else f"run={ctxt.run_id} training={run.training}"
-        exchange = Exchange(plan, link, run.signature, run.options, log_context)
+        exchange = Exchange(plan, link, run.signature, run.options, log_context, bool(run.local))
         if request.probe:
             report.probed = _probe(link, request.probe)
         try:
             yield Session(plan, link, exchange, run.options.travelling)
         finally:
-            traffic = link.traffic
+            traffic = exchange.traffic
             report.bytes_fetched = traffic.bytes_fetched
             report.bytes_relayed = traffic.bytes_relayed
             if isinstance(request, SegmentRequest):

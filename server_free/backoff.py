@@ -39,8 +39,10 @@ class Backoff:
         If all active nodes average exactly, the others count alike without this node's model, as
         with FedAvg. Only a crash does harm then, since they may have to wait for the node.
         """
-        held = tuple(slot for slot, node in enumerate(plan.active(round)) if node != VACANT)
-        self.is_harmless = not has_crashed and plan.group(held[0], round, least=2) == held
+        active = plan.active(round)
+        first = next(slot for slot, node in enumerate(active) if node != VACANT)
+        num_held = len(active) - active.count(VACANT)
+        self.is_harmless = not has_crashed and len(plan.group(first, round, least=2)) == num_held
         self.count += 1
         self.since = self.since or round
         if self.count >= PATIENCE and not self.is_harmless:

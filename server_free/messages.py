@@ -334,6 +334,9 @@ MAX_TEXT = 500
 FROM_SCRATCH = "initial arrays"
 """Value of ``MissingModel.used`` if no other model was left."""
 
+FOR_ALL_NODES = "the other models, as all nodes did"
+"""Value of ``MissingModel.used`` if one simulated node reports for all readers."""
+
 
 class Measured(msgspec.Struct, frozen=True, kw_only=True):
     """The times and sizes that a node measures while it works on a message.

@@ -75,6 +75,18 @@ def in_turn(sources: tuple[Source, ...], slot: int) -> tuple[Source, ...]:
     return sources[place:] + sources[:place]
 
 
+@dataclass(frozen=True, slots=True)
+class _Members:
+    """The held slots of a round, their holders in sorted order, and a digest of who holds which."""
+
+    slots: tuple[int, ...]
+    nodes: tuple[int, ...]
+    digest: str
+
+    def __len__(self) -> int:
+        return len(self.slots)
+
+
 @dataclass(slots=True)
 class _PlanCache:
     """Results that a plan has computed.
@@ -90,6 +102,8 @@ class _PlanCache:
     rows: BoundedCache[tuple[Source, ...]] = field(default_factory=BoundedCache)
     groups: BoundedCache[tuple[int, ...]] = field(default_factory=BoundedCache)
     readers: BoundedCache[tuple[int, ...]] = field(default_factory=BoundedCache)
+    members: BoundedCache[_Members] = field(default_factory=BoundedCache)
+    is_complete: bool | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,6 +156,15 @@ class Plan:
                     f"the live nodes from round {first} on are {nodes}, allowed are distinct "
                     f"nodes of 0..{self.num_nodes - 1}, sorted."
                 )
+
+    @property
+    def is_complete(self) -> bool:
+        """True if all slots mix all models alike, so that one row serves them all."""
+        cache, topology = self._cache, self.topology
+        if cache.is_complete is None:
+            is_named = topology.spec == "complete"
+            cache.is_complete = is_named and self.algorithm.reweighted(topology) is topology
+        return cache.is_complete
 
     @property
     def num_nodes(self) -> int:
@@ -270,7 +293,8 @@ class Plan:
         """
         topology, own_round = self.topology_in(round)
         # With AllActive and a periodic topology, keys recur.
-        key = (slot, self._active_key(round), topology.phase(own_round))
+        kind = self.active(round)[slot] == VACANT if self.is_complete else slot
+        key = (kind, self._active_key(round), topology.phase(own_round))
         if (row := self._cache.rows.get(key)) is not None:
             return row
         weights, active = {slot: 0.0} | topology.weights(slot, own_round), self.active(round)
@@ -285,6 +309,9 @@ class Plan:
         All of them mix the same models with equal weights. Without such a group, or if it has fewer
         than ``least`` slots, the result is empty.
         """
+        if self.is_complete:
+            held = _members(self, round).slots
+            return held if len(held) >= least and self.active(round)[slot] != VACANT else ()
         slots = self._equal_sources(slot, round)
         # A node that returns reads a group of which its own slot was no member.
         if slot not in slots or len(slots) < least:
@@ -316,6 +343,9 @@ class Plan:
             return ()
         topology, own_round = self.topology_in(round)
         now, later = self._active_key(round), self._active_key(round + 1)
+        if self.is_complete:
+            nodes = _members(self, round + 1).nodes
+            return nodes[: bisect_left(nodes, node)] + nodes[bisect_right(nodes, node) :]
         key = (node, now, topology.phase(own_round), later)
         if (readers := self._cache.readers.get(key)) is not None:
             return readers
@@ -348,6 +378,11 @@ class Plan:
             slot = self.slot(node, round)
             if slot is None:
                 continue
+            if self.is_complete:  # the active sets determine all sources, weights and readers
+                near = range(max(1, round - 1), min(self.num_rounds, round + 1) + 1)
+                digests = [_members(self, one).digest for one in near]
+                hasher.update(repr((round, slot, digests)).encode())
+                continue
             terms = [(s.slot, s.node, f"{s.weight:.12e}") for s in self.sources(node, round)]
             hasher.update(repr((round, slot, terms, self.readers(node, round))).encode())
         return hasher.hexdigest()
@@ -370,6 +405,18 @@ class Plan:
             raise
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise PlanError(f"this is not a valid plan: {error}") from error
+
+
+def _members(plan: Plan, round: int) -> _Members:
+    """Return the members of a round, which all slots of a complete graph have in common."""
+    key = plan._active_key(round)
+    if (members := plan._cache.members.get(key)) is not None:
+        return members
+    active = plan.active(round)
+    slots = tuple(slot for slot, node in enumerate(active) if node != VACANT)
+    nodes = tuple(sorted(active[slot] for slot in slots))
+    digest = hashlib.sha256(repr(active).encode()).hexdigest()
+    return plan._cache.members.keep(key, _Members(slots, nodes, digest))
 
 
 class PlanContent(msgspec.Struct):

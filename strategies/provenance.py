@@ -12,7 +12,7 @@ from flwr.app import Message, MetricRecord
 from ..server_free.errors import PeerUnreachable
 from ..server_free.flower_internals import from_record
 from ..server_free.logs import brief, log
-from ..server_free.messages import MAX_TEXT, MissingModel
+from ..server_free.messages import FOR_ALL_NODES, MAX_TEXT, MissingModel
 from ..server_free.models import content_digest
 from ..server_free.plans import VACANT, Plan
 from ..server_free.runs.verdict import Verdict
@@ -141,6 +141,7 @@ def _contributors(plan: Plan, result: GossipResult) -> Iterator[tuple[int, list[
     readers = plan.active(result.served_round) if result.served_round else ()
     for round in range(result.served_round, 0, -1):
         cut = set()
+        unread = {one.slot for one in missing_in[round] if one.used == FOR_ALL_NODES}
         for one in missing_in[round]:
             # Other nodes mix a slot's models only to evaluate them.
             if one.reader_slot not in slots or readers[one.reader_slot] != one.reader:
@@ -157,7 +158,7 @@ def _contributors(plan: Plan, result: GossipResult) -> Iterator[tuple[int, list[
         slots = replacements.pop(round, set()) | {
             slot
             for slot, node in enumerate(holders)
-            if node != VACANT
+            if node != VACANT and slot not in unread
             if (slot in slots and (slot, slot) not in cut)
             or any(s in slots and (slot, s) not in cut for s in topology.readers(slot, own_round))
         }

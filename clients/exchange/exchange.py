@@ -25,6 +25,7 @@ from .averaging import Averaging, Mixed
 from .fetcher import ROUND, Fetcher, Latest, initial_arrays
 from .mean import MeanExchange
 from .server_step import ServerStep
+from .shared_mean import SharedMean
 from .validator import UNTRAINED, ModelValidator, with_note
 from .whole_models import WholeModels
 
@@ -43,6 +44,8 @@ class Exchange:
     log_context : str (default: "")
         The run and the training, for the log line of each missing model. Without it there are no
         such lines.
+    is_simulated : bool (default: False)
+        Whether all nodes share one peer, so that they see the same models.
     """
 
     def __init__(
@@ -52,6 +55,7 @@ class Exchange:
         signature: Signature,
         options: ExchangeOptions,
         log_context: str = "",
+        is_simulated: bool = False,
     ) -> None:
         self.timeouts = FetchTimeouts(
             options.silence_s, options.start_s, options.ceiling_s, transfer_s=options.ceiling_s
@@ -70,6 +74,7 @@ class Exchange:
         self._step = None
         if isinstance(plan.algorithm, ServerOptimizer):
             self._step = ServerStep(self._fetcher, plan.algorithm)
+        self._shared = SharedMean(self._fetcher, self._whole) if is_simulated else None
         self.link = link
         self.mean = MeanExchange(self._fetcher)
 
@@ -81,7 +86,8 @@ class Exchange:
     @property
     def traffic(self) -> Traffic:
         """The traffic so far, in which a model that came in parts counts once."""
-        return self._fetcher.parts.in_models(self.link.traffic)
+        traffic = self._fetcher.parts.in_models(self.link.traffic)
+        return self._shared.with_spared(traffic) if self._shared else traffic
 
     def mix(self, slot: int, round: int, *, trains: bool = False) -> Mixed:
         """Return the mixed model of ``slot``, from the half-step models of ``round``.
@@ -111,7 +117,10 @@ class Exchange:
             # All nodes compute the sum of the first slot, so that they get the same bits.
             fetcher.reader_slot = slot
             slot = row[0].slot
-        mixed = averaging.average(slot, round)
+        if self._shared and self._shared.serves(slot, round):
+            mixed = self._shared.average(slot, round)
+        else:
+            mixed = averaging.average(slot, round)
         fetcher.reader_slot = None
         return mixed
 

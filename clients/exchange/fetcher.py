@@ -159,13 +159,13 @@ class Fetcher:
                 yield self.parts.join(id, fetched)
             else:
                 # No name for the model here either.
-                yield self._accept(id, next(fetched), rounds)
+                yield self.accept(id, next(fetched), rounds)
 
     def _oldest(self, id: ModelId) -> int:
         return max(1, id.round - self.options.max_staleness)
 
-    def _accept(
-        self, id: ModelId, answer: Model | Missing, rounds: dict[int, int] | None
+    def accept(
+        self, id: ModelId, answer: Model | Missing, rounds: dict[int, int] | None = None
     ) -> Model | Missing:
         """Validate an answer and, with ``rounds``, the round that its holder states."""
         if rounds is not None and not isinstance(answer, Missing):

@@ -66,7 +66,6 @@ class WholeModels:
         """
         fetcher = self.fetcher
         plan = fetcher.plan
-        feeds_back = fetcher.validator.compressor.feeds_back
         sources = in_turn(plan.row(slot, round), slot)
         wanted = [ModelId(round, source.slot, source.node) for source in sources]
         rounds: dict[int, int] = {}  # slot -> round of its model, if it is another one
@@ -95,29 +94,42 @@ class WholeModels:
         ]
         fetcher.report_dead_nodes(absent)
         if len(absent) == len(sources):
-            # If every training has failed, the model stays as it was, as with FedAvg. The own slot
-            # comes first; a node that has just returned needs the model of another one.
-            for failed in (one.slot for one, why in absent if why.kind == FAILED):
-                if (untrained := fetcher.untrained(failed, round)) is not None:
-                    others = [(one, why) for one, why in absent if one.slot != failed]
-                    used = f"the untrained model of slot {failed}"
-                    fetcher.record_missing(others or absent, slot, used)
-                    return Mixed(dict(untrained), next_round, is_average=False)
-            model, used = fetcher.fallback(slot, round)
-            fetcher.record_missing(absent, slot, used)
-            return Mixed(dict(model), next_round, is_average=False)
+            return Mixed(self.replacement(slot, round, absent), next_round, is_average=False)
         has_own = not is_exact and all(source.slot != slot for source, _ in absent)
         fetcher.record_missing(
             absent, slot, "the slot's own model" if has_own else "the other models"
         )
-        mixed = mixture.finish()
+        mixed = self.completed(mixture.finish(), slot, round, own)
+        return Mixed(mixed, next_round, _clipped(mixture, sources), stale)
+
+    def replacement(self, slot: int, round: int, absent: NotArrived) -> dict[str, np.ndarray]:
+        """Return the model from which ``slot`` continues if all models are ``absent``."""
+        fetcher = self.fetcher
+        # If every training has failed, the model stays as it was, as with FedAvg. The own slot
+        # comes first; a node that has just returned needs the model of another one.
+        for failed in (one.slot for one, why in absent if why.kind == FAILED):
+            if (untrained := fetcher.untrained(failed, round)) is not None:
+                others = [(one, why) for one, why in absent if one.slot != failed]
+                used = f"the untrained model of slot {failed}"
+                fetcher.record_missing(others or absent, slot, used)
+                return dict(untrained)
+        model, used = fetcher.fallback(slot, round)
+        fetcher.record_missing(absent, slot, used)
+        return dict(model)
+
+    def completed(
+        self, mixed: dict[str, np.ndarray], slot: int, round: int, own: Model | Missing
+    ) -> dict[str, np.ndarray]:
+        """Return a sum with what only ``slot`` has: private and frozen arrays, a codec's errors."""
+        fetcher, plan = self.fetcher, self.fetcher.plan
+        feeds_back = fetcher.validator.compressor.feeds_back
         if own and not isinstance(own, Missing) and (feeds_back or plan.algorithm.own):
             private = fetcher.private(slot, round, mixed)
             if feeds_back:
                 mixed = with_residual(mixed, private, own, fetcher.options.roles)
             mixed = dict(private) | mixed
         mixed |= only_rounded(fetcher.validator.frozen.of(slot, own), mixed)
-        return Mixed(mixed, next_round, _clipped(mixture, sources), stale)
+        return mixed
 
     def _next_round(self, round: int, others: Collection[int]) -> int:
         """Return the round to train after ``round``, for which models of ``others`` were used.

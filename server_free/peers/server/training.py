@@ -284,7 +284,9 @@ class TrainingState:
             return
         self.nbytes += model.nbytes - self.size(id)
         segment_no = self.segment_no if segment_no is None else segment_no
-        self._rounds.setdefault(id.round, {})[id] = _Held(model, set(readers), segment_no, keep)
+        # A kept model stays as long as readers are waited for, and a dense graph has n^2 of them.
+        waited_for = set(() if keep else readers)
+        self._rounds.setdefault(id.round, {})[id] = _Held(model, waited_for, segment_no, keep)
         node = self._nodes[id.node]
         node.newest, node.last_heard = max(node.newest, id.round), time.monotonic()
         self.missing.found([id.node])
@@ -337,8 +339,10 @@ class TrainingState:
         oldest = max(self._rounds, default=0) - RETRY_ROUNDS
         budget, now, dropped = 0 if low_memory else RETRY_BYTES, time.monotonic(), []
         for round in reversed(rounds):  # newest first: they are the likeliest to be asked for
+            if round in (0, self.checkpoint):
+                continue
             for id, held in list(self._rounds.get(round, {}).items()):
-                if round in (0, self.checkpoint) or held.keep:
+                if held.keep:
                     continue
                 # A reader that has asked for a later round has gone on without this model.
                 readers = (r for r in held.readers if self._asked.get(r, 0) <= round)

@@ -1,0 +1,149 @@
+"""Simulated nodes of a complete graph share their mean; in the oracle, each computes its own."""
+
+import numpy as np
+import pytest
+from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
+
+from flwr_gossip.clients import gossip_mod
+from flwr_gossip.clients.exchange import shared_mean
+from flwr_gossip.server_free.algorithms.server_optimizers import FedAdam
+from flwr_gossip.server_free.peers.server.mailbox import Mailbox
+from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.schedules import AllActive, Teleport
+from flwr_gossip.server_free.simulation import InProcessGrid
+from flwr_gossip.server_free.topologies import from_spec
+from flwr_gossip.strategies import Gossip, Teleportation
+
+NODES, ROUNDS = 10, 3
+INITIAL = {
+    "w": np.linspace(-1.0, 1.0, 300),
+    "late": np.array([0.1, 0.7]),
+    "constant": np.array([1 / 3]),
+    "num_batches_tracked": np.array([0]),
+}
+
+
+def run(nodes=NODES, slots=0, fails=(), empty=(), away=(), workers=1, **options):
+    """Return the result, and the arrays that each training and evaluation was given."""
+    app, given = ClientApp(mods=[gossip_mod]), {}
+
+    def read(kind, message, context):
+        place = context.node_config["partition-id"], message.content["config"]["server-round"]
+        arrays = {name: one.numpy() for name, one in message.content["arrays"].items()}
+        given[kind, *place] = dict(arrays)
+        return *place, arrays
+
+    @app.train()
+    def train(message, context):
+        node, round, arrays = read("train", message, context)
+        if (node, round) in fails:
+            raise RuntimeError("the disk is gone")
+        arrays["w"] = 0.7 * arrays["w"] + np.sin(arrays["w"] + node)
+        arrays["late"] = arrays["late"] + (round == 1) * node
+        arrays["num_batches_tracked"] = arrays["num_batches_tracked"] + node + 1
+        metrics = MetricRecord({"num-examples": 0 if (node, round) in empty else 1 + node**2})
+        return Message(RecordDict({"arrays": record(arrays), "m": metrics}), reply_to=message)
+
+    @app.evaluate()
+    def evaluate(message, context):
+        read("evaluate", message, context)
+        return Message(RecordDict({"m": MetricRecord({"num-examples": 1})}), reply_to=message)
+
+    class Grid(InProcessGrid):
+        def get_node_ids(self):
+            ids = sorted(super().get_node_ids())
+            is_away = ("train", nodes - 1, 1) in given and ("train", nodes - 1, 2) not in given
+            return [id for node, id in enumerate(ids) if not (is_away and node in away)]
+
+    options |= {"weighting": "examples", "evaluate_every": 1}
+    strategy = Gossip("complete", **options)
+    if slots:
+        strategy = Teleportation(slots, "complete", **options)
+    with Grid(app, nodes, max_workers=workers) as grid:
+        return strategy.start(grid, record(INITIAL), ROUNDS), given
+
+
+def record(arrays):
+    return ArrayRecord({name: Array(one) for name, one in arrays.items()})
+
+
+def in_round(round, nodes=range(NODES)):
+    return {(node, round) for node in nodes}
+
+
+def slow(**case):
+    return pytest.param(case, marks=pytest.mark.slow)
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        {"fails": {(0, 1), (4, 2), (9, 3)}, "empty": {(1, 1), (0, 2)}},
+        {"nodes": 14, "slots": 9, "fails": in_round(2, range(5))},
+        slow(fails=in_round(2)),
+        slow(empty=in_round(2), fails={(3, 2)}),
+        slow(fails=in_round(1, range(1, NODES)) | in_round(3)),
+        slow(nodes=12, away={0, 5}),
+        slow(algorithm="momentum", fails={(2, 2)}),
+        slow(algorithm=FedAdam(), fails={(0, 1), (2, 2)}),
+        slow(algorithm=FedAdam(), nodes=14, slots=9, fails=in_round(2, range(14))),
+        slow(codec="fp16"),
+        slow(codec="choco:block-int8"),
+        slow(private=["late"]),
+        slow(workers=NODES, fails={(4, 2)}),
+    ],
+    ids=lambda case: "-".join(case),
+)
+def test_nodes_get_the_models_and_report_the_traffic_of_nodes_that_mix_alone(case, monkeypatch):
+    shared, given = run(**case)
+    monkeypatch.setattr(shared_mean, "MIN_SLOTS", 1000)
+    alone, wanted = run(**case)
+    assert given.keys() == wanted.keys()
+    for call, arrays in wanted.items():
+        for name, array in arrays.items():
+            np.testing.assert_allclose(given[call][name], array, 1e-12, 1e-14, err_msg=f"{call}")
+        assert given[call]["constant"] == arrays["constant"]
+    np.testing.assert_allclose(shared.arrays["w"].numpy(), alone.arrays["w"].numpy(), 1e-12, 1e-14)
+    assert shared.traffic.bytes_between_clients == alone.traffic.bytes_between_clients
+    assert shared.verdict == alone.verdict
+    missing = [{(one.round, one.holder) for one in r.missing_models} for r in (shared, alone)]
+    assert missing[0] == missing[1]
+
+
+def test_a_node_that_always_fails_is_not_in_the_result_and_is_reported_once_a_round():
+    result, _ = run(fails={(3, round) for round in (1, 2, 3)})
+    assert [(one.round, one.holder) for one in result.missing_models] == [(1, 3), (2, 3), (3, 3)]
+    assert result.verdict.left_out == (3,)
+
+
+@pytest.mark.parametrize("kind", ["gossip", "teleportation", "some fail", "all fail"])
+def test_fetches_and_reports_grow_linearly_with_the_nodes(kind, monkeypatch):
+    nodes, fetches, get = 36, [], Mailbox.get
+    monkeypatch.setattr(Mailbox, "get", lambda *given: fetches.append(1) or get(*given))
+    failing = {"some fail": range(0, nodes, 2), "all fail": range(nodes)}.get(kind, ())
+    result, _ = run(nodes, nodes // 2 * (kind == "teleportation"), in_round(2, failing))
+    assert nodes < len(fetches) <= 8 * nodes * ROUNDS
+    assert len(result.missing_models) == len(failing)
+
+
+@pytest.mark.parametrize("schedule", [AllActive(6), Teleport(6, 4, seed=1)])
+def test_the_shortcuts_of_a_complete_graph_give_the_general_plan(schedule):
+    live = ((1, (0, 1, 2, 3, 4, 5)), (3, (1, 2, 5)), (4, (2,)), (5, (0, 1, 2, 3, 5)))
+    short, general = (
+        Plan(from_spec("complete", schedule.num_slots), schedule, 6, live) for _ in "ab"
+    )
+    general._cache.is_complete = False
+    assert short.is_complete
+    for round in range(1, 7):
+        for slot in range(schedule.num_slots):
+            assert short.row(slot, round) == general.row(slot, round)
+            assert short.group(slot, round, least=2) == general.group(slot, round, least=2)
+        for node in range(6):
+            assert short.readers(node, round) == general.readers(node, round)
+    for round in (2, 3, 4):  # other readers, another active set, other sources
+        other = Plan(short.topology, schedule, 6, (*live[:1], (3, (0, 1, 2, 5)), *live[2:]))
+        digests = [
+            [plan.digest(node, round, round) for node in range(6)] for plan in (short, other)
+        ]
+        assert digests[0] != digests[1]
