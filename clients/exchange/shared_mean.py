@@ -90,7 +90,10 @@ class SharedMean:
         fetcher.validator.starts |= mean.starts
         fetcher.validator.trained_by |= mean.trained_by
         if mean.all_failed:
-            absent = [(Source(slot, id.node, 0.0), mean.absent[slot])]
+            # Each reader reports only its own slot, also if it mixes for another one.
+            reader = slot if fetcher.reader_slot is None else fetcher.reader_slot
+            slots = [one for one in dict.fromkeys([slot, reader]) if one in mean.absent]
+            absent = [(Source(s, active[s], 0.0), mean.absent[s]) for s in slots]
             return Mixed(self.whole.replacement(slot, round, absent), round + 1, is_average=False)
         mixture = Mixture(slot, own_gets_rest=False, roles=fetcher.options.roles)
         if not isinstance(own, Missing):

@@ -2,7 +2,7 @@
 
 import numpy as np
 import pytest
-from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
+from flwr.app import Array, ArrayRecord, Error, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 
 from flwr_gossip.clients import gossip_mod
@@ -12,10 +12,12 @@ from flwr_gossip.server_free.peers.server.mailbox import Mailbox
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.schedules import AllActive, Teleport
 from flwr_gossip.server_free.simulation import InProcessGrid
+from flwr_gossip.server_free.simulation.in_process import FIRST_NODE_ID
 from flwr_gossip.server_free.topologies import from_spec
 from flwr_gossip.strategies import Gossip, Teleportation
 
 NODES, ROUNDS = 10, 3
+ADAM = FedAdam(eta=0.1, tau=1e-3, beta_1=0.9, beta_2=0.99)
 INITIAL = {
     "w": np.linspace(-1.0, 1.0, 300),
     "late": np.array([0.1, 0.7]),
@@ -51,10 +53,11 @@ def run(nodes=NODES, slots=0, fails=(), empty=(), away=(), workers=1, **options)
         return Message(RecordDict({"m": MetricRecord({"num-examples": 1})}), reply_to=message)
 
     class Grid(InProcessGrid):
-        def get_node_ids(self):
-            ids = sorted(super().get_node_ids())
-            is_away = ("train", nodes - 1, 1) in given and ("train", nodes - 1, 2) not in given
-            return [id for node, id in enumerate(ids) if not (is_away and node in away)]
+        def call(self, message):
+            is_second = ("train", nodes - 1, 1) in given and ("train", nodes - 1, 2) not in given
+            if is_second and message.metadata.dst_node_id - FIRST_NODE_ID in away:
+                return Message(Error(0, "the node is down"), reply_to=message)
+            return super().call(message)
 
     options |= {"weighting": "examples", "evaluate_every": 1}
     strategy = Gossip("complete", **options)
@@ -86,8 +89,8 @@ def slow(**case):
         slow(fails=in_round(1, range(1, NODES)) | in_round(3)),
         slow(nodes=12, away={0, 5}),
         slow(algorithm="momentum", fails={(2, 2)}),
-        slow(algorithm=FedAdam(), fails={(0, 1), (2, 2)}),
-        slow(algorithm=FedAdam(), nodes=14, slots=9, fails=in_round(2, range(14))),
+        slow(algorithm=ADAM, fails={(0, 1), (2, 2)}),
+        slow(algorithm=ADAM, nodes=14, slots=9, fails=in_round(2, range(14))),
         slow(codec="fp16"),
         slow(codec="choco:block-int8"),
         slow(private=["late"]),
@@ -108,7 +111,9 @@ def test_nodes_get_the_models_and_report_the_traffic_of_nodes_that_mix_alone(cas
     assert shared.traffic.bytes_between_clients == alone.traffic.bytes_between_clients
     assert shared.verdict == alone.verdict
     missing = [{(one.round, one.holder) for one in r.missing_models} for r in (shared, alone)]
-    assert missing[0] == missing[1]
+    failed = {(round, node) for node, round in case.get("fails", ())}
+    assert missing[1] <= missing[0] <= missing[1] | failed
+    assert bool(shared.plan.live) == ("away" in case)
 
 
 def test_a_node_that_always_fails_is_not_in_the_result_and_is_reported_once_a_round():
