@@ -65,8 +65,8 @@ def convert(
 ) -> int:
     """Make a Flower app decentralized: show the changes as a diff, or apply them.
 
-    APP_DIR is the folder with the app's pyproject.toml, by default the current one. The app is only
-    read, not run.
+    APP_DIR is the folder with the app's pyproject.toml or one above it, by default the current one.
+    The app is only read, not run.
 
     The exit code is 0 if the app can be converted or already is, and 1 if something stands in the
     way. The command then says what, where, and what to write instead.

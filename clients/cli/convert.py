@@ -1,7 +1,7 @@
-"""``flwr-gossip convert``: make a Flower app decentralized.
+"""``flwr-gossip convert``: make a Flower project decentralized.
 
-The app is parsed, never imported. The changes are small edits of its text, so that formatting and
-comments stay as they are.
+The project is parsed, never imported. The changes are small edits of its text, so that formatting
+and comments stay as they are.
 """
 
 from __future__ import annotations
@@ -10,9 +10,6 @@ import ast
 import re
 import shlex
 import tomllib
-from collections import defaultdict
-from collections.abc import Mapping
-from dataclasses import dataclass, field
 from difflib import unified_diff
 from pathlib import Path
 from typing import Any
@@ -20,143 +17,60 @@ from typing import Any
 import typer
 
 from ...server_free.errors import PlanError
-from ...server_free.files import read_text, write_whole
-from ...server_free.simulation.app_folder import app_table
-from ...server_free.unsupported import why_unsupported
-from .modules import Module, Node, find_module
-from .run_commands import gossip_requirement, package_source
+from ...server_free.files import read_text
+from .conversion import Conversion
+from .dependency import VENDORED
+from .modules import Module, find_module, project_files, read_modules
+from .project_code import Code
+from .verdict import is_none, judge, strategy_places, uses
 
-_MOMENTUM = "momentum=0.9", "momentum=0.9 replaces the optimizer at the server."
-_ROBUST = "robust=1", "robust=1 tolerates one false neighbour of each node; see docs/strategies.md."
-
-STRATEGIES = {
-    "FedAvg": ("", ""),
-    "FedProx": (
-        "",
-        "Gossip does not send proximal-mu. If your train function reads it, write "
-        'strategy.start(..., train_config=ConfigRecord({"proximal-mu": 0.1})).',
-    ),
-    "QFedAvg": ("", "Gossip gives all nodes the same weight, whatever their loss."),
-    **dict.fromkeys(("FedAdagrad", "FedAdam", "FedAvgM", "FedYogi"), _MOMENTUM),
-    **dict.fromkeys(("Bulyan", "FedMedian", "FedTrimmedAvg", "Krum", "MultiKrum"), _ROBUST),
-}
-"""Strategy of Flower -> the arguments of ``Gossip`` that replace it, and a note for the user."""
-
-KEPT = {
-    "fraction_evaluate",
-    "min_available_nodes",
-    "weighted_by_key",
-    "arrayrecord_key",
-    "configrecord_key",
-    "train_metrics_aggr_fn",
-    "evaluate_metrics_aggr_fn",
-}
-"""The arguments of Flower's strategies that ``Gossip`` has too."""
-
-_OLD_SERVER = """\
-This server uses Flower's old API. Your client_fn can stay, but write the server like this:
-
-    from flwr.app import ArrayRecord, Context
-    from flwr.serverapp import Grid, ServerApp
-    from flwr_gossip.strategies import Gossip
-
-    app = ServerApp()
-
-    @app.main()
-    def main(grid: Grid, context: Context) -> None:
-        strategy = Gossip()
-        arrays = ArrayRecord(ndarrays)  # the same list as for ndarrays_to_parameters
-        strategy.start(grid=grid, initial_arrays=arrays, num_rounds=20)"""
-
-_OLD_CLIENT = (
-    "This client is not part of an app. Write app = ClientApp(client_fn=client_fn), in which "
-    "client_fn(context) returns your client, and name it in pyproject.toml as `flwr new` does."
-)
-
-OBSTACLES = {
-    r"secagg(plus)?_mod|SecAgg(Plus)?Workflow": why_unsupported("secagg"),
-    r"(fixed|adaptive)clipping_mod": why_unsupported("fixedclipping_mod"),
-    r"DifferentialPrivacy\w+|DPFedAvg\w+": (
-        "Central differential privacy needs a server that sees all updates. Use the strategy "
-        "without it, and LocalDpMod in the ClientApp; see docs/privacy.md."
-    ),
-    r"FedXgb\w+": "Decision trees cannot be averaged. Stay with this strategy for them.",
-    r"ServerAppComponents|LegacyContext|start_server|start_simulation": _OLD_SERVER,
-    r"start_client|start_numpy_client": _OLD_CLIENT,
-}
-"""Names in Flower that ``Gossip`` cannot replace, as patterns -> advice."""
-
-METHODS = {
-    "start": "start(on_round=...) for logging, evaluate_fn=... to save models, should_stop=...",
-    "configure_train": "start(train_config=...); the train function also gets the round",
-    "aggregate_train": "train_metrics_aggr_fn=... for metrics, and algorithm=... for models",
-    "configure_evaluate": "fraction_evaluate=... and evaluate_every=...",
-    "aggregate_evaluate": "evaluate_metrics_aggr_fn=...",
-}
-"""Methods of the user's own strategies -> what ``Gossip`` has instead."""
-
-_ALL_TRAIN = (
-    "With Gossip, all nodes train in each round. To train only some of them, write "
-    "Teleportation(num_active=...) instead."
-)
-_WEIGHTING = (
-    "FedAvg weights the nodes by their numbers of examples, and Gossip gives all the same weight. "
-    'To weight them as FedAvg does, write Gossip(weighting="examples").'
-)
 _NO_STRATEGY = (
-    "This ServerApp calls no strategy of Flower, so there is nothing to replace. If it trains a "
-    "model that can be averaged, write strategy = Gossip(...) and strategy.start(...)."
+    "This ServerApp starts no strategy of Flower. A protocol of its own needs the server. If it "
+    "only averages the nodes' models, write serverless(FedAvg()).start(grid, initial_arrays, "
+    "num_rounds) instead; see docs/server-code.md."
 )
 _NO_CLIENT = "No module of the app calls ClientApp(...). Write ClientApp(mods=[gossip_mod]) there."
-
-
-@dataclass(frozen=True, slots=True)
-class Conversion:
-    """The changes that make an app decentralized, and advice for the user.
-
-    ``changes`` has the old and the new text of each file. ``obstacles`` stand in the way of the
-    conversion, ``notes`` do not. Both map advice to the places that it is about.
-    """
-
-    changes: dict[Path, tuple[str, str]] = field(default_factory=dict)
-    obstacles: dict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
-    notes: dict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
+_HIDDEN = "The source does not show the argument {0}. Write {0}=... in this call."
+_SCRIPT = (
+    "This script is not part of an app. Write a ServerApp and a ClientApp, and name them in "
+    "pyproject.toml as `flwr new` does."
+)
 
 
 def convert_app(folder: Path, check: bool, apply: bool) -> int:
-    """Show or apply the changes that make an app decentralized, and return the exit code.
+    """Show or apply the changes that make a project decentralized, and return the exit code.
 
-    The code is 1 if something stands in the way. Raises ``PlanError`` if ``folder`` has no app, or
-    a module cannot be parsed.
+    The code is 1 if something stands in the way. Raises ``PlanError`` if ``folder`` has no project
+    or several, or if a file cannot be parsed or written.
     """
     conversion = plan_conversion(folder)
     if not check and not conversion.obstacles:
         for path, (old, new) in conversion.changes.items():
-            _print_diff(str(path.relative_to(folder)), old, new)
+            if path.parent.name != VENDORED:
+                _print_diff(conversion.name(path), old, new)
+    notes = {} if conversion.obstacles else conversion.notes
     for kind, color, advice in (
         ("In the way", typer.colors.RED, conversion.obstacles),
-        ("Note", typer.colors.YELLOW, conversion.notes),
+        ("Note", typer.colors.YELLOW, notes),
     ):
         for text, places in advice.items():
-            typer.secho(f"{kind}: {', '.join(places)}", fg=color)
+            typer.secho(f"{kind}: {', '.join(dict.fromkeys(places))}", fg=color)
             print(f"{text}\n")
-    name = shlex.quote(str(folder))
+    name = shlex.quote(str(conversion.folder))
     if conversion.obstacles:
         print(f"Nothing was changed. Once this is solved: flwr-gossip convert {name}")
         return 1
-    run = f"flwr-gossip simulate {name} --nodes 8"
-    if "num-server-rounds" in read_text(folder / "pyproject.toml"):
-        run += ' --run-config "num-server-rounds=20"'
-    if not conversion.changes:
-        print(f"Nothing is left to do. To run the app: {run}")
-    elif check or not apply:
+    if conversion.changes and (check or not apply):
         print(f"Nothing was changed yet. To apply the changes: flwr-gossip convert {name} --apply")
-    else:
-        for path, (_, new) in conversion.changes.items():
-            _write(path, new)
-        files = shlex.join(map(str, conversion.changes))
-        print(f"Done. In a Git repository, this returns to your last commit: git checkout {files}")
-        print(f"To run the app: {run}")
+        return 0
+    existing = [str(path) for path in conversion.changes if path.exists()]
+    conversion.apply()
+    print("Done." if conversion.changes else "Nothing is left to do.")
+    if existing:
+        files = shlex.join(existing)
+        print(f"In a Git repository, this returns to your last commit: git checkout {files}")
+    if _components(conversion.folder / "pyproject.toml") is not None:
+        print(f"To run the app: flwr-gossip simulate {name} --nodes 8")
     return 0
 
 
@@ -168,174 +82,159 @@ def _print_diff(name: str, old: str, new: str) -> None:
     print()
 
 
-def _write(path: Path, text: str) -> None:
-    path = path.resolve()  # else a symbolic link would be replaced by a file
-    if b"\r\n" in path.read_bytes():
-        text = text.replace("\n", "\r\n")
-    write_whole(path, [text.encode()], mode=path.stat().st_mode)
-
-
 def plan_conversion(folder: Path) -> Conversion:
-    """Return the changes for the app in ``folder`` without making them."""
-    conversion = Conversion()
-    try:
-        components = app_table(folder).get("components", {})
-    except PlanError:  # perhaps a project from before Flower had apps, for which there is advice
-        for path in (*folder.glob("*.py"), *folder.glob("*/*.py")):
-            _find_obstacles(Module(path), str(path.relative_to(folder)), conversion.obstacles)
-        if not conversion.obstacles:
-            raise
-        return conversion
-    modules = _read_modules(folder, components)
-    for module in modules:
-        name = str(module.path.relative_to(folder))
-        _find_obstacles(module, name, conversion.obstacles)
-        _change_strategies(module, name, conversion.notes)
-        _change_clients(module)
-        if (new := module.edited()) != module.text:
-            conversion.changes[module.path] = module.text, new
-    if not conversion.obstacles:
-        code = "".join(module.edited() for module in modules)
-        if "flwr_gossip.strategies" not in code:
-            conversion.obstacles[_NO_STRATEGY].append(str(components["serverapp"]))
-        if "flwr_gossip.clients" not in code:
-            conversion.obstacles[_NO_CLIENT].append(str(components["clientapp"]))
-    _change_project(folder / "pyproject.toml", conversion)
-    return conversion
-
-
-def _read_modules(folder: Path, components: Mapping[str, Any]) -> list[Module]:
-    """Return the modules of the app's components, and all that they import from the app."""
-    roots = (folder, folder / "src")
-    waiting: list[Path] = []
+    """Return the changes for the project at or below ``folder`` without making them."""
+    file = folder / "pyproject.toml"
+    if _components(file) is None:
+        files = [f for f in project_files(folder, file.name) if b"flwr" in f.read_bytes()]
+        apps = [one for one in files if _components(one) is not None]
+        if len(apps) > 1:
+            names = ", ".join(shlex.quote(str(app.parent)) for app in apps)
+            raise PlanError(f"{folder} has {len(apps)} apps; give the folder of one: {names}")
+        if not apps:
+            return _plan_loose_apps(folder) or _plan_scripts(folder)
+        (file,) = apps
+    conversion = Conversion(file.parent)
+    components = _components(file) or {}
+    roots = (file.parent, file.parent / "src")
+    paths = []
     for key in ("serverapp", "clientapp"):
         found = find_module(str(components.get(key, "")).partition(":")[0], roots)
         if not found:
             raise PlanError(
-                f"{key} in [tool.flwr.app.components] of {folder / 'pyproject.toml'} is "
-                f"{components.get(key)!r}, allowed is 'module:attribute' of a module in {folder}."
+                f"{key} in [tool.flwr.app.components] of {file} is {components.get(key)!r}, "
+                f"allowed is 'module:attribute' of a module in {file.parent}."
             )
-        waiting += found
-    modules: dict[Path, Module] = {}
-    while waiting:
-        path = waiting.pop(0)
-        if path not in modules:
-            modules[path] = Module(path)
-            waiting += modules[path].imported_files(roots)
-    return list(modules.values())
+        paths += found
+    modules = read_modules(paths, roots)
+    _change_apps(modules, conversion, components["serverapp"], components["clientapp"])
+    conversion.write_project(read_text(file))
+    return conversion
 
 
-def _find_obstacles(module: Module, name: str, obstacles: dict[str, list[str]]) -> None:
-    """Add advice for everything in a module that ``Gossip`` cannot replace."""
-    for node in module.nodes:
-        if isinstance(node, ast.expr | ast.stmt) and (advice := _advice_on(node, module)):
-            obstacles[advice].append(f"{name}:{node.lineno}")
+def _components(file: Path) -> dict[str, Any] | None:
+    """Return [tool.flwr.app.components] of a pyproject.toml; None if it is not that of an app."""
+    try:
+        content = tomllib.loads(read_text(file)) if file.exists() else {}
+    except tomllib.TOMLDecodeError as error:
+        raise PlanError(f"{file} is not TOML: {error}") from error
+    app = content.get("tool", {}).get("flwr", {}).get("app")
+    return app.get("components", {}) if app else None
 
 
-def _advice_on(node: ast.expr | ast.stmt, module: Module) -> str:
-    """Return advice if ``node`` stands in the way, else ""."""
-    if isinstance(node, ast.Name | ast.Attribute):
-        package, _, name = module.full_name(node).rpartition(".")
-        found = (advice for names, advice in OBSTACLES.items() if re.fullmatch(names, name))
-        return next(found, "") if package.startswith("flwr") else ""
-    if isinstance(node, ast.Call) and (node.args or node.keywords):
-        is_server = re.fullmatch(r"flwr\.server(app)?\.ServerApp", module.full_name(node.func))
-        return _OLD_SERVER if is_server else ""
-    if isinstance(node, ast.ClassDef):
-        for base in map(module.full_name, node.bases):
-            if re.match(r"flwr\.server(app)?\.strategy\.", base):
-                return _advice_on_strategy(node, base)
-    return ""
+def _plan_loose_apps(folder: Path) -> Conversion | None:
+    """Return the changes for apps that no pyproject.toml names, as for ``run_simulation``."""
+    texts = {path: path.read_bytes() for path in project_files(folder, "*.py")}
+    texts = {path: text for path, text in texts.items() if b"flwr" in text}
+    paths = [path for path, text in texts.items() if re.search(rb"(Server|Client)App\(", text)]
+    if not any(b"ServerApp(" in texts[path] for path in paths):
+        return None
+    conversion = Conversion(folder)
+    _change_apps(read_modules(paths, (folder, folder / "src")), conversion, ".", ".")
+    advice = "No pyproject.toml names this app. Run it as before, with flwr-gossip installed."
+    conversion.notes[advice] += map(conversion.name, paths)
+    return conversion
 
 
-def _advice_on_strategy(node: ast.ClassDef, base: str) -> str:
-    methods = [part.name for part in node.body if isinstance(part, ast.FunctionDef)]
-    package, _, strategy = base.rpartition(".")
-    is_known = package.startswith("flwr.serverapp.strategy") and strategy in STRATEGIES
-    if is_known and not {"aggregate_train", "aggregate_fit"} & set(methods):
-        return (
-            f"{node.name} is a strategy of your own. Change its base class from {strategy} to "
-            "Gossip (from flwr_gossip.strategies import Gossip), and remove the arguments that "
-            "Gossip does not have, such as fraction_train. Its methods are still called, but not "
-            "with the current model; see docs/server-code.md. "
-            f"{STRATEGIES[strategy][1] or _WEIGHTING}"
-        )
-    current = {name: name.replace("_fit", "_train") for name in methods}
-    instead = [f"\n- {old}: {METHODS[new]}" for old, new in current.items() if new in METHODS]
-    return (
-        f"{node.name} is a strategy of your own. Its methods get the models of all nodes, which "
-        "Gossip does not send to the server. Use Gossip"
-        f"{', with the following instead of the methods:' if instead else '.'}{''.join(instead)}"
-    )
+def _plan_scripts(folder: Path) -> Conversion:
+    conversion = Conversion(folder)
+    files = [path for path in project_files(folder, "*.py") if b"flwr" in path.read_bytes()]
+    for module in map(Module, files):
+        for call in module.calls:
+            if ".start_" in (name := module.full_name(call.func)) and name.startswith("flwr."):
+                conversion.obstacles[_SCRIPT].append(conversion.place(module, call))
+    if not conversion.obstacles:
+        raise PlanError(f"{folder} has no Flower project; give the folder of a Flower app.")
+    return conversion
 
 
-def _change_strategies(module: Module, name: str, notes: dict[str, list[str]]) -> None:
-    """Replace Flower's strategies by ``Gossip``, and add notes about what else changes."""
-    replaced = []
-    for call in module.calls:
-        package, _, strategy = module.full_name(call.func).rpartition(".")
-        if not package.startswith("flwr.serverapp.strategy") or strategy not in STRATEGIES:
-            continue
-        place = f"{name}:{call.lineno}"
-        if call.args:
-            raise PlanError(
-                f"{place}: the arguments of {strategy} have no names; write fraction_train=... and "
-                "so on first, since Gossip has others."
-            )
-        arguments, note = STRATEGIES[strategy]
-        if note:
-            notes[note].append(place)
-        if strategy in ("FedAvg", "FedProx") or STRATEGIES[strategy] == _MOMENTUM:
-            notes[_WEIGHTING].append(place)
-        dropped = [item for item in call.keywords if item.arg and item.arg not in KEPT]
-        if any(i.arg == "fraction_train" and ast.unparse(i.value) != "1.0" for i in dropped):
-            notes[_ALL_TRAIN].append(place)
-        module.rename(call.func, "Gossip")
-        module.edit_list(*module.brackets(call), call.keywords, dropped, first=arguments)
-        replaced.append(call.func)
-    module.add_import("from flwr_gossip.strategies import Gossip", replaced)
+def _change_apps(modules: list[Module], conversion: Conversion, server: str, client: str) -> None:
+    """Plan the edits of a ServerApp and a ClientApp, which have these names in messages."""
+    code = judge(modules, conversion)
+    if not uses(code, r"flwr_gossip\.strategies\..*"):
+        places = strategy_places(code)
+        if not places and not conversion.obstacles:
+            conversion.obstacles[_NO_STRATEGY].append(server)
+        for call, strategy in places:
+            _wrap_strategy(code, call, strategy, conversion)
+    clients = code.calls(r"flwr\.(\w+\.)+ClientApp")
+    if not clients and not conversion.obstacles:
+        conversion.obstacles[_NO_CLIENT].append(client)
+    for call in clients:
+        _add_mod(code, call, conversion)
+    for module in modules:
+        conversion.write(module.path, module.edited())
 
 
-def _change_clients(module: Module) -> None:
-    """Add ``gossip_mod`` to each ClientApp, as the first mod."""
-    if "flwr_gossip.clients.gossip_mod" in map(module.full_name, module.nodes):
+def _is_hidden(code: Code, call: ast.Call, name: str, conversion: Conversion) -> bool:
+    """Return True, and add an obstacle, if ``*`` or ``**`` may pass the argument ``name``."""
+    is_hidden = any(isinstance(arg, ast.Starred) for arg in call.args)
+    if is_hidden := is_hidden or any(item.arg is None for item in call.keywords):
+        conversion.obstacles[_HIDDEN.format(name)].append(conversion.place(code.module[call], call))
+    return is_hidden
+
+
+def _wrap_strategy(
+    code: Code, call: ast.Call, strategy: ast.expr | None, conversion: Conversion
+) -> None:
+    """Put ``serverless`` around the strategy of a call, or around FedAvg if it has none."""
+    module = code.module[call]
+    module.add_import("from flwr_gossip.strategies import serverless", call)
+    is_started = isinstance(call.func, ast.Attribute) and call.func.attr == "start"
+    if strategy and (is_started or not any(map(is_none, code.values(strategy)))):
+        module.wrap(strategy, "serverless(", ")")
         return
-    changed = []
-    for call in module.calls:
-        if module.full_name(call.func) not in ("flwr.client.ClientApp", "flwr.clientapp.ClientApp"):
-            continue
-        changed.append(call.func)
-        given = [item.value for item in call.keywords if item.arg == "mods"] or call.args[1:]
-        if given:
-            start, end = module.span(given[0])
-            if isinstance(given[0], ast.List):
-                module.edit_list(start + 1, end - 1, given[0].elts, first="gossip_mod")
-            else:
-                module.replace(start, end, f"[gossip_mod, *{module.text[start:end]}]")
+    default = "FedAvg"
+    if module.names.get(default, "flwr.server.strategy.").startswith("flwr.server.strategy."):
+        module.add_import("from flwr.server.strategy import FedAvg", call)
+    else:
+        default = "DefaultFedAvg"
+        module.add_import(f"from flwr.server.strategy import FedAvg as {default}", call)
+    if strategy is None:
+        if not _is_hidden(code, call, "strategy", conversion):
+            module.add_argument(call, f"strategy=serverless({default}())")
+    elif is_none(strategy):
+        module.replace(*module.span(strategy), f"serverless({default}())")
+    else:
+        left, right = _brackets(strategy)
+        module.wrap(strategy, f"serverless({left}", f"{right} or {default}())")
+
+
+def _add_mod(code: Code, call: ast.Call, conversion: Conversion) -> None:
+    """Make ``gossip_mod`` the first mod of a ClientApp."""
+    module = code.module[call]
+    mods = module.argument(call, "mods", 1)
+    for use in uses(code, r"flwr_gossip\.clients\.(mod\.)?gossip_mod"):
+        listed, *around = code.around(use)
+        decorators = [one for outer in around for one in getattr(outer, "decorator_list", ())]
+        is_late = listed is mods and isinstance(mods, ast.List) and mods.elts[0] is not use
+        if not isinstance(listed, ast.List) or not (is_late or set(decorators) & set(around)):
+            return
+        # It has no effect after another mod, or as a mod of a single function.
+        other = code.module[use]
+        index = listed.elts.index(use)  # type: ignore[arg-type]
+        spans = [other.span(item) for item in listed.elts]
+        if len(spans) == 1:
+            other.replace(*other.span(listed), "[]")
+        elif index:
+            other.replace(spans[index - 1][1], spans[index][1], "")
         else:
-            items: list[Node] = [*call.args, *call.keywords]
-            ends = [module.span(item)[1] for item in items]
-            end = max(ends, default=module.brackets(call)[0])
-            module.replace(end, end, f"{', ' if ends else ''}mods=[gossip_mod]")
-    module.add_import("from flwr_gossip.clients import gossip_mod", changed)
+            other.replace(spans[0][0], spans[1][0], "")
+    module.add_import("from flwr_gossip.clients import gossip_mod", call)
+    if mods is None:
+        if not _is_hidden(code, call, "mods", conversion):
+            module.add_argument(call, "mods=[gossip_mod]")
+    elif isinstance(mods, ast.List) and mods.elts:
+        start = module.span(mods)[0] + 1
+        space = module.space_before(mods.elts[0])
+        module.replace(start, start, f"{space}gossip_mod," if "\n" in space else "gossip_mod, ")
+    elif isinstance(mods, ast.List) or is_none(mods):
+        module.replace(*module.span(mods), "[gossip_mod]")
+    else:
+        left, right = _brackets(mods)
+        module.wrap(mods, f"[gossip_mod, *({left}", f"{right} or [])]")
 
 
-def _change_project(file: Path, conversion: Conversion) -> None:
-    """Add this package to the app's dependencies, and where uv finds it if that is needed."""
-    old = new = read_text(file).replace("\r\n", "\n")
-    if not gossip_requirement(tomllib.loads(new)):
-        list_start = r"(?m)^(\[project\]\n(?:(?!\[).*\n)*?dependencies *= *\[)(\s*)"
-        new = re.sub(list_start, lambda m: f'{m[0]}"flwr-gossip",{m[2] or " "}', new, count=1)
-    project = tomllib.loads(new)
-    if not gossip_requirement(project):
-        conversion.notes['Add "flwr-gossip" to the dependencies of the app.'].append(file.name)
-    if source := package_source(project):
-        table = "[tool.uv.sources]\n"
-        if "sources" not in project.get("tool", {}).get("uv", {}):
-            new = f"{new.rstrip()}\n\n{table}"
-        new = new.replace(table, f"{table}{source}  # for `flwr run` on this machine\n")
-        if package_source(tomllib.loads(new)):
-            note = f"Add this to the table [tool.uv.sources]:\n\n{source}"
-            conversion.notes[note].append(file.name)
-    if new != old:
-        conversion.changes[file] = old, new
+def _brackets(node: ast.expr) -> tuple[str, str]:
+    """Return the brackets that an expression needs before ``or``."""
+    return ("(", ")") if isinstance(node, ast.IfExp | ast.NamedExpr) else ("", "")

@@ -88,6 +88,19 @@ def with_dependency(text: str) -> dict[str, str]:
     return {"pyproject.toml": tomlkit.dumps(document), **copy}
 
 
+def conflicts(text: str) -> list[str]:
+    """Return advice on the requirements in a pyproject.toml that are too old for this package."""
+    lines = tomlkit.parse(text).get("project", {}).get("dependencies", [])
+    given = {canonicalize_name(one.name): one for one in map(Requirement, lines)}
+    return [
+        f'Raise "{given[name]}": flwr-gossip needs "{ours}", so `flwr run` cannot install both.'
+        for ours in map(Requirement, distribution(NAME).requires or [])
+        if not ours.marker and (name := canonicalize_name(ours.name)) in given.keys() - {"flwr"}
+        for limit in ours.specifier
+        if limit.operator == ">=" and _is_too_old(given[name].specifier, limit.version)
+    ]
+
+
 def _add(document: Any) -> bool:
     """Add this package to the dependencies, and return whether they refer to the app's copy."""
     project = document["project"]

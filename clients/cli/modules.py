@@ -6,15 +6,17 @@ Edits change only pieces of the text, so that formatting and comments stay as th
 from __future__ import annotations
 
 import ast
+import os
 import re
-from collections.abc import Collection, Sequence
-from itertools import pairwise
+import warnings
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from ...server_free.errors import PlanError
 from ...server_free.files import read_text
+from .dependency import VENDORED
 
-Node = ast.expr | ast.keyword | ast.alias | ast.Import | ast.ImportFrom
+Node = ast.expr | ast.stmt | ast.keyword | ast.alias
 
 
 class Module:
@@ -30,26 +32,34 @@ class Module:
         All nodes of the syntax tree by line; ``calls`` has those that call something.
     names : dict of str to str
         Imported name -> its full name, such as "FedAvg" -> "flwr.serverapp.strategy.FedAvg".
+        Relative imports keep their leading dots.
+    starred : list of str
+        The modules of ``from ... import *``, each with a dot at its end.
     """
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self.text = read_text(path).replace("\r\n", "\n")
         try:
-            tree = ast.parse(self.text)
+            self.tree = _parse(self.text)
         except SyntaxError as error:
             raise PlanError(f"{path}:{error.lineno}: {error.msg}; correct this first.") from error
-        self.nodes = sorted(ast.walk(tree), key=lambda node: getattr(node, "lineno", 0))
+        self.nodes = sorted(ast.walk(self.tree), key=lambda node: getattr(node, "lineno", 0))
+        self._parents = {child: n for n in self.nodes for child in ast.iter_child_nodes(n)}
         self.calls = [node for node in self.nodes if isinstance(node, ast.Call)]
         self._imports = [n for n in self.nodes if isinstance(n, ast.Import | ast.ImportFrom)]
         self.names: dict[str, str] = {}
+        self.starred: list[str] = []
         for node in self._imports:
-            prefix = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
+            prefix = ""
+            if isinstance(node, ast.ImportFrom):
+                prefix = f"{'.' * node.level}{node.module + '.' if node.module else ''}"
+                if node.names[0].name == "*":
+                    self.starred.append(prefix)
             for alias in node.names:
                 whole = bool(prefix or alias.asname)  # `import a.b` binds only `a`
                 self.names[_bound(alias)] = f"{prefix}{alias.name}" if whole else _bound(alias)
         self._edits: list[tuple[int, int, str]] = []
-        self._renamed: list[str] = []
 
     def full_name(self, node: ast.AST) -> str:
         """Return the full name of an imported object, "" for everything else."""
@@ -57,94 +67,98 @@ class Module:
             return f"{owner}.{node.attr}" if (owner := self.full_name(node.value)) else ""
         return self.names.get(node.id, "") if isinstance(node, ast.Name) else ""
 
+    def file_of(self, name: str, roots: Sequence[Path]) -> list[Path]:
+        """Return the file of a module that this one imports, as a list that may be empty."""
+        inner = name.lstrip(".")
+        if level := len(name) - len(inner):
+            return find_module(inner or "__init__", self.path.parents[level - 1 : level])
+        # Scripts import their neighbours, and apps that change sys.path do so too.
+        return (find_module(name, roots) or find_module(name, [self.path.parent]))[:1]
+
     def imported_files(self, roots: Sequence[Path]) -> list[Path]:
         """Return the files under ``roots`` that this module imports."""
-        found = []
+        names = []
         for node in self._imports:
-            base, folders = "", roots
+            base = ""
             if isinstance(node, ast.ImportFrom):
-                base = node.module or ""
-                folders = self.path.parents[node.level - 1 : node.level] if node.level else roots
-            found += find_module(base, folders)
-            for alias in node.names:
-                found += find_module(f"{base}.{alias.name}".lstrip("."), folders)
-        return found
+                base = f"{'.' * node.level}{node.module or ''}"
+                names.append(base)
+            dot = "." if base.strip(".") else ""
+            names += [f"{base}{dot}{alias.name}" for alias in node.names]
+        return [path for name in names for path in self.file_of(name, roots)]
+
+    def argument(self, call: ast.Call, name: str, position: int | None = None) -> ast.expr | None:
+        """Return the argument of a call that has this name or position, if it is given."""
+        given = [item.value for item in call.keywords if item.arg == name]
+        if position is not None:
+            given += [arg for arg in call.args[position:][:1] if not isinstance(arg, ast.Starred)]
+        return given[0] if given else None
+
+    def enclosing(self, node: ast.AST) -> list[ast.AST]:
+        """Return the nodes around ``node``, from the innermost one to the module."""
+        parent = self._parents.get(node)
+        return [parent, *self.enclosing(parent)] if parent else []
 
     def replace(self, start: int, end: int, text: str) -> None:
         """Replace the text between two positions; see :meth:`span`."""
         self._edits.append((start, end, text))
 
-    def rename(self, node: ast.expr, name: str) -> None:
-        """Replace a name, which may have dots."""
-        self.replace(*self.span(node), name)
-        self._renamed.append(_root(node))
+    def wrap(self, node: ast.expr, before: str, after: str) -> None:
+        """Put text around an expression."""
+        start, end = self.span(node)
+        self.replace(start, start, before)
+        self.replace(end, end, after)
 
-    def edit_list(
-        self,
-        start: int,
-        end: int,
-        items: Sequence[Node],
-        dropped: Collection[Node] = (),
-        first: str = "",
-    ) -> None:
-        """Remove some of the items between two brackets, and insert the text ``first``."""
-        inside = self.text[start:end]
-        lead = inside[: len(inside) - len(inside.lstrip())]
-        tail = inside[len(inside.rstrip()) :]
-        starts = [start + len(lead), *(self.span(item)[0] for item in items[1:]), end]
-        # Each piece has the comma, the comment and the line break that follow its item.
-        pieces = [self.text[slice(*ends)] for ends in pairwise(starts)]
-        kept = [p for p, item in zip(pieces, items, strict=False) if item not in dropped]
-        if first:
-            kept.insert(0, f"{first},{lead or ' '}")
-        body = "".join(kept).rstrip(" \t\n\\")  # a backslash continues a line
-        self.replace(start, end, lead + (body if "\n" in tail else body.rstrip(",")) + tail)
-
-    def add_import(self, line: str, beside: Collection[ast.expr]) -> None:
-        """Add an import next to those of the names ``beside``, and remove those now unused.
-
-        An import at the top of the module is enough; those in functions are replaced one by one.
-        """
-        if re.search(rf"(?m)^{line}$", self.text):
-            line = ""
-        names = {_root(node) for node in beside}
-        used = [node.id for node in self.nodes if isinstance(node, ast.Name)]
-        unused = {name for name in names if used.count(name) == self._renamed.count(name)}
-        for node in self._imports:
-            if names.isdisjoint(map(_bound, node.names)):
-                continue
-            start, end = self.span(node)
-            end_of_line = f"{self.text}\n".index("\n", end)
-            dropped = [alias for alias in node.names if _bound(alias) in unused]
-            if len(dropped) < len(node.names):
-                in_brackets = self.text[end - 1] == ")"
-                self.edit_list(self.span(node.names[0])[0], end - in_brackets, node.names, dropped)
-                if line:
-                    self.replace(end_of_line, end_of_line, f"\n{' ' * node.col_offset}{line}")
-            elif line:
-                self.replace(start, end, line)
+    def add_argument(self, call: ast.Call, text: str) -> None:
+        """Add a last argument, on a line of its own if the one before has that."""
+        items: list[Node] = [*call.args, *call.keywords]
+        end = self.span(call)[1] - 1
+        if items:
+            last = max(items, key=self.span)
+            end = len(self.text[:end].rstrip())
+            rest = re.sub("#.*", "", self.text[self.span(last)[1] : end])
+            if ")" not in rest:  # else the last argument is in brackets
+                end = self.span(last)[1]
+                text = f",{self.space_before(last)}{text}"
             else:
-                self.replace(start - node.col_offset, end_of_line + 1, "")
-            if node.col_offset == 0:
-                line = ""
+                end = self.span(call)[1] - 1
+                text = f"{'' if ',' in rest else ','} {text}"
+        self.replace(end, end, text)
+
+    def space_before(self, node: Node) -> str:
+        """Return the line break and the indentation if ``node`` begins a line, else a space."""
+        indentation = self.text[: self.span(node)[0]].rpartition("\n")[2]
+        return " " if indentation.strip() else f"\n{indentation}"
+
+    def add_import(self, line: str, near: ast.AST) -> None:
+        """Add an import that comes before ``near``, next to those from Flower if there are any."""
+        statement = [near, *self.enclosing(near)][-2]
+        first = getattr(statement, "lineno", 0)
+        above = [n for n in self.tree.body if (n.end_lineno or 0) < first]
+        imports = [node for node in above if node in self._imports]
+        flowers = [node for node in imports if re.match(r"\w+ flwr\b", ast.unparse(node))]
+        if line in map(ast.unparse, imports):
+            return
+        # Without any import, it follows the docstring, if there is one.
+        before = flowers or imports or self.tree.body[: bool(ast.get_docstring(self.tree))]
+        lines = self.text.split("\n")[: before[-1].end_lineno if before else 0]
+        place = sum(len(text) + 1 for text in lines)
+        if (place, place, f"{line}\n") not in self._edits:
+            self._edits.insert(0, (place, place, f"{line}\n"))
 
     def edited(self) -> str:
         """Return the text with all edits; raise ``PlanError`` if it is no Python any more."""
         text = self.text
-        for start, end, new in sorted(self._edits, reverse=True):
+        for start, end, new in sorted(self._edits, key=lambda edit: edit[:2])[::-1]:
             text = text[:start] + new + text[end:]
         try:
-            ast.parse(text)
+            _parse(text)
         except SyntaxError as error:
             raise PlanError(
                 f"{self.path}:{error.lineno}: this command cannot change such code. Write it in a "
                 "simpler way first, or change it as in docs/convert.md."
             ) from error
         return text
-
-    def brackets(self, call: ast.Call) -> tuple[int, int]:
-        """Return the positions between which the arguments of ``call`` are."""
-        return self.text.index("(", self.span(call.func)[1]) + 1, self.span(call)[1] - 1
 
     def span(self, node: Node) -> tuple[int, int]:
         """Return the positions in the text at which ``node`` starts and ends."""
@@ -158,6 +172,35 @@ class Module:
         return position(node.lineno, node.col_offset), position(last_line, last_column)
 
 
+def read_modules(paths: Iterable[Path], roots: Sequence[Path]) -> list[Module]:
+    """Return the modules in these files, and all that they import from under ``roots``."""
+    waiting = list(paths)
+    modules: dict[Path, Module] = {}
+    for path in waiting:  # grows meanwhile
+        if path not in modules:
+            modules[path] = Module(path)
+            waiting += modules[path].imported_files(roots)
+    return list(modules.values())
+
+
+def project_files(folder: Path, pattern: str) -> list[Path]:
+    """Return the matching files at any depth, except in hidden folders and environments."""
+    found = []
+    for parent, folders, names in os.walk(folder):
+        if "pyvenv.cfg" in names or "conda-meta" in folders:
+            folders.clear()
+            continue
+        skipped = ("site-packages", "node_modules", VENDORED)
+        folders[:] = [name for name in folders if name[0] != "." and name not in skipped]
+        found += [Path(parent, name) for name in names if Path(name).match(pattern)]
+    return sorted(found)
+
+
+def _parse(text: str) -> ast.Module:
+    with warnings.catch_warnings(action="ignore"):  # such as those about escapes in strings
+        return ast.parse(text)
+
+
 def find_module(name: str, roots: Sequence[Path]) -> list[Path]:
     """Return the file of a module with dots in its name, as a list that may be empty."""
     inner = name.replace(".", "/")
@@ -168,8 +211,3 @@ def find_module(name: str, roots: Sequence[Path]) -> list[Path]:
 def _bound(alias: ast.alias) -> str:
     """Return the name that an import defines."""
     return alias.asname or alias.name.partition(".")[0]
-
-
-def _root(node: ast.expr) -> str:
-    """Return the first part of a name with dots."""
-    return ast.unparse(node).partition(".")[0]

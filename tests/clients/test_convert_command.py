@@ -2,23 +2,16 @@
 
 from __future__ import annotations
 
-import re
 import tomllib
-from inspect import signature
 from pathlib import Path
-from textwrap import dedent
-from typing import Any
 
-import flwr.serverapp.strategy as flower
 import pytest
 from click.testing import Result
 from typer.testing import CliRunner
 
+from flwr_gossip.clients.cli import conversion, dependency
 from flwr_gossip.clients.cli.app import app
-from flwr_gossip.clients.cli.convert import KEPT, OBSTACLES, STRATEGIES
-from flwr_gossip.clients.cli.run_commands import missing_source
 from flwr_gossip.server_free.runs import read_run
-from flwr_gossip.strategies import Settings
 from simulated_apps import run_app_in_process
 
 PROJECT = """\
@@ -71,21 +64,29 @@ def train(msg, context):
 """
 
 OLD_SERVER = """\
+import numpy as np
 from flwr.common import ndarrays_to_parameters
 from flwr.server import ServerApp, ServerAppComponents, ServerConfig
 from flwr.server.strategy import FedAvg
 
 def server_fn(context):
-    strategy = FedAvg(initial_parameters=ndarrays_to_parameters([]))
+    strategy = FedAvg(initial_parameters=ndarrays_to_parameters([np.zeros(2)]))
     return ServerAppComponents(strategy=strategy, config=ServerConfig(num_rounds=3))
 
 app = ServerApp(server_fn=server_fn)
 """
 
 OLD_CLIENT = """\
+import numpy as np
 from flwr.client import ClientApp, NumPyClient
 
 class Client(NumPyClient):
+    def get_parameters(self, config):
+        return [np.zeros(2)]
+
+    def evaluate(self, parameters, config):
+        return float(parameters[0][0]), 1, {}
+
     def fit(self, parameters, config):
         return [parameters[0] + 1], 1, {}
 
@@ -94,6 +95,13 @@ def client_fn(context):
 
 app = ClientApp(client_fn)
 """
+
+
+@pytest.fixture(autouse=True)
+def small_copy(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Save the time for packing this package; test_dependency.py does that."""
+    monkeypatch.setattr(dependency, "_public_url", lambda: "")
+    monkeypatch.setattr(dependency, "_setup_script", lambda: "# a copy\n")
 
 
 def make_app(folder: Path, server: str = SERVER, client: str = CLIENT, **more: str) -> Path:
@@ -119,7 +127,7 @@ def test_a_converted_app_trains_without_a_server(tmp_path: Path) -> None:
     done = convert(tmp_path, "--apply")
     assert done.exit_code == 0
     assert "git checkout" in done.output
-    assert f'simulate {tmp_path} --nodes 8 --run-config "num-server-rounds=20"' in done.output
+    assert f"simulate {tmp_path} --nodes 8" in done.output
     output = run_app_in_process(tmp_path, 4, "num-server-rounds=5")
     assert "final model [5. 5.]" in output
 
@@ -139,58 +147,110 @@ def test_files_change_only_with_apply_and_only_once(tmp_path: Path) -> None:
     assert files_of(tmp_path) == after != before
 
 
-NEW = "from flwr_gossip.strategies import Gossip"
+NEW = "from flwr_gossip.strategies import serverless"
 OLD = "from flwr.serverapp.strategy import"
-GOSSIP = "Gossip()"
+FLOWER = "import flwr as fl\nimport flwr.serverapp.strategy as flower\n"
+MEDIAN = """\
+class Mine(flower.FedAvg):
+    def aggregate_train(self, server_round, replies):
+        return median([reply.content["arrays"] for reply in replies]), None
+"""
+LOGGING = """\
+class Mine(flower.FedAvg):
+    def aggregate_train(self, server_round, replies):
+        arrays, metrics = super().aggregate_train(server_round, replies)
+        print(metrics)
+        return arrays, metrics
+"""
+OWN_SERVER = """\
+class Mine(fl.server.Server):
+    def __init__(self, manager, strategy):
+        super().__init__(client_manager=manager, strategy=strategy)
+    def fit_round(self, server_round, timeout):
+        found = super().fit_round(server_round, timeout)
+        print(self.parameters, {})
+        return found
+app = fl.server.ServerApp(server=Mine(manager, fl.server.strategy.FedAvg()))
+"""
 
 
 @pytest.mark.parametrize(
-    ("old", "new"),
+    "code",
     [
-        (f"{OLD} FedAvg\ns = FedAvg()", f"{NEW}\ns = Gossip()"),
-        (
-            f"{OLD} FedAvg, Result\ns = FedAvg(fraction_train=1.0, fraction_evaluate=0.5)",
-            f"{OLD} Result\n{NEW}\ns = Gossip(fraction_evaluate=0.5)",
-        ),
-        (
-            "import flwr as fl\nn = fl.app\ns = fl.serverapp.strategy.FedAvg(min_train_nodes=2)",
-            f"import flwr as fl\n{NEW}\nn = fl.app\ns = Gossip()",
-        ),
-        (
-            f"""\
-            {OLD} (
-                FedAvg,
-                Krum,  # if in doubt
-            )
-            é = "é", FedAvg(
-                fraction_evaluate=0.5,  # half of them
-                min_train_nodes=4,  # all
-            )
-            other = Krum(num_malicious_nodes=1)
-            """,
-            f"""\
-            {NEW}
-            é = "é", Gossip(
-                fraction_evaluate=0.5,  # half of them
-            )
-            other = Gossip(robust=1)
-            """,
-        ),
-        (
-            f"def f():\n    {OLD} FedAvgM\n    return FedAvgM(**options)\n",
-            f"def f():\n    {NEW}\n    return Gossip(momentum=0.9, **options)\n",
-        ),
-        (f"{OLD} Result, \\\n    FedAvg\nFedAvg()", f"{OLD} Result\n{NEW}\n{GOSSIP}"),
-        (
-            f"def f():\n    {OLD} FedAvg\n    FedAvg()\ndef g():\n    {OLD} FedAvg\n    FedAvg()",
-            f"def f():\n    {NEW}\n    {GOSSIP}\ndef g():\n    {NEW}\n    {GOSSIP}",
-        ),
+        "s = flower.FedAvg(0.5, **options)\n«s».start(grid)\nthread.start()",
+        'é = "é", «flower.FedAdam(\n    eta=0.1,  # small\n)».start(g)',
+        "def main(g, name):\n    return «make(name)».start(grid=g)\napp.main()(main)",
+        f"{LOGGING}«Mine()».start(g)",
+        f"{MEDIAN}«flower.FedAvg()».start(g)",
+        "s = flower.Krum()\ns = flower.FedAvg()\n«s».start(g)",
+        "def unused():\n    flower.Krum().start(grid)\n«flower.FedAvg()».start(g)",
+        "fl.server.ServerApp(config=c, strategy=«fl.server.strategy.FedYogi()»)",
+        "fl.server.ServerAppComponents(None, c, «make()»)",
+        "s = fl.server.Server(strategy=«make()»)\nfl.server.ServerAppComponents(server=s)",
+        OWN_SERVER.format(1).replace("fl.server.strategy.FedAvg()", "«make()»"),
     ],
 )
-def test_strategies_are_replaced(old: str, new: str, tmp_path: Path) -> None:
-    make_app(tmp_path, dedent(old) + "\n")
-    convert(tmp_path, "--apply")
-    assert (tmp_path / "sums" / "server_app.py").read_text() == dedent(new) + "\n"
+def test_the_strategy_is_wrapped_where_it_is_used(code: str, tmp_path: Path) -> None:
+    make_app(tmp_path, FLOWER + code.replace("«", "").replace("»", ""))
+    done = convert(tmp_path, "--apply")
+    assert (done.exit_code, "will refuse" in done.output) == (0, False), done.output
+    wrapped = code.replace("«", "serverless(").replace("»", ")")
+    assert (tmp_path / "sums" / "server_app.py").read_text() == f"{FLOWER}{NEW}\n{wrapped}"
+    assert "Nothing is left to do" in convert(tmp_path).output
+
+
+@pytest.mark.parametrize(
+    "returned",
+    [
+        "ServerAppComponents(strategy=strategy, config=config)",
+        "ServerAppComponents(\n        config=config  # three rounds\n    )",
+        "ServerAppComponents(config=(config), strategy=None)",
+        "ServerAppComponents(config=(config))",
+        "ServerAppComponents(config=config, strategy=None if context else strategy)",
+        "ServerAppComponents(Server(client_manager=SimpleClientManager()), config)",
+    ],
+)
+def test_a_converted_server_fn_trains_without_a_server(
+    returned: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("FLWR_GOSSIP_RUNS", str(tmp_path / "runs"))
+    server = OLD_SERVER.replace(
+        "import ServerApp,", "import Server, SimpleClientManager, ServerApp,"
+    )
+    before, _, after = server.partition("    return ")
+    end = after[after.index("\n") :]
+    server = f"{before}    config = ServerConfig(num_rounds=3)\n    return {returned}{end}"
+    assert convert(make_app(tmp_path, server, OLD_CLIENT), "--apply").exit_code == 0
+    assert "serverless(" in (tmp_path / "sums" / "server_app.py").read_text()
+    run_app_in_process(tmp_path, 4, "num-server-rounds=3")
+    (run,) = map(read_run, (tmp_path / "runs").iterdir())
+    assert (run.config.status, run.config.num_nodes) == ("finished", 4)
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "s = flower.FedAvg()\nif robust:\n    s = flower.Krum()\ns.start(g)",
+        'kinds = {"mean": flower.FedAvg,\n"krum": flower.Krum}\n\nkinds[name]().start(g)',
+        "def f(a):\n    return flower.Krum() if a else flower.FedAvg()\nf(1).start(g)",
+        "def f(s):\n    s.start(grid)\nf(flower.Krum())\nf(flower.FedAvg())",
+    ],
+)
+def test_a_choice_that_needs_a_server_gets_a_note(code: str, tmp_path: Path) -> None:
+    done = convert(make_app(tmp_path, FLOWER + code))
+    assert done.exit_code == 0
+    assert "will refuse this choice of strategy. Krum" in done.output
+
+
+def test_an_app_of_an_earlier_version_is_done(tmp_path: Path) -> None:
+    server = SERVER.replace(f"{OLD} FedAvg", "from flwr_gossip.strategies import Gossip")
+    client = CLIENT.replace("ClientApp()", "ClientApp(mods=[gossip_mod, *mods])")
+    line = "from flwr_gossip.clients import gossip_mod\n"
+    make_app(tmp_path, server.replace("FedAvg", "Gossip"), line + client)
+    project = PROJECT.replace('["flwr', '["flwr-gossip", "flwr')
+    source = '[tool.uv.sources]\nflwr-gossip = { path = "/home/me/flwr-gossip" }\n'
+    (tmp_path / "pyproject.toml").write_text(project + source)
+    assert "Nothing is left to do" in convert(tmp_path, "--apply").output
 
 
 @pytest.mark.parametrize(
@@ -201,7 +261,10 @@ def test_strategies_are_replaced(old: str, new: str, tmp_path: Path) -> None:
         ("ClientApp(mods=[])", "ClientApp(mods=[gossip_mod])"),
         ("ClientApp(mods=[a, b])", "ClientApp(mods=[gossip_mod, a, b])"),
         ("ClientApp(mods=[\n    a,\n])", "ClientApp(mods=[\n    gossip_mod,\n    a,\n])"),
-        ("ClientApp(f, mods)", "ClientApp(f, [gossip_mod, *mods])"),
+        ("ClientApp(f, mods)", "ClientApp(f, [gossip_mod, *(mods or [])])"),
+        ("ClientApp(mods=None)", "ClientApp(mods=[gossip_mod])"),
+        ("ClientApp(mods=a if b else c)", "ClientApp(mods=[gossip_mod, *((a if b else c) or [])])"),
+        ("ClientApp(\n    f,  # it\n)", "ClientApp(\n    f,\n    mods=[gossip_mod],  # it\n)"),
     ],
 )
 def test_gossip_mod_becomes_the_first_mod(old: str, new: str, tmp_path: Path) -> None:
@@ -221,52 +284,88 @@ def test_an_import_alone_is_no_use_of_the_mod(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "sources", ["[tool.uv.sources]  # mine", "[tool.uv]\nsources = {}", "[tool.uv.sources.torch]"]
-)
-def test_a_source_that_cannot_be_added_is_named(
-    sources: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    line = 'flwr-gossip = { path = "/home/me/flwr-gossip" }'
-
-    def package_source(project: dict[str, Any]) -> str:
-        return "" if "flwr-gossip" in project["tool"]["uv"]["sources"] else line
-
-    monkeypatch.setattr("flwr_gossip.clients.cli.convert.package_source", package_source)
-    file = make_app(tmp_path) / "pyproject.toml"
-    file.write_text(f"{PROJECT}\n{sources}\n")
-    assert line in convert(tmp_path, "--apply").output
-
-
-@pytest.mark.parametrize(
-    "project",
+    ("mods", "of_train", "new", "left"),
     [
-        PROJECT,
-        PROJECT.replace('["flwr', '[\n    "flwr'),
-        f'{PROJECT}\n[tool.uv.sources]\ntorch = {{ index = "cpu" }}\n',
+        ("mods=[a, gossip_mod]", "", "mods=[gossip_mod, a]", ""),
+        ("", "mods=[gossip_mod]", "mods=[gossip_mod]", "mods=[]"),
+        ("", "mods=[gossip_mod, a]", "mods=[gossip_mod]", "mods=[a]"),
+        ("", "mods=[a]", "mods=[gossip_mod]", "mods=[a]"),
     ],
 )
-def test_the_project_depends_on_this_package(project: str, tmp_path: Path) -> None:
-    file = make_app(tmp_path) / "pyproject.toml"
-    file.write_text(project)
-    convert(tmp_path, "--apply")
-    changed = tomllib.loads(file.read_text())
-    assert changed["project"]["dependencies"] == ["flwr-gossip", "flwr[simulation]>=1.38"]
-    assert missing_source(file) == ""
-    assert "# more to come" in file.read_text()
+def test_a_misplaced_mod_moves(
+    mods: str, of_train: str, new: str, left: str, tmp_path: Path
+) -> None:
+    client = "from flwr_gossip.clients import gossip_mod\n" + CLIENT
+
+    def written(mods: str, of_train: str) -> str:
+        return client.replace("App()", f"App({mods})").replace("train()", f"train({of_train})")
+
+    convert(make_app(tmp_path, client=written(mods, of_train)), "--apply")
+    assert (tmp_path / "sums" / "client_app.py").read_text() == written(new, left)
 
 
-def test_modules_that_the_app_imports_are_changed_too(tmp_path: Path) -> None:
-    """The strategy is in a subpackage, and everything is below ``src``."""
-    make_app(tmp_path, "from .parts import strategies\nfrom flwr.serverapp import ServerApp\n")
-    (tmp_path / "src").mkdir()
-    (tmp_path / "sums").rename(tmp_path / "src" / "sums")
-    parts = tmp_path / "src" / "sums" / "parts"
+def test_the_project_depends_on_this_package(tmp_path: Path) -> None:
+    """Flower cannot read a pyproject.toml with a byte order mark, but Python can read a module."""
+    file = make_app(tmp_path, "\ufeff" + SERVER) / "pyproject.toml"
+    file.write_text("\ufeff" + PROJECT.replace('>=1.38"', '==1.12", "numpy<1.25"'))
+    done = convert(tmp_path, "--apply")
+    ours, flower, _ = tomllib.loads(file.read_text())["project"]["dependencies"]
+    assert (ours.endswith("+vendored"), flower) == (True, "flwr[simulation]>=1.38")
+    assert 'Raise "numpy<1.25"' in done.output
+    assert (tmp_path / dependency.VENDORED / "setup.py").read_text() == "# a copy\n"
+    assert (tmp_path / "sums" / "server_app.py").read_text().startswith("\ufeffimport")
+
+
+def test_all_files_change_or_none(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    before = files_of(make_app(tmp_path))
+    write_whole = conversion.write_whole
+
+    def write(path: Path, parts: list[bytes], mode: int) -> None:
+        if path.name == "setup.py":
+            raise OSError(28, "No space left on device")
+        write_whole(path, parts, mode=mode)
+
+    monkeypatch.setattr(conversion, "write_whole", write)
+    done = convert(tmp_path, "--apply")
+    assert (done.exit_code, "No space left on device. Nothing was" in done.stderr) == (2, True)
+    assert files_of(tmp_path) == before
+    assert not (tmp_path / dependency.VENDORED).exists()
+
+
+@pytest.mark.parametrize(("own", "exit_code"), [(LOGGING, 0), (MEDIAN, 1)])
+@pytest.mark.parametrize(
+    "use",
+    [
+        "from .parts import make\nmake().start(g)",
+        "from . import parts\nparts.strategies.Mine().start(g)",
+        "import sums.parts.strategies\nsums.parts.strategies.Mine().start(g)",
+        "from sums.parts.strategies import *\nclass Sub(Mine): ...\nSub().start(g)",
+    ],
+)
+def test_a_strategy_is_followed_through_modules(
+    own: str, exit_code: int, use: str, tmp_path: Path
+) -> None:
+    """The app is two folders deep, and its code is below ``src``."""
+    folder = tmp_path / "a" / "b"
+    (folder / "src").mkdir(parents=True)
+    (make_app(folder, use) / "sums").rename(folder / "src" / "sums")
+    parts = folder / "src" / "sums" / "parts"
     parts.mkdir()
-    (parts / "strategies.py").write_text(f"{OLD} FedAvg\ns = FedAvg()\n")
-    (parts / "unused.py").write_text(f"{OLD} FedAvg\ns = FedAvg()\n")
-    convert(tmp_path, "--apply")
-    assert "Gossip" in (parts / "strategies.py").read_text()
-    assert "Gossip" not in (parts / "unused.py").read_text()
+    (parts / "__init__.py").write_text("from .strategies import Mine as M\ndef make(): return M()")
+    (parts / "strategies.py").write_text(FLOWER + own)
+    (parts / "unused.py").write_text(f"{FLOWER}flower.Krum().start(grid)")
+    done = convert(tmp_path, "--apply")
+    assert (done.exit_code, "does not show" in done.output) == (exit_code, False), done.output
+    assert ("In the way: src/sums/parts/strategies.py:" in done.output) == bool(exit_code)
+
+
+def test_several_apps_are_named(tmp_path: Path) -> None:
+    for name in ("one", "two", ".hidden"):
+        (tmp_path / name).mkdir()
+        make_app(tmp_path / name)
+    done = convert(tmp_path, "--apply")
+    assert done.exit_code == 2
+    assert f"2 apps; give the folder of one: {tmp_path}/one, {tmp_path}/two\n" in done.stderr
 
 
 def test_line_ends_of_windows_are_kept(tmp_path: Path) -> None:
@@ -274,26 +373,32 @@ def test_line_ends_of_windows_are_kept(tmp_path: Path) -> None:
     file.write_bytes(SERVER.replace("\n", "\r\n").encode())
     convert(tmp_path, "--apply")
     changed = file.read_bytes()
-    assert b"Gossip" in changed
-    assert changed.count(b"\n") == changed.count(b"\r\n") == SERVER.count("\n")
+    assert b"serverless" in changed
+    assert changed.count(b"\n") == changed.count(b"\r\n") == SERVER.count("\n") + 1
 
 
 @pytest.mark.parametrize(
     ("line", "says"),
     [
-        ("flower.FedXgbBagging()", "Decision trees cannot be averaged"),
-        ("flower.DifferentialPrivacyServerSideFixedClipping(s, 1, 1, 2)", "LocalDpMod"),
-        ("LegacyContext(context, strategy=s)", "uses Flower's old API"),
-        ("class Mine(flower.FedAvg):\n    def aggregate_train(self): ...", "train_metrics_aggr_fn"),
-        ("class Mine(flower.FedAvg):\n    def aggregate_fit(self): ...", "- aggregate_fit: "),
+        ("flower.FedXgbBagging().start(g)", "decision trees"),
+        (
+            "s = flower.FedAvg()\ns = flower.DifferentialPrivacyServerSideFixedClipping(s, 1)\n"
+            "s.start(g)",
+            "LocalDpMod",
+        ),
+        ("fl.server.ServerApp(strategy=fl.server.strategy.FedMedian())", "robust=1"),
+        ("class Mine(flower.Krum): ...\nMine().start(g)", "Mine extends Krum"),
+        (f"{MEDIAN}Mine().start(g)", "aggregate_train"),
+        ("fl.server.workflow.DefaultWorkflow()(grid, context)", "server_fn"),
+        (OWN_SERVER.format("found[2][0][0][1].parameters"), "works on the models itself"),
+        ("fl.server.ServerAppComponents(**parts)", "Write strategy=... in this call"),
     ],
 )
 def test_a_server_that_cannot_be_converted(line: str, says: str, tmp_path: Path) -> None:
-    imports = "import flwr.serverapp.strategy as flower\nfrom flwr.server import LegacyContext\n"
-    before = files_of(make_app(tmp_path, f"{imports}{line}\n"))
+    before = files_of(make_app(tmp_path, f"{FLOWER}{line}\n"))
     done = convert(tmp_path, "--apply")
     assert done.exit_code == 1
-    assert "In the way: sums/server_app.py:3\n" in done.output
+    assert "In the way: sums/server_app.py:" in done.output
     assert says in done.output
     assert files_of(tmp_path) == before
 
@@ -301,7 +406,11 @@ def test_a_server_that_cannot_be_converted(line: str, says: str, tmp_path: Path)
 @pytest.mark.parametrize(
     ("server", "client", "says"),
     [
-        ("", CLIENT, "In the way: sums.server_app:app\nThis ServerApp calls no strategy"),
+        (
+            SERVER.replace("strategy.start(grid,", "grid.send_and_receive("),
+            CLIENT,
+            "In the way: sums.server_app:app\nThis ServerApp starts no strategy",
+        ),
         (SERVER, "", "In the way: sums.client_app:app\nNo module of the app calls ClientApp"),
         (
             SERVER,
@@ -317,79 +426,27 @@ def test_an_app_without_a_part_to_convert(
     assert (done.exit_code, says in done.output) == (1, True), done.output
 
 
-@pytest.mark.parametrize(
-    ("call", "says"),
-    [
-        ("FedAvg(fraction_train=0.5)", "Teleportation(num_active=...)"),
-        ("FedAvg()", 'Gossip(weighting="examples")'),
-        ("FedAdam()", "momentum=0.9 replaces"),
-        ("FedProx(proximal_mu=0.1)", 'train_config=ConfigRecord({"proximal-mu": 0.1})'),
-    ],
-)
-def test_notes_say_what_else_changes(call: str, says: str, tmp_path: Path) -> None:
-    make_app(tmp_path, f"import flwr.serverapp.strategy as flower\ns = flower.{call}\n")
-    done = convert(tmp_path)
-    assert done.exit_code == 0
-    assert "Note: sums/server_app.py:2\n" in done.output
-    assert says in done.output
-
-
-def test_the_advice_on_weighting_works(tmp_path: Path) -> None:
-    file = make_app(tmp_path) / "sums" / "server_app.py"
-    convert(tmp_path, "--apply")
-    file.write_text(file.read_text().replace("Gossip()", 'Gossip(weighting="examples")'))
-    assert "weighting" in file.read_text()
-    assert "final model [3. 3.]" in run_app_in_process(tmp_path, 4, "num-server-rounds=3")
-
-
-@pytest.mark.parametrize("method", ["configure_train", "configure_evaluate"])
-def test_a_class_that_only_configures_needs_another_base(method: str, tmp_path: Path) -> None:
-    own = f"class Mine(FedAvg):\n    def {method}(self, *a):\n        return super().{method}(*a)\n"
-    server = SERVER.replace("FedAvg()", "Mine()") + own
-    done = convert(make_app(tmp_path, server), "--apply")
-    assert done.exit_code == 1
-    assert "Change its base class from FedAvg to Gossip" in done.output
-    assert "models of all nodes" not in done.output
-    changed = server.replace(f"{OLD} FedAvg", NEW).replace("FedAvg", "Gossip")
-    (tmp_path / "sums" / "server_app.py").write_text(changed)
-    assert convert(tmp_path, "--apply").exit_code == 0
-
-
-def test_the_advice_for_an_old_server_works_with_its_clients(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("FLWR_GOSSIP_RUNS", str(tmp_path / "runs"))
-    done = convert(make_app(tmp_path, OLD_SERVER, OLD_CLIENT))
-    assert done.exit_code == 1
-    assert "In the way: sums/server_app.py:7, sums/server_app.py:9\n" in done.output
-    code = re.findall(r"(?m)^    (.*)|^$", done.output)
-    server = "\n".join([*code, "import numpy as np", "ndarrays = [np.zeros(2)]"])
-    (tmp_path / "sums" / "server_app.py").write_text(server)
-    assert convert(tmp_path, "--apply").exit_code == 0
-    run_app_in_process(tmp_path, 4, "num-server-rounds=3")
-    (run,) = map(read_run, (tmp_path / "runs").iterdir())
-    assert (run.config.status, run.config.num_nodes) == ("finished", 4)
-
-
 def test_a_project_from_before_apps(tmp_path: Path) -> None:
     (tmp_path / "main.py").write_text(
         "import flwr as fl\nfl.server.start_server()\nfl.client.start_client()\n"
     )
     done = convert(tmp_path)
     assert done.exit_code == 1
-    assert "In the way: main.py:2\n" in done.output
-    assert "In the way: main.py:3\n" in done.output
+    assert "In the way: main.py:2, main.py:3\n" in done.output
+
+
+def test_apps_without_a_pyproject_are_changed_in_place(tmp_path: Path) -> None:
+    (tmp_path / "main.py").write_text(SERVER + CLIENT)
+    assert convert(tmp_path, "--apply").exit_code == 0
+    (text,) = files_of(tmp_path).values()
+    assert "serverless(strategy).start(" in text
+    assert "ClientApp(mods=[gossip_mod])" in text
 
 
 @pytest.mark.parametrize(
     ("server", "says"),
     [
         ("x = 1\ndef broken(:\n", "server_app.py:2: invalid syntax; correct this first"),
-        (f"{OLD} FedAvg\nFedAvg(0.5)", "server_app.py:2: the arguments of FedAvg have no names"),
-        (
-            f"{OLD} FedAvg\nFedAvg(min_train_nodes=2, weighted_by_key=FedAvg(x=1).weighted_by_key)",
-            "server_app.py:2: this command cannot change such code",
-        ),
         (None, "serverapp in [tool.flwr.app.components] of"),
     ],
 )
@@ -406,14 +463,3 @@ def test_mistakes_give_one_line(server: str | None, says: str, tmp_path: Path) -
 def test_a_folder_without_an_app(tmp_path: Path) -> None:
     done = convert(tmp_path)
     assert (done.exit_code, "give the folder of a Flower app" in done.stderr) == (2, True)
-
-
-@pytest.mark.parametrize("name", sorted(set(flower.__all__) - {"Result", "Strategy"}))
-def test_every_strategy_of_flower_is_known(name: str) -> None:
-    assert name in STRATEGIES or any(re.fullmatch(names, name) for names in OBSTACLES)
-
-
-def test_the_arguments_that_are_kept_are_those_that_both_have() -> None:
-    assert (
-        signature(flower.FedAvg).parameters.keys() & signature(Settings).parameters.keys() == KEPT
-    )

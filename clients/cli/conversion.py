@@ -1,0 +1,94 @@
+"""The changes that ``flwr-gossip convert`` plans for a project, and how they are written."""
+
+from __future__ import annotations
+
+import ast
+from codecs import BOM_UTF8
+from collections import defaultdict
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from ...server_free.errors import PlanError
+from ...server_free.files import read_text, write_whole
+from .dependency import VENDORED, conflicts, with_dependency
+from .modules import Module
+
+
+@dataclass(slots=True)
+class Conversion:
+    """The changes that make the project in ``folder`` decentralized, and advice for the user.
+
+    ``changes`` has the old and the new text of each file; the old text of a new file is empty.
+    ``obstacles`` stand in the way of the conversion, ``notes`` do not. Both map advice to the
+    places that it is about.
+    """
+
+    folder: Path
+    changes: dict[Path, tuple[str, str]] = field(default_factory=dict)
+    obstacles: dict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
+    notes: dict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
+
+    def name(self, path: Path) -> str:
+        """Return the name under which the user sees a file."""
+        return str(path.relative_to(self.folder) if path.is_relative_to(self.folder) else path)
+
+    def place(self, module: Module, node: ast.AST) -> str:
+        """Return the file and the line of a node."""
+        return f"{self.name(module.path)}:{getattr(node, 'lineno', 1)}"
+
+    def write(self, path: Path, text: str) -> None:
+        """Plan to give a file this text, with "\\n" at the ends of lines. It may be a new file."""
+        old = read_text(path).replace("\r\n", "\n") if path.exists() else ""
+        if old and path.suffix == ".toml" and path.read_bytes().startswith(BOM_UTF8):
+            old = f"\ufeff{old}"
+            self.notes["Flower cannot read a byte order mark, so it goes."].append(path.name)
+        if text != old or not path.exists():
+            self.changes[path] = old, text
+
+    def write_project(self, text: str) -> None:
+        """Plan to give pyproject.toml this text, and a dependency on this package."""
+        file = self.folder / "pyproject.toml"
+        try:
+            files = with_dependency(text.replace("\r\n", "\n"))
+        except ValueError as error:
+            raise PlanError(f"{file}: {' '.join(str(error).split())}; correct this.") from error
+        for name, new in files.items():
+            self.write(self.folder / name, new)
+        for advice in conflicts(text) if file in self.changes else ():
+            self.notes[advice].append(file.name)
+        if self.folder / VENDORED / "setup.py" in self.changes:
+            self.notes[
+                "This installation has no URL that other machines can use, so the app gets a copy "
+                "of flwr-gossip in this file, from which `flwr run` installs it. Commit it too."
+            ].append(f"{VENDORED}/setup.py")
+
+    def apply(self) -> None:
+        """Write all files, or raise ``PlanError`` and leave them as they were."""
+        try:
+            with ExitStack() as undo:
+                for path, (_, text) in self.changes.items():
+                    _write(path.resolve(), text, undo)  # else a file would replace a symbolic link
+                undo.pop_all()
+        except OSError as error:
+            raise PlanError(
+                f"{path} cannot be written: {error.strerror}. Nothing was changed."
+            ) from error
+
+
+def _write(path: Path, text: str, undo: ExitStack) -> None:
+    """Write a file in the form that it has, and tell ``undo`` how to take that back."""
+    for folder in reversed(path.parents):
+        if not folder.exists():
+            folder.mkdir()
+            undo.callback(folder.rmdir)
+    if not path.exists():
+        write_whole(path, [text.encode()], mode=0o666)
+        undo.callback(path.unlink)
+        return
+    old = path.read_bytes()
+    mode = path.stat().st_mode
+    mark = BOM_UTF8 if old.startswith(BOM_UTF8) and path.suffix == ".py" else b""
+    text = text.replace("\n", "\r\n") if b"\r\n" in old else text
+    write_whole(path, [mark, text.encode()], mode=mode)
+    undo.callback(write_whole, path, [old], mode=mode)

@@ -1,0 +1,198 @@
+"""Finds the code of a project that can run, and the classes that its expressions stand for."""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from .modules import Module
+
+Value = str | ast.AST | Module
+"""The full name of something from a library, a module, class or function of the project, or an
+expression that cannot be followed further. An object counts as its class."""
+
+_DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
+_SCOPES = (*_DEFINITIONS, ast.Lambda, ast.Module)
+_TRANSPARENT = r"functools\.partial|flwr_gossip\.strategies\.serverless"
+
+
+class Code:
+    """The modules of a project.
+
+    Attributes
+    ----------
+    module : dict of ast.AST to Module
+        The module of each node.
+    live : list of ast.AST
+        The nodes that may run, without functions and classes that nothing mentions.
+    """
+
+    def __init__(self, modules: Sequence[Module], roots: Sequence[Path]) -> None:
+        self.module = {node: module for module in modules for node in module.nodes}
+        self._roots = roots
+        self._files = {module.path.resolve(): module for module in modules}
+        self._bindings: dict[tuple[ast.AST, str], list[ast.AST]] = defaultdict(list)
+        for node in self.module:
+            match node:
+                case ast.Name(id=name, ctx=ast.Store()) | ast.arg(arg=name):
+                    self._bindings[self._scopes(node)[0], name].append(node)
+                case ast.FunctionDef(name=name) | ast.ClassDef(name=name):
+                    self._bindings[self._scopes(node)[0], name].append(node)
+        self.live = self._find_live(modules)
+
+    def around(self, node: ast.AST) -> list[ast.AST]:
+        """Return the nodes around ``node``, from the innermost one to the module."""
+        return self.module[node].enclosing(node)
+
+    def calls(self, pattern: str) -> list[ast.Call]:
+        """Return the live calls of a library's functions or classes, and of their subclasses."""
+        calls = [node for node in self.live if isinstance(node, ast.Call)]
+        return [c for c in calls if any(self.base(v, pattern) for v in self.values(c.func))]
+
+    def base(self, value: Value, pattern: str) -> str:
+        """Return the matching full name that ``value`` has or extends; "" if there is none."""
+        names = (one for one in self.ancestry(value) if isinstance(one, str))
+        return next((name for name in names if re.fullmatch(pattern, name)), "")
+
+    def ancestry(self, value: Value, below: Sequence[Value] = ()) -> list[Value]:
+        """Return a class and its bases, in the order in which Python searches them."""
+        found = [value]
+        for base in value.bases if isinstance(value, ast.ClassDef) and value not in below else ():
+            for one in self.values(base):
+                found += self.ancestry(one, [*below, value])
+        return [one for index, one in enumerate(found) if one not in found[index + 1 :]]
+
+    def function(self, node: ast.AST) -> ast.FunctionDef | None:
+        """Return the project's function that an expression names."""
+        values = self.values(node) if isinstance(node, ast.Name | ast.Attribute) else []
+        return next((one for one in values if isinstance(one, ast.FunctionDef)), None)
+
+    def values(self, node: ast.AST, seen: set[ast.AST] | None = None) -> list[Value]:
+        """Return all that an expression may stand for, through variables, choices and factories."""
+        seen = set() if seen is None else seen
+        if node in seen:
+            return []
+        seen.add(node)
+        parts: Sequence[ast.AST] = []
+        found: list[Value] = []
+        match node:
+            case ast.Name():
+                found += self._variable(self.module[node], node.id, node, seen)
+            case ast.Attribute():
+                for owner in self.values(node.value, seen):
+                    found += self._member(owner, node, seen)
+            case ast.IfExp():
+                parts = [node.body, node.orelse]
+            case ast.BoolOp(values=parts) | ast.Dict(values=parts) | ast.List(elts=parts):
+                pass
+            case ast.Subscript(value=inner) | ast.Lambda(body=inner):
+                parts = [inner]
+            case ast.Call(func=ast.Attribute(value=table, attr="get")):
+                parts = [table, *node.args[1:]]
+            case ast.Call():
+                for called in self.values(node.func, seen):
+                    if isinstance(called, ast.FunctionDef):
+                        parts = [*parts, *self._results(called)]
+                    elif self.base(called, _TRANSPARENT):
+                        parts = [*parts, *node.args[:1]]
+                    else:
+                        found.append(called)
+        return found + [value for part in parts for value in self.values(part, seen)] or [node]
+
+    def _results(self, function: ast.FunctionDef) -> list[ast.expr]:
+        returns = [node for node in ast.walk(function) if isinstance(node, ast.Return)]
+        return [node.value for node in returns if node.value and self._scopes(node)[0] is function]
+
+    def _scopes(self, node: ast.AST) -> list[ast.AST]:
+        return [outer for outer in self.around(node) if isinstance(outer, _SCOPES)]
+
+    def _member(self, owner: Value, node: ast.Attribute, seen: set[ast.AST]) -> list[Value]:
+        if isinstance(owner, str):
+            return self._imported(self.module[node], f"{owner}.{node.attr}", seen)
+        if isinstance(owner, Module):
+            inner = f".{node.attr}" if owner.path.name == "__init__.py" else ""
+            found = list(self._variable(owner, node.attr, None, seen))
+            return found or (self._imported(owner, inner, seen) if inner else [node])
+        bound = self._bindings.get((owner, node.attr), [])
+        return [one for one in bound if isinstance(one, _DEFINITIONS)] or [node]
+
+    def _imported(self, module: Module, name: str, seen: set[ast.AST]) -> list[Value]:
+        """Return what a module means by a full name."""
+        for path in module.file_of(name, self._roots):
+            if path.resolve() in self._files:
+                return [self._files[path.resolve()]]
+        outer, _, last = name.rpartition(".")
+        for path in module.file_of(outer if outer.strip(".") else f"{outer}.", self._roots):
+            other = self._files.get(path.resolve())
+            if other and other.tree not in seen:
+                return list(self._variable(other, last, None, seen | {other.tree}))
+        return [name]
+
+    def _variable(
+        self, module: Module, name: str, use: ast.AST | None, seen: set[ast.AST]
+    ) -> Iterator[Value]:
+        """Yield the values of a variable at the place ``use``, or after its module has run."""
+        around = [use, *self.around(use)] if use else [module.tree]
+        scopes = [one for one in around if isinstance(one, _SCOPES)]
+        scope = next((one for one in scopes if (one, name) in self._bindings), None)
+        bound = self._bindings[scope, name] if scope else []
+        if use and scope is scopes[0]:
+            earlier = [one for one in bound if one.lineno <= use.lineno]  # type: ignore[attr-defined]
+            bound = [
+                one
+                for one in earlier
+                if self._statement(one) not in around[:-1] or isinstance(one, ast.arg)
+            ]
+        for one in reversed(bound):
+            statement = self._statement(one)
+            if (
+                isinstance(statement, ast.Assign | ast.AnnAssign)
+                and statement is self.around(one)[0]
+            ):
+                yield from self.values(statement.value, seen) if statement.value else ()
+            else:
+                yield one
+            if _is_certain(statement, self.around(statement)[0], around):
+                return  # it hides those before it
+        if name in module.names:
+            yield from self._imported(module, module.names[name], seen)
+        for prefix in module.starred if not bound and name not in module.names else ():
+            found = self._imported(module, prefix + name, seen)
+            is_flowers = prefix.startswith("flwr.") and name[0].isupper()
+            yield from (one for one in found if one != prefix + name or is_flowers)
+
+    def _statement(self, node: ast.AST) -> ast.stmt:
+        return next(one for one in (node, *self.around(node)) if isinstance(one, ast.stmt))
+
+    def _find_live(self, modules: Sequence[Module]) -> list[ast.AST]:
+        is_app = any(m.full_name(c.func).endswith(".ServerApp") for m in modules for c in m.calls)
+        waiting: list[ast.stmt] = []
+        unmentioned: dict[str, list[ast.stmt]] = defaultdict(list)
+        for node in (node for module in modules for node in module.tree.body):
+            if isinstance(node, _DEFINITIONS) and not node.decorator_list:
+                unmentioned[node.name].append(node)
+            elif not (is_app and ast.unparse(node).startswith("if __name__ == '__main__'")):
+                waiting.append(node)
+        live: set[ast.AST] = set()
+        for statement in waiting:  # grows meanwhile
+            for one in ast.walk(statement):
+                live.add(one)
+                match one:
+                    case ast.Name(id=name) | ast.Attribute(attr=name) | ast.Constant(str(name)):
+                        imported = self.module[one].names.get(name, name).rpartition(".")[2]
+                        waiting += unmentioned.pop(name, []) + unmentioned.pop(imported, [])
+        return [node for node in self.module if node in live]
+
+
+def _is_certain(statement: ast.stmt, parent: ast.AST, around: Sequence[ast.AST]) -> bool:
+    """Return whether a statement has always run before the code within the nodes ``around``."""
+    if isinstance(statement, ast.AnnAssign) and not statement.value:
+        return False
+    blocks = [getattr(parent, name, []) for name in ("body", "orelse")]
+    return any(
+        statement in block and (isinstance(parent, ast.Module) or set(block) & set(around))
+        for block in blocks
+    )

@@ -1,0 +1,186 @@
+"""Decides from a project's source whether it can train without a server, and says why not."""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Sequence
+
+from ...server_free.strategy_source import INSTEAD, base_advice, objections
+from ...server_free.unsupported import why_unsupported
+from .conversion import Conversion
+from .modules import Module
+from .project_code import Code, Value
+
+STRATEGY = r"flwr\.(compat\.)?server(app)?\.strategy\.(\w+\.)?(?!Result)[A-Z]\w+"
+_SERVER = r"flwr\.(\w+\.)+Server"
+COMPONENTS = r"flwr\.(\w+\.)+ServerApp(Components)?"
+_SCRIPTS = r"flwr\.(\w+\.)+start_(server|simulation)"
+
+OBSTACLES = {
+    r"secagg(plus)?_mod|SecAgg(Plus)?Workflow": why_unsupported("secagg"),
+    r"(fixed|adaptive)clipping_mod": why_unsupported("fixedclipping_mod"),
+    r"DefaultWorkflow": (
+        "A workflow cannot run without a server. If it does no secure aggregation, write "
+        "ServerApp(server_fn=...) instead, with a function that returns "
+        "ServerAppComponents(strategy=..., config=...)."
+    ),
+}
+"""Names in Flower that need a server, as patterns -> advice."""
+
+_UNKNOWN = (
+    "The source does not show which strategy this is. serverless(...) checks it when the app runs, "
+    "and refuses it if it needs a server."
+)
+
+
+def judge(modules: Sequence[Module], conversion: Conversion) -> Code:
+    """Add obstacles and notes for all in these modules that needs a server."""
+    code = Code(modules, (conversion.folder, conversion.folder / "src"))
+
+    def place(node: ast.AST) -> str:
+        return conversion.place(code.module[node], node)
+
+    for node in code.live:
+        package, _, name = code.module[node].full_name(node).rpartition(".")
+        for names, advice in OBSTACLES.items():
+            if package.startswith("flwr") and re.fullmatch(names, name):
+                conversion.obstacles[advice].append(place(node))
+    if uses(code, r"flwr_gossip\.strategies\.(\w+\.)?(Gossip|Teleportation)"):
+        return code  # it was converted by hand, or by an earlier version
+    for call in code.calls(_SERVER):
+        for node in _own_aggregation(code, call):
+            advice = f"This Server works on the models itself, so it needs them all. {INSTEAD}"
+            conversion.obstacles[advice].append(place(node))
+    # What needs a server is in the way only if the project has no other strategy to choose.
+    refused: list[tuple[ast.AST, str]] = []
+    has_choice = False
+    for call, given in strategy_places(code):
+        choices = _choices(code, given) if given else {}
+        if given and not choices:
+            conversion.notes[_UNKNOWN].append(place(call))
+        verdicts = [_objections(code, kind, node) for kind, node in choices.items()]
+        has_choice |= not choices or not all(verdicts)
+        refused += [one for verdict in verdicts for one in verdict]
+    for node, advice in dict.fromkeys(refused):
+        if has_choice:
+            advice = f"serverless(...) will refuse this choice of strategy. {advice}"
+        (conversion.notes if has_choice else conversion.obstacles)[advice].append(place(node))
+    return code
+
+
+def uses(code: Code, pattern: str) -> list[ast.AST]:
+    """Return the live expressions that have a matching full name."""
+    return [n for n in code.live if re.fullmatch(pattern, code.module[n].full_name(n))]
+
+
+def strategy_places(code: Code) -> list[tuple[ast.Call, ast.expr | None]]:
+    """Return the calls that put a strategy to work, each with the strategy, or None for FedAvg."""
+    places: list[tuple[ast.Call, ast.expr | None]] = []
+    for call in code.live:
+        match call:
+            case ast.Call(func=ast.Attribute(value=owner, attr="start")):
+                classes = [one for one in code.around(call) if isinstance(one, ast.ClassDef)]
+                has_grid = {"grid", "initial_arrays"} & {
+                    *(item.arg for item in call.keywords),
+                    *map(ast.unparse, call.args),
+                }
+                kinds = code.values(owner)
+                is_other = any(_is_plain_class(code, kind) for kind in kinds)
+                starts = any(_is_strategy(code, k) for k in kinds) or (has_grid and not is_other)
+                if starts and not any(_is_strategy(code, kind) for kind in classes):
+                    places.append((call, owner))
+    has_main = any(
+        isinstance(node, ast.FunctionDef) and ast.unparse(decorator).endswith(".main()")
+        for node in code.live
+        for decorator in getattr(node, "decorator_list", ())
+    )
+    servers = code.calls(_SERVER)
+    for call in code.calls(f"{COMPONENTS}|{_SCRIPTS}"):
+        module = code.module[call]
+        is_app = any(code.base(one, r".*\.ServerApp") for one in code.values(call.func))
+        if is_app and (has_main or places or not is_none(module.argument(call, "server_fn", 4))):
+            continue
+        if is_none(module.argument(call, "server", 0)) or not servers:
+            places.append((call, module.argument(call, "strategy", 2)))
+    for call in servers:
+        # A subclass may take the strategy by position.
+        kinds = [k for one in code.values(call.func) for k in code.ancestry(one)]
+        own = [f for k in kinds if isinstance(k, ast.ClassDef) for f in _methods(k, "__init__")]
+        names = [arg.arg for arg in own[0].args.args[1:]] if own else []
+        position = names.index("strategy") if "strategy" in names else None
+        places.append((call, code.module[call].argument(call, "strategy", position)))
+    return places
+
+
+def is_none(node: Value | None) -> bool:
+    """Return whether an argument is missing or None."""
+    return node is None or (isinstance(node, ast.Constant) and node.value is None)
+
+
+def _methods(kind: ast.ClassDef, pattern: str) -> list[ast.FunctionDef]:
+    functions = [node for node in kind.body if isinstance(node, ast.FunctionDef)]
+    return [function for function in functions if re.fullmatch(pattern, function.name)]
+
+
+def _is_plain_class(code: Code, value: Value) -> bool:
+    """Return whether this is a class of the project that extends none of a library."""
+    return isinstance(value, ast.ClassDef) and all(
+        isinstance(one, ast.ClassDef) for one in code.ancestry(value)
+    )
+
+
+def _choices(code: Code, given: ast.expr) -> dict[Value, ast.AST]:
+    """Return the strategies that an expression may be, each with a place that names it."""
+    named: dict[Value, ast.AST] = {}
+    for node in code.live:
+        parent = code.around(node)[0]
+        is_called = isinstance(parent, ast.Call) and parent.func is node
+        is_listed = isinstance(parent, ast.Dict | ast.List | ast.IfExp | ast.Return)
+        if isinstance(node, ast.Name | ast.Attribute) and (is_called or is_listed):
+            for value in code.values(node):
+                if _is_strategy(code, value):
+                    named.setdefault(value, node)
+    values = [one for one in code.values(given) if not is_none(one)]
+    if not values:
+        return {"flwr.server.strategy.FedAvg": given}
+    known = {one: named.get(one, given) for one in values if _is_strategy(code, one)}
+    # If the expression cannot be followed, it may be any strategy that the project makes.
+    return known if all(one in known for one in values) else named | known
+
+
+def _is_strategy(code: Code, value: Value) -> bool:
+    return bool(code.base(value, STRATEGY))
+
+
+def _objections(code: Code, kind: Value, node: ast.AST) -> list[tuple[ast.AST, str]]:
+    """Return the reasons why a strategy needs a server, with their places."""
+    base = code.base(kind, STRATEGY)
+    if advice := base_advice(base):
+        if isinstance(kind, ast.ClassDef):
+            return [(kind, f"{kind.name} extends {base.rpartition('.')[2]}. {advice}")]
+        return [(node, advice)]
+    classes = [one for one in code.ancestry(kind) if isinstance(one, ast.ClassDef)]
+    return [(one.node, one.text) for one in objections(base, classes, code.function)]
+
+
+def _own_aggregation(code: Code, call: ast.Call) -> list[ast.AST]:
+    """Return the first place at which a subclass of Server reads a client's model or makes one."""
+    kinds = [kind for one in code.values(call.func) for kind in code.ancestry(one)]
+    rounds = r"(?!__init__|_get_initial_parameters).*"
+    functions = [f for k in kinds if isinstance(k, ast.ClassDef) for f in _methods(k, rounds)]
+    for function in functions:  # grows meanwhile, by the project's functions that these use
+        for node in ast.walk(function):
+            if (helper := code.function(node)) and helper not in functions:
+                functions.append(helper)
+            parent = code.around(node)[0] if isinstance(node, ast.Attribute) else None
+            reads = (
+                isinstance(node, ast.Attribute)
+                and node.attr == "parameters"
+                and not re.fullmatch(r"self|\w*ins", ast.unparse(node.value))
+                and getattr(parent, "func", None) is not node  # as in model.parameters()
+            )
+            makes = r"flwr\..*\.(ndarrays_to_parameters|aggregate(_\w+)?)"
+            if reads or re.fullmatch(makes, code.module[node].full_name(node)):
+                return [node]
+    return []
