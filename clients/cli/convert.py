@@ -185,7 +185,7 @@ def _wrap_strategy(
         module.wrap(strategy, "serverless(", ")")
         return
     default = "FedAvg"
-    if module.names.get(default, "flwr.server.strategy.").startswith("flwr.server.strategy."):
+    if module.names.get(default) == "flwr.server.strategy.FedAvg" or default not in module.text:
         module.add_import("from flwr.server.strategy import FedAvg", call)
     else:
         default = "DefaultFedAvg"

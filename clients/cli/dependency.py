@@ -12,6 +12,7 @@ import io
 import json
 import re
 import zipfile
+from importlib import resources
 from importlib.metadata import distribution
 from pathlib import Path
 from typing import Any
@@ -208,10 +209,8 @@ def _public_url() -> str:
 
 def _setup_script() -> str:
     """Return a setup.py that installs the files of this package, which it contains."""
-    import flwr_gossip
-
     installed = distribution(NAME)
-    root = Path(flwr_gossip.__file__).parent
+    root = Path(str(resources.files("flwr_gossip")))
     # In a checkout the subpackages are symbolic links, which rglob does not enter.
     found = {path for entry in root.iterdir() for path in (entry, *entry.rglob("*"))}
     content = io.BytesIO()

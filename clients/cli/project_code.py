@@ -137,6 +137,13 @@ class Code:
         """Yield the values of a variable at the place ``use``, or after its module has run."""
         around = [use, *self.around(use)] if use else [module.tree]
         scopes = [one for one in around if isinstance(one, _SCOPES)]
+        # The names in a class are visible neither in its methods nor in its list of bases.
+        scopes = [
+            one
+            for one in scopes
+            if not isinstance(one, ast.ClassDef)
+            or (one is scopes[0] and set(one.bases).isdisjoint(around))
+        ]
         scope = next((one for one in scopes if (one, name) in self._bindings), None)
         bound = self._bindings[scope, name] if scope else []
         if use and scope is scopes[0]:

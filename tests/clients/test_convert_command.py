@@ -388,6 +388,7 @@ def test_line_ends_of_windows_are_kept(tmp_path: Path) -> None:
         ),
         ("fl.server.ServerApp(strategy=fl.server.strategy.FedMedian())", "robust=1"),
         ("class Mine(flower.Krum): ...\nMine().start(g)", "Mine extends Krum"),
+        (f"{OLD} Krum\nclass Krum(Krum): ...\nKrum().start(g)", "Krum extends Krum"),
         (f"{MEDIAN}Mine().start(g)", "aggregate_train"),
         ("fl.server.workflow.DefaultWorkflow()(grid, context)", "server_fn"),
         (OWN_SERVER.format("found[2][0][0][1].parameters"), "works on the models itself"),
