@@ -9,6 +9,7 @@ the change. ``serverless`` checks each real call as well.
 from __future__ import annotations
 
 import ast
+import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import reduce
@@ -44,7 +45,7 @@ _ARITHMETIC = {"clip", "clamp", "add", "sub", "subtract", "mul", "multiply", "di
 _COPIES = {"list", "tuple", "sorted", "reversed", "iter", "copy", "cast", "tqdm", "values"}
 _HARMLESS = {
     *("len", "bool", "any", "all", "type", "isinstance", "hasattr", "id", "shuffle", "sort"),
-    *("print", "str", "repr", "format", "log", "debug", "info", "warning", "error"),
+    *("print", "pprint", "str", "repr", "format", "log", "debug", "info", "warning", "error"),
     *("aggregate_metricrecords", "train_metrics_aggr_fn", "validate_message_reply_consistency"),
 }
 """Functions that may get replies, because they do not read their arrays."""
@@ -277,12 +278,14 @@ class Flow:
                 if truth is None or isinstance(op, ast.GtE | ast.Lt):
                     return None
                 return truth == (is_negated == isinstance(to, ast.Attribute))
+            case ast.Attribute(ast.Attribute(attr="status"), "code"):
+                return True
             case ast.Call(ast.Name("len"), [one]):
                 return self._truth(one)
             case ast.Call(ast.Attribute(attr="has_error" | "has_content" as name)):
                 return name == "has_content"
-            case ast.Attribute(owner, "num_examples" | "code" | "error" | "parameters" as name):
-                if name == "code" or self._value(owner).has("reply"):
+            case ast.Attribute(owner, "num_examples" | "error" | "parameters" as name):
+                if self._value(owner).has("reply"):
                     return name != "error"
         value = self._value(test)
         is_there = value.has("reply", "content", "model") and not value.has("some", "changed")
@@ -439,7 +442,7 @@ class Flow:
             is_spread = isinstance(one, ast.Starred)
             args += (value.parts or [value]) if is_spread else [value]
         named = {one.arg or "**": self._value(one.value) for one in node.keywords}
-        result = self._dispatch(node, node.func, args, named)
+        result = self._dispatch(node, args, named)
         if _join([*args, *named.values()]).has("model"):
             # As in set_weights(net, arrays) or net.load_state_dict(state)
             for other in [*node.args, getattr(node.func, "value", node.func)]:
@@ -448,10 +451,11 @@ class Flow:
         return result
 
     def _dispatch(
-        self, node: ast.Call, callee: ast.expr, args: Sequence[_Value], named: Mapping[str, _Value]
+        self, node: ast.Call, args: Sequence[_Value], named: Mapping[str, _Value]
     ) -> _Value:
         """Return the result of a call, which goes to the project's code or to a library."""
-        name, owner = getattr(callee, "attr", getattr(callee, "id", "")), _NOTHING
+        callee, owner = node.func, _NOTHING
+        name = getattr(callee, "attr", getattr(callee, "id", ""))
         match callee:
             case ast.Attribute(ast.Call(ast.Name("super"))):
                 running = [frame.node for frame in self._stack]
@@ -526,9 +530,10 @@ class Flow:
         given = _join([*args, *named.values()])
         receiver = getattr(node.func, "value", node.func)
         holds_replies = (given | owner).has("reply", "content")
-        subject = owner if owner.has("reply", "content", "model") or not args else args[-1]
-        for keyword in (one for one in node.keywords if one.arg == "key"):
-            self._dispatch(node, keyword.value, [subject.item], {})
+        subject = owner if owner.has("reply", "content", "model") or not args else _join(args)
+        for key in (one.value for one in node.keywords if one.arg == "key"):
+            if not isinstance(key, ast.Call):  # such as itemgetter(0)
+                self._dispatch(ast.Call(key, [], []), [subject.item], {})
         if name in ("FitIns", "EvaluateIns"):
             self._check_sent(node, args[0] if args else named.get("parameters", _NOTHING))
         match name:
@@ -548,16 +553,20 @@ class Flow:
                 items = [_NOTHING, args[0].item] if name == "enumerate" else [a.item for a in args]
                 return _many(_tuple(*items))
             case "map" | "filter" if len(node.args) == 2 and holds_replies:
-                item = self._dispatch(node, node.args[0], [subject.item], {})
+                item = self._dispatch(ast.Call(node.args[0], [], []), [args[1].item], {})
                 body = getattr(node.args[0], "body", None)
                 if name == "map":
                     return _many(item)
-                return subject if body and self._truth(body) else subject.tagged("some")
+                return args[1] if body and self._truth(body) else args[1].tagged("some")
             case "next" | "min" | "max" | "get" if holds_replies:
                 return (owner if name == "get" else args[0]).item.tagged("some")
+            case "Message" if re.search(r"\.TRAIN\b|'train'", ast.unparse(node)):
+                return _of("model", "train")
+            case "ndarrays_to_parameters" | "ArrayRecord" if given.has("model"):
+                return _Value(given.tags)
             case "send_and_receive":
                 return _many(_of("reply")) if given.has("train") else _NOTHING
-        if name in _COPIES and subject.tags:
+        if (name in _COPIES and subject.tags) or (name == "dict" and holds_replies):
             return subject
         if name in _ARRAY_READERS and owner.has("record"):
             return self._object(node, _READS)
@@ -565,7 +574,7 @@ class Flow:
             return _NOTHING
         if given.has("reply", "content"):
             text = f"passes replies to {ast.unparse(node.func)}, which may read their arrays."
-            return self._object(node, f"{text} Pass only their metrics. Otherwise: {INSTEAD}")
+            return self._object(node.func, f"{text} Pass only their metrics. Otherwise: {INSTEAD}")
         if (given | owner).has("model"):
             is_changed = (given | owner).has("changed") or name.rstrip("_") in _ARITHMETIC
             return _of("model", *["changed"] * is_changed)
@@ -581,7 +590,8 @@ class Flow:
         for one in reversed(node.decorator_list):
             if own := self.resolve(one.func if isinstance(one, ast.Call) else one):
                 value = _of(_Function(own, {}))
-                for given in [[]] * isinstance(one, ast.Call) + [[_of(*functions)]]:
+                calls = [[_NOTHING]] if isinstance(one, ast.Call) else []  # as in @retry(3)
+                for given in [*calls, [_of(*functions)]]:
                     inner = [f for f in value.tags if isinstance(f, _Function)]
                     value = _join(self._invoke(f, given, {}) for f in inner)
                 functions = [f for f in value.tags if isinstance(f, _Function)] or functions
@@ -591,7 +601,8 @@ class Flow:
         self, function: _Function, args: Sequence[_Value], named: Mapping[str, _Value]
     ) -> _Value:
         node, caller = function.node, self._stack[-1]
-        if sum(frame.node is node for frame in self._stack) > 2:  # recursion
+        # Recursion ends at once, but a decorator's wrapper may be around several methods.
+        if sum(frame.node is node for frame in self._stack) > (2 if function.outer else 0):
             return _join(args)
         shared = {key: value for key, value in caller.names.items() if key.startswith("self.")}
         positional = [one.arg for one in (*node.args.posonlyargs, *node.args.args)]

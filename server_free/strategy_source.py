@@ -10,12 +10,11 @@ import ast
 import inspect
 import re
 import sys
-import sysconfig
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from importlib import import_module
-from types import FunctionType
+from types import FunctionType, ModuleType
 from typing import Any
 
 from .errors import PlanError
@@ -47,7 +46,7 @@ _ADVICE = {
 }
 """Flower's other strategies, as patterns -> why not, and the nearest thing that we offer."""
 
-_LIBRARIES = tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib"))
+_LIBRARY = re.compile(r"(site|dist)-packages|[/\\](lib[/\\]python3\.\d+|Lib)[/\\]")
 
 
 def base_advice(name: str) -> str:
@@ -144,7 +143,7 @@ class _Sources:
         function = _undecorated(self._value(node), name)
         if function is None:
             return None
-        is_installed = function.__code__.co_filename.startswith((*_LIBRARIES, "<frozen"))
+        is_installed = _LIBRARY.search(function.__code__.co_filename)
         is_own = not is_installed or str(function.__module__).partition(".")[0] in self.packages
         return self.parse(function, name) if is_own else None
 
@@ -155,13 +154,15 @@ class _Sources:
 
     def _value(self, node: ast.expr) -> Any:
         if isinstance(node, ast.Attribute):
-            return inspect.getattr_static(self._value(node.value), node.attr, None)
+            owner = self._value(node.value)  # no other object, whose class convert could not know
+            is_named = isinstance(owner, ModuleType | type)
+            return inspect.getattr_static(owner, node.attr, None) if is_named else None
         if not isinstance(node, ast.Name):
             return None
         function = self._functions[node]
-        for one in ast.walk(self._trees[function]):
-            for alias in one.names if isinstance(one, ast.ImportFrom) else ():
-                if (alias.asname or alias.name) == node.id and isinstance(one, ast.ImportFrom):
+        for one in (n for n in ast.walk(self._trees[function]) if isinstance(n, ast.ImportFrom)):
+            for alias in one.names:
+                if (alias.asname or alias.name) == node.id:
                     path = "." * one.level + (one.module or "")
                     with suppress(ImportError):
                         module = import_module(path, function.__globals__.get("__package__"))
