@@ -46,7 +46,7 @@ _COPIES = {"list", "tuple", "sorted", "reversed", "iter", "copy", "cast", "tqdm"
 _HARMLESS = {
     *("len", "bool", "any", "all", "type", "isinstance", "hasattr", "id", "shuffle", "sort"),
     *("print", "pprint", "str", "repr", "format", "log", "debug", "info", "warning", "error"),
-    *("aggregate_metricrecords", "train_metrics_aggr_fn", "validate_message_reply_consistency"),
+    *("aggregate_metricrecords", "train_metrics_aggr_fn"),
 }
 """Functions that may get replies, because they do not read their arrays."""
 
@@ -366,10 +366,8 @@ class Flow:
                 return self._item(node, self._value(owner), index)
             case ast.Tuple(elts) if not any(isinstance(one, ast.Starred) for one in elts):
                 return _tuple(*map(self._value, elts))
-            case ast.List(elts) | ast.Set(elts) | ast.Tuple(elts):
-                return _many(_join(map(self._value, elts)))
-            case ast.Dict(_, values):
-                return _many(_join(map(self._value, values)))
+            case ast.List(elts) | ast.Set(elts) | ast.Tuple(elts) | ast.Dict(_, elts):
+                return _many(_join(map(self._value, elts)).tagged(without="other"))
             case ast.Starred(inner):
                 return self._value(inner).item
             case ast.ListComp() | ast.SetComp() | ast.GeneratorExp() | ast.DictComp():
@@ -391,8 +389,9 @@ class Flow:
                 return _join(map(self._value, values))
             case ast.BinOp(left, _, right):
                 a, b = self._value(left), self._value(right)
-                is_arithmetic = (a | b).has("model") and not (a.is_collection and b.is_collection)
-                return (a | b).tagged("changed") if is_arithmetic else a | b
+                if isinstance(right, ast.List | ast.Dict) or (a.is_collection and b.is_collection):
+                    return (a | b).tagged(without="other")  # joins two collections
+                return (a | b).tagged("changed") if (a | b).has("model") else a | b
             case ast.NamedExpr(target, inner):
                 self._assign(target, self._value(inner))
                 return self._value(target)

@@ -267,5 +267,15 @@ def _stand_in(run: _Run) -> type[Any]:
         _, metrics = traits.averaging.aggregate_train(self, server_round, replies)
         return (record_with(rounds.models.mean()) if found else None), metrics
 
-    methods = {one.__name__: one for one in (start, configure_train, aggregate_train)}
+    def _check_and_log_replies(
+        self: Any, replies: Iterable[Message], is_train: bool, validate: bool = True
+    ) -> Any:
+        # Validation would read the nodes' arrays. aggregate_train validates copies without them.
+        replies = list(replies)
+        records = [r for m in replies if m.has_content() for r in m.content.array_records.values()]
+        validate = validate and not any(isinstance(content_of(r), Deferred) for r in records)
+        return traits.averaging._check_and_log_replies(self, replies, is_train, validate)
+
+    own = (start, configure_train, aggregate_train, _check_and_log_replies)
+    methods = {one.__name__: one for one in own}
     return type(traits.base.__name__, (traits.base,), methods | rounds.models.optimizer_state())

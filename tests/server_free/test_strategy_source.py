@@ -141,6 +141,8 @@ ACCEPTED = [
     weights(
         f"net = Net(3)\nnet.load_state_dict(dict(zip(self.keys, w)))\nw = get_weights(net)\n{BACK}"
     ),
+    weights("self.all += [w]\nreturn ndarrays_to_parameters(self.all[-1]), m"),
+    weights("self.all = {**self.all, rnd: w}\nreturn ndarrays_to_parameters(self.all[rnd]), m"),
     weights("save(noisy(w))\nreturn p, m"),
     ("old.FedAvg", method("aggregate_fit(self, *args)", "return super().aggregate_fit(*args)")),
     (

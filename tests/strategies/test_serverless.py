@@ -242,6 +242,17 @@ def test_mistakes_are_reported_at_once(make, text):
         make()
 
 
+def test_a_subclass_may_let_flower_sort_out_the_errors():
+    class Checking(FedAvg):
+        def aggregate_train(self, server_round, replies):
+            valid, _ = self._check_and_log_replies(replies, is_train=True)
+            return super().aggregate_train(server_round, valid)
+
+    project = {"failures": frozenset({(1, 2)})}
+    ours = Project(**project).start(serverless(Checking()))
+    assert_same(ours, Project(**project).start(Checking()))
+
+
 def test_attributes_are_those_of_the_strategy():
     strategy = serverless(Saving(()))
     strategy.rounds = {1}
