@@ -198,13 +198,13 @@ def test_only_nodes_that_lack_the_state_fetch_it(project, fraction, monkeypatch)
 
 @pytest.mark.parametrize("place", ["simulated", PEERS])
 def test_nodes_agree_again_after_a_model_was_lost_on_one_link(project, monkeypatch):
-    accept = Fetcher._accept
+    accept = Fetcher.accept
 
-    def losing(self, id, answer, rounds):
+    def losing(self, id, answer, rounds=None):
         is_lost = (self.node, id.node, id.round) == (0, 1, 3)
         return accept(self, id, Missing(id, "damaged", "a bad line") if is_lost else answer, rounds)
 
-    monkeypatch.setattr(Fetcher, "_accept", losing)
+    monkeypatch.setattr(Fetcher, "accept", losing)
     result = project.start(serverless(make("FedAdagrad")))
     assert [(one.reader_slot, one.slot) for one in result.missing_models] == [(0, 1)]
     starts = [{project.given[node, t][0].tobytes() for node in range(5)} for t in range(1, 9)]
