@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+import numpy as np
+
 SERVER = """
 import os
 import flwr as fl
@@ -104,6 +106,20 @@ if __name__ == "__main__":
 
 PAIR = {"server.py": SERVER, "client.py": CLIENT, "task.py": TASK}
 PAIR |= {f"data/{site}.txt": f"{site} {site**2}" for site in (1, 2, 3)}
+SIMULATED = [7 / 3 * (1 - 0.5**round) for round in range(4)]
+
+
+def by_hand():
+    """Return the final weights and the losses of the pair."""
+    sites = np.array([1, 2, 3])
+    targets = np.stack([sites, sites**2], axis=1)
+    generators = [np.random.RandomState(site) for site in sites]
+    weights, velocities, losses = np.zeros(2), np.zeros((3, 2)), []
+    for round in (1, 2, 3):
+        velocities = 0.9 * velocities + targets - weights + [g.normal(size=2) for g in generators]
+        weights = np.average(weights + 0.5 / round * velocities, axis=0, weights=sites)
+        losses.append(np.average(((weights - targets) ** 2).sum(axis=1), weights=sites))
+    return [*weights, *losses]
 
 
 def write(folder: Path, files: dict[str, str]) -> Path:

@@ -62,6 +62,21 @@ def convert(
     check: Annotated[
         bool, typer.Option("--check", help="Only report what stands in the way; no diff.")
     ] = False,
+    server: Annotated[
+        str | None,
+        typer.Option(
+            metavar="COMMAND",
+            help="The script with start_server or start_simulation, and its arguments.",
+        ),
+    ] = None,
+    client: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="COMMAND",
+            help='The script with start_client, as in "client.py --id {partition-id}". '
+            "Give it once, or once for each node.",
+        ),
+    ] = None,
 ) -> int:
     """Make a Flower app decentralized: show the changes as a diff, or apply them.
 
@@ -73,7 +88,7 @@ def convert(
     """
     from .convert import convert_app
 
-    return convert_app(app_dir, check, apply)
+    return convert_app(app_dir, check, apply, server, client or ())
 
 
 def topology(options: TopologyOptions) -> None:

@@ -28,6 +28,7 @@ class Conversion:
     changes: dict[Path, tuple[str, str]] = field(default_factory=dict)
     obstacles: dict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
     notes: dict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
+    num_nodes: int | None = None  # if the project expects a certain number
 
     def name(self, path: Path) -> str:
         """Return the name under which the user sees a file."""

@@ -10,6 +10,7 @@ import ast
 import re
 import shlex
 import tomllib
+from collections.abc import Sequence
 from difflib import unified_diff
 from pathlib import Path
 from typing import Any
@@ -22,6 +23,7 @@ from .conversion import Conversion
 from .dependency import VENDORED
 from .modules import Module, find_module, project_files, read_modules
 from .project_code import Code
+from .script_apps import APP, plan_scripts
 from .verdict import is_none, judge, strategy_places, uses
 
 _NO_STRATEGY = (
@@ -31,19 +33,17 @@ _NO_STRATEGY = (
 )
 _NO_CLIENT = "No module of the app calls ClientApp(...). Write ClientApp(mods=[gossip_mod]) there."
 _HIDDEN = "The source does not show the argument {0}. Write {0}=... in this call."
-_SCRIPT = (
-    "This script is not part of an app. Write a ServerApp and a ClientApp, and name them in "
-    "pyproject.toml as `flwr new` does."
-)
 
 
-def convert_app(folder: Path, check: bool, apply: bool) -> int:
+def convert_app(
+    folder: Path, check: bool, apply: bool, server: str | None = None, clients: Sequence[str] = ()
+) -> int:
     """Show or apply the changes that make a project decentralized, and return the exit code.
 
     The code is 1 if something stands in the way. Raises ``PlanError`` if ``folder`` has no project
     or several, or if a file cannot be parsed or written.
     """
-    conversion = plan_conversion(folder)
+    conversion = plan_conversion(folder, server, clients)
     if not check and not conversion.obstacles:
         for path, (old, new) in conversion.changes.items():
             if path.parent.name != VENDORED:
@@ -70,7 +70,7 @@ def convert_app(folder: Path, check: bool, apply: bool) -> int:
         files = shlex.join(existing)
         print(f"In a Git repository, this returns to your last commit: git checkout {files}")
     if _components(conversion.folder / "pyproject.toml") is not None:
-        print(f"To run the app: flwr-gossip simulate {name} --nodes 8")
+        print(f"To run the app: flwr-gossip simulate {name} --nodes {conversion.num_nodes or 8}")
     return 0
 
 
@@ -82,7 +82,9 @@ def _print_diff(name: str, old: str, new: str) -> None:
     print()
 
 
-def plan_conversion(folder: Path) -> Conversion:
+def plan_conversion(
+    folder: Path, server: str | None = None, clients: Sequence[str] = ()
+) -> Conversion:
     """Return the changes for the project at or below ``folder`` without making them."""
     file = folder / "pyproject.toml"
     if _components(file) is None:
@@ -92,10 +94,18 @@ def plan_conversion(folder: Path) -> Conversion:
             names = ", ".join(shlex.quote(str(app.parent)) for app in apps)
             raise PlanError(f"{folder} has {len(apps)} apps; give the folder of one: {names}")
         if not apps:
-            return _plan_loose_apps(folder) or _plan_scripts(folder)
+            loose = None if server or clients else _plan_loose_apps(folder)
+            return loose or plan_scripts(folder, server, clients)
         (file,) = apps
     conversion = Conversion(file.parent)
     components = _components(file) or {}
+    has_scripts = components.get("serverapp") == f"{APP}:server_app"
+    if server or clients:
+        if not has_scripts:
+            raise PlanError(f"--server and --client are for scripts, but {file} has an app.")
+        return plan_scripts(file.parent, server, clients)
+    if has_scripts:
+        return conversion
     roots = (file.parent, file.parent / "src")
     paths = []
     for key in ("serverapp", "clientapp"):
@@ -133,18 +143,6 @@ def _plan_loose_apps(folder: Path) -> Conversion | None:
     _change_apps(read_modules(paths, (folder, folder / "src")), conversion, ".", ".")
     advice = "No pyproject.toml names this app. Run it as before, with flwr-gossip installed."
     conversion.notes[advice] += map(conversion.name, paths)
-    return conversion
-
-
-def _plan_scripts(folder: Path) -> Conversion:
-    conversion = Conversion(folder)
-    files = [path for path in project_files(folder, "*.py") if b"flwr" in path.read_bytes()]
-    for module in map(Module, files):
-        for call in module.calls:
-            if ".start_" in (name := module.full_name(call.func)) and name.startswith("flwr."):
-                conversion.obstacles[_SCRIPT].append(conversion.place(module, call))
-    if not conversion.obstacles:
-        raise PlanError(f"{folder} has no Flower project; give the folder of a Flower app.")
     return conversion
 
 

@@ -69,7 +69,7 @@ class _Client:
     """A node's script. It waits in Flower's function, so that its ``with`` blocks stay open."""
 
     def __init__(self, root: Path, command: str, context: Context) -> None:
-        self.process = Process(root, command, _directory(root, context), self._start)
+        self.process = Process(root, command, partial(_directory, root, context), self._start)
         self._events: SimpleQueue[Any] = SimpleQueue()
         self._ended = Event()
         self.arguments: dict[str, Any] = {}
@@ -153,7 +153,7 @@ def _serve(root: Path, wrap: Callable[[Any], Any], grid: Grid, context: Context)
         return history
 
     command = str(context.run_config.get("server-command", ""))
-    process = Process(root, command, _directory(root, context), start)
+    process = Process(root, command, partial(_directory, root, context), start)
     runs = os.environ.get(RUNS_VARIABLE, "runs")
     runs = runs and str(Path(runs).expanduser().absolute())
     with process.active():
@@ -269,13 +269,14 @@ def _filled(command: str, context: Context) -> str:
     return re.sub(r"(?<!\$)\{([A-Za-z][\w-]*)(\+\d+)?\}", value, command)
 
 
-def _directory(root: Path, context: Context) -> Path:
+def _directory(root: Path, context: Context, script: Path) -> Path:
     """Return the working directory. An installed app has no data files, but its project has."""
     config = {**context.run_config, **context.node_config}
     project = Path(str(config.get("project-dir", root)))
+    inner = config.get("working-dir", ".") or script.parent.relative_to(root)
     if "project-dir" in context.node_config or (is_installed_app(root) and project.is_dir()):
         root = project
-    directory = root / str(config.get("working-dir", "."))
+    directory = root / str(inner)
     if not directory.is_dir():
         raise PlanError(f"{directory} is no directory: check project-dir and working-dir.")
     return directory

@@ -34,11 +34,14 @@ class Process:
     """A script with its own modules, arguments, environment, directory and random generators.
 
     The ``command`` has the form ``NAME=value script.py arguments <<< answers to input()``, with the
-    script's path relative to ``root``. ``start`` is called in place of Flower's ``start_*``
-    functions, with the function's name and its arguments.
+    script's path relative to ``root``. ``directory`` returns the script's working directory.
+    ``start`` is called in place of Flower's ``start_*`` functions, with the function's name and its
+    arguments.
     """
 
-    def __init__(self, root: Path, command: str, directory: Path, start: Callable[..., Any]):
+    def __init__(
+        self, root: Path, command: str, directory: Callable[[Path], Path], start: Callable[..., Any]
+    ):
         self.root = root
         self.command = command
         words, _, answers = command.partition("<<<")
@@ -61,7 +64,7 @@ class Process:
         self._main.__file__ = str(self.script)
         self._main.__package__ = ".".join(self.script.parent.relative_to(top).parts) or None
         self._modules = {"__main__": self._main}
-        self._directory = str(directory)
+        self._directory = str(directory(self.script))
         self._random: dict[str, Any] = {}
         path = dict.fromkeys(map(str, [self.script.parent, top, root, root / "src", *sys.path]))
         self._attributes: dict[tuple[Any, str], Any] = {

@@ -433,7 +433,8 @@ def test_a_project_from_before_apps(tmp_path: Path) -> None:
     )
     done = convert(tmp_path)
     assert done.exit_code == 1
-    assert "In the way: main.py:2, main.py:3\n" in done.output
+    assert "In the way: main.py\n" in done.output
+    assert '--client "SCRIPT ARGUMENTS"' in done.output
 
 
 def test_apps_without_a_pyproject_are_changed_in_place(tmp_path: Path) -> None:

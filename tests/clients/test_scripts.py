@@ -14,11 +14,10 @@ from flwr_gossip.clients import Scripts, gossip_mod
 from flwr_gossip.server_free.errors import GossipError
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import serverless
-from script_projects import PAIR, SIMULATION, write
+from script_projects import PAIR, SIMULATED, SIMULATION, by_hand, write
 
 COMMANDS = {"server-command": "server.py", "client-command": "client.py --site {partition-id+1}"}
 ALONE = {"server-command": "main.py"}
-SIMULATED = [7 / 3 * (1 - 0.5**round) for round in range(4)]
 
 
 def run(folder, config, wrap=serverless, nodes=3, kind=InProcessGrid, **options):
@@ -26,18 +25,6 @@ def run(folder, config, wrap=serverless, nodes=3, kind=InProcessGrid, **options)
     with kind(scripts.client_app([gossip_mod]), nodes, run_config=config, **options) as grid:
         scripts.server_app(wrap)(grid, Context(1, 1, {}, RecordDict(), config))
     return np.loadtxt(folder / "result.txt")
-
-
-def by_hand():
-    sites = np.array([1, 2, 3])
-    targets = np.stack([sites, sites**2], axis=1)
-    generators = [np.random.RandomState(site) for site in sites]
-    weights, velocities, losses = np.zeros(2), np.zeros((3, 2)), []
-    for round in (1, 2, 3):
-        velocities = 0.9 * velocities + targets - weights + [g.normal(size=2) for g in generators]
-        weights = np.average(weights + 0.5 / round * velocities, axis=0, weights=sites)
-        losses.append(np.average(((weights - targets) ** 2).sum(axis=1), weights=sites))
-    return [*weights, *losses]
 
 
 @pytest.mark.parametrize("workers", [1, 3])
