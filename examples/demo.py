@@ -1,8 +1,9 @@
 """``make demo``: compare five strategies on 16 simulated nodes, in a few minutes.
 
 Runs examples/quickstart in Flower's simulation with Teleportation, Gossip, every node alone, and
-Flower's FedAvg with and without a server. All use the same data and the same number of local
-updates, of five SGD steps each. Topologies and algorithms are the defaults of the strategies.
+Flower's FedAvg, and then in one process with ``serverless(FedAvg)``. All use the same data and the
+same number of local updates, of five SGD steps each.
+Topologies and algorithms are the defaults of the strategies.
 
 The learning rates are the best of .2 .4 .6 .8 1.2 on the nodes' own test data, over the seeds
 1 to 5: 0.6 for Teleportation, 0.8 for Gossip and FedAvg. Nodes alone use 0.8 too. Over the seeds
@@ -15,12 +16,14 @@ from __future__ import annotations
 import argparse
 import json
 import signal
+import subprocess
 import sys
 import time
 from pathlib import Path
 
 from harness.demo_report import Progress, console, say, table
-from harness.local_flower import LocalError, Value, run_app, simulation_superlink
+from harness.local_flower import LocalError, Value, program_path, run_app, simulation_superlink
+from harness.local_servers import pairs
 
 APP = Path(__file__).parent / "quickstart"
 NUM_NODES = 16
@@ -63,7 +66,7 @@ def main() -> None:
         "each method, in Flower's simulation, which takes 20 s to start.",
     )
     config: dict[str, Value] = {
-        "strategy": ",".join(METHODS),
+        "strategy": ",".join(name for name in METHODS if name != "serverless"),
         "num-nodes": NUM_NODES,
         "num-active": NUM_ACTIVE,
         "local-updates": LOCAL_UPDATES,
@@ -73,9 +76,21 @@ def main() -> None:
         config["result-file"] = str(file)
         run_app(APP, link, config, timeout_s=LIMIT_S, on_line=Progress(output))
         summaries = json.loads(file.read_text())
+        say(output, "serverless: in one process, which is much faster than Flower's simulation")
+        simulate(config | {"strategy": "serverless"}, link.home)
+        summaries += json.loads(file.read_text())
     title = f"{NUM_NODES} nodes, Dirichlet(0.1), {time.monotonic() - began:.0f} s"
     output.print(table(title, METHODS, summaries))
     say(output, LESSONS)
+
+
+def simulate(config: dict[str, Value], folder: Path) -> None:
+    """Run the app with ``flwr-gossip simulate``, which writes its run folder into ``folder``."""
+    command = [program_path("flwr-gossip"), "simulate", str(APP.resolve()), "--quiet"]
+    command += ["--nodes", str(NUM_NODES), "--run-config", pairs(config)]
+    done = subprocess.run(command, cwd=folder, capture_output=True, text=True)
+    if done.returncode:
+        raise LocalError(done.stderr)
 
 
 if __name__ == "__main__":
