@@ -32,6 +32,10 @@ _NO_STRATEGY = (
     "num_rounds) instead; see docs/server-code.md."
 )
 _NO_CLIENT = "No module of the app calls ClientApp(...). Write ClientApp(mods=[gossip_mod]) there."
+_IN_SRC = (
+    "`flwr run` does not look in src/, and does not install the app itself. Install the app on "
+    "each machine, or move its package next to pyproject.toml. `simulate` needs neither."
+)
 _HIDDEN = "The source does not show the argument {0}. Write {0}=... in this call."
 
 
@@ -116,6 +120,8 @@ def plan_conversion(
                 f"allowed is 'module:attribute' of a module in {file.parent}."
             )
         paths += found
+        if found[0].is_relative_to(roots[1]) and not components[key].startswith("src."):
+            conversion.notes[_IN_SRC].append(components[key])
     modules = read_modules(paths, roots)
     _change_apps(modules, conversion, components["serverapp"], components["clientapp"])
     conversion.write_project(read_text(file))
@@ -161,7 +167,8 @@ def _change_apps(modules: list[Module], conversion: Conversion, server: str, cli
     for call in clients:
         _add_mod(code, call, conversion)
     for module in modules:
-        conversion.write(module.path, module.edited())
+        if (text := module.edited()) != module.text:
+            conversion.write(module.path, text)
 
 
 def _is_hidden(code: Code, call: ast.Call, name: str, conversion: Conversion) -> bool:

@@ -39,7 +39,9 @@ class Module:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self.text = read_text(path).replace("\r\n", "\n")
+        self.text = re.sub("\r\n?", "\n", read_text(path))
+        if "\0" in self.text:
+            raise PlanError(f"{path} has a zero byte, which Python refuses; save it in UTF-8.")
         try:
             self.tree = _parse(self.text)
         except SyntaxError as error:

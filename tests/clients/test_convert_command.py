@@ -357,6 +357,7 @@ def test_a_strategy_is_followed_through_modules(
     done = convert(tmp_path, "--apply")
     assert (done.exit_code, "does not show" in done.output) == (exit_code, False), done.output
     assert ("In the way: src/sums/parts/strategies.py:" in done.output) == bool(exit_code)
+    assert exit_code or "does not look in src/" in done.output
 
 
 def test_several_apps_are_named(tmp_path: Path) -> None:
@@ -366,6 +367,11 @@ def test_several_apps_are_named(tmp_path: Path) -> None:
     done = convert(tmp_path, "--apply")
     assert done.exit_code == 2
     assert f"2 apps; give the folder of one: {tmp_path}/one, {tmp_path}/two\n" in done.stderr
+
+
+def test_line_ends_of_old_macs_are_read(tmp_path: Path) -> None:
+    convert(make_app(tmp_path, SERVER.replace("\n", "\r")), "--apply")
+    assert "serverless(strategy).start(" in (tmp_path / "sums" / "server_app.py").read_text()
 
 
 def test_line_ends_of_windows_are_kept(tmp_path: Path) -> None:
@@ -449,6 +455,7 @@ def test_apps_without_a_pyproject_are_changed_in_place(tmp_path: Path) -> None:
     ("server", "says"),
     [
         ("x = 1\ndef broken(:\n", "server_app.py:2: invalid syntax; correct this first"),
+        ("x = 1\0", "server_app.py has a zero byte"),
         (None, "serverapp in [tool.flwr.app.components] of"),
     ],
 )
