@@ -46,7 +46,7 @@ class Process:
         self.command = command
         words, _, answers = command.partition("<<<")
         argv = shlex.split(words)
-        self._environment = dict(os.environ)
+        self._environment: dict[str, str] = {}
         while argv and (variable := re.fullmatch(r"(\w+)=(.*)", argv[0])):
             self._environment[variable[1]] = variable[2]
             del argv[0]
@@ -66,10 +66,10 @@ class Process:
         self._modules = {"__main__": self._main}
         self._directory = str(directory(self.script))
         self._random: dict[str, Any] = {}
-        path = dict.fromkeys(map(str, [self.script.parent, top, root, root / "src", *sys.path]))
+        self._path = [*dict.fromkeys(map(str, [self.script.parent, top, root, root / "src"]))]
+        self._is_new = True
         self._attributes: dict[tuple[Any, str], Any] = {
             (sys, "argv"): [str(self.script), *argv[1:]],
-            (sys, "path"): list(path),
             (signal, "signal"): partial(_set_handler, signal.signal),
             **{(module, name): partial(start, name) for module, name in start_functions()},
         }
@@ -112,10 +112,18 @@ class Process:
         for name in modules.keys() - self._modules.keys():
             del sys.modules[name]
         self._modules = modules
+        path = list(sys.path)
         environment = dict(os.environ)
-        for name in environment.keys() - self._environment.keys():
-            del os.environ[name]
+        if self._is_new:
+            # Only add: Flower's simulation imports Ray in another thread, which extends both.
+            sys.path[:0] = self._path
+        else:
+            sys.path[:] = self._path
+            for name in environment.keys() - self._environment.keys():
+                del os.environ[name]
         os.environ.update(self._environment.items() - environment.items())
+        self._is_new = False
+        self._path = path
         self._environment = environment
         directory = os.getcwd()
         os.chdir(self._directory)

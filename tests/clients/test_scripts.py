@@ -11,6 +11,7 @@ import pytest
 from flwr.app import Context, RecordDict
 
 from flwr_gossip.clients import Scripts, gossip_mod
+from flwr_gossip.clients.scripts.process import Process
 from flwr_gossip.server_free.errors import GossipError
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import serverless
@@ -114,3 +115,12 @@ def test_the_simulation_on_its_own_gives_the_same(tmp_path):
     env = os.environ | {"FLWR_TELEMETRY_ENABLED": "0", "RAY_USAGE_STATS_ENABLED": "0"}
     subprocess.run([sys.executable, "main.py"], cwd=tmp_path, env=env, check=True, timeout=200)
     np.testing.assert_allclose(np.loadtxt(tmp_path / "result.txt"), SIMULATED, atol=1e-9)
+
+
+def test_a_script_keeps_what_another_thread_adds_to_the_import_path(tmp_path, monkeypatch):
+    script = write(tmp_path, {"main.py": "import late"})
+    process = Process(script, "main.py", lambda _: tmp_path, print)
+    monkeypatch.syspath_prepend(write(tmp_path / "other", {"late.py": "open('seen', 'w').close()"}))
+    with process.active():
+        process.run()
+    assert (tmp_path / "seen").exists()
