@@ -117,10 +117,10 @@ def test_the_simulation_on_its_own_gives_the_same(tmp_path):
     np.testing.assert_allclose(np.loadtxt(tmp_path / "result.txt"), SIMULATED, atol=1e-9)
 
 
-def test_a_script_keeps_what_another_thread_adds_to_the_import_path(tmp_path, monkeypatch):
-    script = write(tmp_path, {"main.py": "import late"})
-    process = Process(script, "main.py", lambda _: tmp_path, print)
-    monkeypatch.syspath_prepend(write(tmp_path / "other", {"late.py": "open('seen', 'w').close()"}))
+def test_a_script_keeps_what_another_thread_sets_before_it_starts(tmp_path, monkeypatch):
+    write(tmp_path, {"main.py": "import os; open(os.environ['LATE'], 'w').close()"})
+    process = Process(tmp_path, "main.py", lambda _: tmp_path, print)
+    monkeypatch.setenv("LATE", "seen")
     with process.active():
         process.run()
     assert (tmp_path / "seen").exists()
