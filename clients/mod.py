@@ -110,6 +110,7 @@ def gossip_mod(msg: Message, ctxt: Context, call_next: ClientAppCallable) -> Mes
 def _identify(values: dict[str, Any], placement: Placement, ctxt: Context) -> JoinReply:
     """Return the identity of this client, or in ``failure`` why it cannot take part."""
     config, address, saves, ends, failure = ctxt.node_config, "", False, 0.0, ""
+    closed = False
     numbers = {field: config.get(field, -1) for field in ("partition-id", "num-partitions")}
     try:
         _check_outermost(placement)
@@ -126,6 +127,7 @@ def _identify(values: dict[str, Any], placement: Placement, ctxt: Context) -> Jo
                 sides = ("its peer", info.version, info.protocol, "its ClientApp", WIRE_VERSION)
                 raise PlanMismatch(f"{mixed_versions(*sides)}, and restart it.")
             address, saves = info.address, bool(info.save_models)
+            closed = info.closed
             ends = _certificate_ends(info.tls_files)
     except GossipError as error:
         log(ERROR, "gossip_mod: %s", error)
@@ -142,6 +144,7 @@ def _identify(values: dict[str, Any], placement: Placement, ctxt: Context) -> Jo
         evaluates=placement.has_function("evaluate"),
         saves=saves,
         certificate_ends=ends,
+        closed=closed,
         failure=failure,
     )
 

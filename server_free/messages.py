@@ -310,7 +310,7 @@ class JoinReply(Payload, frozen=True, kw_only=True):
     If the node-config lacks them, ``partition`` and ``num_partitions`` are -1, and ``name`` and
     ``peer`` are "". ``evaluates`` is True if the ClientApp has an evaluate function, and ``saves``
     if the peer has a folder for final models. ``certificate_ends`` is the Unix time until which the
-    peer's certificate is valid, or 0.
+    peer's certificate is valid, or 0. ``closed`` is True if the peer has no public port.
     """
 
     KIND: ClassVar[str] = "join reply"
@@ -325,6 +325,7 @@ class JoinReply(Payload, frozen=True, kw_only=True):
     evaluates: bool = True
     saves: bool = False
     certificate_ends: Seconds = 0.0
+    closed: bool = False
     failure: str = ""
 
 

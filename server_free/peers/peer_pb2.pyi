@@ -160,7 +160,7 @@ class DescribeRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class DescribeReply(_message.Message):
-    __slots__ = ("address", "version", "protocol", "tls", "certfile", "keyfile", "ca_certfile", "save_models", "failed_writes")
+    __slots__ = ("address", "version", "protocol", "tls", "certfile", "keyfile", "ca_certfile", "save_models", "failed_writes", "closed")
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
@@ -170,6 +170,7 @@ class DescribeReply(_message.Message):
     CA_CERTFILE_FIELD_NUMBER: _ClassVar[int]
     SAVE_MODELS_FIELD_NUMBER: _ClassVar[int]
     FAILED_WRITES_FIELD_NUMBER: _ClassVar[int]
+    CLOSED_FIELD_NUMBER: _ClassVar[int]
     address: str
     version: str
     protocol: int
@@ -179,7 +180,8 @@ class DescribeReply(_message.Message):
     ca_certfile: str
     save_models: str
     failed_writes: int
-    def __init__(self, address: _Optional[str] = ..., version: _Optional[str] = ..., protocol: _Optional[int] = ..., tls: bool = ..., certfile: _Optional[str] = ..., keyfile: _Optional[str] = ..., ca_certfile: _Optional[str] = ..., save_models: _Optional[str] = ..., failed_writes: _Optional[int] = ...) -> None: ...
+    closed: bool
+    def __init__(self, address: _Optional[str] = ..., version: _Optional[str] = ..., protocol: _Optional[int] = ..., tls: bool = ..., certfile: _Optional[str] = ..., keyfile: _Optional[str] = ..., ca_certfile: _Optional[str] = ..., save_models: _Optional[str] = ..., failed_writes: _Optional[int] = ..., closed: bool = ...) -> None: ...
 
 class OpenRequest(_message.Message):
     __slots__ = ("training", "key", "addresses", "segment", "final", "resumed", "relayed", "run_no", "checkpoint", "num_slots")

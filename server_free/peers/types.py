@@ -311,7 +311,8 @@ class PeerInfo:
     """A peer's description of itself for its local client.
 
     ``save_models`` is the folder in which the client saves the final model of a run, or "".
-    ``failed_writes`` counts the files that could not be written to the store.
+    ``failed_writes`` counts the files that could not be written to the store. ``closed`` is True
+    if the peer has no public port: its ``address`` is of use on its own machine only.
     """
 
     address: str
@@ -321,6 +322,7 @@ class PeerInfo:
     tls_files: TlsFiles | None = None
     save_models: str = ""
     failed_writes: int = 0
+    closed: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -270,6 +270,7 @@ def to_description(info: PeerInfo) -> pb.DescribeReply:
         tls=info.tls,
         save_models=info.save_models,
         failed_writes=info.failed_writes,
+        closed=info.closed,
         certfile=files.certfile,
         keyfile=files.keyfile,
         ca_certfile=files.ca_certfile or "",
@@ -289,6 +290,7 @@ def from_description(reply: pb.DescribeReply) -> PeerInfo:
         files,
         reply.save_models,
         reply.failed_writes,
+        closed=reply.closed,
     )
 
 
