@@ -85,7 +85,9 @@ class Loop:
         """
         training, roster = self.training, self.training.roster
         first = training.last + 1
-        replies = training.train(first, messages(first))
+        outgoing = messages(first)
+        with self.arguments.recording.recorder.pending(first):
+            replies = training.train(first, outgoing)
         self._provenance.add_segment(first, replies)
         self.strategy.aggregate_train(first, replies)
         roster.check_alive()

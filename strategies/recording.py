@@ -20,6 +20,7 @@ from ..server_free.errors import one_line
 from ..server_free.flower_internals import from_record
 from ..server_free.logs import log
 from ..server_free.runs.display import Show, run_display
+from ..server_free.runs.pending import PendingSegment, write_pending
 from ..server_free.runs.reader import RunConfig
 from ..server_free.runs.rows import (
     CrossSiteRow,
@@ -47,6 +48,9 @@ MAX_MISSING_ROWS = 10_000
 _EVERY_S = 0.5
 """Minimum interval between two writes, in seconds. Shorter segments are written together."""
 
+_LONG_S = 10.0
+"""A segment that is expected to take this long is announced in the run folder."""
+
 
 @dataclass(slots=True)
 class RunRecorder:
@@ -60,6 +64,8 @@ class RunRecorder:
         They get all rows, except for the last one.
     metrics_at_end : bool
         Write the metrics only when the run ends.
+    folder : Path, optional
+        The run folder.
     began : float
         Start of the run on the monotonic clock, in seconds.
     is_due : bool
@@ -77,6 +83,7 @@ class RunRecorder:
     training: TrainingRun
     sinks: list[Show]
     metrics_at_end: bool = False
+    folder: Path | None = None
     began: float = field(default_factory=time.monotonic)
     is_due: bool = False
     written_s: float = -_EVERY_S
@@ -97,6 +104,20 @@ class RunRecorder:
     def seconds(self) -> float:
         """Return the wall seconds since the start."""
         return round(time.monotonic() - self.began, 3)
+
+    @contextmanager
+    def pending(self, first: int) -> Iterator[None]:
+        """Announce the segment that begins with round ``first`` until the end of the block."""
+        last = self.training.last
+        seconds = self.training.scheduler.expected_s(last - first + 1)
+        folder = self.folder if seconds >= _LONG_S else None
+        if folder:
+            write_pending(folder, PendingSegment(first, last, time.time(), seconds))
+        try:
+            yield
+        finally:
+            if folder:
+                write_pending(folder, None)
 
     def add_rounds(self) -> None:
         """Record the rounds of a segment, before the evaluation."""
@@ -239,6 +260,7 @@ class Recording:
                 stack.callback(folder.release)
                 log(INFO, "The run's folder: %s", folder.path)
                 self.written.append(folder.path)
+                self.recorder.folder = folder.path
                 writer = RunWriter(folder.path, config)
                 sinks.append(writer.write)
             if folder and training.planner.settings.tensorboard:

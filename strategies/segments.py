@@ -9,6 +9,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from statistics import median
 from typing import Any
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -51,6 +52,13 @@ _FASTEST_S = 1e-3
 _TARGET_S = 60.0
 """Duration of later segments. A SuperNode does nothing else until it has replied."""
 
+_NUM_PAUSES = 25
+"""A segment lasts as long as this many pauses between segments, if that is more. They then cost
+4 % of the time, which leaves room for their variation."""
+
+_LONGEST_S = 600.0
+"""Limit for that, since results, checkpoints and a stop wait for the end of a segment."""
+
 _START_S = 120.0
 """Seconds that a client may take to start: it must receive the message and start a process."""
 
@@ -85,7 +93,7 @@ class SegmentScheduler:
         The nodes evaluate after the multiples of this number. None: no evaluation.
     fixed : int, optional
         Rounds per segment: the option ``rounds_per_message``, or 1 if clients run one after
-        another. None: as many as fit into the target duration.
+        another. None: as many as fit into a minute, or into 25 pauses between segments.
     timeout_s : float
         Deadline for the replies. A segment is planned to take at most a quarter of it.
     pauses : bool (default: True)
@@ -105,6 +113,8 @@ class SegmentScheduler:
     resumed: int = 0
     by_round: bool = False
     seconds_per_round: float | None = None
+    _pauses_s: list[float] = field(default_factory=list)
+    _newest: tuple[int, float] = (1, 0.0)  # rounds and wall seconds of the newest segment
 
     def last_round(self, first: int) -> int:
         """Return the last round of the segment that starts with ``first``."""
@@ -115,7 +125,7 @@ class SegmentScheduler:
         elif self.seconds_per_round is None:
             length = _FIRST_ROUNDS
         else:
-            length = max(1, int(self._target_s / self.seconds_per_round))
+            length = max(1, int(self._target_s / self.seconds_per_round), self._paying_length)
         end = min(self.num_rounds, first + length - 1)
         if every := self.evaluate_every:
             next_evaluation = -(-first // every) * every
@@ -140,6 +150,31 @@ class SegmentScheduler:
         if rounds > 0:
             least_s = wall_s * self._target_s / (self.timeout_s / 2)
             self.seconds_per_round = max(max(seconds, least_s) / rounds, _FASTEST_S)
+            self._pauses_s.append(max(0.0, wall_s - seconds))
+            self._newest = rounds, wall_s
+
+    def expected_s(self, rounds: int) -> float:
+        """Return the wall time that a segment is expected to take, 0 before the first one."""
+        before, wall_s = self._newest
+        round_s = max(self.seconds_per_round or 0.0, (wall_s - self._pause_s) / before)
+        return self._pause_s + rounds * round_s
+
+    @property
+    def _pause_s(self) -> float:
+        """The time of a segment that is not spent on rounds: for messages and new processes.
+
+        The median ignores a single wait for a node that has failed. Nodes that do not wait for
+        each other drift apart, which looks like a pause that grows with the segment. So the first
+        segment, which is short and has the most to set up, gives a limit.
+        """
+        return min(median(self._pauses_s[-5:]), 2 * self._pauses_s[0]) if self._pauses_s else 0.0
+
+    @property
+    def _paying_length(self) -> int:
+        """The rounds that make up for a pause, at the pace of the wall time: no node can lie."""
+        rounds, wall_s = self._newest
+        wanted_s = min(_NUM_PAUSES * self._pause_s, _LONGEST_S, self.timeout_s / 4)
+        return int(wanted_s / max(wall_s / rounds, _FASTEST_S))
 
     @property
     def _target_s(self) -> float:

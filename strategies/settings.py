@@ -150,7 +150,8 @@ class Settings:
         Number of nodes to wait for. Default: ``num-partitions`` in the nodes' config if it is set,
         else 2.
     rounds_per_message : int, optional
-        Rounds that one Flower message asks for. Default: as many as take about a minute. With more
+        Rounds that one Flower message asks for. Default: as many as take about a minute, or up to
+        ten if messages are slow. With more
         rounds there are fewer messages, but metrics arrive later. A message should take less than
         half of ``timeout``, since its last models are not waited for much longer.
     fetch_models : int, optional

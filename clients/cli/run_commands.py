@@ -28,7 +28,8 @@ import typer
 from ...server_free.errors import RunError
 from ...server_free.logs import brief, listed
 from ...server_free.models import short
-from ...server_free.runs.display import Show, line_printer, run_display
+from ...server_free.runs.display import Show, clock_text, line_printer, run_display
+from ...server_free.runs.pending import read_pending
 from ...server_free.runs.reader import ALONE, CONFIG, METRICS, STOP, RunConfig, Tail, read_config
 from ...server_free.runs.rows import EndRow
 from ...server_free.runs.saved_models import list_models
@@ -36,6 +37,7 @@ from ...server_free.runs.writer import RUNS_VARIABLE, is_held
 
 POLL_S = 0.5
 
+NOTE_S = 30.0
 SILENCE_S = 300.0
 """The user is told when a run has written nothing for this long."""
 
@@ -177,10 +179,14 @@ def watch_run(
     folder = (_await_run() if run is None else run.expanduser()).absolute()
     config = read_config(folder)
     print(f"{folder}, started {_age(config.started)} ago", flush=True)
-    live = run_display(config, True, sys.stdout) if sys.stdout.isatty() else None
+    live = (
+        run_display(config, True, sys.stdout, lambda: _in_progress(folder))
+        if sys.stdout.isatty()
+        else None
+    )
     try:
         with live or nullcontext(line_printer(config)) as show:
-            end = _follow(folder, show)
+            end = _follow(folder, show, prints_notes=live is None)
     except KeyboardInterrupt:
         print("Stopped watching; the run continues.")
         return 0
@@ -240,10 +246,17 @@ def _written(config: Path) -> float:
     return max(path.stat().st_mtime for path in (config, metrics) if path.exists())
 
 
-def _follow(folder: Path, show: Show) -> EndRow | RunConfig:
+def _in_progress(folder: Path) -> str:
+    """Return the estimated progress within a long segment, or ""."""
+    pending = read_pending(folder)
+    return pending.describe(time.time()) if pending else ""
+
+
+def _follow(folder: Path, show: Show, prints_notes: bool) -> EndRow | RunConfig:
     """Pass new rows to ``show`` until the run ends; return its last row or else its config."""
     tail = Tail(folder / METRICS)
     last_change, has_warned = time.monotonic(), False
+    next_note = 0.0
     while True:
         # Check the lock before reading: once it is free, all rows have been written. The other way
         # round, rows written between the two steps would be missed.
@@ -257,6 +270,11 @@ def _follow(folder: Path, show: Show) -> EndRow | RunConfig:
                 return row
         if held is False:  # None: the file system cannot tell, so keep watching
             return read_config(folder)
+        if note := _in_progress(folder):
+            last_change = time.monotonic()
+            if prints_notes and last_change >= next_note:
+                next_note = last_change + NOTE_S
+                print(note, flush=True)
         if not has_warned and time.monotonic() - last_change > SILENCE_S:
             has_warned = True
             print(f"Nothing new for {SILENCE_S / 60:.0f} minutes; still watching.", flush=True)
@@ -269,9 +287,9 @@ def stop_run(run: Annotated[Path | None, typer.Argument(metavar="[RUN]")] = None
     RUN is the folder that a run prints when it starts. It can be left out if only one run is active
     in ./runs, or in $FLWR_GOSSIP_RUNS if that is set.
 
-    The nodes finish the rounds that they are working on. This takes about a minute, or longer if a
-    single round does. Then the run ends as after its last round: all nodes get the final model, and
-    it is evaluated and saved.
+    The nodes finish the rounds that they are working on. This takes about a minute, or up to ten if
+    Flower's messages are slow; the command says how long. Then the run ends as after its last
+    round: all nodes get the final model, and it is evaluated and saved.
 
     Works with Gossip and Teleportation.
     """
@@ -290,8 +308,13 @@ def stop_run(run: Annotated[Path | None, typer.Argument(metavar="[RUN]")] = None
             f"the run in {folder}, press Ctrl-C where it was started."
         )
     (folder / STOP).touch()
+    when = "the rounds in progress, usually within a minute or two"
+    if pending := read_pending(folder):
+        left_s = pending.seconds_left(time.time())
+        expected = f"in about {clock_text(left_s)}" if left_s > 0 else "which is overdue"
+        when = f"round {pending.last}, {expected}"
     print(
-        f"The run in {folder} ends after the rounds in progress, usually within a minute or two. "
+        f"The run in {folder} ends after {when}. "
         "The final model is then evaluated and saved there.\n"
         f"To wait for it: {shlex.join(['flwr-gossip', 'watch', str(folder)])}"
     )

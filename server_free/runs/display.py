@@ -190,7 +190,10 @@ def clock_text(seconds: float) -> str:
 
 @contextmanager
 def run_display(
-    config: RunConfig, wanted: bool | None = None, file: TextIO | None = None
+    config: RunConfig,
+    wanted: bool | None = None,
+    file: TextIO | None = None,
+    note: Callable[[], str] = str,
 ) -> Iterator[Show]:
     """Show a live display of a run, and yield the function that updates it with new rows.
 
@@ -204,6 +207,8 @@ def run_display(
         Whether to show the display; by default only if ``file`` is a terminal.
     file : TextIO (default: stderr)
         The output.
+    note : callable, optional
+        Returns a further line, or "", whenever the display is drawn.
     """
     terminal = file or sys.stderr
     if not (terminal.isatty() if wanted is None else wanted):
@@ -214,7 +219,9 @@ def run_display(
 
     progress = RunProgress(config)
     console = Console(file=file, stderr=file is None)
-    live = Live(console=console, get_renderable=lambda: _render(progress), refresh_per_second=4)
+    live = Live(
+        console=console, get_renderable=lambda: _render(progress, note()), refresh_per_second=4
+    )
     with live, _logs_above(terminal, sys.stderr):
         yield progress.update
 
@@ -230,7 +237,7 @@ def line_printer(config: RunConfig, file: TextIO | None = None) -> Show:
     return show
 
 
-def _render(progress: RunProgress) -> Group:
+def _render(progress: RunProgress, note: str = "") -> Group:
     from rich.console import Group
     from rich.progress_bar import ProgressBar
     from rich.table import Table
@@ -245,6 +252,8 @@ def _render(progress: RunProgress) -> Group:
     table = Table.grid(padding=(0, 2))
     for label, value in progress.lines():
         table.add_row(Text(f"  {label}", "cyan"), Text(value))
+    if note:
+        table.add_row(Text("  now", "cyan"), Text(note))
     failed = progress.end and progress.end.error
     return Group(head, table, *([Text(f"  failed: {failed}", "red")] if failed else []))
 

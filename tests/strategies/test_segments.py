@@ -83,6 +83,43 @@ def test_a_false_duration_cannot_make_a_segment_exceed_the_timeout() -> None:
     assert scheduler.last_round(3) == 452
 
 
+def walls(pauses_s: list[float], round_s: float, timeout_s: float = 3600.0) -> list[float]:
+    """Return the wall seconds of segments with these pauses."""
+    scheduler, found, first = SegmentScheduler(10**9, None, None, timeout_s), [], 1
+    for pause_s in pauses_s:
+        rounds = scheduler.last_round(first) - first + 1
+        found.append(rounds * round_s + pause_s)
+        scheduler.record_duration(rounds, rounds * round_s, found[-1])
+        first += rounds
+    return found
+
+
+@pytest.mark.parametrize("round_s", [0.02, 1.0, 20.0])
+@pytest.mark.parametrize("pauses_s", [[1.0], [6.0], [10.0], [28.0], [7.0, 4.0, 12.0, 6.0, 9.0]])
+def test_a_long_run_loses_at_most_a_twentieth(pauses_s: list[float], round_s: float) -> None:
+    found = walls(200 * pauses_s, round_s)
+    assert 200 * sum(pauses_s) <= 0.05 * sum(found)
+    assert max(found) <= max(61.0, 30 * max(pauses_s))
+
+
+def test_long_pauses_do_not_lift_the_limits() -> None:
+    assert walls(20 * [100.0], 1.0)[-1] == pytest.approx(600, abs=2)
+    assert walls(20 * [20.0], 1.0, timeout_s=800.0)[-1] == pytest.approx(200, abs=2)
+
+
+def test_one_wait_for_a_failed_node_does_not_lengthen_segments() -> None:
+    assert walls([1.0, 1.0, 1.0, 900.0, 1.0], 1.0)[-1] == 61.0
+
+
+def test_nodes_that_drift_apart_are_no_pause() -> None:
+    scheduler = SegmentScheduler(10**9, None, None, 3600.0)
+    for _ in range(20):
+        rounds = scheduler.last_round(1)
+        scheduler.record_duration(rounds, seconds=rounds, wall_s=1.5 * rounds)
+    assert scheduler.last_round(1) == 60
+    assert scheduler.expected_s(60) == pytest.approx(90.0)
+
+
 @given(
     num_rounds=st.integers(1, 300),
     stops=st.none() | st.integers(1, 350),

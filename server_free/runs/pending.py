@@ -1,0 +1,56 @@
+"""The segment that the nodes of a run are working on, for ``flwr-gossip watch`` and ``stop``.
+
+Nodes report only at the end of a segment, which may take minutes. Meanwhile, a file in the run
+folder says when that is expected.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from ..files import write_whole
+from .display import clock_text
+
+PENDING = "pending.json"
+
+
+class PendingSegment(msgspec.Struct, frozen=True):
+    """Rounds ``first`` to ``last``, which began at a Unix time and take about ``seconds``."""
+
+    first: int
+    last: int
+    began: float
+    seconds: float
+
+    def seconds_left(self, now: float) -> float:
+        """Return the expected time until the nodes report; negative if they are late."""
+        return self.began + self.seconds - now
+
+    def describe(self, now: float) -> str:
+        """Return the estimated progress at the Unix time ``now``, in one line."""
+        left_s = self.seconds_left(now)
+        rounds = f"rounds {self.first} to {self.last} are in progress"
+        if not left_s > 0:
+            return f"{rounds}, and take {clock_text(-left_s)} longer than expected so far"
+        share = (now - self.began) / self.seconds if now > self.began else 0.0
+        round = self.first + int(share * (self.last - self.first + 1))
+        return f"{rounds}: about round {round}, next report in about {clock_text(left_s)}"
+
+
+def write_pending(folder: Path, segment: PendingSegment | None) -> None:
+    """Record the segment in progress, or that there is none; a failure never ends the run."""
+    with suppress(OSError):
+        if segment is None:
+            (folder / PENDING).unlink(missing_ok=True)
+        else:
+            write_whole(folder / PENDING, [msgspec.json.encode(segment)])
+
+
+def read_pending(folder: Path) -> PendingSegment | None:
+    """Return the segment in progress; None if it is short, or if the file is damaged."""
+    with suppress(OSError, msgspec.MsgspecError):
+        return msgspec.json.decode((folder / PENDING).read_bytes(), type=PendingSegment)
+    return None
