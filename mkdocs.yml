@@ -64,6 +64,7 @@ nav:
       - Compression: codecs.md
   - Real machines:
       - Deploy: deploy.md
+      - Run a relay: relay.md
       - Secure a deployment: security.md
       - Add noise for privacy: privacy.md
       - Rehearse a long run: rehearsal.md

@@ -23,6 +23,7 @@ from ...server_free.errors import GossipError
 from .flags import TopologyOptions
 from .new import new_app
 from .peer import run_peer, run_supernode
+from .relay import run_relay
 from .run_commands import make_report, show_models, simulate_app, stop_run, watch_run
 
 MISUSE = 2
@@ -143,6 +144,7 @@ def _print_error(text: str) -> None:
 _add_command("new", new_app)
 _add_command("peer", run_peer)
 _add_command("supernode", run_supernode)
+_add_command("relay", run_relay)
 _add_command("simulate", simulate_app)
 _add_command("convert", convert)
 _add_command("topology", topology)

@@ -153,14 +153,18 @@ def _prepare(options: PeerOptions) -> PeerHost:
     """Return the peer, not started yet, and set up this process for it."""
     host = options.host()
     allow_more_files()
-    # Flower's logger has no handler as long as Flower is not imported.
+    log_to_stderr()
+    return host
+
+
+def log_to_stderr() -> None:
+    """Give Flower's logger a handler, which it lacks as long as Flower is not imported."""
     logger = logging.getLogger(LOGGER)
     if not logger.handlers:
         handler = logging.StreamHandler()
         handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s: %(message)s"))
         logger.addHandler(handler)
         logger.setLevel(logging.INFO)
-    return host
 
 
 @contextmanager

@@ -52,7 +52,7 @@ def max_connections() -> int:
     return MAX_CONNECTIONS if soft < 0 else min(MAX_CONNECTIONS, max(1, soft // 2))
 
 
-def allow_more_files() -> None:
+def allow_more_files(most: int = MAX_FILES) -> None:
     """Let this process open more files, if the system allows it, for more connections.
 
     Many systems give a process 1024 at first. A few hundred idle connections of a stranger would
@@ -61,7 +61,7 @@ def allow_more_files() -> None:
     import resource
 
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = MAX_FILES if hard == resource.RLIM_INFINITY else min(MAX_FILES, hard)
+    wanted = most if hard == resource.RLIM_INFINITY else min(most, hard)
     while soft != resource.RLIM_INFINITY and soft < wanted:
         try:
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))

@@ -1,0 +1,218 @@
+"""TCP connections that can enter and leave TLS, and the forwarding of bytes between two of them.
+
+The streams of asyncio read ahead, so they can neither leave TLS nor hand their socket to the
+kernel. A connection is closed only when no task waits for it: its number may be reused at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import os
+import socket
+import ssl
+import time
+from collections.abc import Callable, Coroutine, Iterable
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from ..addresses import HostPort
+
+T = TypeVar("T")
+BUFFER_BYTES = 1 << 18
+"""The most that is held for one direction of a tunnel. Nothing more is read until it has left."""
+BULK_BYTES = 1 << 13
+GATHER_S = 0.005
+"""After a piece of a bulk transfer that did not fill the buffer, more is given time to arrive.
+Waking up for every few packets would cost more than moving them."""
+IDLE_S = 300.0
+CONNECT_S = 5.0
+CAN_SPLICE = hasattr(os, "splice")
+
+
+class Connection:
+    """A non-blocking socket for the running loop."""
+
+    def __init__(self, sock: socket.socket) -> None:
+        self.sock = sock
+        self._owns_socket = True
+        sock.setblocking(False)
+        with suppress(OSError):  # macOS refuses if the other end has gone already
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
+    @classmethod
+    async def open(cls, address: HostPort) -> Connection:
+        """Connect to the first of the host's addresses that accepts; raises ``OSError``."""
+        loop = asyncio.get_running_loop()
+        try:
+            found = await loop.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
+        except UnicodeError:
+            raise OSError("that is not a valid host name") from None
+        for left, (family, kind, _, _, target) in zip(range(len(found), 0, -1), found, strict=True):
+            connection = None
+            try:
+                connection = cls(socket.socket(family, kind))
+                async with asyncio.timeout(CONNECT_S if left > 1 else None):
+                    await loop.sock_connect(connection.sock, target)
+                return connection
+            except BaseException as error:
+                if connection is not None:
+                    connection.close()
+                if left == 1 or not isinstance(error, OSError):
+                    raise
+        raise OSError("the host has no address")
+
+    def close(self) -> None:
+        """Close the socket."""
+        if self._owns_socket:
+            self.sock.close()
+
+    def hand_over(self) -> Connection:
+        """Return a new owner of the socket; closing this one no longer affects it."""
+        owner = copy.copy(self)
+        self._owns_socket = False
+        return owner
+
+    async def ready(self, to_write: bool = False) -> None:
+        """Wait until the socket can be read or written."""
+        loop = asyncio.get_running_loop()
+        event = asyncio.Event()
+        number = self.sock.fileno()
+        (loop.add_writer if to_write else loop.add_reader)(number, event.set)
+        try:
+            await event.wait()
+        finally:
+            (loop.remove_writer if to_write else loop.remove_reader)(number)
+
+    async def retry(self, call: Callable[..., T], *args: Any, to_write: bool = False) -> T:
+        """Repeat a call that uses the socket until it no longer would block."""
+        while True:
+            try:
+                return call(*args)
+            except BlockingIOError:
+                wants_to_write = to_write
+            except (ssl.SSLWantReadError, ssl.SSLWantWriteError) as error:
+                wants_to_write = isinstance(error, ssl.SSLWantWriteError)
+            await self.ready(wants_to_write)
+
+    async def send(self, data: bytes) -> None:
+        """Send all of ``data``."""
+        rest = memoryview(data)
+        while rest:
+            rest = rest[await self.retry(self.sock.send, rest, to_write=True) :]
+
+    async def receive(self, most: int) -> bytes:
+        """Return up to ``most`` bytes, or none at the end."""
+        return await self.retry(self.sock.recv, most)
+
+    async def receive_exactly(self, size: int) -> bytes:
+        """Return ``size`` bytes; raises ``ConnectionError`` at the end."""
+        data = b""
+        while len(data) < size:
+            if not (more := await self.receive(size - len(data))):
+                raise ConnectionError("the connection was closed")
+            data += more
+        return data
+
+    async def start_tls(self, context: ssl.SSLContext, host: str | None = None) -> bytes | None:
+        """Shake hands, as a client of ``host`` or as a server; return the other's certificate."""
+        self.sock = tls = context.wrap_socket(
+            self.sock, server_side=host is None, server_hostname=host, do_handshake_on_connect=False
+        )
+        await self.retry(tls.do_handshake)
+        return tls.getpeercert(binary_form=True)
+
+    async def stop_tls(self) -> None:
+        """Exchange TLS's closing alerts. OpenSSL reads nothing beyond them."""
+        if isinstance(self.sock, ssl.SSLSocket):
+            await self.retry(self.sock.unwrap)
+            self.sock = socket.socket(fileno=self.sock.detach())  # frees the state of TLS
+            self.sock.setblocking(False)
+
+
+async def cancel(tasks: Iterable[asyncio.Task[Any]]) -> None:
+    """Cancel tasks and wait for their end."""
+    tasks = list(tasks)
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def race(*work: Coroutine[Any, Any, Any]) -> None:
+    """Run coroutines until one returns or raises, and cancel the others."""
+    tasks = [asyncio.create_task(one) for one in work]
+    try:
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        done.pop().result()
+    finally:
+        await cancel(tasks)
+
+
+async def serve(
+    listener: socket.socket, handle: Callable[[Connection, str], Coroutine[Any, Any, None]]
+) -> None:
+    """Run ``handle(connection, host)`` for each connection to ``listener``, until cancelled."""
+    waiting = Connection(listener)
+    tasks: dict[asyncio.Task[None], Connection] = {}
+    try:
+        while True:
+            await waiting.ready()
+            try:
+                sock, (host, *_) = listener.accept()
+            except OSError:  # out of files, or the caller has gone
+                await asyncio.sleep(0.05)
+                continue
+            connection = Connection(sock)
+            task = asyncio.create_task(handle(connection, host))
+            tasks[task] = connection
+            task.add_done_callback(lambda done: tasks.pop(done).close())
+    finally:
+        await cancel(tasks)
+
+
+async def forward(one: Connection, other: Connection, idle_s: float = IDLE_S) -> None:
+    """Move bytes both ways until both have ended, or none has moved for ``idle_s`` seconds."""
+    move = _splice if CAN_SPLICE else _copy
+    moved_at = time.monotonic()
+    both_ended = asyncio.Barrier(2)
+
+    async def pump(source: Connection, sink: Connection) -> None:
+        nonlocal moved_at
+        while True:
+            await source.ready()
+            if not (size := await move(source, sink)):
+                break
+            moved_at = time.monotonic()
+            if BULK_BYTES <= size < BUFFER_BYTES // 2:
+                await asyncio.sleep(GATHER_S)
+        sink.sock.shutdown(socket.SHUT_WR)
+        await both_ended.wait()
+
+    async def watch() -> None:
+        while (left_s := moved_at + idle_s - time.monotonic()) > 0:
+            await asyncio.sleep(left_s)
+
+    await race(pump(one, other), pump(other, one), watch())
+
+
+async def _copy(source: Connection, sink: Connection) -> int:
+    data = await source.receive(BUFFER_BYTES)
+    await sink.send(data)
+    return len(data)
+
+
+async def _splice(source: Connection, sink: Connection) -> int:
+    """Move what has arrived, inside the kernel. An idle tunnel thus holds no pipe."""
+    import fcntl  # not at the top: Windows lacks it
+
+    out, into = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+    try:
+        with suppress(OSError):  # beyond a user's quota, pipes stay small
+            fcntl.fcntl(into, fcntl.F_SETPIPE_SZ, BUFFER_BYTES)
+        left = size = await source.retry(os.splice, source.sock.fileno(), into, BUFFER_BYTES)
+        while left:
+            left -= await sink.retry(os.splice, out, sink.sock.fileno(), left, to_write=True)
+        return size
+    finally:
+        os.close(out)
+        os.close(into)

@@ -1,0 +1,111 @@
+"""HTTP CONNECT in both roles: through a site's proxy, and as the gateway for its own client."""
+
+from __future__ import annotations
+
+import base64
+import ipaddress
+import urllib.request
+from contextlib import suppress
+from dataclasses import dataclass, field
+from http import HTTPStatus
+from urllib.parse import unquote_to_bytes, urlsplit
+
+import h11
+
+from ...errors import WireError
+from ..addresses import HostPort
+from .connection import Connection
+from .protocol import TunnelError
+
+MAX_HEAD_BYTES = 16 << 10
+_AUTHORIZATION = b"proxy-authorization"
+
+
+@dataclass(frozen=True, slots=True)
+class Proxy:
+    """An HTTP proxy; ``login`` is ``user:password``, or empty."""
+
+    address: HostPort
+    login: bytes = field(repr=False)
+
+    async def connect(self, connection: Connection, target: HostPort) -> None:
+        """Have the proxy at the other end of ``connection`` pass it on to ``target``."""
+        http = h11.Connection(h11.CLIENT, MAX_HEAD_BYTES)
+        headers = [(b"Host", str(target).encode())]
+        if self.login:
+            headers.append((b"Proxy-Authorization", b"Basic " + base64.b64encode(self.login)))
+        request = h11.Request(method="CONNECT", target=str(target), headers=headers)
+        await connection.send(http.send(request) or b"")
+        response = await _next_event(http, connection)
+        if not isinstance(response, h11.Response):
+            raise WireError("the proxy's answer is not HTTP")
+        # Only the number is shown: a proxy's own words could repeat the password.
+        if response.status_code in (401, 407):
+            raise TunnelError(
+                f"the proxy wants another user or password (status {response.status_code}). Set "
+                "https_proxy=http://USER:PASSWORD@HOST:PORT"
+            )
+        if response.status_code >= 300:
+            raise TunnelError(
+                f"the proxy cannot or may not connect to it (status {response.status_code}). Many "
+                "proxies allow only port 443"
+            )
+
+
+def find_proxy(target: HostPort) -> Proxy | None:
+    """Return the proxy that ``https_proxy`` and ``no_proxy`` choose for ``target``, if any."""
+    settings = urllib.request.getproxies_environment()
+    url = settings.get("https")
+    if not url or _is_exempt(target, settings.get("no", "")):
+        return None
+    with suppress(ValueError):  # its message could show a part of the password
+        parts = urlsplit(url if "://" in url else f"http://{url}")
+        # With an unescaped "/" in the password, its first part would be taken for the port.
+        if parts.scheme == "http" and parts.hostname and url.count("@") == parts.netloc.count("@"):
+            login = unquote_to_bytes(parts.netloc.rpartition("@")[0])
+            return Proxy(HostPort(parts.hostname, parts.port or 80), login)
+    raise TunnelError(
+        "https_proxy must be http://HOST:PORT or http://USER:PASSWORD@HOST:PORT, with special "
+        "characters percent-encoded"
+    )
+
+
+def _is_exempt(target: HostPort, no_proxy: str) -> bool:
+    """Match names with their subdomains, and also networks as gRPC does, which urllib does not."""
+    host = target.host.lower()
+    for entry in no_proxy.lower().replace(",", " ").split():
+        if entry in ("*", str(target).lower()) or f".{host}".endswith(f".{entry.lstrip('*.')}"):
+            return True
+        with suppress(ValueError):
+            if ipaddress.ip_address(host) in ipaddress.ip_network(entry.strip("[]"), strict=False):
+                return True
+    return False
+
+
+class ConnectRequest:
+    """The gateway's side of one CONNECT."""
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self._http = h11.Connection(h11.SERVER, MAX_HEAD_BYTES)
+
+    async def read(self) -> tuple[bytes, bytes]:
+        """Return the target and the value of the header Proxy-Authorization."""
+        request = await _next_event(self._http, self._connection)
+        if not isinstance(request, h11.Request) or request.method != b"CONNECT":
+            raise WireError("the request is no HTTP CONNECT")
+        return request.target, dict(request.headers).get(_AUTHORIZATION, b"")
+
+    async def reply(self, status: HTTPStatus) -> None:
+        """Send the response."""
+        response = h11.Response(status_code=status, reason=status.phrase, headers=[])
+        await self._connection.send(self._http.send(response) or b"")
+
+
+async def _next_event(http: h11.Connection, connection: Connection) -> object:
+    """Return the head of a request or response, or None if it is malformed."""
+    with suppress(h11.RemoteProtocolError):
+        while (event := http.next_event()) is h11.NEED_DATA:
+            http.receive_data(await connection.receive(MAX_HEAD_BYTES))
+        return event
+    return None

@@ -1,0 +1,268 @@
+"""The relay: it joins connections that two nodes of a run have opened, and never opens one."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import socket
+import ssl
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, closing, contextmanager, suppress
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from pathlib import Path
+
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from ...errors import WireError
+from ...files import FolderLock, private_folder, write_whole
+from ...logs import RateLimitedLog, brief
+from ..addresses import HostPort
+from .connection import IDLE_S, Connection, cancel, forward, race, serve
+from .protocol import (
+    FAULTS,
+    PING_S,
+    SILENCE_S,
+    Accepted,
+    Answer,
+    Call,
+    Hold,
+    Ping,
+    Read,
+    Refused,
+    TunnelError,
+    receive,
+    send,
+)
+from .tickets import TOKEN_FILE, Ticket, Token
+
+KEY_FILE = "key.pem"
+Member = tuple[str, int]
+"""A run and one of its nodes."""
+
+
+@dataclass(frozen=True, slots=True)
+class Limits:
+    """The limits of a relay; docs/relay.md explains them.
+
+    A run may have half of ``connections``, and a node a sixteenth. ``strangers`` are connections
+    that have not shown a ticket yet.
+    """
+
+    connections: int = 16_384
+    strangers: int = 1024
+    strangers_per_address: int = 128
+    handshake_s: float = 15.0
+    register_s: float = 2.0
+    answer_s: float = 15.0
+    idle_s: float = IDLE_S
+
+
+@dataclass(slots=True)
+class _Holder:
+    expires: int
+    calls: asyncio.Queue[bytes] = field(default_factory=asyncio.Queue)
+    replaced: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+class RelayServer:
+    """A relay whose key and token are in ``folder``; its first start creates them."""
+
+    def __init__(self, folder: Path, limits: Limits | None = None) -> None:
+        # Relays that start at the same time must end up with the same key.
+        lock = FolderLock(private_folder(folder, "--folder"), wait_s=10.0)
+        try:
+            if not ((folder / TOKEN_FILE).exists() and (folder / KEY_FILE).exists()):
+                _create_identity(folder)
+        finally:
+            lock.release()
+        self.token = Token.read(folder)
+        self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        self._tls.minimum_version = ssl.TLSVersion.TLSv1_3
+        self._tls.num_tickets = 0
+        self._tls.load_cert_chain(folder / KEY_FILE)
+        self._limits = limits or Limits()
+        self._strangers: dict[asyncio.Timeout, str] = {}  # deadline -> host, the oldest first
+        self._used: Counter[tuple[str | int, ...]] = Counter()  # by (), (run,) and (run, node)
+        self._holders: dict[Member, _Holder] = {}
+        self._registered = asyncio.Condition()
+        self._calls: dict[tuple[Member, bytes], asyncio.Future[Connection]] = {}
+        self._log = RateLimitedLog()
+
+    @asynccontextmanager
+    async def listen(self, address: HostPort) -> AsyncIterator[HostPort]:
+        """Serve while the context lasts; it yields the address with the actual port."""
+        family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
+        with socket.create_server(
+            (address.host, address.port),
+            family=family,
+            backlog=self._limits.strangers,
+            dualstack_ipv6=address.host == "::",
+        ) as listener:
+            serving = asyncio.create_task(serve(listener, self._handle))
+            try:
+                yield HostPort(address.host, listener.getsockname()[1])
+            finally:
+                await cancel([serving])
+
+    async def _handle(self, connection: Connection, host: str) -> None:
+        with suppress(*FAULTS):
+            try:
+                hello = await self._greet(connection, host)
+                if isinstance(hello, Hold):
+                    await self._hold(connection, hello.ticket)
+                elif isinstance(hello, Read):
+                    await self._read(connection, hello)
+                else:
+                    self._answer(connection, hello)
+            except TunnelError as refusal:
+                async with asyncio.timeout(0):  # nobody gets to hold a connection by not reading
+                    await send(connection, Refused(str(refusal)))
+
+    async def _greet(self, connection: Connection, host: str) -> Hold | Read | Answer:
+        """Return the first message of a connection, if its ticket is valid."""
+        if list(self._strangers.values()).count(host) >= self._limits.strangers_per_address:
+            self._log.warning(f"{host} has too many connections that have shown no ticket.")
+            raise ConnectionRefusedError
+        if len(self._strangers) >= self._limits.strangers:
+            # Members show their tickets at once, so silent connections cannot keep them out.
+            oldest = next(iter(self._strangers))
+            del self._strangers[oldest]
+            if not oldest.expired():
+                oldest.reschedule(0)
+        async with asyncio.timeout(self._limits.handshake_s) as deadline:
+            self._strangers[deadline] = host
+            try:
+                await connection.start_tls(self._tls)
+                hello: Hold | Read | Answer = await receive(connection, Hold, Read, Answer)
+            except WireError as error:
+                raise TunnelError(str(error)) from None
+            finally:
+                self._strangers.pop(deadline, None)
+        if not self.token.has_issued(hello.ticket):
+            self._log.warning(f"{host} has shown a ticket that was not made with this token.")
+            raise TunnelError("the ticket is not of this relay; give the ServerApp its token")
+        if hello.ticket.expires < time.time():
+            raise TunnelError("the ticket has expired; check the clocks of relay and ServerApp")
+        return hello
+
+    @contextmanager
+    def _reserve(self, ticket: Ticket, count: int) -> Iterator[None]:
+        """Count connections against the limits of the relay, the run and the node."""
+        total = self._limits.connections
+        shares = {
+            (): (total, "in all"),
+            (ticket.run,): (total // 2, "for a run"),
+            (ticket.run, ticket.node): (total // 16, "for a node"),
+        }
+        for key, (most, words) in shares.items():
+            if self._used[key] + count > most:
+                reason = f"the limit of {most} connections {words} is reached; add a relay"
+                self._log.warning(f"Refused node {ticket.node} of {brief(ticket.run)}: {reason}.")
+                raise TunnelError(reason)
+        self._used.update(dict.fromkeys(shares, count))
+        try:
+            yield
+        finally:
+            for key in shares:
+                self._used[key] -= count
+                if not self._used[key]:
+                    del self._used[key]
+
+    async def _hold(self, connection: Connection, ticket: Ticket) -> None:
+        """Pass calls to a node until it leaves, falls silent or registers anew."""
+        member = (ticket.run, ticket.node)
+        holder = _Holder(ticket.expires)
+
+        async def speak() -> None:
+            await send(connection, Accepted())
+            while True:
+                message: Call | Ping = Ping()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(PING_S):
+                        message = Call(await holder.calls.get())
+                async with asyncio.timeout(SILENCE_S):
+                    await send(connection, message)
+
+        async def hear() -> None:
+            while True:
+                async with asyncio.timeout(SILENCE_S):
+                    await receive(connection, Ping)
+                await asyncio.sleep(0)  # a flood must not starve the other connections
+
+        with self._reserve(ticket, 1):
+            if former := self._holders.get(member):
+                # A site whose place another has taken still has an older ticket for it.
+                if former.expires > ticket.expires:
+                    raise TunnelError(f"node {ticket.node} is registered with a newer ticket")
+                former.replaced.set()
+            self._holders[member] = holder
+            try:
+                async with self._registered:
+                    self._registered.notify_all()
+                await race(speak(), hear(), holder.replaced.wait())
+            finally:
+                if self._holders.get(member) is holder:
+                    del self._holders[member]
+
+    async def _read(self, reader: Connection, hello: Read) -> None:
+        # Both ends count for the reader, or it could use up another node's share.
+        with self._reserve(hello.ticket, 2):
+            holder = await self._call((hello.ticket.run, hello.holder))
+            with closing(holder):
+                async with asyncio.timeout(self._limits.handshake_s):
+                    for end in (holder, reader):
+                        await send(end, Accepted())
+                    for end in (holder, reader):
+                        await end.stop_tls()
+                await forward(reader, holder, self._limits.idle_s)
+
+    async def _call(self, member: Member) -> Connection:
+        """Ask a node to open a connection, and return it."""
+        try:
+            async with asyncio.timeout(self._limits.register_s), self._registered:
+                holder = await self._registered.wait_for(lambda: self._holders.get(member))
+        except TimeoutError:
+            holder = None
+        if holder is None:
+            raise TunnelError(f"node {member[1]} is not connected to it")
+        call = secrets.token_bytes(16)
+        answer: asyncio.Future[Connection] = asyncio.Future()
+        self._calls[member, call] = answer
+        holder.calls.put_nowait(call)
+        try:
+            await asyncio.wait([answer], timeout=self._limits.answer_s)
+        finally:
+            self._calls.pop((member, call), None)
+        if not answer.done():
+            raise TunnelError(f"node {member[1]} is connected to it, but does not answer")
+        return answer.result()
+
+    def _answer(self, connection: Connection, hello: Answer) -> None:
+        answer = self._calls.pop(((hello.ticket.run, hello.ticket.node), hello.call), None)
+        if answer is None:
+            raise TunnelError("nobody waits for this answer")
+        answer.set_result(connection.hand_over())
+
+
+def _create_identity(folder: Path) -> None:
+    """Write a new key with its certificate, and then the token, which marks them complete."""
+    key = ec.generate_private_key(ec.SECP256R1())
+    name = x509.Name.from_rfc4514_string("CN=flwr-gossip relay")
+    # Sites compare the certificate with its pin, so neither its name nor its dates matter.
+    dates = datetime(2020, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, tzinfo=UTC)
+    builder = x509.CertificateBuilder(
+        name, name, key.public_key(), x509.random_serial_number(), *dates
+    )
+    certificate = builder.sign(key, hashes.SHA256())
+    pem = serialization.Encoding.PEM
+    private = key.private_bytes(
+        pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    )
+    write_whole(folder / KEY_FILE, [private, certificate.public_bytes(pem)], durable=True)
+    token = Token(certificate.fingerprint(hashes.SHA256()), secrets.token_bytes(32))
+    write_whole(folder / TOKEN_FILE, [f"{token.text}\n".encode()], durable=True)
