@@ -13,7 +13,6 @@ from __future__ import annotations
 import os
 import socket
 import sys
-from contextlib import suppress
 from functools import cache
 from logging import ERROR, INFO
 from typing import Any
@@ -36,7 +35,7 @@ from ..server_free.messages import (
     read_request,
 )
 from ..server_free.peers.client.connect import describe as describe_peer
-from ..server_free.peers.types import WIRE_VERSION, TlsFiles
+from ..server_free.peers.types import WIRE_VERSION
 from ..server_free.unsupported import why_unsupported
 from ..server_free.versions import mixed_versions
 from .adapters import adapter_for
@@ -111,6 +110,7 @@ def _identify(values: dict[str, Any], placement: Placement, ctxt: Context) -> Jo
     """Return the identity of this client, or in ``failure`` why it cannot take part."""
     config, address, saves, ends, failure = ctxt.node_config, "", False, 0.0, ""
     closed = False
+    certificate, tls = "", False
     numbers = {field: config.get(field, -1) for field in ("partition-id", "num-partitions")}
     try:
         _check_outermost(placement)
@@ -128,7 +128,8 @@ def _identify(values: dict[str, Any], placement: Placement, ctxt: Context) -> Jo
                 raise PlanMismatch(f"{mixed_versions(*sides)}, and restart it.")
             address, saves = info.address, bool(info.save_models)
             closed = info.closed
-            ends = _certificate_ends(info.tls_files)
+            ends = min(info.certificate_ends, MAX_SECONDS)  # some "end" in the year 9999
+            certificate, tls = info.certificate, info.tls
     except GossipError as error:
         log(ERROR, "gossip_mod: %s", error)
         failure = str(error)
@@ -144,20 +145,11 @@ def _identify(values: dict[str, Any], placement: Placement, ctxt: Context) -> Jo
         evaluates=placement.has_function("evaluate"),
         saves=saves,
         certificate_ends=ends,
+        certificate=certificate,
+        tls=tls,
         closed=closed,
         failure=failure,
     )
-
-
-def _certificate_ends(files: TlsFiles | None) -> float:
-    """Return the Unix time until which the peer's certificate is valid, 0 without one."""
-    if files is None:
-        return 0.0
-    from ..server_free.peers.tls import valid_until  # it needs gRPC, which a simulation does not
-
-    with suppress(ValueError):  # unreadable files are reported when this client uses them
-        return min(valid_until(files).timestamp(), MAX_SECONDS)  # some "end" in the year 9999
-    return 0.0
 
 
 def _in_ray_worker() -> bool:

@@ -101,6 +101,7 @@ def open_session(
         run_no=run.run_no,
         checkpoint=request.checkpoint,
         num_slots=plan.num_slots,
+        members=run.members,
         **_largest(run),
     )
     # Other nodes wait silence_s for a peer that restarts, so its own client waits as long.

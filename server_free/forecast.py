@@ -249,7 +249,7 @@ class Forecast:
             ends = datetime.fromtimestamp(site.certificate_ends, UTC)
             lines.append(
                 f"The certificate of node {node} ({site.name}) expires on {ends:%Y-%m-%d at %H:%M} "
-                "UTC, before the end of the run. Renew it, then restart the peer."
+                "UTC, before the end of the run. Renew it; the peer needs no restart."
             )
         if self.slowest_site:
             node, times = self.slowest_site

@@ -24,6 +24,7 @@ from .compat.members import OldStaleModel
 from .errors import PlanError, PlanMismatch
 from .files import to_json
 from .logs import brief
+from .membership import Membership
 from .models import Signature, signature_bytes
 from .plans import Plan, PlanContent
 from .reachability import Probed, Relayed
@@ -151,7 +152,7 @@ class RunSetup(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
     Attributes
     ----------
-    training, key, addresses, resumed, run_no
+    training, key, addresses, resumed, run_no, members
         As in :class:`.RunContext`.
     local : str
         Address of an embedded peer host, or "" if the client has a peer of its own
@@ -190,6 +191,7 @@ class RunSetup(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     wants_train_records: bool = False
     wants_evaluate_records: bool = False
     as_sent: bool = False
+    members: Membership = Membership()
 
     @cached_property
     def plan(self) -> Plan:
@@ -311,6 +313,7 @@ class JoinReply(Payload, frozen=True, kw_only=True):
     ``peer`` are "". ``evaluates`` is True if the ClientApp has an evaluate function, and ``saves``
     if the peer has a folder for final models. ``certificate_ends`` is the Unix time until which the
     peer's certificate is valid, or 0. ``closed`` is True if the peer has no public port.
+    ``certificate`` is the peer's self-made one, or "", and ``tls`` is False for plain text.
     """
 
     KIND: ClassVar[str] = "join reply"
@@ -325,6 +328,8 @@ class JoinReply(Payload, frozen=True, kw_only=True):
     evaluates: bool = True
     saves: bool = False
     certificate_ends: Seconds = 0.0
+    certificate: str = ""
+    tls: bool = False
     closed: bool = False
     failure: str = ""
 

@@ -19,6 +19,7 @@ from ..server_free.flower_internals import ErrorCode, is_simulation
 from ..server_free.logs import WaitLog, brief, log
 from ..server_free.messages import RECORD, JoinReply, JoinRequest, read
 from ..server_free.peers.addresses import parse_host_port
+from ..server_free.peers.own_keys import name_of
 from .client_errors import NO_MOD, at_first_contact
 from .replies import PendingMessages
 
@@ -87,6 +88,13 @@ def read_join_reply(reply: Message) -> Member | None:
             parse_host_port(member.join_reply.peer, f"the peer address of {node}")
         except ValueError as error:
             raise RosterError(f"{error}.") from None
+    if member.join_reply.certificate:  # other nodes will trust it
+        try:
+            name_of(member.join_reply.certificate)
+        except ValueError as error:
+            raise RosterError(
+                f"the certificate of {_site(node, answer)} is not valid: {error}."
+            ) from None
     if member.join_reply.failure:
         known = "" if member.identity == _NAMELESS else f" ({member.identity})"
         raise RosterError(f"{node}{known} cannot take part: {member.join_reply.failure}")

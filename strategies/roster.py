@@ -69,6 +69,8 @@ class Roster:
     ----------
     live : set of int
         The nodes that take part in the next segment.
+    removed : set of int
+        The nodes that the peers serve no more.
     evaluating : set of int
         The nodes whose apps have an evaluate function, as far as is known.
     reached : dict of int to set of int
@@ -86,6 +88,7 @@ class Roster:
     mode: str = "report"
     failures: dict[int, list[str]] = field(default_factory=dict)
     live: set[int] = field(init=False)
+    removed: set[int] = field(default_factory=set)
     evaluating: set[int] = field(init=False)
     reached: dict[int, set[int]] = field(default_factory=dict)
     unreachable: dict[tuple[int, int], Unreachable] = field(default_factory=dict)
@@ -189,6 +192,11 @@ class Roster:
                 log(WARNING, "Ignored %s, which is not in the roster of this run.", member.identity)
             elif self.members[node].join_reply.peer and not member.join_reply.peer:
                 log(WARNING, "node %d is back without a gossip-peer in its node-config.", node)
+            elif self.live and bool(member.join_reply.certificate) != bool(
+                self.members[min(self.live)].join_reply.certificate
+            ):
+                text = "node %d is back, but peers with and without self-made keys cannot talk."
+                log(WARNING, f"{text} Start its peer like the others.", node)
             elif node not in self.live:
                 del self._nodes[self.members[node].node_id]
                 self.members[node], self._nodes[member.node_id] = member, node

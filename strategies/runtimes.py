@@ -23,6 +23,7 @@ from ..server_free.models import Model, num_bytes
 from ..server_free.options import Place
 from ..server_free.plans import Plan
 from ..server_free.platforms import check_peers_can_run, machine_bytes
+from .membership import check_keys
 from .roster import Roster
 
 if TYPE_CHECKING:
@@ -99,6 +100,7 @@ def open_runtime(
                 "cluster, run the same app with: flwr-gossip simulate APP --nodes N --ray"
             )
     if deployed:
+        check_keys({node: roster.members[node] for node in sorted(roster.live)})
         yield Runtime("deployment", sequential=False)
         return
     # The shared peer holds all models, so its limit is the machine's memory.

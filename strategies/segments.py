@@ -36,6 +36,7 @@ from ..server_free.schedules import sample
 from ..server_free.weighting import EXAMPLES
 from .codec_choice import CodecChoice
 from .initial import InitialModel
+from .membership import member_list
 from .roster import Roster
 from .runtimes import Runtime
 from .settings import Settings
@@ -224,6 +225,7 @@ class SegmentPlanner:
     signature: Signature = ()
     model_bytes: int = 0
     num_segments: int = 0
+    num_setups: int = 0
 
     def __post_init__(self) -> None:
         self.signature = signature(from_record(self.initial.shared))
@@ -353,12 +355,14 @@ class SegmentPlanner:
             start_s=max(start_s, settings.peer_timeout),
             ceiling_s=self.timeout_s / 4,
         )
+        self.num_setups += 1
         return RunSetup(
             training=self.training,
             key=self.key,
             plan_content=PlanContent.of(plan),
             options=options,
             addresses=tuple(peers),
+            members=member_list(self.roster.members, self.roster.removed, self.num_setups),
             local=host.local_address if host else "",
             resumed=self.resumed,
             run_no=self.run_no,

@@ -47,7 +47,12 @@ class PeerOptions:
         bool, typer.Option("--insecure", help="Send models unencrypted. For trusted networks only.")
     ] = False
     ssl_certfile: Annotated[
-        str | None, typer.Option(metavar="PEM", help="Certificate chain of this peer.")
+        str | None,
+        typer.Option(
+            metavar="PEM",
+            help="Certificate chain of this peer. Without it and --insecure, the peer makes its "
+            "own key.",
+        ),
     ] = None
     ssl_keyfile: Annotated[
         str | None, typer.Option(metavar="PEM", help="Private key of this peer, unencrypted.")
@@ -90,15 +95,17 @@ class PeerOptions:
 
     def host(self) -> PeerHost:
         """Return the peer, not started yet; raise ``ValueError`` naming an invalid option."""
+        tls = self._tls()
         return PeerHost(
             listen=self.listen,
             advertise=self.advertise,
             local=self.local,
-            tls=self._tls(),
+            tls=tls,
             max_bytes=parse_size(self.max_memory, "--max-memory"),
             store=None if self.store is None else Store(self.store),
             metrics=self.metrics,
             save_models=self.save_models,
+            own_key=tls is None and not self.insecure,
         )
 
     def _tls(self) -> TlsFiles | None:
@@ -109,9 +116,12 @@ class PeerOptions:
                     "--insecure and certificates (--ssl-...) exclude each other; give one of them"
                 )
             return None
+        if files == (None, None, None):
+            return None
         if self.ssl_certfile is None or self.ssl_keyfile is None:
             raise ValueError(
-                "give --ssl-certfile and --ssl-keyfile, or --insecure to send models unencrypted"
+                "give --ssl-certfile and --ssl-keyfile, or no --ssl-... option: then the peer "
+                "makes its own key"
             )
         return TlsFiles(self.ssl_certfile, self.ssl_keyfile, self.ssl_ca_certfile)
 

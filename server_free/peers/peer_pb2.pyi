@@ -49,7 +49,7 @@ class Header(_message.Message):
     def __init__(self, nbytes: _Optional[int] = ..., tensors: _Optional[_Iterable[_Union[Tensor, _Mapping]]] = ..., chunk_bytes: _Optional[int] = ..., crc32: _Optional[_Iterable[int]] = ..., metadata: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class FetchRequest(_message.Message):
-    __slots__ = ("protocol", "training", "id", "requester", "segment", "silence_s", "run", "nonce", "token", "challenge", "via", "oldest")
+    __slots__ = ("protocol", "training", "id", "requester", "segment", "silence_s", "run", "nonce", "token", "challenge", "via", "oldest", "members_version")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     TRAINING_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
@@ -62,6 +62,7 @@ class FetchRequest(_message.Message):
     CHALLENGE_FIELD_NUMBER: _ClassVar[int]
     VIA_FIELD_NUMBER: _ClassVar[int]
     OLDEST_FIELD_NUMBER: _ClassVar[int]
+    MEMBERS_VERSION_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     training: str
     id: ModelId
@@ -74,10 +75,11 @@ class FetchRequest(_message.Message):
     challenge: bytes
     via: int
     oldest: int
-    def __init__(self, protocol: _Optional[int] = ..., training: _Optional[str] = ..., id: _Optional[_Union[ModelId, _Mapping]] = ..., requester: _Optional[int] = ..., segment: _Optional[str] = ..., silence_s: _Optional[float] = ..., run: _Optional[bytes] = ..., nonce: _Optional[bytes] = ..., token: _Optional[bytes] = ..., challenge: _Optional[bytes] = ..., via: _Optional[int] = ..., oldest: _Optional[int] = ...) -> None: ...
+    members_version: int
+    def __init__(self, protocol: _Optional[int] = ..., training: _Optional[str] = ..., id: _Optional[_Union[ModelId, _Mapping]] = ..., requester: _Optional[int] = ..., segment: _Optional[str] = ..., silence_s: _Optional[float] = ..., run: _Optional[bytes] = ..., nonce: _Optional[bytes] = ..., token: _Optional[bytes] = ..., challenge: _Optional[bytes] = ..., via: _Optional[int] = ..., oldest: _Optional[int] = ..., members_version: _Optional[int] = ...) -> None: ...
 
 class ProbeRequest(_message.Message):
-    __slots__ = ("protocol", "training", "requester", "holder", "run", "nonce", "token", "address")
+    __slots__ = ("protocol", "training", "requester", "holder", "run", "nonce", "token", "address", "members_version")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     TRAINING_FIELD_NUMBER: _ClassVar[int]
     REQUESTER_FIELD_NUMBER: _ClassVar[int]
@@ -86,6 +88,7 @@ class ProbeRequest(_message.Message):
     NONCE_FIELD_NUMBER: _ClassVar[int]
     TOKEN_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    MEMBERS_VERSION_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     training: str
     requester: int
@@ -94,7 +97,8 @@ class ProbeRequest(_message.Message):
     nonce: bytes
     token: bytes
     address: str
-    def __init__(self, protocol: _Optional[int] = ..., training: _Optional[str] = ..., requester: _Optional[int] = ..., holder: _Optional[int] = ..., run: _Optional[bytes] = ..., nonce: _Optional[bytes] = ..., token: _Optional[bytes] = ..., address: _Optional[str] = ...) -> None: ...
+    members_version: int
+    def __init__(self, protocol: _Optional[int] = ..., training: _Optional[str] = ..., requester: _Optional[int] = ..., holder: _Optional[int] = ..., run: _Optional[bytes] = ..., nonce: _Optional[bytes] = ..., token: _Optional[bytes] = ..., address: _Optional[str] = ..., members_version: _Optional[int] = ...) -> None: ...
 
 class ProbeReply(_message.Message):
     __slots__ = ("version", "protocol", "known", "kind", "reason")
@@ -160,7 +164,7 @@ class DescribeRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class DescribeReply(_message.Message):
-    __slots__ = ("address", "version", "protocol", "tls", "certfile", "keyfile", "ca_certfile", "save_models", "failed_writes", "closed")
+    __slots__ = ("address", "version", "protocol", "tls", "certfile", "keyfile", "ca_certfile", "save_models", "failed_writes", "certificate", "certificate_ends", "closed")
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
@@ -170,6 +174,8 @@ class DescribeReply(_message.Message):
     CA_CERTFILE_FIELD_NUMBER: _ClassVar[int]
     SAVE_MODELS_FIELD_NUMBER: _ClassVar[int]
     FAILED_WRITES_FIELD_NUMBER: _ClassVar[int]
+    CERTIFICATE_FIELD_NUMBER: _ClassVar[int]
+    CERTIFICATE_ENDS_FIELD_NUMBER: _ClassVar[int]
     CLOSED_FIELD_NUMBER: _ClassVar[int]
     address: str
     version: str
@@ -180,11 +186,13 @@ class DescribeReply(_message.Message):
     ca_certfile: str
     save_models: str
     failed_writes: int
+    certificate: str
+    certificate_ends: float
     closed: bool
-    def __init__(self, address: _Optional[str] = ..., version: _Optional[str] = ..., protocol: _Optional[int] = ..., tls: bool = ..., certfile: _Optional[str] = ..., keyfile: _Optional[str] = ..., ca_certfile: _Optional[str] = ..., save_models: _Optional[str] = ..., failed_writes: _Optional[int] = ..., closed: bool = ...) -> None: ...
+    def __init__(self, address: _Optional[str] = ..., version: _Optional[str] = ..., protocol: _Optional[int] = ..., tls: bool = ..., certfile: _Optional[str] = ..., keyfile: _Optional[str] = ..., ca_certfile: _Optional[str] = ..., save_models: _Optional[str] = ..., failed_writes: _Optional[int] = ..., certificate: _Optional[str] = ..., certificate_ends: _Optional[float] = ..., closed: bool = ...) -> None: ...
 
 class OpenRequest(_message.Message):
-    __slots__ = ("training", "key", "addresses", "segment", "final", "resumed", "relayed", "run_no", "checkpoint", "num_slots")
+    __slots__ = ("training", "key", "addresses", "segment", "final", "resumed", "relayed", "run_no", "checkpoint", "num_slots", "members")
     TRAINING_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     ADDRESSES_FIELD_NUMBER: _ClassVar[int]
@@ -195,6 +203,7 @@ class OpenRequest(_message.Message):
     RUN_NO_FIELD_NUMBER: _ClassVar[int]
     CHECKPOINT_FIELD_NUMBER: _ClassVar[int]
     NUM_SLOTS_FIELD_NUMBER: _ClassVar[int]
+    MEMBERS_FIELD_NUMBER: _ClassVar[int]
     training: str
     key: bytes
     addresses: _containers.RepeatedScalarFieldContainer[str]
@@ -205,7 +214,18 @@ class OpenRequest(_message.Message):
     run_no: int
     checkpoint: int
     num_slots: int
-    def __init__(self, training: _Optional[str] = ..., key: _Optional[bytes] = ..., addresses: _Optional[_Iterable[str]] = ..., segment: _Optional[str] = ..., final: bool = ..., resumed: _Optional[int] = ..., relayed: _Optional[_Iterable[_Union[Relayed, _Mapping]]] = ..., run_no: _Optional[int] = ..., checkpoint: _Optional[int] = ..., num_slots: _Optional[int] = ...) -> None: ...
+    members: Membership
+    def __init__(self, training: _Optional[str] = ..., key: _Optional[bytes] = ..., addresses: _Optional[_Iterable[str]] = ..., segment: _Optional[str] = ..., final: bool = ..., resumed: _Optional[int] = ..., relayed: _Optional[_Iterable[_Union[Relayed, _Mapping]]] = ..., run_no: _Optional[int] = ..., checkpoint: _Optional[int] = ..., num_slots: _Optional[int] = ..., members: _Optional[_Union[Membership, _Mapping]] = ...) -> None: ...
+
+class Membership(_message.Message):
+    __slots__ = ("version", "certificates", "removed")
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    CERTIFICATES_FIELD_NUMBER: _ClassVar[int]
+    REMOVED_FIELD_NUMBER: _ClassVar[int]
+    version: int
+    certificates: _containers.RepeatedScalarFieldContainer[str]
+    removed: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, version: _Optional[int] = ..., certificates: _Optional[_Iterable[str]] = ..., removed: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Relayed(_message.Message):
     __slots__ = ("reader", "holder", "relay")

@@ -12,6 +12,7 @@ import ssl
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from functools import lru_cache
 from logging import WARNING
 from pathlib import Path
 
@@ -19,11 +20,12 @@ import grpc
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
-from cryptography.hazmat.primitives.serialization import load_pem_private_key
+from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from ..logs import log
 from .addresses import parse_host_port
+from .own_keys import name_of
 from .types import TlsFiles
 
 WARN_BEFORE = timedelta(days=30)
@@ -63,6 +65,20 @@ def check_files(files: TlsFiles, address: str | None = None) -> TlsFiles:
         _check_host(files.certfile, chain[0], address)
     absolute = None if files.ca_certfile is None else os.path.abspath(files.ca_certfile)
     return TlsFiles(os.path.abspath(files.certfile), os.path.abspath(files.keyfile), absolute)
+
+
+def own_certificate(files: TlsFiles) -> str:
+    """Return the self-made certificate in these files; raises ``ValueError`` if it is damaged."""
+    try:
+        chain = _certificates(CERTFILE, files.certfile)
+        _check_key(files, chain, _private_key(files.keyfile))
+        pem = chain[0].public_bytes(Encoding.PEM).decode()
+        name_of(pem)
+    except ValueError:
+        raise ValueError(
+            f"the own key {files.keyfile!r} is damaged. Delete it, and the peer makes a new one"
+        ) from None
+    return pem
 
 
 def valid_until(files: TlsFiles) -> datetime:
@@ -136,7 +152,7 @@ def _check_dates(option: str, path: str, certificate: x509.Certificate) -> None:
     if now > ends - WARN_BEFORE:
         log(
             WARNING,
-            "%s %r: the certificate of %s expires on %s. Renew it, then restart the peer.",
+            "%s %r: the certificate of %s expires on %s. Renew it; the peer needs no restart.",
             option,
             path,
             name,
@@ -168,13 +184,14 @@ def _check_uses(files: TlsFiles, certificate: x509.Certificate) -> None:
 
 
 def _check_issued(path: str, chain: Sequence[x509.Certificate], ca_path: str) -> None:
-    """Raise unless the chain leads to a certificate in the CA file."""
+    """Raise unless the chain leads to a valid certificate in the CA file; others do no harm."""
     roots = _certificates(CA_CERTFILE, ca_path)
-    for root in roots:
-        _check_dates(CA_CERTFILE, ca_path, root)
+    roots.sort(key=lambda root: (_is_current(root), root.not_valid_after_utc), reverse=True)
     certificate = chain[0]
     for _ in chain:
-        if certificate in roots or _issuer(certificate, roots) is not None:
+        root = certificate if certificate in roots else _issuer(certificate, roots)
+        if root is not None:
+            _check_dates(CA_CERTFILE, ca_path, root)
             return
         if (issuer := _issuer(certificate, chain[1:])) is None:
             break
@@ -241,22 +258,39 @@ def _matches(name: str, host: str) -> bool:
     return name.lower() == host.lower()
 
 
-def server_credentials(files: TlsFiles) -> grpc.ServerCredentials:
-    """Return a peer's credentials; if a CA is given, clients must present its certificate."""
-    return grpc.ssl_server_credentials(
-        [(_read_file(files.keyfile), _read_file(files.certfile))],
-        root_certificates=_read_file(files.ca_certfile),
-        require_client_auth=files.ca_certfile is not None,
-    )
+def read_files(files: TlsFiles) -> tuple[bytes, bytes, bytes]:
+    """Return the content of the key file, the certificate file, and the CA file or b""."""
+    key, chain = Path(files.keyfile).read_bytes(), Path(files.certfile).read_bytes()
+    return key, chain, _read_file(files.ca_certfile) or b""
 
 
-def channel_credentials(files: TlsFiles) -> grpc.ChannelCredentials:
-    """Return the credentials for connections to other peers."""
-    if files.ca_certfile is None:
+def current_roots(content: bytes) -> bytes:
+    """Return the certificates of a CA file that are valid now, or all of it if none is.
+
+    gRPC tries only one of the CAs that have the same name, and that may be an expired one.
+    """
+    current = filter(_is_current, _parsed(content))
+    return b"".join(root.public_bytes(Encoding.PEM) for root in current) or content
+
+
+@lru_cache(maxsize=4)
+def _parsed(content: bytes) -> list[x509.Certificate]:
+    with suppress(ValueError):
+        return x509.load_pem_x509_certificates(content)
+    return []
+
+
+def _is_current(certificate: x509.Certificate) -> bool:
+    return certificate.not_valid_before_utc <= datetime.now(UTC) <= certificate.not_valid_after_utc
+
+
+def channel_credentials(files: TlsFiles, pin: str = "") -> grpc.ChannelCredentials:
+    """Return the credentials for a connection; with a self-made key they trust only ``pin``."""
+    if not files.is_mutual:
         return grpc.ssl_channel_credentials(_system_roots())
-    return grpc.ssl_channel_credentials(
-        _read_file(files.ca_certfile), _read_file(files.keyfile), _read_file(files.certfile)
-    )
+    key, chain, roots = read_files(files)
+    trusted = pin.encode() if files.self_made else current_roots(roots)
+    return grpc.ssl_channel_credentials(trusted, key, chain)
 
 
 def _system_roots() -> bytes | None:

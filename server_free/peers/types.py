@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, fields
 from enum import StrEnum
 
 from ..errors import PeerError
+from ..membership import NO_MEMBERS, Membership
 from ..reachability import Relayed
 from ..serialization import ModelBuffer
 
@@ -145,6 +146,8 @@ class RunContext:
         The round of the run's checkpoint, whose models the peers keep; -1 if it has none.
     num_slots : int (default: 0)
         The slots of the plan, 0 if unknown. A peer needs them to read models of earlier releases.
+    members : Membership (default: an empty one)
+        The certificates of the nodes, and the nodes that were removed.
     """
 
     training: str
@@ -165,6 +168,7 @@ class RunContext:
     max_tensors: int = MAX_TENSORS
     checkpoint: int = -1
     num_slots: int = 0
+    members: Membership = NO_MEMBERS
 
     def __post_init__(self) -> None:
         if not self.training:
@@ -299,11 +303,19 @@ class TlsFiles:
     ca_certfile : str | None (default: None)
         If given, both sides must present a certificate issued by this CA (mutual TLS). Otherwise
         only the server's certificate is checked, against the system's CAs.
+    self_made : bool (default: False)
+        Set by a peer that has made its own key. It then trusts the members of its runs, and no CA.
     """
 
     certfile: str
     keyfile: str
     ca_certfile: str | None = None
+    self_made: bool = False
+
+    @property
+    def is_mutual(self) -> bool:
+        """True if callers must present a certificate too."""
+        return self.self_made or self.ca_certfile is not None
 
 
 @dataclass(frozen=True, slots=True)
@@ -313,6 +325,8 @@ class PeerInfo:
     ``save_models`` is the folder in which the client saves the final model of a run, or "".
     ``failed_writes`` counts the files that could not be written to the store. ``closed`` is True
     if the peer has no public port: its ``address`` is of use on its own machine only.
+    ``certificate`` is the peer's self-made certificate, or "". ``certificate_ends`` is the Unix
+    time until which the issued one that it serves is valid, or 0.
     """
 
     address: str
@@ -322,6 +336,8 @@ class PeerInfo:
     tls_files: TlsFiles | None = None
     save_models: str = ""
     failed_writes: int = 0
+    certificate: str = ""
+    certificate_ends: float = 0.0
     closed: bool = False
 
 

@@ -119,6 +119,7 @@ def fetch_request(
         challenge=challenge,
         via=context.relay_to(id.node),
         oldest=oldest,
+        members_version=context.members.version,
     )
 
 
@@ -271,6 +272,8 @@ def to_description(info: PeerInfo) -> pb.DescribeReply:
         save_models=info.save_models,
         failed_writes=info.failed_writes,
         closed=info.closed,
+        certificate=info.certificate,
+        certificate_ends=info.certificate_ends,
         certfile=files.certfile,
         keyfile=files.keyfile,
         ca_certfile=files.ca_certfile or "",
@@ -281,7 +284,8 @@ def from_description(reply: pb.DescribeReply) -> PeerInfo:
     """Return the peer's description of itself."""
     files = None
     if reply.tls:
-        files = TlsFiles(reply.certfile, reply.keyfile, reply.ca_certfile or None)
+        self_made = bool(reply.certificate)
+        files = TlsFiles(reply.certfile, reply.keyfile, reply.ca_certfile or None, self_made)
     return PeerInfo(
         reply.address,
         reply.version,
@@ -290,6 +294,8 @@ def from_description(reply: pb.DescribeReply) -> PeerInfo:
         files,
         reply.save_models,
         reply.failed_writes,
+        certificate=reply.certificate,
+        certificate_ends=reply.certificate_ends,
         closed=reply.closed,
     )
 

@@ -173,8 +173,8 @@ def test_a_peer_with_metrics(start: Start) -> None:
 @pytest.mark.parametrize(
     ("options", "says"),
     [
-        (["--listen", "127.0.0.1:0"], "--ssl-certfile and --ssl-keyfile, or --insecure"),
-        (["--listen", "127.0.0.1:0", "--ssl-certfile", "x"], "or --insecure"),
+        (["--listen", "127.0.0.1:0", "--ssl-ca-certfile", "x"], "--ssl-certfile and --ssl-keyfile"),
+        (["--listen", "127.0.0.1:0", "--ssl-certfile", "x"], "makes its own key"),
         (["--listen", "127.0.0.1:0", "--ssl-certfile", "x", "--insecure"], "exclude each other"),
         (
             ["--listen", "127.0.0.1:0", "--ssl-certfile", "/no", "--ssl-keyfile", "/no"],
@@ -278,7 +278,9 @@ def test_the_child_ends_when_the_launcher_is_killed(start: Start) -> None:
 
 
 def test_a_mistake_of_the_peer_starts_no_supernode(start: Start) -> None:
-    process = start(*CLI, "supernode", "--listen", "127.0.0.1:0", "--", "--insecure")
+    process = start(
+        *CLI, "supernode", "--listen", "127.0.0.1:0", "--ssl-keyfile", "x", "--", "--insecure"
+    )
     out, errors = process.communicate(timeout=ENDS_S)
     assert process.returncode == 2
     assert out == ""

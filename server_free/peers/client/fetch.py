@@ -19,10 +19,12 @@ from ...logs import brief
 from ...models import Model
 from ...serialization import Decoder
 from .. import peer_pb2 as pb
-from ..types import MAX_REASON, Absent, Missing, NotReady, RunContext
+from ..types import MAX_REASON, Absent, Missing, NotReady, RunContext, TlsFiles
 from ..wire import Methods, ModelHeader, chunks_of, fetch_request, from_frame, parse, unpack
+from .channels import target_of
 from .deadlines import FetchDeadline
 from .missing import MISSING_REPLY_S, MissingNodes
+from .probe import awaits_members
 from .receive import ReceiveBuffers, ReceiveWindow
 
 FIRST_RETRY_S, LAST_RETRY_S = 0.05, 1.0
@@ -65,6 +67,8 @@ class FetchState:
         See :class:`..types.Traffic`.
     waited_until : float
         The end of the latest wait in ``waited_s``.
+    tls : TlsFiles | None
+        The files of the own peer.
     """
 
     context: RunContext
@@ -79,6 +83,7 @@ class FetchState:
     links: dict[int, tuple[int, float]] = field(default_factory=dict)
     waited_s: float = 0.0
     waited_until: float = 0.0
+    tls: TlsFiles | None = None
 
 
 @dataclass(slots=True)
@@ -144,6 +149,12 @@ class Fetch:
                     failure = deadline.missing("damaged", f"sent a damaged model: {error}")
                 was_damaged = True
             except grpc.aio.AioRpcError as error:
+                if await self._awaits_members(error):
+                    if (failure := self._not_started()) is not None:
+                        return failure
+                    await asyncio.sleep(min(retry_s, silence_s / 4))
+                    retry_s = min(2 * retry_s, LAST_RETRY_S)
+                    continue
                 failure = self._failed(error)
             # A missing holder gets no second chance, unless its model had begun to arrive.
             if not self._transfers and (reason := missing.reason(id)) is not None:
@@ -215,6 +226,26 @@ class Fetch:
             return None  # Fetch follows, and finds out what is wrong
         finally:
             call.cancel()  # otherwise the peer would go on sending
+
+    async def _awaits_members(self, error: grpc.aio.AioRpcError) -> bool:
+        """Return whether the peer that was called is alive, but does not know this node yet."""
+        context, id = self.shared.context, self.deadline.id
+        if context.is_own(id):
+            return False
+        relay = context.relay_to(id.node)
+        target = target_of(context, id.node if relay is None else relay)
+        return await awaits_members(error, target, self.shared.tls)
+
+    def _not_started(self) -> Missing | None:
+        """Go on as after a heartbeat of a peer whose client has not started; None is to wait."""
+        deadline, missing, state = self.deadline, self.shared.missing, NotReady(False, 0, {})
+        self._problem, now = "", time.monotonic()
+        deadline.update(state, now)
+        self._waits_from = self._waits_from or now
+        reason = missing.reason(deadline.id)
+        if reason is not None and not missing.may_start(deadline, state):
+            return deadline.known(reason)
+        return deadline.overdue(state, now)
 
     def _accept_challenge(self, challenge: bytes, now: float) -> None:
         """Keep the challenge, for which the next request gets a new token."""

@@ -18,26 +18,22 @@ from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
-import grpc
-
 from ...errors import PeerError, PeerUnreachable, one_line
 from ...models import Model
 from ...reachability import Unreachable
 from .. import wire as frames
-from ..addresses import grpc_target
 from ..event_loop import LoopThread, suspend_during_forks
-from ..tls import channel_credentials
 from ..types import (
     FetchTimeouts,
     Missing,
     ModelId,
     PeerInfo,
     RunContext,
-    TlsFiles,
     Traffic,
     Unregistered,
 )
 from ..wire import Methods, fetch_methods, relay_methods
+from .channels import Target, check_own_peer, open_channel, open_node_channel, target_of
 from .fetch import Fetch, FetchState
 from .interface import PeerClient
 from .local_peer import CLOSE_S, LocalPeerClient
@@ -46,25 +42,8 @@ from .probe import PROBE_S, Prober
 from .receive import ReceiveWindow
 
 T = TypeVar("T")
-CLIENT_OPTIONS = (
-    *frames.CHANNEL_OPTIONS,
-    # Peers are dialled directly: an http_proxy in the environment is not meant for them.
-    ("grpc.enable_http_proxy", 0),
-    # Clients do not share a broken connection, and find a restarted peer again soon.
-    ("grpc.use_local_subchannel_pool", 1),
-    ("grpc.initial_reconnect_backoff_ms", 50),
-    ("grpc.min_reconnect_backoff_ms", 2000),
-    ("grpc.max_reconnect_backoff_ms", 1000),
-)
 LONG_WAIT_S = 1.0
 """A wait of this length is announced to the own peer."""
-
-
-def open_channel(address: str, credentials: Any = None) -> Any:
-    """Return a channel to the peer at ``address``; without ``credentials``, in plain text."""
-    if credentials is None:
-        return grpc.aio.insecure_channel(grpc_target(address), options=CLIENT_OPTIONS)
-    return grpc.aio.secure_channel(address, credentials, options=CLIENT_OPTIONS)
 
 
 def describe_peer(local: str, timeout_s: float) -> PeerInfo:
@@ -96,9 +75,8 @@ class GrpcPeerClient(PeerClient):
         self._own: LocalPeerClient | None = None  # None until connected
         self._lost_at: float | None = None  # since when the own peer has been unavailable
         self._connecting = asyncio.Lock()
-        self._channels: dict[str, Any] = {}
-        self._methods: dict[tuple[str, int | None], Methods] = {}
-        self._credentials: Any = None
+        self._channels: dict[Target | None, Any] = {}  # None: to the own peer
+        self._methods: dict[tuple[Target | None, int | None], Methods] = {}
         self._missing = MissingNodes(context, self._pass_on)
         self._fetches = FetchState(context, self._missing)
         self._bytes_published = 0
@@ -285,10 +263,11 @@ class GrpcPeerClient(PeerClient):
                 now = time.monotonic()
                 self._lost_at = self._lost_at or now
                 within_s = max(0.0, self._lost_at + self._return_s - now)
-            own = LocalPeerClient(self._channel(self._local), self._local, self._timeout_s)
+            own = LocalPeerClient(self._channel(None), self._local, self._timeout_s)
             reply = await own.open(self.context, within_s)
             self.info = frames.from_description(reply.peer)
-            self._credentials = _credentials(self.info.tls_files)
+            check_own_peer(self.info, self.context)
+            self._fetches.tls = self.info.tls_files
             self._fetches.max_bytes = self.context.max_bytes or reply.max_bytes
             self._missing.add(reply.known_missing)
             try:
@@ -376,18 +355,23 @@ class GrpcPeerClient(PeerClient):
         oldest: int,
     ) -> Model | Missing:
         """Fetch a model from its holder's peer, or through the peer that relays its models."""
-        address, relay = self._local, None
+        target, relay = None, None
         if not self.context.is_own(id):
-            address, relay = self.context.address_of(id.node), self.context.relay_to(id.node)
-        if (methods := self._methods.get((address, relay))) is None:
-            if relay is None:
-                methods = fetch_methods(self._channel(address))
-            else:
-                methods = relay_methods(self._channel(self.context.address_of(relay)))
-            self._methods[address, relay] = methods
-        deadline = self._missing.deadline_of(id, address, timeouts)
+            target, relay = target_of(self.context, id.node), self.context.relay_to(id.node)
+        deadline = self._missing.deadline_of(
+            id, target.address if target else self._local, timeouts
+        )
         if id.node in self.context.cut:
             return deadline.known(self.context.cut[id.node])
+        if (methods := self._methods.get((target, relay))) is None:
+            try:
+                if relay is None:
+                    methods = fetch_methods(self._channel(target))
+                else:
+                    methods = relay_methods(self._channel(target_of(self.context, relay)))
+            except PeerError as error:
+                return deadline.missing("refused", f"is not asked: {error}")
+            self._methods[target, relay] = methods
         ended = asyncio.Event()
         # Shorter waits are part of every round and not worth a call.
         timer = asyncio.get_running_loop().call_later(
@@ -415,7 +399,7 @@ class GrpcPeerClient(PeerClient):
         async def probe(node: int) -> Unreachable | None:
             address = address_of(node)
             try:
-                return await prober.probe(self._channel(address), node)
+                return await prober.probe(self._channel(target_of(self.context, node)), node)
             except Exception as error:  # nothing that another node says may end this client's work
                 return Unreachable(self.context.node, node, address, "failed", one_line(error))
 
@@ -424,22 +408,11 @@ class GrpcPeerClient(PeerClient):
         self._missing.add(reasons, only_here=True)
         return found
 
-    def _channel(self, address: str) -> Any:
-        if address not in self._channels:
+    def _channel(self, target: Target | None) -> Any:
+        if target not in self._channels:
             # The own peer listens on a local address, where it does not use TLS.
-            credentials = None if address == self._local else self._credentials
-            self._channels[address] = open_channel(address, credentials)
-        return self._channels[address]
-
-
-def _credentials(files: TlsFiles | None) -> Any:
-    """Return the credentials for connections to other peers, None for plain text."""
-    if files is None:
-        return None
-    try:
-        return channel_credentials(files)
-    except OSError as error:
-        raise PeerError(
-            f"the own peer uses TLS, but this client cannot read {error.filename!r} "
-            f"({error.strerror}); run both as the same user"
-        ) from None
+            if target is None:
+                self._channels[target] = open_channel(self._local)
+            else:
+                self._channels[target] = open_node_channel(target, self.info.tls_files)
+        return self._channels[target]

@@ -76,6 +76,7 @@ class LocalPeerClient:
             run_no=context.run_no,
             checkpoint=context.checkpoint,
             num_slots=context.num_slots,
+            members=pb.Membership(**asdict(context.members)),
             relayed=[pb.Relayed(**asdict(pair)) for pair in context.relayed],
         )
         # A resumed run registers before its first segment, and the peer may then read its store.

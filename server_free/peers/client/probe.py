@@ -21,9 +21,11 @@ from ...versions import mixed_versions, plugin_version
 from .. import peer_pb2 as pb
 from ..addresses import HostPort, parse_host_port
 from ..auth import fingerprint, make_nonce, make_token
+from ..own_keys import name_of
 from ..peer_pb2_grpc import PeerStub
 from ..tls import check_files
 from ..types import WIRE_VERSION, ModelId, RunContext, TlsFiles
+from .channels import Target
 
 _HTTP2 = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0])
 """The first bytes of every HTTP/2 client, with empty settings; any gRPC server answers them."""
@@ -31,8 +33,13 @@ _HTTP2 = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0]
 _UNKNOWN_CA = {2, 18, 19, 20, 21}  # X509_V_ERR_...: issuer not found, self-signed, unverifiable
 _EXPIRED, _NOT_YET, _HOST_NAME, _IP_ADDRESS = 10, 9, 62, 64
 
+NOT_INTRODUCED = "not-introduced"
+"""The diagnosis of a peer that has the pinned key, but no member list with our certificate yet."""
 
-def diagnose(address: str, tls: TlsFiles | None, timeout_s: float) -> tuple[str, str]:
+
+def diagnose(
+    address: str, tls: TlsFiles | None, timeout_s: float, pin: str = ""
+) -> tuple[str, str]:
     """Try the steps of a connection one by one; return the kind and reason of the first failure.
 
     Parameters
@@ -43,6 +50,8 @@ def diagnose(address: str, tls: TlsFiles | None, timeout_s: float) -> tuple[str,
         The certificates of this side, None for plain text.
     timeout_s : float
         The limit for each step that waits for the network.
+    pin : str (default: "")
+        The certificate of the peer, if this side has a self-made key.
 
     Returns
     -------
@@ -60,6 +69,8 @@ def diagnose(address: str, tls: TlsFiles | None, timeout_s: float) -> tuple[str,
         return "no-such-name", f"the name {place.host!r} does not resolve: {said}"
     try:
         with _connected(place, timeout_s) as connection:
+            if tls is not None and tls.self_made:
+                return _check_pin(connection, tls, pin)
             return _check_protocol(connection, place, tls)
     except ConnectionRefusedError:
         return "refused", f"nobody listens on port {place.port} of {place.host}"
@@ -93,6 +104,20 @@ def _check_protocol(
         return "certificate", f"the TLS handshake failed: {error.reason or error}"
     except ConnectionError:
         return "certificate", _check_own_certificate(tls)
+
+
+def _check_pin(connection: socket.socket, tls: TlsFiles, pin: str) -> tuple[str, str]:
+    """Find out if the peer has the pinned key; in TLS 1.3 it proves that before it checks ours."""
+    context = ssl.create_default_context(cadata=pin)
+    context.set_alpn_protocols(["h2"])
+    context.load_cert_chain(tls.certfile, tls.keyfile)
+    try:
+        context.wrap_socket(connection, server_hostname=name_of(pin)).close()
+    except ssl.SSLCertVerificationError:
+        return "certificate", "it has another key than the one with which its node joined the run"
+    except (ssl.SSLError, ConnectionError) as error:
+        return "certificate", f"the TLS handshake failed: {error.strerror}"
+    return NOT_INTRODUCED, "it is alive, and may not have got the member list yet"
 
 
 def _check_plain_text(connection: socket.socket) -> tuple[str, str]:
@@ -158,6 +183,18 @@ DIAGNOSE_S = 3.0
 _PAUSE_S = 0.1
 
 
+async def awaits_members(error: grpc.aio.AioRpcError, target: Target, tls: TlsFiles | None) -> bool:
+    """Return whether a call has failed only because the peer does not know our own key yet.
+
+    It learns the members when its client starts. Until then it ends the handshake, and to gRPC that
+    looks like a dead peer.
+    """
+    if tls is None or not tls.self_made or error.code() != grpc.StatusCode.UNAVAILABLE:
+        return False
+    kind, _ = await asyncio.to_thread(diagnose, target.address, tls, DIAGNOSE_S, target.pin)
+    return kind == NOT_INTRODUCED
+
+
 @dataclass(frozen=True, slots=True)
 class Prober:
     """Probes other peers on behalf of one client.
@@ -189,6 +226,8 @@ class Prober:
                 break
             except grpc.aio.AioRpcError as error:
                 kind, reason, persists = await self._explain(node, error)
+                if kind == NOT_INTRODUCED:  # like a peer at which the run is not registered yet
+                    return None
                 is_late = time.monotonic() - started > self.timeout_s
                 if persists or (is_repeated and is_late):
                     return self._unreachable(node, kind, reason)
@@ -218,7 +257,8 @@ class Prober:
             older = "it runs an older flwr-gossip, which knows no probes"
             return "version", f"{older}; upgrade it to {plugin_version()}", True
         address = self.context.address_of(node)
-        kind, reason = await asyncio.to_thread(diagnose, address, self.tls_files, DIAGNOSE_S)
+        pin = self.context.members.certificate_of(node)
+        kind, reason = await asyncio.to_thread(diagnose, address, self.tls_files, DIAGNOSE_S, pin)
         if kind != "failed":
             return kind, reason, True
         if code == grpc.StatusCode.DEADLINE_EXCEEDED:
@@ -243,5 +283,6 @@ def _request(context: RunContext, node: int) -> pb.ProbeRequest:
         run=fingerprint(context.key),
         nonce=nonce,
         token=token,
+        members_version=context.members.version,
         address=context.address_of(context.node),
     )

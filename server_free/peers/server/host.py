@@ -29,11 +29,13 @@ from ..addresses import (
 )
 from ..event_loop import LoopThread
 from ..late_models import LateModels
+from ..own_keys import default_folder, own_files
 from ..shared_memory import SharedFiles
-from ..tls import check_files, server_credentials
+from ..tls import check_files
 from ..types import WIRE_VERSION, PeerInfo, TlsFiles
 from ..wire import CHANNEL_OPTIONS, serve_local_peer, serve_peer, serve_relay
 from .base_host import BaseHost
+from .credentials import ServerCredentials
 from .limits import ERRORS, MAX_REQUESTS, MESSAGE_TIMEOUT_S, ErrorInterceptor, network_options
 from .local_service import LOCAL_ERRORS, LocalService
 from .mailbox import DEFAULT_MAX_BYTES
@@ -81,7 +83,7 @@ class PeerHost(BaseHost):
         Address for the clients on this machine: ``unix:PATH``, or ``HOST:PORT`` of a loopback
         interface. If None, a unix socket in a new folder that only this user can enter.
     tls : TlsFiles | None (default: None)
-        Certificates. Without them all network traffic is in plain text.
+        Issued certificates. Without them and ``own_key``, all network traffic is in plain text.
     max_bytes : int (default: 4 GiB)
         Memory limit for all stored models together.
     store : Store, optional
@@ -91,6 +93,10 @@ class PeerHost(BaseHost):
     save_models : str | None (default: None)
         Folder in which the clients on this machine save the final model of each run. Created if it
         does not exist. If they were away when a run ended, this peer gets the model from others.
+    own_key : bool | str (default: False)
+        Make a key instead of using ``tls``, and keep it in this folder. With True the folder is the
+        store, or else one in ``~/.flwr/gossip/keys`` (``FLWR_HOME``) that belongs to the peer's
+        addresses. A peer with neither a store, a fixed port nor ``local`` has a temporary key.
 
     Raises
     ------
@@ -112,6 +118,7 @@ class PeerHost(BaseHost):
         store: Store | None = None,
         metrics: str | None = None,
         save_models: str | None = None,
+        own_key: bool | str = False,
     ) -> None:
         check_peers_can_run("a peer")
         super().__init__(max_bytes, LIMIT_HINT, store)
@@ -119,6 +126,10 @@ class PeerHost(BaseHost):
         self._advertise = _advertised(self._listen, advertise)
         self._local = local
         self._tls = None if tls is None else check_files(tls, str(self._advertise))
+        if own_key and tls is not None:
+            raise ValueError("own_key and tls exclude each other; give one of them")
+        self._own_key = own_key
+        self._credentials: ServerCredentials | None = None
         self._metrics = None if metrics is None else PeerMetrics(self.mailbox, metrics)
         self._monitor = Monitor(self._metrics)
         self._save_models = ""
@@ -144,6 +155,7 @@ class PeerHost(BaseHost):
     @property
     def info(self) -> PeerInfo:
         """The description of this peer for its local clients."""
+        served = self._credentials.served() if self._credentials else None
         return PeerInfo(
             self.address,
             plugin_version(),
@@ -151,6 +163,8 @@ class PeerHost(BaseHost):
             tls=self._tls is not None,
             tls_files=self._tls,
             save_models=self._save_models,
+            certificate=served.certificate if served else "",
+            certificate_ends=served.ends if served else 0.0,
         )
 
     def start(self) -> Self:
@@ -162,6 +176,11 @@ class PeerHost(BaseHost):
             # Before the servers start: a reader that asked earlier would be told that its run is
             # not registered here.
             self.mailbox.trainings.restore()
+            if self._own_key:
+                self._tls = own_files(self._key_folder())
+            if self._tls is not None:
+                members = self.mailbox.trainings.certificates
+                self._credentials = ServerCredentials(self._tls, str(self._advertise), members)
             self._loop.run(self._start_network(), START_S)
             self._loop.run(self._start_local(), START_S)
             if self._metrics is not None:
@@ -192,6 +211,18 @@ class PeerHost(BaseHost):
                 self._files.close()
             self.mailbox.trainings.disk.close()
 
+    def _key_folder(self) -> Path:
+        """Return the folder in which this peer finds its own key again after a restart."""
+        if isinstance(self._own_key, str):
+            return Path(self._own_key)
+        if (store := self.mailbox.trainings.store) is not None:
+            return store.folder
+        if self._listen.port or self._advertise.port or self._local:
+            return default_folder(str(self._listen), str(self._advertise), self._local)
+        folder = TemporaryFolder()  # nothing tells this peer from the user's other ones
+        self._files.callback(folder.close)
+        return folder.path
+
     async def _start_network(self) -> None:
         check_can_listen(self._listen, "listen")  # gRPC's own error does not give the reason
         # Both sets have a maximum message size. Given an option twice, gRPC uses the first value;
@@ -202,16 +233,15 @@ class PeerHost(BaseHost):
             interceptors=[ErrorInterceptor(ERRORS, MESSAGE_TIMEOUT_S)],
             maximum_concurrent_rpcs=MAX_REQUESTS,
         )
-        is_mutual = self._tls is not None and self._tls.ca_certfile is not None
-        service = NetworkService(self.mailbox, self._monitor, self._relay_pairs, is_mutual)
+        service = NetworkService(self.mailbox, self._monitor, self._relay_pairs, self._tls)
         serve_peer(service, server)
-        self._relay = RelayService(service, self._tls)
+        self._relay = RelayService(service, self._credentials)
         serve_relay(self._relay, server)
         checks = _Health()
         health_pb2_grpc.add_HealthServicer_to_server(checks, server)
         for name in ("", pb.DESCRIPTOR.services_by_name["Peer"].full_name):
             await checks.set(name, health_pb2.HealthCheckResponse.SERVING)
-        port = _bind(server, str(self._listen), "listen", self._tls)
+        port = _bind(server, str(self._listen), "listen", self._credentials)
         self._servers.append(server)
         await server.start()
         self.listen_address = str(HostPort(self._listen.host, port))
@@ -241,7 +271,7 @@ class PeerHost(BaseHost):
         reading = NetworkService(self.mailbox, self._monitor, self._relay_pairs, is_local=True)
         serve_peer(reading, server)
         writing = LocalService(
-            self.mailbox, self.info, self._relay_pairs, self._metrics, shared_files
+            self.mailbox, lambda: self.info, self._relay_pairs, self._metrics, shared_files
         )
         serve_local_peer(writing, server)
         await server.start()
@@ -284,10 +314,10 @@ def _advertised(listen: HostPort, advertise: str | None) -> HostPort:
     return address
 
 
-def _bind(server: Any, address: str, field: str, tls: TlsFiles | None) -> int:
+def _bind(server: Any, address: str, field: str, tls: ServerCredentials | None) -> int:
     try:
         if tls is None:
             return int(server.add_insecure_port(grpc_target(address)))
-        return int(server.add_secure_port(address, server_credentials(tls)))
+        return int(server.add_secure_port(address, tls.for_grpc()))
     except RuntimeError as error:
         raise PeerError(f"{field} is {address!r}, which cannot be listened on: {error}") from None

@@ -30,7 +30,8 @@ MESSAGE_TIMEOUT_S = 10.0
 MAX_SILENT = 1024
 """Requests that wait for their message; one more ends the oldest. Otherwise a stranger could occupy
 all ``MAX_REQUESTS`` with them. The message of an honest client follows at once."""
-HANDSHAKE_MS = 3000
+HANDSHAKE_MS = 20_000
+"""TLS and HTTP/2 take three round trips, each of which may take seconds on a full uplink."""
 IDLE_MS = 120_000
 """A connection without a request is closed after this time; the next request opens a new one."""
 KEEPALIVE_MS, KEEPALIVE_TIMEOUT_MS = 30_000, 20_000

@@ -8,19 +8,21 @@ faulty client gets an error and does not damage the mailbox.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
 import grpc
 
 from ...errors import MailboxFull, PeerError, WireError
+from ...membership import Membership
 from ...models import TensorSpec
 from ...reachability import Relayed
 from ...serialization import Chunk, EncodedModel
 from .. import peer_pb2 as pb
 from .. import wire as frames
 from ..event_loop import in_thread
+from ..own_keys import name_of
 from ..peer_pb2_grpc import LocalPeerServicer
 from ..shared_memory import SharedFiles
 from ..types import KEY_BYTES, PeerInfo, Unregistered
@@ -46,8 +48,8 @@ class LocalService(LocalPeerServicer):
 
     Parameters
     ----------
-    info : PeerInfo
-        The description of this peer for its clients.
+    info : Callable[[], PeerInfo]
+        Returns the description of this peer for its clients.
     relay_pairs : RelayPairs
         Receives the pairs of nodes that the ServerApp has assigned a relay.
     metrics : PeerMetrics | None
@@ -60,7 +62,7 @@ class LocalService(LocalPeerServicer):
     def __init__(
         self,
         mailbox: Mailbox,
-        info: PeerInfo,
+        info: Callable[[], PeerInfo],
         relay_pairs: RelayPairs,
         metrics: PeerMetrics | None,
         shared_files: SharedFiles | None = None,
@@ -75,7 +77,7 @@ class LocalService(LocalPeerServicer):
     ) -> pb.DescribeReply:
         """Return the description of this peer."""
         return frames.to_description(
-            replace(self._info, failed_writes=self._trainings.disk.failed_writes)
+            replace(self._info(), failed_writes=self._trainings.disk.failed_writes)
         )
 
     async def Open(
@@ -95,11 +97,12 @@ class LocalService(LocalPeerServicer):
             request.run_no,
             request.checkpoint,
             request.num_slots,
+            await in_thread(partial(_checked, request.members)),
         )
         await in_thread(register)  # it may read models from disk, while heartbeats must go on
         self._relay_pairs.add(request.training, relayed)
         return pb.OpenReply(
-            peer=frames.to_description(self._info),
+            peer=frames.to_description(self._info()),
             max_bytes=self._trainings.max_bytes,
             known_missing=self._mailbox.known_missing(request.training, request.segment),
         )
@@ -240,6 +243,17 @@ class LocalService(LocalPeerServicer):
             run=request.run,
         )
         return pb.ReportMissingReply()
+
+
+def _checked(members: pb.Membership) -> Membership:
+    """Return a member list; raises ``ValueError`` if TLS must not trust one of its certificates."""
+    for node, certificate in enumerate(members.certificates):
+        try:
+            if certificate:
+                name_of(certificate)
+        except ValueError as error:
+            raise ValueError(f"the certificate of node {node} is not valid: {error}") from None
+    return Membership(members.version, tuple(members.certificates), frozenset(members.removed))
 
 
 async def _receive(

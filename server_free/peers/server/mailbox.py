@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 
+from ...membership import NO_MEMBERS, Membership
 from ...serialization import ModelBuffer
 from ..types import Answer, ModelId, NotReady, Ready
 from .retention import Reservation, Trainings
@@ -88,6 +89,7 @@ class Mailbox:
         run_no: int = 0,
         checkpoint: int = -1,
         num_slots: int = 0,
+        members: Membership = NO_MEMBERS,
     ) -> None:
         """Register ``training`` with the key of its run, which may resume an earlier one.
 
@@ -95,7 +97,8 @@ class Mailbox:
         others. ``resumed`` is the last round of an earlier run that this run continues from, or 0
         for a new training. ``run_no`` is the number of earlier runs. The models of round
         ``checkpoint`` stay until a later one is named; -1 stands for a run without a checkpoint.
-        ``num_slots`` is that of the plan, or 0 if it is unknown.
+        ``num_slots`` is that of the plan, or 0 if it is unknown. ``members`` and ``addresses``
+        are ignored if a newer member list is here: a late client must not undo a removal.
 
         Raises ``StaleRun`` if a run with this number or a higher one is registered with another
         key, and ``MailboxFull`` if the stored models of the run to resume do not fit into memory.
@@ -111,7 +114,9 @@ class Mailbox:
                     self._states[training] = state
                 elif state.key != key:
                     self.trainings.resume(training, key, resumed, run_no)
-                state.addresses = addresses or state.addresses
+                if members.version >= state.members.version:
+                    state.addresses = addresses or state.addresses
+                    state.members = members
                 state.finished = state.finished or final
                 state.num_slots = state.num_slots or num_slots
                 state.checkpoint = max(state.checkpoint, checkpoint)

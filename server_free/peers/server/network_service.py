@@ -16,6 +16,7 @@ from typing import Any
 
 import grpc
 
+from ...membership import Membership
 from ...reachability import Relayed
 from ...serialization import joined
 from ...versions import plugin_version
@@ -24,7 +25,7 @@ from .. import wire as frames
 from ..auth import Challenge, fingerprint, token_is_good
 from ..peer_pb2_grpc import PeerServicer
 from ..tls import covers
-from ..types import WIRE_VERSION, Absent, Answer, Kind, ModelId, NotReady, Ready
+from ..types import WIRE_VERSION, Absent, Answer, Kind, ModelId, NotReady, Ready, TlsFiles
 from ..wire import pack
 from .limits import Refusal
 from .mailbox import Mailbox
@@ -80,7 +81,8 @@ def answer_probe(
         if request.holder < 0 or not token_is_good(request.token, key, *signed, request.nonce, b""):
             reply.kind, reply.reason = "token", "the token is not valid for this run"
             return reply
-    address = _address_of(mailbox, request, reply.known)
+    is_behind = request.members_version > mailbox.trainings.members(request.training).version
+    address = _address_of(mailbox, request, reply.known and not is_behind)
     if names is not None and not _covered(names, address):
         reply.kind = "certificate"
         reply.reason = (
@@ -154,8 +156,8 @@ class NetworkService(PeerServicer):
     ----------
     relay_pairs : RelayPairs
         Pairs of nodes that may read through another node's peer.
-    bind_requester : bool (default: False)
-        Require a certificate for the host of the requester's node (mutual TLS).
+    tls : TlsFiles | None (default: None)
+        The files of this peer. Under mutual TLS, a caller must have the certificate of its node.
     is_local : bool (default: False)
         Whether only this host's clients can connect. Others may not read a node's account.
     """
@@ -163,7 +165,7 @@ class NetworkService(PeerServicer):
     mailbox: Mailbox
     monitor: Monitor
     relay_pairs: RelayPairs
-    bind_requester: bool = False
+    tls: TlsFiles | None = None
     is_local: bool = False
     challenge: Challenge = field(default_factory=Challenge)
     _strangers: int = 0
@@ -198,8 +200,43 @@ class NetworkService(PeerServicer):
         self, request: pb.ProbeRequest, context: grpc.aio.ServicerContext
     ) -> pb.ProbeReply:
         """Tell the requester if a fetch would be served, without sending a model."""
-        names = subject_names(context) if self.bind_requester else None
-        return answer_probe(self.mailbox, request, names)
+        names = subject_names(context) if self.tls and self.tls.ca_certfile else None
+        reply = answer_probe(self.mailbox, request, names)
+        members = self.mailbox.trainings.members(request.training)
+        if reply.known and not reply.kind and request.members_version <= members.version:
+            node = request.requester
+            if reason := self.why_no_member(request.training, node, context, node):
+                reply.kind, reply.reason = "certificate", reason
+        return reply
+
+    def why_no_member(
+        self, training: str, reader: int, context: grpc.aio.ServicerContext, node: int
+    ) -> str:
+        """Return why ``reader`` is not served, or ""; the caller claims to be ``node``.
+
+        All nodes of a run share its key. Without a check of the certificate, one node could read in
+        the name of another, whose models would then count as delivered and be dropped.
+        """
+        members = self.mailbox.trainings.members(training)
+        addresses = self.mailbox.addresses(training)
+        for one in (reader, node):  # they differ if a relay calls
+            if len(addresses) > 1 and not 0 <= one < len(addresses):
+                return f"there is no node {one}"  # the peer remembers something about every reader
+            if one in members.removed:
+                return f"node {one} was removed from the run"
+        if self.tls and self.tls.self_made:
+            # TLS has only checked that the caller is a member of some training of this peer.
+            shown = context.auth_context().get("x509_pem_cert", ())
+            if members.certificate_of(node).encode() not in shown:
+                return f"the certificate is not that of node {node} in this run"
+        elif self.tls and self.tls.ca_certfile and addresses:
+            address = addresses[node] if len(addresses) > 1 else addresses[0]
+            if not covers(subject_names(context), address):
+                return (
+                    f"the certificate is not valid for node {node} at {address}; it needs that "
+                    "host as a subject alternative name"
+                )
+        return ""
 
     @contextmanager
     def limit_strangers(self) -> Iterator[None]:
@@ -244,6 +281,7 @@ class Admission:
         # peer. The minimum protects this peer from a request that states a timeout of 0.
         self._heartbeat_s = max(MIN_HEARTBEAT_S, min(MAX_HEARTBEAT_S, request.silence_s / 4))
         self._admitted_by: bytes | None = None
+        self._member_of: Membership | None = None  # the list that the caller was last found in
 
     async def write(self, frame: Any) -> None:
         """Write one frame, or refuse the request if the reader does not accept it in time.
@@ -315,8 +353,8 @@ class Admission:
     def _is_admitted(self) -> bool:
         """Return whether the run is registered here with the requester's key.
 
-        Raises ``Refusal`` if it is, but the token or the certificate is not valid. Checks them once
-        for each key, since a nonce is accepted only once.
+        Raises ``Refusal`` if it is, but the token or the certificate is not valid. Checks the token
+        once for each key, since a nonce is accepted only once.
         """
         request = self._request
         key = self._mailbox.key(request.training)
@@ -331,18 +369,41 @@ class Admission:
                 return False
         if self._admitted_by != key:
             self._check_token(key)
-            num_nodes = len(self._mailbox.addresses(request.training))
-            if num_nodes > 1 and not 0 <= request.requester < num_nodes:
-                # The peer remembers something about every reader.
-                reason = f"there is no node {request.requester}"
-                raise Refusal(grpc.StatusCode.PERMISSION_DENIED, reason)
-            if self._service.bind_requester:
-                self._check_certificate(request.via if is_relayed else request.requester)
             self._admitted_by = key
-            # The peer of a late node asks for the final model, even if its client has died.
-            if self._id.kind != Kind.FINAL:
-                self._mailbox.mark_alive(request.training, request.requester)
+        was_member = self._member_of is not None
+        if reason := self._why_no_member():
+            # The reader may have joined, or changed its key, in a list that is not here yet.
+            if request.members_version > self._mailbox.trainings.members(request.training).version:
+                return False
+            raise Refusal(grpc.StatusCode.PERMISSION_DENIED, reason)
+        # The peer of a late node asks for the final model, even if its client has died.
+        if not was_member and self._id.kind != Kind.FINAL:
+            self._mailbox.mark_alive(request.training, request.requester)
         return True
+
+    def _why_no_member(self) -> str:
+        """Check the caller against the newest member list, once for each list."""
+        request = self._request
+        members = self._mailbox.trainings.members(request.training)
+        if members is self._member_of:
+            return ""
+        reason = self._service.why_no_member(
+            request.training, request.requester, self._context, self._caller()
+        )
+        if not reason:
+            self._member_of = members
+        return reason
+
+    def _caller(self) -> int:
+        """Return the node at the other end of the connection: the reader, or its relay."""
+        request = self._request
+        return request.via if request.HasField("via") else request.requester
+
+    async def write_to_member(self, data: Any) -> None:
+        """Write a part of a model, unless the reader has been removed since it was admitted."""
+        if reason := self._why_no_member():
+            raise Refusal(grpc.StatusCode.PERMISSION_DENIED, reason)
+        await self.write(data)
 
     def _check_signature(self, key: bytes) -> None:
         request = self._request
@@ -361,24 +422,6 @@ class Admission:
         if not challenge.use(key, request.nonce):
             raise Refusal(grpc.StatusCode.PERMISSION_DENIED, "the token was used before")
 
-    def _check_certificate(self, node: int) -> None:
-        """Under mutual TLS, check that the certificate is valid for the host of ``node``.
-
-        All nodes of a run share its key. Without this check one node could read in the name of
-        another, whose models would then count as delivered and be dropped. Through a relay the
-        certificate is the relay's, so ``node`` is the relay.
-        """
-        addresses = self._mailbox.addresses(self._request.training)
-        if not addresses:  # the run was registered without them, so there is nothing to compare
-            return
-        address = addresses[node] if len(addresses) > 1 else addresses[0]
-        if not covers(subject_names(self._context), address):
-            raise Refusal(
-                grpc.StatusCode.PERMISSION_DENIED,
-                f"the certificate is not valid for node {node} at {address}; it needs that host "
-                "as a subject alternative name",
-            )
-
 
 class _Fetch(Admission):
     """A request for a model of this peer's own mailbox."""
@@ -394,7 +437,7 @@ class _Fetch(Admission):
         while start < len(encoded.chunks):
             data = joined(encoded.chunks, start, start + batcher.chunks)
             start, began = start + batcher.chunks, clock()
-            await self.write(data)
+            await self.write_to_member(data)
             batcher.took(clock() - began)
         self._mark_delivered(encoded.nbytes, event)
 

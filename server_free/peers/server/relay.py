@@ -15,12 +15,13 @@ from typing import Any
 
 import grpc
 
+from ...errors import PeerError
 from .. import peer_pb2 as pb
-from ..client.link import open_channel
+from ..client.channels import Target, open_node_channel
+from ..client.probe import awaits_members
 from ..peer_pb2_grpc import RelayServicer
-from ..tls import channel_credentials
-from ..types import TlsFiles
 from ..wire import raw_fetch, read
+from .credentials import Served, ServerCredentials
 from .limits import Refusal
 from .network_service import Admission, NetworkService
 
@@ -39,13 +40,13 @@ class RelayService(RelayServicer):
     ----------
     network : NetworkService
         This peer's own service. It knows the registered runs and the assigned pairs.
-    tls : TlsFiles | None
+    tls : ServerCredentials | None
         This peer's certificate, for the connections to other peers.
     """
 
-    def __init__(self, network: NetworkService, tls: TlsFiles | None) -> None:
+    def __init__(self, network: NetworkService, tls: ServerCredentials | None) -> None:
         self._network, self._tls = network, tls
-        self._channels: dict[str, Any] = {}
+        self._channels: dict[tuple[Target, Served | None], Any] = {}
         self._relayed = 0
 
     async def Fetch(self, request: pb.FetchRequest, context: grpc.aio.ServicerContext) -> None:
@@ -63,12 +64,15 @@ class RelayService(RelayServicer):
                 self._relayed -= 1
             event.outcome = "relayed"
 
-    def _call(self, address: str, request: pb.FetchRequest, timeout_s: float) -> Any:
-        """Send ``request`` to the peer at ``address``; the answers are raw bytes."""
-        if address not in self._channels:
-            credentials = channel_credentials(self._tls) if self._tls else None
-            self._channels[address] = open_channel(address, credentials)
-        return raw_fetch(self._channels[address])(request, timeout=timeout_s)
+    def _call(self, target: Target, request: pb.FetchRequest, timeout_s: float) -> Any:
+        """Send ``request`` to a peer; the answers are raw bytes."""
+        key = target, self._tls.served() if self._tls else None  # a channel keeps its certificate
+        if key not in self._channels:
+            try:
+                self._channels[key] = open_node_channel(target, self._network.tls)
+            except PeerError as error:
+                raise Refusal(grpc.StatusCode.FAILED_PRECONDITION, str(error)) from None
+        return raw_fetch(self._channels[key])(request, timeout=timeout_s)
 
     async def close(self) -> None:
         """Close the connections to other peers."""
@@ -89,7 +93,7 @@ class _RelayedFetch(Admission):
             if not self._is_admitted():
                 await self._wait_for_registration(changed)
 
-    async def forward(self, ask: Callable[[str, pb.FetchRequest, float], Any]) -> int:
+    async def forward(self, ask: Callable[[Target, pb.FetchRequest, float], Any]) -> int:
         """Forward the request to the holder's peer and its answer to the reader.
 
         Returns the size of the answer in bytes. Errors name this relay and the holder's address, so
@@ -103,16 +107,20 @@ class _RelayedFetch(Admission):
         prefix, nbytes = f"node {request.via}, which relays, got", 0
         remaining_s = self._context.time_remaining()
         timeout_s = MAX_RELAY_S if remaining_s is None else min(remaining_s, MAX_RELAY_S)
-        call = ask(address, request, timeout_s)
+        members = self._mailbox.trainings.members(request.training)
+        target = Target(address, members.certificate_of(request.id.node))
+        call = ask(target, request, timeout_s)
         try:
             while (frame := await read(call, READ_TIMEOUT_S)) is not grpc.aio.EOF:
-                await self.write(frame)
+                await self.write_to_member(frame)
                 nbytes += len(frame)
         except TimeoutError:
             reason = f"{prefix} nothing from {address} for {READ_TIMEOUT_S:g} s"
             raise Refusal(grpc.StatusCode.DEADLINE_EXCEEDED, reason) from None
         except grpc.aio.AioRpcError as error:
             reason = f"{prefix} from {address}: {error.details()}"
+            if await awaits_members(error, target, self._service.tls):  # the reader waits then
+                raise Refusal(grpc.StatusCode.RESOURCE_EXHAUSTED, reason) from None
             raise Refusal(error.code(), reason) from None
         finally:
             call.cancel()  # if the reader has gone, the holder's peer must not go on sending
@@ -125,6 +133,6 @@ class _RelayedFetch(Admission):
         """
         self._check_signature(key)
 
-    def _check_certificate(self, node: int) -> None:
+    def _caller(self) -> int:
         # Here the caller is the reader itself; only the holder sees the relay's certificate.
-        super()._check_certificate(self._request.requester)
+        return self._request.requester

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from logging import getLogger
 
 from ...errors import MailboxFull
+from ...membership import NO_MEMBERS, Membership
 from ..auth import fingerprint
 from ..types import Kind, ModelId, StaleRun, Unregistered
 from .store import NoStore, Store
@@ -76,6 +77,23 @@ class Trainings:
         if run is not None and run != fingerprint(state.key):
             raise StaleRun(training)
         return state
+
+    def members(self, training: str) -> Membership:
+        """Return the newest member list of ``training``; an empty one if it is not registered."""
+        with self.lock:
+            state = self.states.get(training)
+            return NO_MEMBERS if state is None else state.members
+
+    def certificates(self) -> set[str]:
+        """Return the self-made certificates of the members of all trainings."""
+        with self.lock:
+            lists = [state.members for state in self.states.values()]
+        return {
+            certificate
+            for members in lists
+            for node, certificate in enumerate(members.certificates)
+            if node not in members.removed
+        }
 
     def last_used(self, training: str) -> float:
         """Return the monotonic time at which ``training`` last changed.

@@ -37,6 +37,7 @@ from ...files import (
     write_whole,
 )
 from ...logs import RateLimitedLog
+from ...membership import NO_MEMBERS, Membership
 from ...migrations.formats import STORE
 from ...migrations.stores import with_kind
 from ...model_files import read_model, to_parts
@@ -64,6 +65,7 @@ class StoredTraining(msgspec.Struct, frozen=True):
     recent: list[str]
     checkpoint: int
     num_slots: int = 0
+    members: Membership = NO_MEMBERS
     format: int = STORE.number
 
 

@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
 from ...errors import PeerError
+from ...membership import NO_MEMBERS, Membership
 from ...serialization import EncodedModel, ModelBuffer
 from ..types import Absent, Answer, Kind, ModelId, NotReady, Ready
 
@@ -135,6 +136,7 @@ class TrainingState:
 
     key: bytes
     addresses: tuple[str, ...] = ()
+    members: Membership = NO_MEMBERS
     nbytes: int = 0
     finished: bool = False
     resumed: int = 0
@@ -167,6 +169,7 @@ class TrainingState:
                 f"{self.checkpoint} or further. Resume from the newest copy of the checkpoint"
             )
         self.key, self.finished, self.resumed, self.run_no = key, False, resumed, run_no
+        self.members = NO_MEMBERS  # the new run counts its versions from the start
         dropped = self.drop(lambda id: id.round > resumed or id.kind == Kind.FINAL)
         for held in self._all():
             held.of_this_run = False

@@ -1,0 +1,84 @@
+"""Opens the gRPC channel to the peer of a node: its address, the credentials and the pin."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+import grpc
+
+from ...errors import PeerError
+from ..addresses import grpc_target
+from ..own_keys import name_of
+from ..tls import channel_credentials
+from ..types import PeerInfo, RunContext, TlsFiles
+from ..wire import CHANNEL_OPTIONS
+
+CLIENT_OPTIONS = (
+    *CHANNEL_OPTIONS,
+    # Peers are dialled directly: an http_proxy in the environment is not meant for them.
+    ("grpc.enable_http_proxy", 0),
+    # Clients do not share a broken connection, and find a restarted peer again soon.
+    ("grpc.use_local_subchannel_pool", 1),
+    ("grpc.initial_reconnect_backoff_ms", 50),
+    ("grpc.max_reconnect_backoff_ms", 1000),
+    # Despite its name, this is how long an attempt to connect may take, with all handshakes.
+    ("grpc.min_reconnect_backoff_ms", 20_000),
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """The peer of a node; ``pin`` is its self-made certificate, or "" in a run without own keys."""
+
+    address: str
+    pin: str = ""
+
+
+def target_of(context: RunContext, node: int) -> Target:
+    """Return the peer of ``node``."""
+    return Target(context.address_of(node), context.members.certificate_of(node))
+
+
+def open_channel(address: str) -> Any:
+    """Return a channel in plain text, as to the own peer."""
+    return grpc.aio.insecure_channel(grpc_target(address), options=CLIENT_OPTIONS)
+
+
+def open_node_channel(target: Target, tls: TlsFiles | None) -> Any:
+    """Return a channel to the peer of a node; ``tls`` are the files of the own peer.
+
+    A site with its own key trusts the pin and nothing else. Other sites ignore the pin. Raises
+    ``PeerError`` if the files cannot be read, or if the pin is needed and not valid.
+    """
+    if tls is None:
+        return open_channel(target.address)
+    options: dict[str, int | str] = dict(CLIENT_OPTIONS)
+    if tls.self_made:
+        try:
+            options["grpc.default_authority"] = name_of(target.pin)
+        except ValueError as error:
+            raise PeerError(f"the run lists no valid certificate for it: {error}") from None
+    credentials = _credentials(tls, target.pin)
+    return grpc.aio.secure_channel(target.address, credentials, tuple(options.items()))
+
+
+def check_own_peer(info: PeerInfo, context: RunContext) -> None:
+    """Raise ``PeerError`` unless this client can use the key by which the run knows its node."""
+    if info.certificate != context.members.certificate_of(context.node):
+        raise PeerError(
+            f"the peer of node {context.node} has another key than when it joined the run, so "
+            "other peers refuse it until it has joined again"
+        )
+    if info.tls_files is not None:
+        _credentials(info.tls_files, info.certificate)
+
+
+def _credentials(files: TlsFiles, pin: str) -> grpc.ChannelCredentials:
+    try:
+        return channel_credentials(files, pin)
+    except OSError as error:
+        raise PeerError(
+            f"the own peer uses TLS, but this client cannot read {error.filename!r} "
+            f"({error.strerror}); run both as the same user"
+        ) from None

@@ -1,0 +1,106 @@
+"""The certificate that a peer serves and those that it trusts; both change while it runs."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from dataclasses import dataclass
+from logging import WARNING
+from pathlib import Path
+
+import grpc
+
+from ...logs import log
+from ..own_keys import own_files
+from ..tls import check_files, current_roots, own_certificate, read_files, valid_until
+from ..types import TlsFiles
+
+
+@dataclass(frozen=True, slots=True)
+class Served:
+    """The checked content of a peer's files.
+
+    ``certificate`` is "" unless it is self-made, and ``ends`` is a Unix time or 0 for never.
+    """
+
+    key: bytes
+    chain: bytes
+    roots: bytes
+    certificate: str = ""
+    ends: float = 0.0
+
+
+class ServerCredentials:
+    """Reads a peer's files again for each new connection, so that a renewal needs no restart.
+
+    Parameters
+    ----------
+    files : TlsFiles
+        The result of ``check_files`` or ``own_files``.
+    address : str
+        The advertised ``host:port``, for which an issued certificate must be valid.
+    members : Callable[[], Collection[str]]
+        Returns the self-made certificates of the members of all trainings.
+    """
+
+    def __init__(
+        self, files: TlsFiles, address: str, members: Callable[[], Collection[str]]
+    ) -> None:
+        self.files, self._address, self._members = files, address, members
+        self._lock = threading.Lock()  # gRPC calls from its own threads
+        self._served = self._load(is_checked=True)
+        self._problem = ""
+        self._configured: tuple[Served, bytes] | None = None
+
+    def served(self) -> Served:
+        """Return the content of the files, or the last good one while they cannot be used."""
+        with self._lock:
+            old = self._served
+            with suppress(OSError):
+                if read_files(self.files) == (old.key, old.chain, old.roots):
+                    return old
+            try:
+                self._served, self._problem = self._load(), ""
+            except ValueError as error:  # perhaps only one of the files is renewed so far
+                if self._problem != str(error):
+                    log(WARNING, "gossip peer: keeps its previous certificate: %s", error)
+                self._problem = str(error)
+            return self._served
+
+    def for_grpc(self) -> grpc.ServerCredentials:
+        """Return the credentials of the network server."""
+        self._configured = None
+        return grpc.dynamic_ssl_server_credentials(
+            self._configuration(), self._configuration, self.files.is_mutual
+        )
+
+    def _load(self, is_checked: bool = False) -> Served:
+        files = self.files
+        if files.self_made:
+            own_files(Path(files.keyfile).parent)  # deleting the file asks for a new key
+        try:
+            content = read_files(files)
+            if files.self_made:
+                served = Served(*content, certificate=own_certificate(files))
+            else:
+                if not is_checked:  # else its warnings would be logged twice
+                    check_files(files, self._address)
+                served = Served(*content, ends=valid_until(files).timestamp())
+            if read_files(files) == content:
+                return served
+        except OSError as error:
+            raise ValueError(f"{error.filename!r} cannot be read: {error.strerror}") from None
+        return self._load()  # they were replaced while they were checked
+
+    def _configuration(self) -> grpc.ServerCertificateConfiguration | None:
+        """Return what gRPC uses for the next handshake, or None if that has not changed."""
+        served = self.served()
+        roots = current_roots(served.roots)
+        if self.files.self_made:  # with the own certificate, since gRPC needs at least one
+            roots = "".join(sorted({served.certificate, *self._members()})).encode()
+        if self._configured == (served, roots):
+            return None
+        self._configured = served, roots
+        pairs = [(served.key, served.chain)]
+        return grpc.ssl_server_certificate_configuration(pairs, roots or None)
