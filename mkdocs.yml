@@ -69,6 +69,7 @@ nav:
       - Add noise for privacy: privacy.md
       - Rehearse a long run: rehearsal.md
       - Handle failures: failures.md
+      - Add and remove sites: members.md
       - Keep the final model: final-model.md
   - Look up:
       - Strategies and options: strategies.md

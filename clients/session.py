@@ -28,7 +28,7 @@ from ..server_free.messages import (
 )
 from ..server_free.models import Model
 from ..server_free.peers.client.connect import PeerClient, connect
-from ..server_free.peers.types import INITIAL, RunContext, Traffic
+from ..server_free.peers.types import INITIAL, PeerInfo, RunContext, Traffic
 from ..server_free.plans import Plan
 from ..server_free.reachability import Probed
 from .exchange import Exchange, Mixed
@@ -106,6 +106,7 @@ def open_session(
     )
     # Other nodes wait silence_s for a peer that restarts, so its own client waits as long.
     with connect(own_peer(request, ctxt), context, return_s=run.options.silence_s) as link:
+        _check_unchanged(request, link.info)
         initial = record_of(msg.content, INITIAL_RECORD, ArrayRecord)
         if initial is not None:
             link.publish(INITIAL, from_record(initial), ())
@@ -124,6 +125,19 @@ def open_session(
             if isinstance(request, SegmentRequest):
                 report.bytes_published = traffic.bytes_published
             report.missing_models = missing_to_table(exchange.missing)
+
+
+def _check_unchanged(request: Request, info: PeerInfo) -> None:
+    """Raise ``ModError`` if the others know another peer of this node, so that it joins again.
+
+    A site can restart between two messages, and keep its Flower node id.
+    """
+    run, node = request.run, request.node
+    if not run.local and info.address != run.addresses[node]:
+        raise ModError(
+            f"its peer was restarted with another address, and is now at {info.address}. "
+            "The node is asked to join again."
+        )
 
 
 def _probe(link: PeerClient, nodes: list[int]) -> Probed:

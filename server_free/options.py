@@ -19,7 +19,7 @@ from .algorithms.server_optimizers import ServerOptimizer
 from .compression.codec import AUTO, CHOICE, Codec
 from .errors import PlanError
 from .logs import log
-from .topologies import Topology
+from .topologies import Topology, resized
 
 Chosen = Mapping[str, Any]
 """Name -> value of the options that are not at their defaults."""
@@ -135,6 +135,14 @@ def _is_sparse(chosen: Chosen, name: str = "Teleportation's topology") -> bool:
     return getattr(topology, "spec", topology) != "complete"
 
 
+def _cannot_grow(chosen: Chosen) -> bool:
+    topology = chosen["topology"]
+    if not isinstance(topology, Topology):
+        return False
+    larger = (resized(topology, topology.num_nodes + more) for more in (1, 2))
+    return topology.spec == "alone" or not all(larger)
+
+
 _TELEPORTATION = (Place.TELEPORTATION,)
 _SEARCH = (Place.SEARCH,)
 _SIMULATE = (Place.SIMULATE,)
@@ -178,6 +186,16 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
     ),
     "fraction_evaluate": (Ignored(_SIMULATE, "evaluates on its test_data only. Leave it out."),),
     "min_available_nodes": (_NO_CLIENTS,),
+    "admit_new_nodes": (
+        Refused(
+            Option("topology", 'of a fixed size, or "alone"', _cannot_grow),
+            "a new node would have no neighbours in it: leave the topology out, or take one for "
+            "any number of nodes, such as 'ring' or 'complete'.",
+        ),
+        Refused(_CORRECTING, f"its corrections are made for a fixed set of nodes: {_ONE_OUT}"),
+        _ONE_RUN,
+        _NO_CLIENTS,
+    ),
     "rounds_per_message": (
         Ignored(
             (Place.SIMULATION, Place.SHARDED, Place.FEW_WORKERS),

@@ -10,7 +10,7 @@ from __future__ import annotations
 import hashlib
 import math
 from bisect import bisect_left, bisect_right
-from collections.abc import Collection, Hashable, Iterable, Sized
+from collections.abc import Collection, Hashable, Iterable, Sequence, Sized
 from dataclasses import dataclass, field, replace
 from operator import attrgetter, itemgetter, lt
 from typing import Any, TypeVar
@@ -26,6 +26,7 @@ from .files import to_json
 from .migrations.formats import PLAN
 from .schedules import AllActive, Schedule, Teleport
 from .topologies import Topology
+from .topologies.live import extended
 from .validation import check_int
 
 MAX_ELEMENTS = 1 << 16
@@ -125,6 +126,9 @@ class Plan:
         What a slot publishes after its local training; see :mod:`.algorithms`.
     robust : int (default: 0)
         Number of lying neighbours that each slot tolerates; see :func:`.mixing.kept_parts`.
+    joined : tuple of int
+        The round before which each of the last nodes was admitted to the run; see
+        :meth:`with_newcomers`. Empty if all nodes were there at the start.
     """
 
     topology: Topology
@@ -133,6 +137,7 @@ class Plan:
     live: tuple[tuple[int, tuple[int, ...]], ...] = field(default=())
     algorithm: Algorithm = field(default_factory=DSGD)
     robust: int = 0
+    joined: tuple[int, ...] = ()
     _cache: _PlanCache = field(default_factory=_PlanCache, init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -149,12 +154,18 @@ class Plan:
             raise PlanError(
                 f"live lists start at rounds {firsts}, allowed are increasing rounds from 1."
             )
+        is_valid = firsts and len(self.joined) < self.num_nodes
+        if self.joined and not (is_valid and list(self.joined) == sorted(self.joined)):
+            raise PlanError(
+                f"nodes joined in rounds {self.joined}, allowed are fewer than {self.num_nodes} "
+                "sorted rounds, in a plan with live lists."
+            )
         for first, nodes in self.live:
-            rising = all(map(lt, nodes, nodes[1:]))
-            if not rising or (nodes and not 0 <= nodes[0] <= nodes[-1] < self.num_nodes):
+            rising, count = all(map(lt, nodes, nodes[1:])), _num_admitted(self, first)
+            if not rising or (nodes and not 0 <= nodes[0] <= nodes[-1] < count):
                 raise PlanError(
                     f"the live nodes from round {first} on are {nodes}, allowed are distinct "
-                    f"nodes of 0..{self.num_nodes - 1}, sorted."
+                    f"nodes of 0..{count - 1}, sorted."
                 )
 
     @property
@@ -168,7 +179,7 @@ class Plan:
 
     @property
     def num_nodes(self) -> int:
-        """Number of nodes n of the original roster."""
+        """Number of nodes n, including those that are absent or have joined later."""
         return self.schedule.num_nodes
 
     @property
@@ -190,11 +201,34 @@ class Plan:
         """Return this plan with ``live`` as its live nodes from ``first_round`` on."""
         nodes, everyone = tuple(sorted(live)), tuple(range(self.num_nodes))
         earlier = tuple(entry for entry in self.live if entry[0] < first_round)
-        if nodes == (earlier[-1][1] if earlier else everyone):
+        if nodes == (earlier[-1][1] if earlier else everyone) and (earlier or not self.joined):
             return self if earlier == self.live else replace(self, live=earlier)
         if not earlier and first_round > 1:
             earlier = ((1, everyone),)
         return replace(self, live=(*earlier, (first_round, nodes)))
+
+    def with_newcomers(self, joined: Sequence[int]) -> Plan:
+        """Return this plan with a further node for each of the rounds ``joined``.
+
+        They are absent until :meth:`with_live` names them, so no round changes for the others.
+        Raises ``PlanError`` if the topology does not exist for that many nodes.
+        """
+        if not joined:
+            return self
+        count = self.num_nodes + len(joined)
+        schedule = self.schedule
+        schedule = (
+            replace(schedule, num_nodes=count)
+            if isinstance(schedule, Teleport)
+            else AllActive(count)
+        )
+        return replace(
+            self,
+            topology=_topology_for(self, schedule.num_slots),
+            schedule=schedule,
+            live=self.live or ((1, tuple(range(self.num_nodes))),),
+            joined=(*self.joined, *joined),
+        )
 
     def recent(self, round: int) -> Plan:
         """Return this plan without the live lists that ended before ``round``.
@@ -230,16 +264,22 @@ class Plan:
 
         If all slots have one, these are :attr:`topology` with the algorithm's weights, and
         ``round``. Otherwise the topology is :func:`.topologies.restricted` to the others, and
-        starts with the live list.
+        starts with the live list. The slots of nodes that join later do not count.
         """
         place = bisect_right(self.live, round, key=itemgetter(0))
         if (found := self._cache.topologies.get(place)) is None:
             active = self.active(round) if place else ()
             held = [slot for slot, node in enumerate(active) if node != VACANT]
-            if 0 < len(held) < self.num_slots:
-                found = topologies.restricted(self.topology, held), self.live[place - 1][0]
+            begins = self.live[place - 1][0] if place else 1
+            later = [t for t in self.joined if t > begins and isinstance(self.schedule, AllActive)]
+            topology = _topology_for(self, self.num_slots - len(later))
+            if 0 < len(held) < topology.num_nodes:
+                found = topologies.restricted(topology, held), begins
             else:
-                found = self.algorithm.reweighted(self.topology), 1
+                found = self.algorithm.reweighted(topology), 1
+            if later:
+                entered = [_topology_for(self, _num_admitted(self, t)) for t in later]
+                found = extended(found[0], held, entered), found[1]
             self._cache.topologies[place] = found
         topology, first = found
         return topology, round - first + 1
@@ -407,6 +447,20 @@ class Plan:
             raise PlanError(f"this is not a valid plan: {error}") from error
 
 
+def _num_admitted(plan: Plan, round: int) -> int:
+    """Return the number of nodes without those that join after ``round``."""
+    return plan.num_nodes - len(plan.joined) + bisect_right(plan.joined, round)
+
+
+def _topology_for(plan: Plan, num_slots: int) -> Topology:
+    """Return the plan's kind of topology for ``num_slots`` slots, or raise ``PlanError``."""
+    if num_slots == plan.num_slots:
+        return plan.topology
+    if (topology := topologies.resized(plan.topology, num_slots)) is None:
+        raise PlanError(f"topology {plan.topology.spec!r} does not exist for {num_slots} nodes.")
+    return topology
+
+
 def _members(plan: Plan, round: int) -> _Members:
     """Return the members of a round, which all slots of a complete graph have in common."""
     key = plan._active_key(round)
@@ -436,6 +490,7 @@ class PlanContent(msgspec.Struct):
     algorithm: str
     options: dict[str, Any] = {}
     robust: int = 0
+    joined: tuple[int, ...] = ()
 
     @staticmethod
     def of(plan: Plan) -> PlanContent:
@@ -452,6 +507,7 @@ class PlanContent(msgspec.Struct):
             algorithm=name_of(plan.algorithm),
             options=options_of(plan.algorithm),
             robust=plan.robust,
+            joined=plan.joined,
         )
 
     def to_plan(self, algorithm: Algorithm | None = None) -> Plan:
@@ -468,7 +524,9 @@ class PlanContent(msgspec.Struct):
             topology = topologies.from_spec(self.topology, schedule.num_slots)
         algorithm = algorithm or get_algorithm(self.algorithm, self.options)
         live = [(first, tuple(_complement(nodes, self.num_nodes))) for first, nodes in self.lost]
-        return Plan(topology, schedule, self.num_rounds, tuple(live), algorithm, self.robust)
+        return Plan(
+            topology, schedule, self.num_rounds, tuple(live), algorithm, self.robust, self.joined
+        )
 
 
 def _complement(nodes: Collection[int], num_nodes: int) -> list[int]:

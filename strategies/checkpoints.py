@@ -2,8 +2,8 @@
 
 A checkpoint folder holds the initial model, the newest mean model, and a journal in JSON lines. The
 first line describes the run; each segment then appends what is new in the plan and the result, and
-each run that resumes the training appends its number. In a simulation the folder also has the
-models of the nodes, in ``peer``.
+each run that resumes the training appends its number. Changes of the members have lines too.
+In a simulation the folder also has the models of the nodes, in ``peer``.
 
 The training itself continues from the nodes' own models. In a deployment their peers keep these.
 
@@ -16,7 +16,7 @@ from __future__ import annotations
 import hashlib
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from logging import INFO, WARNING
 from pathlib import Path
@@ -146,6 +146,14 @@ class Resumption(msgspec.Struct, tag="resumption"):
     run_no: int
 
 
+class Members(msgspec.Struct, tag="members"):
+    """All nodes that have joined the run, with their ``Plan.joined``, and all that were removed."""
+
+    newcomers: tuple[JoinReply, ...] = ()
+    joined: tuple[int, ...] = ()
+    removed: tuple[int, ...] = ()
+
+
 class RunHead(msgspec.Struct):
     """The description of a run, which is the first line of a checkpoint.
 
@@ -197,6 +205,7 @@ class SavedRun:
     result: GossipResult = field(default_factory=GossipResult)
     lost: list[int] = field(default_factory=list)
     failing: dict[int, Backoff] = field(default_factory=dict)
+    members: Members = field(default_factory=Members)
 
     def check(self, strategy: str, settings: Settings, plan: Plan, initial: ArrayRecord) -> None:
         """Raise ``CheckpointError`` for the first field in which the new run differs."""
@@ -222,9 +231,9 @@ class SavedRun:
         ``CheckpointError`` if the ``num-partitions`` of a node has changed.
         """
         log(INFO, "Resuming after round %d of the run in %s", self.last, self.folder)
-        before = self.head.roster
+        before, removed = self.head.roster + self.members.newcomers, set(self.members.removed)
         live = self.plan.live_in(self.last + 1)
-        awaited = range(len(before)) if live is None else live
+        awaited = set(range(len(before)) if live is None else live) - removed
         found = reassemble(grid, before, awaited, settings.join_timeout)
         for node, member in found.items():
             now, then = member.join_reply.num_partitions, before[node].num_partitions
@@ -245,7 +254,11 @@ class SavedRun:
             for node, reply in enumerate(before)
         ]
         roster = Roster(grid, members, settings.unreachable, self.result.failures)
-        for node in sorted(set(range(len(before))) - found.keys()):
+        roster.removed = removed
+        roster.live -= removed
+        for node in sorted(removed.intersection(self.plan.active(max(1, self.last)))):
+            roster.mark_absent(node, "it was removed, so its peer does not serve the resumed run")
+        for node in sorted(roster.live - found.keys()):
             reason = f"not ready when the run was resumed after round {self.last}"
             roster.mark_absent(node, reason)
         return roster
@@ -279,6 +292,7 @@ class Checkpoint:
         self._evaluations: dict[int, NodeEvaluation] = {}  # likewise
         self._failed_writes = 0  # of a simulation's peer, up to the previous segment
         self._upgraded: list[Record] = []  # the records, if the journal has an older format
+        self._members = Members()  # as last written
         self.saved = self._load() if self._journal.records else None
         if self.saved is not None:
             SavedSegment.of(0, self.saved.result, self._written)  # counts what is in the journal
@@ -312,6 +326,23 @@ class Checkpoint:
             self._journal.append(msgspec.to_builtins(Resumption(saved.run_no)))
         return saved.run_no
 
+    def note_members(self, training: TrainingRun) -> None:
+        """Write who has joined or was removed, before the segment in which the run may die.
+
+        A removed node would otherwise be back after a resume, and a new one could get another
+        number than that under which its peer counts its privacy budget.
+        """
+        with suppress(OSError):  # save tries again, and reports it
+            self._write_members(training)
+
+    def _write_members(self, training: TrainingRun) -> None:
+        roster, joined = training.roster, training.plan.joined
+        newcomers = tuple(m.join_reply for m in roster.members[len(roster.members) - len(joined) :])
+        members = Members(newcomers, joined, tuple(sorted(roster.removed)))
+        if members != self._members:
+            self._journal.append(msgspec.to_builtins(members))
+            self._members = members
+
     @contextmanager
     def _required(self) -> Iterator[None]:
         """Raise ``CheckpointError`` if a write fails that the run cannot do without."""
@@ -327,6 +358,7 @@ class Checkpoint:
         """Write the segment that has ended; log an error, such as a full disk, and continue."""
         result, last, written = training.result, training.last, dict(self._written)
         try:
+            self._write_members(training)
             self._check_models(training)
             # The mean of an earlier round may have been fetched since that round was saved.
             served = result.served_round
@@ -383,16 +415,19 @@ class Checkpoint:
             self._upgraded = records
         first, *others = records
         head = msgspec.convert(first, RunHead, str_keys=True)
-        entries = msgspec.convert(others, list[SavedSegment | Resumption], str_keys=True)
+        entries = msgspec.convert(others, list[SavedSegment | Resumption | Members], str_keys=True)
         plans = [one.plan for one in entries if isinstance(one, SavedSegment) and one.plan]
         self._plan = plans[-1] if plans else head.plan
         saved = SavedRun(self.folder, head, Plan.from_json(self._plan), self._read_model(_INITIAL))
         for entry in entries:
             if isinstance(entry, Resumption):
                 saved.run_no = entry.run_no
+            elif isinstance(entry, Members):
+                saved.members = self._members = entry
             else:
                 saved.last, saved.lost, saved.failing = entry.last, entry.lost, entry.failing
                 entry.restore(saved.result)
+        saved.plan = saved.plan.with_newcomers(saved.members.joined[len(saved.plan.joined) :])
         result, served = saved.result, saved.result.served_round
         result.arrays = to_record(self._read_model(_served(served)) if served else saved.initial)
         result.plan = saved.plan

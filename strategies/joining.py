@@ -156,7 +156,10 @@ def reassemble(
 
     def num_missing(members: Collection[Member]) -> int:
         # Do not wait for more if the data is split differently: the run cannot be resumed.
-        if any(m.join_reply.num_partitions != roster[0].num_partitions for m in members):
+        known = (m for m in members if m.identity in nodes)
+        if any(
+            m.join_reply.num_partitions != roster[nodes[m.identity]].num_partitions for m in known
+        ):
             return 0
         return len(wanted - {member.identity for member in members})
 
@@ -240,6 +243,20 @@ def ordered(members: Sequence[Member]) -> list[Member]:
             f"{sorted(by_id)}; allowed is 0..{len(members) - 1} without gaps."
         )
     return [by_id[index] for index in range(len(members))]
+
+
+def check_newcomer(new: Member, member: Member) -> None:
+    """Raise ``RosterError`` unless the node ``new`` could have started a run with ``member``."""
+    if new.identity == _NAMELESS or bool(new.join_reply.name) != bool(member.join_reply.name):
+        needed = "a peer-name" if member.join_reply.name else "a partition-id and no peer-name"
+    elif bool(new.join_reply.peer) != bool(member.join_reply.peer):
+        needed = "a gossip-peer" if member.join_reply.peer else "no gossip-peer"
+    else:
+        return
+    raise RosterError(
+        f"Flower node {new.node_id} ({new.identity}) cannot join: like the nodes of this run, it "
+        f"must have {needed} in its node-config."
+    )
 
 
 def _check_unique(members: Sequence[Member]) -> None:

@@ -8,6 +8,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from logging import DEBUG, INFO, WARNING
 from pathlib import Path
 
@@ -70,6 +71,8 @@ class Loop:
         training, arguments = self.training, self.arguments
         if arguments.checkpoint and not arguments.saved:
             arguments.checkpoint.begin(type(self.strategy).__name__, training)
+        if arguments.checkpoint:
+            training.arrivals.on_change = partial(arguments.checkpoint.note_members, training)
         if training.plan.num_rounds:
             training.connect()
         if arguments.saved:
@@ -133,8 +136,8 @@ def _evaluate(hooks: Hooks) -> None:
     """Evaluate at the nodes and at the server after the current round."""
     training = hooks.training
     if training.is_over:
-        if training.mean.has_final_model and training.roster.saving:
-            training.readmit()  # so that nodes that came back save the final model too
+        if training.mean.has_final_model:
+            training.readmit()  # nodes that came back get the final model too, removed ones do not
         training.result.node_evaluations.clear()  # the final models replace the older ones
     if training.is_over or training.evaluations.waits_for_metrics:
         messages = hooks.evaluation_messages()

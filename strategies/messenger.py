@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 import time
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from logging import WARNING
 
@@ -130,12 +130,15 @@ class Messenger:
         self.known_missing = set(self.result.missing_models)  # not empty in a resumed run
         self.entered = set(map(_without_reason, self.known_missing))
         self.privacy = PrivacyLedger(self.result, self.planner.settings)
-        self.privacy.start(len(self.roster.members), self.roster.live, self.planner.resumed)
+        accounted = self.roster.live | self.roster.removed
+        self.privacy.start(len(self.roster.members), accounted, self.planner.resumed)
 
-    def exchange(self, plan: Plan, messages: Sequence[Message]) -> list[Message]:
+    def exchange(
+        self, plan: Plan, messages: Sequence[Message], meanwhile: Callable[[], None] = lambda: None
+    ) -> list[Message]:
         """Send the messages, process the reports in the replies, and return the replies.
 
-        A node that does not reply is absent from then on.
+        A node that does not reply is absent from then on. ``meanwhile`` is called while waiting.
         """
         roster, timeout_s = self.roster, self.planner.timeout_s
         requests = self.requests = {
@@ -163,6 +166,7 @@ class Messenger:
                 waiting.restart()
             if not pending.messages:
                 break
+            meanwhile()
             silent = {roster.node_of(node_id) for node_id in pending.node_ids}
             # Wait a little longer for nodes that others report dead: they may only be slow. A few
             # nodes are not believed about most of the others, since one of them could lie.

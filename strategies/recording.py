@@ -262,7 +262,8 @@ class Recording:
                 self.written.append(folder.path)
                 self.recorder.folder = folder.path
                 writer = RunWriter(folder.path, config)
-                sinks.append(writer.write)
+                sinks += [partial(_add_newcomers, writer, training), writer.write]
+                training.arrivals.folder = folder.path
             if folder and training.planner.settings.tensorboard:
                 try:
                     events = stack.enter_context(closing(EventFiles(folder.path)))
@@ -290,6 +291,18 @@ class Recording:
                         model = partial(from_record, result.arrays)
                         writer.model(model, round, metrics, result.digest, slots=slots)
                     writer.end(end, training.plan.to_json())
+
+
+def _add_newcomers(writer: RunWriter, training: TrainingRun, _: object) -> None:
+    """Write the configuration again if nodes have joined, before the first row about them."""
+    plan = training.plan
+    if plan.num_nodes > writer.config.num_nodes:
+        writer.configure(
+            num_nodes=plan.num_nodes,
+            num_slots=plan.num_slots,
+            plan_json=plan.to_json(),
+            nodes=tuple(member.identity for member in training.roster.members),
+        )
 
 
 def _config(strategy: SegmentStrategy, training: TrainingRun) -> RunConfig:

@@ -7,7 +7,6 @@ that were live in each segment.
 from __future__ import annotations
 
 import re
-import time
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
@@ -16,7 +15,7 @@ from typing import Any
 
 from flwr.serverapp import Grid
 
-from ..server_free.errors import GossipError, NoNodesLeft, PeerUnreachable
+from ..server_free.errors import NoNodesLeft, PeerUnreachable
 from ..server_free.logs import brief, log, node_list
 from ..server_free.messages import MissingModel
 from ..server_free.peers.types import FAILED
@@ -30,8 +29,7 @@ from ..server_free.reachability import (
     pairs_table,
     targets,
 )
-from .joining import Member, join_request, read_join_reply, send_join_requests
-from .replies import PendingMessages
+from .joining import Member
 
 UNREACHABLE_MODES = ("report", "refuse", "relay")
 
@@ -40,9 +38,6 @@ _NUMBER = re.compile(r"(?<!line )\b\d+")
 
 _MAX_REASON = 80
 """Characters of a repeated failure in the log."""
-
-_REPEAT_S = 10.0
-"""Seconds until an unanswered join request is first repeated."""
 
 _SILENT = frozenset({"unreachable", "silent", "not-started", "late"})
 """Kinds of missing models that describe the holder's state at the time of the request."""
@@ -69,8 +64,6 @@ class Roster:
     ----------
     live : set of int
         The nodes that take part in the next segment.
-    removed : set of int
-        The nodes that the peers serve no more.
     evaluating : set of int
         The nodes whose apps have an evaluate function, as far as is known.
     reached : dict of int to set of int
@@ -81,6 +74,10 @@ class Roster:
         Models that the nodes newly report as missing in the current exchange of messages.
     first_read : int
         The first round whose models are read in this exchange.
+    removed : set of int
+        The nodes that the operator has removed for good.
+    untested : set of int
+        The nodes with a new peer, which the others probe in this exchange.
     """
 
     grid: Grid
@@ -94,9 +91,8 @@ class Roster:
     unreachable: dict[tuple[int, int], Unreachable] = field(default_factory=dict)
     missing: list[MissingModel] = field(default_factory=list)
     first_read: int = 0
-    join_requests: PendingMessages = field(init=False)
+    untested: set[int] = field(default_factory=set)
     _nodes: dict[int, int] = field(default_factory=dict)  # Flower node id -> node
-    _asked_at: dict[int, float] = field(default_factory=dict)  # Flower node id -> last request
     _named: dict[str, set[int]] = field(default_factory=dict)  # failure -> nodes in the log
     _unnamed: dict[str, set[int]] = field(default_factory=dict)  # failure -> nodes not logged yet
     _away: set[int] = field(default_factory=set)  # nodes that failed, according to the log
@@ -108,7 +104,6 @@ class Roster:
     def __post_init__(self) -> None:
         self.live = set(range(len(self.members)))
         self.evaluating = {n for n in self.live if self.members[n].join_reply.evaluates}
-        self.join_requests = PendingMessages(self.grid)
         self._nodes = {member.node_id: node for node, member in enumerate(self.members)}
 
     def node_of(self, node_id: int) -> int:
@@ -146,7 +141,8 @@ class Roster:
     def absent(self) -> dict[int, str]:
         """Return node -> last failure for the nodes that are not live."""
         failures = sorted(self.failures.items())
-        return {node: reasons[-1] for node, reasons in failures if node not in self.live}
+        working = self.live | (self.removed - self._away)  # the last models of these still count
+        return {node: reasons[-1] for node, reasons in failures if node not in working}
 
     def check_alive(self) -> None:
         """Raise ``NoNodesLeft`` with the reasons if no node is live.
@@ -167,72 +163,26 @@ class Roster:
         nodes: dict[str, list[int]] = {}
         for node, reasons in self.failures.items():
             nodes.setdefault(reasons[-1], []).append(node)
+        if self.removed:
+            nodes["removed by the operator"] = sorted(self.removed)
         lines = [f"{node_list(group)}: {reason}" for reason, group in nodes.items()]
         between = "\n  " if len(lines) > 1 else " "
         raise NoNodesLeft(f"no node is left in the training:{between}{between.join(lines[:20])}")
 
-    def poll_absent(self, ask_again: bool = True) -> list[int]:
-        """Return the nodes that came back, and by default send new join requests to absent ones.
-
-        Does not wait: a node that replies later is returned by a later call.
-        """
-        returned = []
-        known = {member.identity: node for node, member in enumerate(self.members)}
-        for reply in self.join_requests.pull():
-            self._forget_join_requests(reply.metadata.src_node_id)
-            try:
-                member = read_join_reply(reply)
-            except GossipError as error:
-                log(WARNING, "%s", error)
-                continue
-            if member is None:
-                continue
-            node = known.get(member.identity)
-            if node is None:
-                log(WARNING, "Ignored %s, which is not in the roster of this run.", member.identity)
-            elif self.members[node].join_reply.peer and not member.join_reply.peer:
-                log(WARNING, "node %d is back without a gossip-peer in its node-config.", node)
-            elif self.live and bool(member.join_reply.certificate) != bool(
-                self.members[min(self.live)].join_reply.certificate
-            ):
-                text = "node %d is back, but peers with and without self-made keys cannot talk."
-                log(WARNING, f"{text} Start its peer like the others.", node)
-            elif node not in self.live:
-                del self._nodes[self.members[node].node_id]
-                self.members[node], self._nodes[member.node_id] = member, node
-                self.live.add(node)
-                # Its peer may have a new address: what is known of its connections is out of date.
-                self.reached.pop(node, None)
-                for holders in self.reached.values():
-                    holders.discard(node)
-                self.unreachable = {k: one for k, one in self.unreachable.items() if node not in k}
-                returned.append(node)
-        if ask_again and len(self.live) < len(self.members):
-            live = {self.members[node].node_id for node in self.live}
-            send_join_requests(self.join_requests, live)
-            self._repeat_join_requests()
-        return returned
-
-    def _repeat_join_requests(self) -> None:
-        """Ask nodes again that have not replied, at doubling intervals, as they may only be busy.
-
-        Flower hands out a message once. After an outage, it may go to a connection that the
-        SuperNode has given up, and the node would then stay absent for the rest of the run.
-        """
-        now = time.monotonic()
-        sent = Counter(one.metadata.dst_node_id for one in self.join_requests.messages.values())
-        self._asked_at = {node_id: self._asked_at.get(node_id, now) for node_id in sent}
-        for node_id, count in sent.items():
-            if now - self._asked_at[node_id] >= _REPEAT_S * 2 ** (count - 1):
-                self.join_requests.push([join_request(node_id)])
-                self._asked_at[node_id] = now
-
-    def _forget_join_requests(self, node_id: int) -> None:
-        """Stop waiting for further replies of a node that has replied to one of its requests."""
-        pending = self.join_requests.messages.items()
-        others = {key: one for key, one in pending if one.metadata.dst_node_id != node_id}
-        self.join_requests.messages = others
-        self._asked_at.pop(node_id, None)
+    def enter(self, node: int, member: Member) -> None:
+        """Make ``member`` the live node with this number; the next free number adds a node."""
+        if node < len(self.members):
+            del self._nodes[self.members[node].node_id]
+        self.members[node : node + 1] = [member]
+        self._nodes[member.node_id] = node
+        self.live.add(node)
+        if member.join_reply.evaluates:
+            self.evaluating.add(node)
+        # Its peer may have a new address: what is known of its connections is out of date.
+        self.reached.pop(node, None)
+        for holders in self.reached.values():
+            holders.discard(node)
+        self.unreachable = {k: one for k, one in self.unreachable.items() if node not in k}
 
     # ----- what the nodes report about each other
 
@@ -348,8 +298,9 @@ class Roster:
             if reader == node
         }
         probe = tuple(cut.keys() & self.live) if again else ()
-        if first:
-            probe = targets(plan, node, everyone=self.mode == "relay")
+        if first or self.untested:
+            wanted = set(targets(plan, node, everyone=self.mode == "relay")) - self.removed
+            probe = tuple(sorted(wanted if first else wanted & self.untested))
         unread_by = [reader for reader, holder in pairs if holder == node]
         # A pair that connects in one direction only is dropped in both: W must stay symmetric, or
         # some nodes count more than others. A node that nobody reaches may go on reading.

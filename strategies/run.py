@@ -14,6 +14,7 @@ from ..server_free.logs import brief, log, node_list
 from ..server_free.messages import FROM_SCRATCH, MAX_TEXT, RECORD, EvaluationRequest
 from ..server_free.plans import VACANT, Plan
 from ..server_free.topologies import num_parts, resized
+from .arrivals import Arrivals
 from .evaluations import Evaluations
 from .mean_model import MeanModel
 from .messenger import Messenger
@@ -54,6 +55,9 @@ class TrainingRun:
         self.roster = self.planner.roster
         self.last = self.planner.resumed
         self.messenger = Messenger(self.roster, self.planner, self.scheduler, self.result)
+        settings = self.planner.settings
+        admits = settings.admit_new_nodes and not settings.rehearsal
+        self.arrivals = Arrivals(self.roster, admits, settings.peer_timeout)
         self.drafts: list[Message] = []
         self._planned = 0
         self.retries = Retries(self.roster)
@@ -113,10 +117,26 @@ class TrainingRun:
             self.roster.check_pairs()
 
     def readmit(self) -> None:
-        """Let nodes that came back take part again."""
-        returned = self.roster.poll_absent(ask_again=not self.is_over)
+        """Let nodes return, join and leave, and tell the peers before any model is read."""
+        roster, arrivals, before = self.roster, self.arrivals, self.plan
+        removed = arrivals.remove()
+        self.plan, returned = arrivals.poll(before, None if self.is_over else self.last + 1)
         self.planner.started -= set(returned)  # their peers may be other ones, or be empty
         self.messenger.per_node.returned += returned
+        if removed or self.plan is not before:
+            arrivals.on_change()
+        moved, arrivals.moved = arrivals.moved, set()
+        if self.planner.runtime.deployed and (removed or moved):
+            for node in sorted(removed) if moved else ():  # else these would wait for its model
+                roster.mark_absent(node, "it was removed, so its peer does not serve new peers")
+            # Also the nodes that the next segment does not need: their models may be read in it.
+            roster.untested = moved
+            self.request({node: {} for node in roster.live - moved})
+            roster.untested = set()
+            if moved:
+                self.request({node: {} for node in moved})
+        if removed:
+            roster.check_alive()
 
     def plan_segment(self, first: int) -> None:
         """Decide, once, which nodes take part from round ``first`` on; returned ones do again."""
@@ -256,7 +276,7 @@ class TrainingRun:
     def exchange(self, messages: Sequence[Message]) -> list[Message]:
         """Send the messages, keep the models and measurements in the replies, and return these."""
         messenger = self.messenger
-        replies = messenger.exchange(self.plan, messages)
+        replies = messenger.exchange(self.plan, messages, self.arrivals.look)
         for reply in replies:
             node = self.roster.node_of(reply.metadata.src_node_id)
             if (reported := messenger.reports.get(node)) is None or reply.has_error():

@@ -101,6 +101,7 @@ class Options(TypedDict, total=False):
     evaluate_every: int | None
     fraction_evaluate: float
     min_available_nodes: int | None
+    admit_new_nodes: bool
     rounds_per_message: int | None
     fetch_models: int | None
     final_average: bool
@@ -149,6 +150,9 @@ class Settings:
     min_available_nodes : int, optional
         Number of nodes to wait for. Default: ``num-partitions`` in the nodes' config if it is set,
         else 2.
+    admit_new_nodes : bool (default: False)
+        A SuperNode that connects during the run takes part from the next segment on, and starts
+        from its neighbours' models. :func:`serverless` admits it by default, as FedAvg does.
     rounds_per_message : int, optional
         Rounds that one Flower message asks for. Default: as many as take about a minute, or up to
         ten if messages are slow. With more
@@ -257,6 +261,7 @@ class Settings:
     evaluate_every: int | None = None
     fraction_evaluate: float = 1.0
     min_available_nodes: int | None = None
+    admit_new_nodes: bool = False
     rounds_per_message: int | None = None
     fetch_models: int | None = None
     final_average: bool = True
@@ -340,7 +345,7 @@ class Settings:
         refuse(self.changed(), Place.TELEPORTATION)
 
     def _check_folders(self) -> None:
-        for name in ("final_average", "tensorboard", "rehearsal"):
+        for name in ("final_average", "tensorboard", "rehearsal", "admit_new_nodes"):
             if not isinstance(value := getattr(self, name), bool):
                 raise PlanError(f"{name} is {value!r}, allowed is True or False.")
         for name in ("folder", "checkpoint", "resume"):
@@ -391,7 +396,7 @@ class _UnknownOption(GossipError, TypeError):
 
 def without_exchange(settings: Settings) -> Settings:
     """Return the settings for nodes that train alone: no model is sent, clipped or compared."""
-    return replace(settings, codec="none", robust=0, compare="none")
+    return replace(settings, codec="none", robust=0, compare="none", admit_new_nodes=False)
 
 
 def _plain(value: Any) -> Any:

@@ -229,7 +229,9 @@ class Decentralized(SegmentStrategy):
 
     def _plan_of(self, roster: Roster, arguments: StartArguments) -> Plan:
         """Return the plan for these nodes, with the absences of the run to resume."""
-        plan = self.plan(len(roster.members), arguments.num_rounds)
+        joined = arguments.saved.plan.joined if arguments.saved else ()
+        plan = self.plan(len(roster.members) - len(joined), arguments.num_rounds)
+        plan = plan.with_newcomers(joined)
         if self.settings.compare != "none" and plan.num_rounds == 0 and not self.settings.rehearsal:
             raise PlanError("compare needs a run with 1 or more rounds; num_rounds is 0.")
         return replace(plan, live=arguments.saved.plan.live) if arguments.saved else plan

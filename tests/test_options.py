@@ -41,6 +41,7 @@ CASES: list[tuple[str, Any]] = [
     ("evaluate_every", 2),
     ("fraction_evaluate", 0.5),
     ("min_available_nodes", NODES + 1),
+    ("admit_new_nodes", True),
     ("rounds_per_message", 3),
     ("fetch_models", 1),
     ("final_average", False),
@@ -85,6 +86,9 @@ BESIDE: dict[str, dict[str, Any]] = {
 
 NEEDS_A_SLOW_NODE = [("peer_timeout", 60.0), ("max_staleness", 2), ("codec", "auto")]
 """With Flower clients, their effect is tested in test_concurrent, test_over_grpc, test_codecs."""
+
+NEEDS_A_NEW_NODE = ("admit_new_nodes", True)
+"""Its effect is tested in test_members."""
 
 
 @dataclass(frozen=True)
@@ -245,7 +249,8 @@ def test_a_runtime_does_what_the_table_says(
     else:
         assert warned == []
         is_exact = runtime == "with a network"
-        assert outcome != without or ((name, value) in NEEDS_A_SLOW_NODE and not is_exact)
+        needs_more = (name, value) in (*NEEDS_A_SLOW_NODE, NEEDS_A_NEW_NODE)
+        assert outcome != without or (needs_more and not is_exact)
 
 
 def test_flowers_simulation_looks_up_its_column() -> None:

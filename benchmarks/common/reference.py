@@ -13,7 +13,8 @@ from numpy.typing import ArrayLike, NDArray
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.messages import StaleModel
 from flwr_gossip.server_free.plans import VACANT, Plan
-from flwr_gossip.server_free.topologies import from_spec, num_parts
+from flwr_gossip.server_free.schedules import AllActive
+from flwr_gossip.server_free.topologies import Topology, from_spec, num_parts
 
 Vector = NDArray[np.float64]
 Train = Callable[[Vector, int, int], ArrayLike]
@@ -284,21 +285,21 @@ def weights(plan: Plan, round: int, missing: Missing = ()) -> Vector:
     first round on. If it does not exist for this number, a strongly connected directed graph is
     scaled anew. Otherwise the models of the vacant slots count as missing. The weight of a missing
     model goes to the reader's own slot. If the own model is missing too, the other weights are
-    divided by their sum.
+    divided by their sum. Nodes that join later are no part of the topology. Each starts from its
+    neighbours in round 1 of the topology that it joins, or else from the last two live nodes.
     """
     live = np.array(plan.active(round)) != VACANT
-    if live.all():
-        w = plan.topology.matrix(round)
-    else:
-        own_round = round - max([1, *(first for first, _ in plan.live if first <= round)]) + 1
-        w = plan.topology.matrix(own_round)
-        with suppress(PlanError):
-            w[np.ix_(live, live)] = from_spec(plan.topology.spec, live.sum()).matrix(own_round)
-            w[np.ix_(live, ~live)] = 0.0
-        left = w[np.ix_(live, live)]
-        connected = (np.linalg.matrix_power(left + np.eye(len(left)), len(left)) > 0).all()
-        if plan.topology.payload and (w != w.T).any() and connected:
-            w[np.ix_(live, live)], w[np.ix_(live, ~live)] = doubly_stochastic(left), 0.0
+    begins = max([1, *(first for first, _ in plan.live if first <= round)])
+    later = [t for t in plan.joined if t > begins and isinstance(plan.schedule, AllActive)]
+    size, spec = plan.num_slots - len(later), plan.topology.spec
+    topology = from_spec(spec, size) if later else plan.topology
+    w = np.zeros((plan.num_slots, plan.num_slots))
+    w[:size, :size] = _over_live(topology, live[:size], round, begins)
+    for slot, joins in enumerate(later, size):
+        count = size + sum(t <= joins for t in later)
+        w[slot, :count] = from_spec(spec, count).matrix(1)[slot]
+        if not w[slot, live].any():
+            w[slot, np.flatnonzero(live)[-2:]] = 1.0
     lost = np.tile(~live, (plan.num_slots, 1))
     for reader, when, slot in missing:
         lost[reader, slot] |= when == round
@@ -307,3 +308,19 @@ def weights(plan: Plan, round: int, missing: Missing = ()) -> Vector:
     w[np.diag(has_own)] += moved[has_own]
     total = w.sum(axis=1, keepdims=True)
     return w / np.where(has_own[:, None] | (total == 0), 1.0, total)
+
+
+def _over_live(topology: Topology, live: NDArray[np.bool_], round: int, begins: int) -> Vector:
+    """Return W of ``round`` for the slots that are ``live`` since round ``begins``."""
+    if live.all():
+        return topology.matrix(round)
+    own_round = round - begins + 1
+    w = topology.matrix(own_round)
+    with suppress(PlanError):
+        w[np.ix_(live, live)] = from_spec(topology.spec, live.sum()).matrix(own_round)
+        w[np.ix_(live, ~live)] = 0.0
+    left = w[np.ix_(live, live)]
+    connected = (np.linalg.matrix_power(left + np.eye(len(left)), len(left)) > 0).all()
+    if topology.payload and (w != w.T).any() and connected:
+        w[np.ix_(live, live)], w[np.ix_(live, ~live)] = doubly_stochastic(left), 0.0
+    return w

@@ -24,7 +24,7 @@ from .flags import TopologyOptions
 from .new import new_app
 from .peer import run_peer, run_supernode
 from .relay import run_relay
-from .run_commands import make_report, show_models, simulate_app, stop_run, watch_run
+from .run_commands import make_report, remove_node, show_models, simulate_app, stop_run, watch_run
 
 MISUSE = 2
 
@@ -151,6 +151,7 @@ _add_command("topology", topology)
 _add_command("report", make_report)
 _add_command("watch", watch_run)
 _add_command("stop", stop_run)
+_add_command("remove", remove_node)
 _add_command("models", show_models)
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""``flwr-gossip simulate``, ``watch``, ``stop``, ``report`` and ``models``.
+"""``flwr-gossip simulate``, ``watch``, ``stop``, ``remove``, ``report`` and ``models``.
 
 The public functions with Typer's annotations are the commands; see :mod:`.app`.
 """
@@ -30,7 +30,16 @@ from ...server_free.logs import brief, listed
 from ...server_free.models import short
 from ...server_free.runs.display import Show, clock_text, line_printer, run_display
 from ...server_free.runs.pending import read_pending
-from ...server_free.runs.reader import ALONE, CONFIG, METRICS, STOP, RunConfig, Tail, read_config
+from ...server_free.runs.reader import (
+    ALONE,
+    CONFIG,
+    METRICS,
+    REMOVED,
+    STOP,
+    RunConfig,
+    Tail,
+    read_config,
+)
 from ...server_free.runs.rows import EndRow
 from ...server_free.runs.saved_models import list_models
 from ...server_free.runs.writer import RUNS_VARIABLE, is_held
@@ -293,10 +302,7 @@ def stop_run(run: Annotated[Path | None, typer.Argument(metavar="[RUN]")] = None
 
     Works with Gossip and Teleportation.
     """
-    folder = (_only_active_run() if run is None else run.expanduser()).absolute()
-    config = read_config(folder)
-    if config.status != "running" or is_held(folder) is False:
-        raise RunError(f"the run in {folder} has ended already.")
+    folder, config = _active_run(run)
     name = config.strategy.get("name")
     if config.runtime == "vectorized":
         name = "the function simulate"
@@ -320,13 +326,47 @@ def stop_run(run: Annotated[Path | None, typer.Argument(metavar="[RUN]")] = None
     )
 
 
+def remove_node(
+    site: Annotated[str, typer.Argument(metavar="SITE")],
+    run: Annotated[Path | None, typer.Argument(metavar="[RUN]")] = None,
+) -> None:
+    """Remove a site from a training for good.
+
+    SITE is its peer-name or, if the sites have none, its partition-id. RUN is as for the command
+    stop.
+
+    The site finishes the rounds that it is working on. After these it trains no more, the other
+    peers refuse it, and it does not get the final model.
+    """
+    folder, config = _active_run(run)
+    if not config.plan_json or not config.nodes:
+        raise RunError(f"the run in {folder} has no peers, so no site can be removed from it.")
+    named = {f"peer-name {site!r}", f"partition-id {site}"}.intersection(config.nodes)
+    if not named:
+        raise RunError(f"SITE is {site!r}, but the run in {folder} has {listed(config.nodes)}.")
+    with (folder / REMOVED).open("a", encoding="utf-8") as file:
+        file.write(f"{min(named)}\n")
+    print(
+        f"The site with {min(named)} leaves the run in {folder} after the rounds in progress. "
+        "The run's log confirms it."
+    )
+
+
+def _active_run(run: Path | None) -> tuple[Path, RunConfig]:
+    folder = (_only_active_run() if run is None else run.expanduser()).absolute()
+    config = read_config(folder)
+    if config.status != "running" or is_held(folder) is False:
+        raise RunError(f"the run in {folder} has ended already.")
+    return folder, config
+
+
 def _only_active_run() -> Path:
     parent = _parent()
     found = [*parent.glob(f"*/{CONFIG}"), *parent.glob(f"*/{ALONE}/{CONFIG}")]
     active = sorted(str(p.parent.relative_to(parent)) for p in found if is_held(p.parent))
     if len(active) != 1:
         which = f"{len(active)} runs are active, {listed(active)}" if active else "no run is active"
-        raise RunError(f"in {parent}, {which}. Give the folder of the run to stop.")
+        raise RunError(f"in {parent}, {which}. Give the folder of the run.")
     return parent / active[0]
 
 

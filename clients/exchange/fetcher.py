@@ -235,6 +235,12 @@ class Fetcher:
         own = self._own_last_model(round, no_wait)
         if own is not None:
             return own
+        if self.node >= self.plan.num_nodes - len(self.plan.joined):
+            # Its readers would mix an untrained model into theirs.
+            raise PeerError(
+                f"node {self.node} has joined the run late and got no model of round {round} to "
+                "start from. Check that its peer can reach those of the other nodes."
+            )
         return initial_arrays(self.link, self.timeouts), FROM_SCRATCH
 
     def _own_last_model(self, round: int, no_wait: FetchTimeouts) -> tuple[Model, str] | None:

@@ -8,7 +8,7 @@ import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, TextIO
 
@@ -66,6 +66,9 @@ class RunProgress:
 
     def _segment(self, row: SegmentRow) -> None:
         self.round, self.seconds = row.last, row.seconds
+        if row.live > (before := self.config).num_nodes:  # nodes have joined
+            slots = row.live if before.num_slots == before.num_nodes else before.num_slots
+            self.config = replace(before, num_nodes=row.live, num_slots=slots)
         self.live, self.active = row.live, min(row.live, self.config.num_slots)
         self.missing, self.epsilon = row.missing, row.epsilon
         self.between, self.through = row.bytes_between_clients, row.bytes_through_server

@@ -46,6 +46,8 @@ ALONE = "alone"
 CONFIG, METRICS, MODEL = "config.json", "metrics.jsonl", "model.safetensors"
 STOP = "stop"
 """A file by which ``flwr-gossip stop`` asks an active run to end early."""
+REMOVED = "removed"
+"""A file in which ``flwr-gossip remove`` names the nodes that must leave the run, one on a line."""
 
 
 @dataclass(frozen=True, slots=True)

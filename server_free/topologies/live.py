@@ -1,4 +1,4 @@
-"""Topologies over the live slots, once some have no holder any more."""
+"""Topologies over the live slots, if some have no holder any more, or none yet."""
 
 from __future__ import annotations
 
@@ -36,6 +36,33 @@ def num_parts(topology: Topology, live: Sequence[int]) -> int:
     tails = [sender for _, row in rows for sender in row]
     labels = connected_parts(topology.num_nodes, heads, tails)
     return len(set(labels[list(live)].tolist()))
+
+
+def extended(topology: Topology, live: Sequence[int], later: Sequence[Topology]) -> Topology:
+    """Return ``topology`` with further nodes that nobody reads, since they have not joined yet.
+
+    ``later`` has the topology that each of them joins. The node starts from the average of its
+    ``live`` neighbours in the first round of that one, or else of the last two live nodes.
+    """
+    rows: dict[int, Weights] = {}
+    for node, joined in enumerate(later, topology.num_nodes):
+        weights = joined.weights(node, 1)
+        held = {s: weights[s] for s in live if s in weights} or dict.fromkeys(live[-2:], 1.0)
+        total = sum(held.values())
+        rows[node] = {sender: weight / total for sender, weight in held.items()}
+
+    def readers(node: int, phase: int) -> Iterable[int]:
+        found = () if node in rows else topology.readers(node, phase + 1)
+        return (*found, *(reader for reader, row in rows.items() if node in row))
+
+    return replace(
+        topology,
+        spec=f"{topology.spec} before {list(rows)}",  # so that it does not equal another one
+        num_nodes=topology.num_nodes + len(rows),
+        row_of=lambda node, phase: rows[node] if node in rows else topology.row_of(node, phase),
+        readers_of=readers,
+        modes_of=None,
+    )
 
 
 def restricted(topology: Topology, live: Sequence[int]) -> Topology:

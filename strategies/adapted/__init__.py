@@ -38,7 +38,8 @@ def serverless(
         A sparser topology needs fewer connections, but the nodes' models then differ.
     **options
         See :class:`Settings`. As with FedAvg, ``weighting`` is "examples" and ``evaluate_every``
-        is 1 by default. Options that the strategy has itself are set there.
+        is 1 by default, and new nodes are admitted. Options that the strategy has itself are set
+        there.
 
     Returns
     -------

@@ -100,6 +100,7 @@ class Rounds:
         run = open_run(strategy, roster, plan, arguments, serves="end", result=first)
         training = self.training = self._run.enter_context(run)
         self.result, self.models.round = training.result, training.last
+        training.arrivals.admits = strategy.admits(plan)
         self._choose_segments(arguments, by_round)
         self._is_stop_requested = self._run.enter_context(
             stop_requests(training, arguments.recording.written)
@@ -160,7 +161,9 @@ class Rounds:
         plan, ids = self.training.plan, self.node_ids()
         if not plan.has_idle_nodes:
             return node_ids
-        if len(node_ids) != plan.num_slots:
+        # A fraction of more nodes is a larger number, but the slots stay as they are.
+        has_grown = plan.joined and len(node_ids) == self.strategy.traits.num_trained(len(ids))
+        if len(node_ids) != plan.num_slots and not has_grown:
             raise PlanError(
                 f"{self.strategy.traits.name} samples {len(node_ids)} nodes in round {round}, and "
                 f"sampled {plan.num_slots} at the start. To change that number during a run, "
@@ -196,6 +199,8 @@ class Rounds:
                 self._advance({})  # the nodes evaluate a model before they train it
             if round < training.last:
                 return self._take(round, True, written)
+        if training.is_over:
+            training.readmit()  # a removed node must not get the final model
         every = training.planner.evaluators(training.plan, round, range(training.plan.num_slots))
         ids = self.node_ids()
         evaluators = {node: slot for node, slot in every.items() if ids[node] in written}

@@ -11,6 +11,7 @@ from flwr.app import Message, RecordDict
 
 from ...server_free.errors import PlanError
 from ...server_free.logs import log
+from ...server_free.options import refuse
 from ...server_free.plans import Plan
 from ...server_free.topologies import Topology, from_spec
 from ...server_free.weighting import EXAMPLES
@@ -73,6 +74,17 @@ class Serverless(Decentralized):
     def rehearsal_plan(self, num_nodes: int, num_rounds: int) -> Plan:
         """Return the plan in which Gossip or Teleportation rehearses."""
         return self._inner(num_nodes).rehearsal_plan(num_nodes, num_rounds)
+
+    def admits(self, plan: Plan) -> bool:
+        """Return whether new nodes join; by default they do, unless other options rule it out."""
+        if "admit_new_nodes" in self._options:
+            return self.settings.admit_new_nodes
+        topology = {} if plan.has_idle_nodes else {"topology": plan.topology}
+        try:
+            refuse({**self.settings.changed(), **topology, "admit_new_nodes": True})
+        except PlanError:
+            return False
+        return True
 
     def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> Any:
         """Keep the nodes' records of each round for the project's strategy, and record them."""

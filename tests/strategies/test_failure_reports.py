@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import time
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from threading import Event
@@ -155,8 +154,7 @@ def test_a_pair_that_connected_before_shows_that_the_holder_is_gone(roster: Rost
     roster.add_report(1, [], Probed((SLOW,)))
     assert roster.reported_dead() == {}
     roster.mark_absent(1, "restarted")
-    while 1 not in roster.poll_absent():
-        time.sleep(0.01)
+    roster.enter(1, roster.members[1])
     roster.start_exchange(first_read=4)
     roster.add_report(1, [], Probed((), (lost,)))  # it probes anew
     assert list(roster.reported_dead()) == [SLOW]

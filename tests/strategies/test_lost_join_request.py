@@ -10,11 +10,11 @@ from flwr.app import Context, Message, MetricRecord, RecordDict
 from common.apps import Crash, CrashingApp, initial
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.simulation import InProcessGrid
-from flwr_gossip.strategies import Gossip, roster
+from flwr_gossip.strategies import Gossip, arrivals
 
 
 def test_an_unanswered_join_request_is_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(roster, "_REPEAT_S", 1e-9)
+    monkeypatch.setattr(arrivals, "_REPEAT_S", 1e-9)
     app = CrashingApp(mods=[gossip_mod])
     failed: list[int] = []
     lost: list[str] = []

@@ -1,0 +1,261 @@
+"""Nodes that join a run, return with another address, or are removed; over real peers."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, contextmanager
+
+import numpy as np
+import pytest
+from flwr.serverapp.strategy import FedAdam, FedAvg
+from typer.testing import CliRunner
+
+from common import reference
+from common.apps import Calls, initial, local_update, quadratic_app, to_vector
+from flwr_gossip.clients.cli.app import app as cli
+from flwr_gossip.clients.exchange.fetcher import Fetcher
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.messages import RECORD, read_request
+from flwr_gossip.server_free.peers.client.connect import connect
+from flwr_gossip.server_free.peers.server.host import PeerHost
+from flwr_gossip.server_free.peers.types import FetchTimeouts, Missing, ModelId, RunContext
+from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.runs.reader import read_config
+from flwr_gossip.server_free.simulation import InProcessGrid
+from flwr_gossip.strategies import Gossip, Teleportation, serverless
+
+X0 = initial("float64")
+ADMIT = {"admit_new_nodes": True, "rounds_per_message": 4, "evaluate_every": 100}
+
+
+class Sites(InProcessGrid):
+    """Site i connects while round ``arrives[i]`` is trained; each has a thread and a peer."""
+
+    def __init__(self, hosts, arrives, config=None, before_train=lambda node, round: None):
+        self.calls, self.hosts, self.arrives, self.round = Calls(), hosts, arrives, 0
+        self.requests = {}  # node -> its newest one
+
+        def before(node, round):
+            self.round = max(self.round, round)
+            before_train(node, round)
+
+        def node_config(node):
+            # Each site knows only of those that came before it.
+            count = max(node + 1, len(hosts) - len(arrives))
+            own = {"gossip-peer": hosts[node].local_address, "num-partitions": count}
+            return own | (config or {}).get(node, {})
+
+        app = quadratic_app(self.calls, before_train=before)
+        super().__init__(app, len(hosts), max_workers=len(hosts), node_config=node_config)
+
+    def call(self, message):
+        if "run" in (record := message.content.get(RECORD, {})):
+            request = read_request(dict(record.items()))
+            self.requests[request.node] = request
+        return super().call(message)
+
+    def get_node_ids(self):
+        ids = enumerate(super().get_node_ids())
+        return [one for node, one in ids if self.arrives.get(node, 0) <= self.round]
+
+
+@contextmanager
+def sites(count, arrives, own_key=False, **options):
+    with ExitStack() as stack:
+        hosts = [stack.enter_context(PeerHost(own_key=own_key)) for _ in range(count)]
+        yield stack.enter_context(Sites(hosts, arrives, **options))
+
+
+def assert_dense(result, grid, lost=None):
+    """Each node has trained the model that the reference gives it, and the mean is the same."""
+    plan = Plan.from_json(result.plan.to_json())
+    expected = {}
+
+    def train(z, node, round):
+        expected[node, round] = z
+        return local_update(z, node, round)
+
+    missing = [(one.reader_slot, one.round, one.slot) for one in result.missing_models]
+    assert {(one.holder, one.round) for one in result.missing_models} <= {lost}
+    z = reference.dense(plan, to_vector(X0), train, plan.num_rounds, missing)
+    assert grid.calls.given.keys() == expected.keys()
+    for key, given in grid.calls.given.items():
+        np.testing.assert_allclose(given, expected[key], atol=1e-12, err_msg=str(key))
+    held = np.array(plan.active(plan.num_rounds)) >= 0
+    np.testing.assert_allclose(to_vector(result.arrays), z[held].mean(axis=0), atol=1e-12)
+
+
+@pytest.mark.parametrize("spec", ["one-peer-exponential", "ring", "base-graph:2", "complete"])
+def test_newcomers_change_no_earlier_round(spec):
+    plan = Gossip(spec).plan(5, 30).with_live(3, [0, 1, 3]).with_live(6, range(5))
+    grown = plan.with_newcomers([11] * 4).with_live(11, range(9))
+    again = grown.with_newcomers([20]).with_live(20, range(10))
+    for before, after, last in ((plan, grown, 10), (grown, again, 19)):
+        for round in range(1, last + 1):
+            w = reference.weights(after, round)
+            for slot in range(after.num_slots):
+                row = {one.slot: one.weight for one in after.row(slot, round)}
+                assert [row.get(s, 0.0) for s in range(len(w))] == pytest.approx(w[slot])
+                if slot < before.num_slots:
+                    old = {one.slot: one.weight for one in before.row(slot, round)}
+                    assert row == pytest.approx(old, abs=1e-15)
+                else:
+                    assert sum(row.values()) == pytest.approx(1.0)
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        Gossip,
+        pytest.param(lambda **o: Teleportation(2, **o), marks=pytest.mark.slow),
+        pytest.param(lambda **o: Gossip("ring", **o), marks=pytest.mark.slow),
+        pytest.param(lambda **o: Teleportation(3, **o), marks=pytest.mark.slow),
+    ],
+)
+def test_newcomers_join_at_the_next_segment(make, tmp_path):
+    with sites(6, {3: 2, 4: 6, 5: 7}, own_key=make is not Gossip) as grid:
+        result = make(folder=tmp_path / "run", **ADMIT).start(grid, X0, 14, timeout=60)
+    assert result.plan.joined == (5, 9, 9)
+    assert_dense(result, grid)
+    assert result.verdict.left_out == ()
+    for node in range(6):
+        np.testing.assert_allclose(grid.calls.evaluated[node, 14], to_vector(result.arrays))
+    config = read_config(tmp_path / "run")
+    assert (config.num_nodes, config.nodes[5]) == (6, "partition-id 5")
+    assert config.plan.joined == (5, 9, 9)
+    report = CliRunner().invoke(
+        cli, ["report", str(tmp_path / "run"), "--out", f"{tmp_path}/r.html"]
+    )
+    assert report.exit_code == 0, report.output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("kind", "length"), [(FedAvg, 1), (FedAvg, 4), (FedAdam, 4)])
+def test_serverless_admits_as_flower_does(kind, length):
+    options = {"min_available_nodes": 3, "fraction_evaluate": 0.0}
+    with sites(4, {3: 4}) as grid:
+        theirs = kind(**options).start(grid, X0, 9)
+    with sites(4, {3: 4}) as grid:
+        ours = serverless(kind(**options), rounds_per_message=length).start(grid, X0, 9, timeout=60)
+    assert ours.plan.joined == (5,)
+    np.testing.assert_allclose(to_vector(ours.arrays), to_vector(theirs.arrays), atol=1e-9)
+
+
+@pytest.mark.slow
+def test_a_strategy_that_samples_keeps_its_number_of_slots():
+    strategy = serverless(FedAvg(fraction_train=0.5, min_available_nodes=4))
+    with sites(6, {4: 2, 5: 2}) as grid:
+        result = strategy.start(grid, X0, 12, timeout=60)
+    assert (result.plan.num_nodes, result.plan.num_slots) == (6, 2)
+    assert {node for node, _ in grid.calls.trained} & {4, 5}
+
+
+@pytest.mark.parametrize(
+    ("options", "config", "text"),
+    [
+        ({"admit_new_nodes": False}, {}, "admit_new_nodes=True"),
+        pytest.param({}, {"gossip-peer": ""}, "have a gossip-peer", marks=pytest.mark.slow),
+        pytest.param({}, {"peer-name": "x"}, "no peer-name", marks=pytest.mark.slow),
+        pytest.param({}, {"partition-id": 0}, "claims partition-id 0", marks=pytest.mark.slow),
+    ],
+)
+def test_a_node_that_cannot_join_is_named_once(options, config, text, caplog):
+    with sites(3, {2: 1}, config={2: config}) as grid:
+        result = Gossip(**ADMIT | options).start(grid, X0, 16, timeout=60)
+    assert (result.plan.num_nodes, result.failures) == (2, {})
+    assert_dense(result, grid)
+    assert len({id(one) for one in caplog.records if text in one.getMessage()}) == 1
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"topology": spec} for spec in ("hypercube", "torus:2x2", "alone")]
+    + [{"algorithm": "push-sum"}],
+)
+def test_what_cannot_grow_refuses_the_option(options):
+    with pytest.raises(PlanError, match="admit_new_nodes is True and"):
+        Gossip(admit_new_nodes=True, **options).plan(4, 3)
+
+
+def last_model_for(node, grid):
+    """Let a node ask for node 0's model of round 12, with all that it was last told."""
+    run = grid.requests[node].run
+    context = RunContext(run.training, run.key, node, "", run.addresses, members=run.members)
+    with connect(grid.hosts[node].local_address, context) as link:
+        return link.fetch([ModelId(12, 0, 0)], FetchTimeouts(10, 2, 10))[0]
+
+
+def remover(folder, site, when):
+    def before_train(node, round):
+        if (node, round) == (0, when):
+            assert CliRunner().invoke(cli, ["remove", "17", str(folder)]).exit_code != 0
+            assert CliRunner().invoke(cli, ["remove", str(site), str(folder)]).exit_code == 0
+
+    return before_train
+
+
+@pytest.mark.parametrize(
+    ("when", "own_key"), [(2, True), pytest.param(11, False, marks=pytest.mark.slow)]
+)
+def test_a_removed_site_is_out_for_good(when, own_key, tmp_path):
+    with sites(4, {}, own_key, before_train=remover(tmp_path / "run", 2, when)) as grid:
+        result = Gossip(folder=tmp_path / "run", **ADMIT).start(grid, X0, 12, timeout=60)
+        assert not isinstance(last_model_for(1, grid), Missing)
+        answer = last_model_for(2, grid)
+    assert isinstance(answer, Missing)
+    assert own_key or "node 2 was removed" in answer.reason  # else the handshake fails
+    assert max(t for node, t in grid.calls.trained if node == 2) == (4 if when == 2 else 12)
+    assert {node for node, _ in grid.calls.evaluated} == {0, 1, 3}
+    assert_dense(result, grid)
+
+
+@pytest.mark.slow
+def test_a_newcomer_without_any_model_does_not_train_the_initial_arrays(monkeypatch):
+    accept = Fetcher.accept
+
+    def lose(self, id, answer, rounds=None):
+        is_lost = self.node == 2 and id.round == 4
+        return Missing(id, "damaged", "lost") if is_lost else accept(self, id, answer, rounds)
+
+    monkeypatch.setattr(Fetcher, "accept", lose)
+    with sites(3, {2: 2}) as grid:
+        result = Gossip("complete", **ADMIT).start(grid, X0, 20, timeout=60)
+    assert "got no model of round 4" in result.failures[2][0]
+    assert (2, 5) not in grid.calls.given
+    np.testing.assert_allclose(grid.calls.given[2, 20], grid.calls.given[0, 20])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("dies_after", [4, 8])
+def test_a_resumed_run_keeps_its_newcomers_and_removals(dies_after, tmp_path):
+    class Dying(Gossip):
+        def aggregate_train(self, server_round, replies):
+            if server_round == dies_after + 1 and not self.settings.resume:
+                raise InterruptedError
+            return super().aggregate_train(server_round, replies)
+
+    saved = tmp_path / "checkpoint"
+    with sites(5, {4: 2}, before_train=remover(tmp_path / "run", 1, 3)) as grid:
+        with pytest.raises(InterruptedError):
+            Dying(folder=tmp_path / "run", checkpoint=saved, **ADMIT).start(grid, X0, 16)
+        result = Dying(resume=saved, **ADMIT).start(grid, X0, 16, timeout=60)
+    assert result.plan.live == ((1, (0, 1, 2, 3)), (5, (0, 2, 3, 4)))
+    assert_dense(result, grid, lost=(1, 4))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("own_key", [False, True])
+def test_a_site_that_moves_between_two_segments_is_found(own_key):
+    with ExitStack() as stack:
+        grid = stack.enter_context(sites(3, {}, own_key))
+
+        def move(round, result):
+            if round == 4:
+                grid.hosts[1].__exit__(None, None, None)
+                grid.hosts[1] = stack.enter_context(PeerHost(own_key=own_key))
+
+        strategy = Gossip("complete", rounds_per_message=4, evaluate_every=100, peer_timeout=1)
+        result = strategy.start(grid, X0, 24, timeout=60, on_round=move)
+    assert ("another key" if own_key else "another address") in result.failures[1][0]
+    assert result.plan.active(24) == (0, 1, 2)
+    assert max(one.round for one in result.missing_models) < 20
+    np.testing.assert_allclose(grid.calls.given[1, 24], grid.calls.given[0, 24])
