@@ -65,6 +65,7 @@ nav:
   - Real machines:
       - Deploy: deploy.md
       - Run a relay: relay.md
+      - Run ClientApps under another user: isolation.md
       - Secure a deployment: security.md
       - Add noise for privacy: privacy.md
       - Rehearse a long run: rehearsal.md

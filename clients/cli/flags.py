@@ -92,6 +92,14 @@ class PeerOptions:
             "authentication). HOST is 127.0.0.1 by default. Needs flwr-gossip\\[metrics].",
         ),
     ] = None
+    group: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NAME",
+            help="Unix group of ClientApps that run under another user. Its members can use "
+            "--local, and read the key of this peer.",
+        ),
+    ] = None
 
     def host(self) -> PeerHost:
         """Return the peer, not started yet; raise ``ValueError`` naming an invalid option."""
@@ -106,6 +114,7 @@ class PeerOptions:
             metrics=self.metrics,
             save_models=self.save_models,
             own_key=tls is None and not self.insecure,
+            group=self.group,
         )
 
     def _tls(self) -> TlsFiles | None:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import os
 import secrets
 import stat
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from types import TracebackType
 from typing import Self, overload
@@ -32,12 +32,18 @@ class SharedFiles:
     base : str | None (default: None)
         Where to create the folder for them. By default ``/dev/shm``, which is in memory, or the
         folder for temporary files if that does not exist.
+    share : callable, optional
+        Gives the group of the clients the permissions for a path, if they run under another user.
     """
 
-    def __init__(self, base: str | None = None) -> None:
+    def __init__(
+        self, base: str | None = None, share: Callable[[Path, int], None] | None = None
+    ) -> None:
         import resource  # not at the top: Windows lacks it, and in-process runs import this module
 
         self._folder = TemporaryFolder(base or (MEMORY if os.access(MEMORY, os.W_OK) else None))
+        self._share = share or (lambda path, mode: None)
+        self._share(self._folder.path, 0o710)
         soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         # Each model keeps a file open; connections and the store need descriptors as well.
         self._max_open = 4096 if soft < 0 else soft // 4
@@ -50,9 +56,11 @@ class SharedFiles:
         path = self._folder.path / secrets.token_hex(16)
         flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
         try:
-            return SharedFile(path, _Descriptor(os.open(path, flags, 0o600), self._files))
+            file = _Descriptor(os.open(path, flags, 0o600), self._files)
+            self._share(path, 0o620)
         except OSError:
             return None
+        return SharedFile(path, file)
 
     def close(self) -> None:
         """Delete the folder; open files stay readable until they are closed."""
@@ -145,8 +153,10 @@ class FileChunks(StoredChunks):
         return data
 
 
-def write_chunks(path: str, chunks: Iterable[Chunk]) -> list[int]:
+def write_chunks(path: str, chunks: Iterable[Chunk], owner: int | None = None) -> list[int]:
     """Write a model into the file that the own peer has created; return the checksums.
+
+    ``owner`` is the user id of the peer, by default that of this process.
 
     Raises
     ------
@@ -157,9 +167,10 @@ def write_chunks(path: str, chunks: Iterable[Chunk]) -> list[int]:
     number = os.open(path, os.O_WRONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
     try:
         found = os.fstat(number)
+        owner = os.geteuid() if owner is None else owner
         # A wrong path must never cost anybody data.
-        if not stat.S_ISREG(found.st_mode) or found.st_uid != os.geteuid() or found.st_size:
-            raise OSError(f"{path} is not an empty file of this user, as the peer creates them")
+        if not stat.S_ISREG(found.st_mode) or found.st_uid != owner or found.st_size:
+            raise OSError(f"{path} is not an empty file of the peer's user")
         return [_write(number, chunk) for chunk in chunks]
     finally:
         os.close(number)

@@ -80,5 +80,5 @@ def _credentials(files: TlsFiles, pin: str) -> grpc.ChannelCredentials:
     except OSError as error:
         raise PeerError(
             f"the own peer uses TLS, but this client cannot read {error.filename!r} "
-            f"({error.strerror}); run both as the same user"
+            f"({error.strerror}); run both as the same user, or give the peer --group"
         ) from None

@@ -7,6 +7,7 @@ the operating system closes the connection, and the peer learns of it at once.
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from collections.abc import Awaitable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -150,7 +151,10 @@ class LocalPeerClient:
             if offer is grpc.aio.EOF or not offer.path:
                 return False
             try:
-                checksums = await in_thread(lambda: write_chunks(offer.path, stream(model)[2]))
+                owner = os.stat(self._local.removeprefix("unix:")).st_uid
+                checksums = await in_thread(
+                    lambda: write_chunks(offer.path, stream(model)[2], owner)
+                )
             except OSError:
                 return False
             await call.write(frames.publish_checksums(checksums))
@@ -233,7 +237,7 @@ class LocalPeerClient:
             f"this client's own peer at {self._local!r} does not answer ({detail}). Check the "
             "node-config field gossip-peer; a peer is started with: flwr-gossip peer --listen "
             "HOST:PORT --insecure (or with certificates), or together with the SuperNode by: "
-            "flwr-gossip supernode"
+            "flwr-gossip supernode. A peer of another user needs --group"
         )
 
 

@@ -36,6 +36,7 @@ from ..types import WIRE_VERSION, PeerInfo, TlsFiles
 from ..wire import CHANNEL_OPTIONS, serve_local_peer, serve_peer, serve_relay
 from .base_host import BaseHost
 from .credentials import ServerCredentials
+from .group import ClientGroup
 from .limits import ERRORS, MAX_REQUESTS, MESSAGE_TIMEOUT_S, ErrorInterceptor, network_options
 from .local_service import LOCAL_ERRORS, LocalService
 from .mailbox import DEFAULT_MAX_BYTES
@@ -97,6 +98,8 @@ class PeerHost(BaseHost):
         Make a key instead of using ``tls``, and keep it in this folder. With True the folder is the
         store, or else one in ``~/.flwr/gossip/keys`` (``FLWR_HOME``) that belongs to the peer's
         addresses. A peer with neither a store, a fixed port nor ``local`` has a temporary key.
+    group : str | None (default: None)
+        A Unix group whose members may be clients too. It needs ``local="unix:PATH"``.
 
     Raises
     ------
@@ -119,12 +122,19 @@ class PeerHost(BaseHost):
         metrics: str | None = None,
         save_models: str | None = None,
         own_key: bool | str = False,
+        group: str | None = None,
     ) -> None:
         check_peers_can_run("a peer")
         super().__init__(max_bytes, LIMIT_HINT, store)
         self._listen = parse_host_port(listen, "listen")
         self._advertise = _advertised(self._listen, advertise)
         self._local = local
+        self._closed = bool(own_key) and advertise is None and self._listen.is_loopback
+        self._group = None if group is None else ClientGroup(group, local)
+        if group is not None and save_models is not None:
+            raise ValueError(
+                "group and save_models exclude each other: that folder is private to one user"
+            )
         self._tls = None if tls is None else check_files(tls, str(self._advertise))
         if own_key and tls is not None:
             raise ValueError("own_key and tls exclude each other; give one of them")
@@ -163,6 +173,7 @@ class PeerHost(BaseHost):
             tls=self._tls is not None,
             tls_files=self._tls,
             save_models=self._save_models,
+            closed=self._closed,
             certificate=served.certificate if served else "",
             certificate_ends=served.ends if served else 0.0,
         )
@@ -262,7 +273,10 @@ class PeerHost(BaseHost):
         if address.startswith("unix:"):
             self.local_address = address
             self._files.callback(os.unlink, address.removeprefix("unix:"))
-            shared_files = SharedFiles()
+            if self._group:
+                self._group.share(address.removeprefix("unix:"), 0o660)
+                self._files.callback(self._group.delete_copies)
+            shared_files = SharedFiles(share=self._group.share if self._group else None)
             self._files.callback(shared_files.close)
         else:  # the client may run in another container, which does not see our files
             self.local_address = str(HostPort(parse_host_port(address, "local").host, port))
@@ -271,7 +285,11 @@ class PeerHost(BaseHost):
         reading = NetworkService(self.mailbox, self._monitor, self._relay_pairs, is_local=True)
         serve_peer(reading, server)
         writing = LocalService(
-            self.mailbox, lambda: self.info, self._relay_pairs, self._metrics, shared_files
+            self.mailbox,
+            lambda: self._group.with_copies(self.info) if self._group else self.info,
+            self._relay_pairs,
+            self._metrics,
+            shared_files,
         )
         serve_local_peer(writing, server)
         await server.start()

@@ -1,8 +1,8 @@
 """The local side of a peer: lets clients on its own machine write the mailbox.
 
 Clients register runs, publish models and report missing nodes here. They are trusted, because only
-this user can connect to the local server. Their messages are validated all the same, so that a
-faulty client gets an error and does not damage the mailbox.
+this user, or a group of its choice, can connect to the local server. Their messages are validated
+all the same, so that a faulty client gets an error and does not damage the mailbox.
 """
 
 from __future__ import annotations

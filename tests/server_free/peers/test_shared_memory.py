@@ -150,9 +150,9 @@ def test_a_file_that_is_changed_later_is_found_by_its_reader(
 ) -> None:
     written: list[int] = []
 
-    def write_and_keep(path: str, chunks: Any) -> list[int]:
+    def write_and_keep(path: str, chunks: Any, owner: int) -> list[int]:
         written.append(os.open(path, os.O_RDWR))
-        return write_chunks(path, chunks)
+        return write_chunks(path, chunks, owner)
 
     monkeypatch.setattr(local_peer, "write_chunks", write_and_keep)
     with link_to(host) as link, link_to(host, 1) as reader:

@@ -1,0 +1,62 @@
+"""Access to a peer for ClientApps that run under another user, through a Unix group."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import replace
+from pathlib import Path
+
+from ...files import write_whole
+from ..types import PeerInfo
+
+_FILES = ("certfile", "keyfile", "ca_certfile")
+
+
+class ClientGroup:
+    """Shares the unix socket ``local``, and the files that clients need, with the group ``name``.
+
+    Raises ``ValueError`` if this user is no member, or if others could replace the socket.
+    """
+
+    def __init__(self, name: str, local: str | None) -> None:
+        import grp  # missing on Windows
+
+        try:
+            self.id = grp.getgrnam(name).gr_gid
+        except KeyError:
+            raise ValueError(f"group is {name!r}, which does not exist; see groupadd") from None
+        if os.geteuid() and self.id not in (os.getegid(), *os.getgroups()):
+            raise ValueError(f"group is {name!r}, of which this user is no member; see usermod -aG")
+        if not (local or "").startswith("unix:"):
+            raise ValueError(f"group is {name!r}, which needs --local unix:PATH")
+        self._socket = Path(str(local).removeprefix("unix:").removeprefix("//")).absolute()
+        folder = self._socket.parent
+        if folder.is_dir() and folder.stat().st_mode & 0o022:
+            raise ValueError(
+                f"local is {local!r}, in a folder where other users can write. With a group, give "
+                f"one that it can only enter: install -d -m 750 -g {name} FOLDER"
+            )
+
+    def share(self, path: str | Path, mode: int) -> None:
+        """Give a private file to the group, and only then the permissions ``mode``."""
+        os.chown(path, -1, self.id)
+        os.chmod(path, mode)
+
+    def with_copies(self, info: PeerInfo) -> PeerInfo:
+        """Return ``info`` with current copies of its files, so the originals can stay private."""
+        files = info.tls_files
+        for field in _FILES:
+            if files is not None and (original := getattr(files, field)):
+                copy, content = Path(f"{self._socket}.{field}"), Path(original).read_bytes()
+                if not copy.exists() or copy.read_bytes() != content:
+                    # Clients must never find the new copy before they may read it.
+                    write_whole(new := Path(f"{copy}.new"), [content])
+                    self.share(new, 0o640)
+                    new.replace(copy)
+                files = replace(files, **{field: str(copy)})  # type: ignore[arg-type]
+        return replace(info, tls_files=files)
+
+    def delete_copies(self) -> None:
+        """Delete the copies, also those of a peer that was killed."""
+        for field in _FILES:
+            Path(f"{self._socket}.{field}").unlink(missing_ok=True)
