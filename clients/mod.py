@@ -42,6 +42,7 @@ from .adapters import adapter_for
 from .evaluation import run_evaluation
 from .records import record_of, records_of
 from .rounds import run_segment
+from .session import configured_peer
 
 
 def _log_if_other_strategy(msg: Message) -> None:
@@ -121,7 +122,7 @@ def _identify(values: dict[str, Any], placement: Placement, ctxt: Context) -> Jo
                 raise ModError(
                     f"{field} in node-config is {value!r}, allowed is a whole number from 0."
                 )
-        if local := str(config.get("gossip-peer", "")):
+        if local := configured_peer(ctxt):
             info = describe_peer(local)
             if info.protocol != WIRE_VERSION:
                 sides = ("its peer", info.version, info.protocol, "its ClientApp", WIRE_VERSION)

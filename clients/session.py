@@ -27,6 +27,7 @@ from ..server_free.messages import (
     missing_to_table,
 )
 from ..server_free.models import Model
+from ..server_free.peers.client.auto import AUTO, NO_PEER, ensure_peer
 from ..server_free.peers.client.connect import PeerClient, connect
 from ..server_free.peers.types import INITIAL, PeerInfo, RunContext, Traffic
 from ..server_free.plans import Plan
@@ -202,13 +203,15 @@ def config_in(round: int, config: Mapping[str, Any], as_sent: bool = False) -> C
     return copied
 
 
+def configured_peer(ctxt: Context) -> str:
+    """Return the local address of the peer in the node-config, or ""; starts it if it is "auto"."""
+    local = str(ctxt.node_config.get("gossip-peer", ""))
+    return ensure_peer(ctxt.node_id) if local == AUTO else local
+
+
 def own_peer(request: Request, ctxt: Context) -> str:
     """Return the local address of this client's peer."""
-    local = request.run.local or str(ctxt.node_config.get("gossip-peer", ""))
+    local = request.run.local or configured_peer(ctxt)
     if not local:
-        raise ModError(
-            f"node {request.node} has no field gossip-peer in its node-config; start its SuperNode "
-            "with 'flwr-gossip supernode', or add --node-config 'gossip-peer=\"unix:PATH\"' with "
-            "the local address that 'flwr-gossip peer' prints."
-        )
+        raise ModError(f"node {request.node} {NO_PEER}")
     return local

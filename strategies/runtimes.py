@@ -21,6 +21,7 @@ from ..server_free.errors import PlanError, RosterError
 from ..server_free.logs import size_text
 from ..server_free.models import Model, num_bytes
 from ..server_free.options import Place
+from ..server_free.peers.client.auto import NO_PEER
 from ..server_free.plans import Plan
 from ..server_free.platforms import check_peers_can_run, machine_bytes
 from .membership import check_keys
@@ -87,12 +88,7 @@ def open_runtime(
     in_process = all((reply.host, reply.process) == (here, process) for reply in replies)
     for node, reply in enumerate(replies):
         if not reply.peer and (deployed or not (in_process or reply.simulated)):
-            raise RosterError(
-                f"node {node} ({roster.members[node].identity}) has no gossip-peer in its "
-                "node-config; start its SuperNode with 'flwr-gossip supernode ... -- "
-                "<flower-supernode options>', or start 'flwr-gossip peer' and give --node-config "
-                "'gossip-peer=\"unix:PATH\"'."
-            )
+            raise RosterError(f"node {node} ({roster.members[node].identity}) {NO_PEER}")
         if not deployed and reply.host != here:
             raise RosterError(
                 f"node {node} is simulated on machine {reply.host!r}, the ServerApp runs on "

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
+
 import pytest
 
-from harness.local_flower import superlink, supernodes
+from flwr_gossip.server_free.peers.client.auto import LOG, is_running
+from harness.local_flower import superlink, supernode, supernodes
 from integration.cases import Case, check_folder, check_whole, play
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
@@ -20,3 +23,19 @@ def test_supernodes_train_and_evaluate_with_the_numbers_of_the_reference(monkeyp
         check_folder(case, outcome, "deployment")
     check_whole(case, outcome, NODES)
     assert outcome.evaluated.keys() == {(node, case.rounds) for node in range(NODES)}
+
+
+@pytest.mark.slow
+def test_stock_supernodes_start_their_peers() -> None:
+    case = Case("auto", "gossip", {"topology": "chain", "evaluate_every": 6}, rounds=6)
+    with superlink() as link:
+        with ExitStack() as stack:
+            for node in range(NODES):
+                config = {"partition-id": node, "num-partitions": NODES, "gossip-peer": "auto"}
+                stack.enter_context(supernode(link, config, name=f"node-{node}"))
+            outcome = play(link, [case], timeout_s=600.0).outcomes[case.name]
+            folders = list(link.home.glob("node-*/gossip/peers/*"))
+            assert [is_running(folder) for folder in folders] == NODES * [True]
+        assert not any(is_running(folder) for folder in folders)
+        assert not any((folder / f"{LOG}.1").exists() for folder in folders)  # started only once
+    check_whole(case, outcome, NODES)

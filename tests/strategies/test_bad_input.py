@@ -233,8 +233,8 @@ def test_a_node_without_a_peer_among_nodes_with_one() -> None:
     with PeerHost() as host:
         refused(
             [{"gossip-peer": host.local_address}, {}],
-            r"node 1 \(partition-id 1\) has no gossip-peer in its node-config; start its SuperNode "
-            "with 'flwr-gossip supernode",
+            r"node 1 \(partition-id 1\) has no gossip-peer in its node-config; "
+            'add gossip-peer="auto" .* \'flwr-gossip supernode',
         )
 
 

@@ -1,0 +1,132 @@
+"""Starts the peer of a SuperNode whose node-config has ``gossip-peer="auto"``.
+
+Flower runs each message in a new process, so the peer is detached from the one that starts it. They
+meet in a folder of the SuperNode. The peer locks it while it runs, and serves as long as the file
+``READY`` exists. Clients and the peer change that file only under the lock of the folder ``GATE``.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import subprocess
+import sys
+import threading
+import time
+from contextlib import suppress
+from pathlib import Path
+from urllib.request import getproxies_environment
+
+from ...errors import PeerError
+from ...files import POLL_S, FolderInUse, FolderLock, private_folder
+from ...logs import brief
+from ...platforms import check_peers_can_run
+from ...versions import plugin_version
+from ..types import WIRE_VERSION
+
+AUTO = "auto"
+NO_PEER = (
+    f'has no gossip-peer in its node-config; add gossip-peer="{AUTO}" to the --node-config of its '
+    "SuperNode. Or start that with 'flwr-gossip supernode ... -- <flower-supernode options>', or "
+    "start 'flwr-gossip peer' and give gossip-peer=\"unix:PATH\"."
+)
+GATE, LOG = "gate", "peer.log"
+READY = "ready"
+"""Has the peer's :func:`stamp` and its local address. Its time is that of the last use."""
+
+START_S = 60.0
+"""Time for a peer to start, and for its predecessor to end."""
+
+# As in a ClientApp, the packages that Flower has imported stay those of Flower's installation. They
+# import parts of themselves late, when the packages of the run may have been deleted.
+_MAIN = f"""
+import sys, cryptography, google.protobuf, grpc, numpy
+sys.path[:] = sys.argv[1:]
+from {__name__.removesuffix(".client.auto")}.server.auto import main
+main()
+"""
+
+
+def stamp() -> str:
+    """Return a word for the version and the proxy variables, which a peer keeps from its start."""
+    proxies = repr(sorted(getproxies_environment().items()))
+    return f"{plugin_version()}/{WIRE_VERSION}/{hashlib.sha256(proxies.encode()).hexdigest()[:8]}"
+
+
+def is_running(folder: Path) -> bool:
+    """Return whether a peer runs in ``folder``."""
+    try:
+        FolderLock(folder).release()
+    except FolderInUse:
+        return True
+    return False
+
+
+def ensure_peer(node_id: int) -> str:
+    """Return the local address of the peer of the SuperNode with this Flower node id.
+
+    Starts the peer if none runs, and replaces one with another :func:`stamp`. Raises ``PeerError``,
+    which names the peer's log, if that fails.
+    """
+    check_peers_can_run(f'gossip-peer="{AUTO}"')
+    home = Path(os.environ.get("FLWR_HOME") or "~/.flwr").expanduser().absolute()
+    folder = home / "gossip" / "peers" / str(node_id)
+    try:
+        for one in (folder.parent, folder, folder / GATE):
+            private_folder(one, "its folder")
+        gate = FolderLock(folder / GATE, 2 * START_S)
+        try:
+            return _running_address(folder) or _start(folder)
+        finally:
+            gate.release()
+    except (OSError, ValueError) as error:
+        raise PeerError(
+            f'gossip-peer is "{AUTO}", but the peer did not start; its log is {folder / LOG}. '
+            f"Reason: {error}"
+        ) from None
+
+
+def _running_address(folder: Path) -> str:
+    """Return the address of a peer that can be used, which then counts as used; else ""."""
+    with suppress(FileNotFoundError):
+        found, _, address = (folder / READY).read_text("utf-8", "replace").partition(" ")
+        # Programs that clean the folder for temporary files may have deleted the socket.
+        if found == stamp() and is_running(folder) and Path(address.removeprefix("unix:")).exists():
+            os.utime(folder / READY)
+            return address
+    return ""
+
+
+def _start(folder: Path) -> str:
+    """End the peer in ``folder`` if there is one, start a new one and return its address."""
+    deadline = time.monotonic() + START_S
+    # Repeatedly, since a peer whose client was killed while starting it may write the file yet.
+    while is_running(folder):
+        if time.monotonic() > deadline:
+            FolderLock(folder).release()  # raises an error with the id of the process that hangs
+        (folder / READY).unlink(missing_ok=True)
+        time.sleep(POLL_S)
+    (folder / READY).unlink(missing_ok=True)
+    with suppress(FileNotFoundError):
+        (folder / LOG).replace(folder / f"{LOG}.1")
+    with (folder / LOG).open("wb") as log:
+        process = subprocess.Popen(
+            [sys.executable, "-c", _MAIN, *map(os.path.abspath, sys.path)],
+            cwd=folder,
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            start_new_session=True,
+        )
+    deadline = time.monotonic() + START_S
+    while not (folder / READY).exists():
+        if process.poll() is not None:
+            said = (folder / LOG).read_text("utf-8", "replace").strip().rpartition("\n")[2]
+            raise OSError(f"it ended with exit code {process.returncode}: {brief(said, 200)}")
+        if time.monotonic() > deadline:
+            process.kill()
+            process.wait()
+            raise OSError(f"it was not ready after {START_S:g} s")
+        time.sleep(POLL_S)
+    threading.Thread(target=process.wait, daemon=True).start()  # leaves no zombie if we outlive it
+    return (folder / READY).read_text("utf-8").partition(" ")[2]

@@ -1,0 +1,92 @@
+"""The process of a peer for ``gossip-peer="auto"``; :mod:`..client.auto` starts it.
+
+Its key, its port and its models are kept in its folder, so a successor can take its place in a run.
+"""
+
+from __future__ import annotations
+
+import logging
+import pkgutil
+import signal
+import threading
+import time
+from contextlib import suppress
+from importlib import import_module
+from pathlib import Path
+
+from ... import peers
+from ...errors import PeerError
+from ...files import FolderLock, delete_folder, write_whole
+from ..addresses import HostPort, check_can_listen
+from ..client.auto import GATE, READY, is_running, stamp
+from .host import PeerHost
+from .limits import allow_more_files
+from .retention import MAX_AGE_S, Trainings
+from .store import Store
+
+IDLE_S = 3600.0
+"""Idle time after which the peer ends. Until then, nodes that were away can get a final model."""
+
+IDLE_IN_RUN_S = 24 * 3600.0
+"""The same for a run whose end the peer has not seen. A node that Teleportation leaves idle gets no
+message, so it cannot tell that from a run that was aborted."""
+
+CHECK_S = 0.5
+PORT = "port"
+
+log = logging.getLogger("flwr")
+
+
+def main() -> None:
+    """Serve from the current folder until the peer is idle, replaced, or gets SIGTERM."""
+    logging.basicConfig(format="%(asctime)s %(levelname)s: %(message)s", level=logging.INFO)
+    # Flower deletes the packages of a run after each message, so nothing can be imported later.
+    for module in pkgutil.walk_packages(peers.__path__, f"{peers.__name__}."):
+        import_module(module.name)
+    folder, stop = Path.cwd(), threading.Event()
+    FolderLock(folder)  # until this process ends
+    signal.signal(signal.SIGTERM, lambda *_: stop.set())
+    allow_more_files()
+    _delete_abandoned(folder.parent)
+    with PeerHost(_listen(folder), store=Store(folder / "store"), own_key=True) as host:
+        write_whole(folder / PORT, [host.address.rpartition(":")[2].encode()])
+        write_whole(folder / READY, [f"{stamp()} {host.local_address}".encode()])
+        log.info("peer ready: listen=%s local=%s", host.address, host.local_address)
+        while not stop.wait(CHECK_S) and host.is_serving and (folder / READY).exists():
+            end_if_idle(folder, host.mailbox.trainings)
+        (folder / READY).unlink(missing_ok=True)
+    log.info("peer ended")
+
+
+def end_if_idle(folder: Path, trainings: Trainings) -> None:
+    """Delete the file ``READY`` if no run needs this peer, and no client has asked for it."""
+    with trainings.lock:
+        ends = [
+            trainings.last_used(name) + (IDLE_S if state.finished else IDLE_IN_RUN_S)
+            for name, state in trainings.states.items()
+        ]
+    if all(end < time.monotonic() for end in ends):
+        with suppress(OSError):  # a client is at the gate, or the folder was deleted
+            gate = FolderLock(folder / GATE)
+            try:
+                if time.time() - (folder / READY).stat().st_mtime > IDLE_S:
+                    (folder / READY).unlink()
+            finally:
+                gate.release()
+
+
+def _listen(folder: Path) -> str:
+    """Return the address of the previous peer, which a run may know; any port if it is taken."""
+    with suppress(OSError, ValueError, OverflowError, PeerError):
+        address = HostPort("127.0.0.1", int((folder / PORT).read_text("utf-8")))
+        check_can_listen(address, "listen")
+        return str(address)
+    return "127.0.0.1:0"
+
+
+def _delete_abandoned(parent: Path) -> None:
+    """Delete the folders of peers that ended a week ago: a restarted SuperNode has a new id."""
+    for folder in parent.iterdir():
+        with suppress(OSError):
+            if time.time() - folder.stat().st_mtime > MAX_AGE_S and not is_running(folder):
+                delete_folder(folder)
