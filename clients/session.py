@@ -98,6 +98,7 @@ def open_session(
         cut=request.cut,
         unread_by=frozenset(request.unread_by),
         relayed=request.relayed,
+        relays=request.relays,
         resumed=run.resumed,
         run_no=run.run_no,
         checkpoint=request.checkpoint,
@@ -123,6 +124,8 @@ def open_session(
             traffic = exchange.traffic
             report.bytes_fetched = traffic.bytes_fetched
             report.bytes_relayed = traffic.bytes_relayed
+            report.relayed = dict(traffic.relayed)
+            report.indirect = traffic.indirect
             if isinstance(request, SegmentRequest):
                 report.bytes_published = traffic.bytes_published
             report.missing_models = missing_to_table(exchange.missing)

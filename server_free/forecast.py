@@ -18,7 +18,7 @@ from typing import TypeVar
 
 from .logs import brief, counted, duration_text, size_text
 from .plans import VACANT, Plan
-from .reachability import Unreachable
+from .reachability import Unreachable, relayed_text
 
 Pair = tuple[int, int]
 """(reader, holder)"""
@@ -192,6 +192,8 @@ class Forecast:
         Node -> why it failed in the rehearsal.
     savings : dict of str to float
         Option of the strategy -> the share of the time that it would save.
+    relayed : dict of (reader, holder) to int
+        The bytes that went through a relay in the rehearsal.
     made : float
         The Unix time of the forecast.
     """
@@ -205,6 +207,7 @@ class Forecast:
     failures: Mapping[int, str] = field(default_factory=dict)
     savings: Mapping[str, float] = field(default_factory=dict)
     made: float = field(default_factory=time.time)
+    relayed: Mapping[Pair, int] = field(default_factory=dict)
 
     @property
     def expiring(self) -> list[int]:
@@ -244,6 +247,8 @@ class Forecast:
             for node, reason in self.failures.items()
         ]
         lines += [f"No connection: {one}" for one in self.unreachable]
+        if self.relayed:
+            lines.append(f"In the rehearsal, {relayed_text(self.relayed)}")
         for node in self.expiring:
             site = self.sites[node]
             ends = datetime.fromtimestamp(site.certificate_ends, UTC)

@@ -27,7 +27,7 @@ from .logs import brief
 from .membership import Membership
 from .models import Signature, signature_bytes
 from .plans import Plan, PlanContent
-from .reachability import Probed, Relayed
+from .reachability import Probed, RelayAccess, Relayed
 from .roles import BY_NAME, Roles
 from .versions import mixed_versions, plugin_version
 
@@ -214,7 +214,7 @@ class Request(Payload, frozen=True, kw_only=True):
 
     Attributes
     ----------
-    node, checkpoint, cut, unread_by, relayed
+    node, checkpoint, cut, unread_by, relayed, relays
         As in :class:`.RunContext`.
     probe : list of int
         The nodes whose peers the client must probe first.
@@ -227,6 +227,7 @@ class Request(Payload, frozen=True, kw_only=True):
     cut: dict[int, str] = {}
     unread_by: list[int] = []
     relayed: tuple[Relayed, ...] = ()
+    relays: RelayAccess | None = None
 
     def _fields(self) -> dict[str, Any]:
         own = msgspec.structs.replace(self, run=None)
@@ -523,6 +524,10 @@ class Report(Payload, frozen=False, kw_only=True):  # type: ignore[misc]
         Wall time of the rounds.
     bytes_fetched, bytes_published, bytes_relayed : int
         Traffic of the node. ``bytes_fetched`` includes ``bytes_relayed``, which came by a relay.
+    relayed : dict of int to int
+        Holder -> its part of ``bytes_relayed``.
+    indirect : tuple of int
+        The nodes that have a public port, but that this node reaches only through a relay.
     sketches : dict of int to bytes
         Round -> count-sketch of the mixed model, as requested.
     probed : Probed
@@ -569,6 +574,8 @@ class Report(Payload, frozen=False, kw_only=True):  # type: ignore[misc]
     sketches: dict[int, bytes] = {}
     probed: Probed = Probed()
     bytes_relayed: Count = 0
+    relayed: dict[Count, Count] = {}
+    indirect: tuple[Count, ...] = ()
     clipped: list[int] = []
     averaged: list[int] = []
     evaluated: list[int] = []

@@ -297,6 +297,13 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
     "unreachable": (
         Ignored((*_SHARED_PEER, *_SIMULATE), "has no connections to test. Leave it out."),
     ),
+    "relay": (
+        Refused(
+            Option("unreachable", '"relay"', lambda chosen: chosen["unreachable"] == "relay"),
+            "that mode shows the models to a third node, and is not needed: leave it out.",
+        ),
+        Ignored((*_SHARED_PEER, *_SIMULATE), "has no connections to relay. Leave it out."),
+    ),
     "compare": (
         Refused(Option("fraction_evaluate"), "all nodes have to evaluate: leave that one out."),
         Refused(

@@ -8,20 +8,29 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from .errors import PlanError
+from .logs import size_text
 from .plans import Plan
 from .rng import sample
 from .schedules import AllActive
 
 KINDS = (
     *("refused", "timed-out", "no-such-name", "no-route", "certificate", "plain-text"),
-    *("token", "version", "failed"),
+    *("token", "version", "no-relay", "failed"),
 )
+NO_WAY = ("refused", "timed-out", "no-such-name", "no-route")
+"""The kinds that a relay can cure."""
 MAX_TARGETS = 64
 """Limit on the nodes that one node probes; a random sample is taken of more."""
 
+USE_A_RELAY = (
+    "For sites without an open port, start 'flwr-gossip relay' and give the strategy "
+    'relay="HOST:PORT".'
+)
+
+_MAX_LISTED = 12
 _MAX_PHASES = 64
 """Longest period of a topology whose rows are searched for the holders of a node."""
 
@@ -39,6 +48,30 @@ class Relayed:
             raise PlanError(f"{self}: nodes count from 0.")
         if len({self.reader, self.holder, self.relay}) < 3:
             raise PlanError(f"{self}: reader, holder and relay must be different nodes.")
+
+
+@dataclass(frozen=True, slots=True)
+class RelayAccess:
+    """One node's access to the relays of a run with the option ``relay``.
+
+    Parameters
+    ----------
+    tickets : tuple[bytes, ...]
+        The node's ticket for each relay.
+    closed : tuple[int, ...]
+        The nodes whose peers have no public port. They are never dialled.
+    indirect : tuple[int, ...]
+        The nodes that this one did not reach directly before. It tries again, but does not wait.
+    starting, start_s : tuple[int, ...], float
+        The nodes that get their first message now, and the seconds that they may take to start.
+        Their peers have no tickets until then, so they cannot even send heartbeats.
+    """
+
+    tickets: tuple[bytes, ...] = field(repr=False)
+    closed: tuple[int, ...] = ()
+    indirect: tuple[int, ...] = ()
+    starting: tuple[int, ...] = ()
+    start_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -60,6 +93,7 @@ class Unreachable:
         - ``"plain-text"``: one side uses TLS and the other does not.
         - ``"token"``: the peer has another key for the run.
         - ``"version"``: the peer has another version of flwr-gossip.
+        - ``"no-relay"``: there is no direct way, and no relay of the run joins the two.
         - ``"failed"``: anything else.
     reason : str
         One sentence with the details.
@@ -157,6 +191,24 @@ def choose_relays(
             chosen[reader, holder] = relay
             load[relay] += 1
     return chosen
+
+
+def pair_list(pairs: Collection[tuple[int, int]]) -> str:
+    """Return the first of the pairs (reader, holder) as text."""
+    texts = [f"node {holder} to {reader}" for reader, holder in sorted(pairs)]
+    return _listed(texts)
+
+
+def relayed_text(relayed: Mapping[tuple[int, int], int]) -> str:
+    """Return a sentence on the bytes by (reader, holder) that were relayed, the largest first."""
+    pairs = sorted(relayed, key=lambda pair: (-relayed[pair], pair))
+    texts = [f"{pair_list([pair])} ({size_text(relayed[pair])})" for pair in pairs]
+    return f"{size_text(sum(relayed.values()))} went through a relay: {_listed(texts)}."
+
+
+def _listed(texts: list[str]) -> str:
+    more = f" and {len(texts) - _MAX_LISTED:,} more" if len(texts) > _MAX_LISTED else ""
+    return ", ".join(texts[:_MAX_LISTED]) + more
 
 
 def pairs_table(pairs: Collection[Unreachable], num_probed: int) -> list[str]:

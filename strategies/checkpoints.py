@@ -56,7 +56,7 @@ from ..server_free.runs.writer import RunFolder
 from ..server_free.serialization import decode, encode
 from ..server_free.versions import plugin_version
 from .joining import Member, reassemble
-from .results import METRICS, GossipResult, NodeEvaluation, TrafficTotal, take_new
+from .results import METRICS, GossipResult, NodeEvaluation, TrafficTotal, take_new, take_relayed
 from .roster import Roster
 from .run import TrainingRun
 from .settings import Settings
@@ -86,6 +86,7 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
     consensus_distance: dict[int, float]
     metrics: dict[str, dict[int, dict[str, Any]]]  # field of the result -> round -> metrics
     clipped: dict[int, int] = {}
+    relayed: list[tuple[int, int, int]] = []  # reader, holder, and the new bytes
     privacy: dict[int, PrivacySpent] = {}
     stale_models: list[StaleModel] = []
     codecs: dict[int, str] = {}
@@ -114,6 +115,7 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
             consensus_distance=dict(distances),
             metrics={name: {t: dict(one) for t, one in new} for name, new in metrics.items()},
             clipped=dict(result.clipped),
+            relayed=take_relayed(written, result),
             privacy=dict(result.privacy),
             stale_models=take_new(written, "stale_models", result.stale_models),
             codecs=dict(result.codecs),
@@ -127,6 +129,7 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
         result.digest = self.digest
         result.traffic, result.clipped = self.traffic, Counter(self.clipped)
         result.privacy, result.codecs = self.privacy, self.codecs
+        result.relayed.update({(reader, holder): n for reader, holder, n in self.relayed})
         result.missing_models += self.missing_models
         result.stale_models += self.stale_models
         result._first_trained += self.first_trained

@@ -183,6 +183,8 @@ class Messenger:
                 node = roster.node_of(node_id)
                 roster.mark_absent(node, dead.get(node, why_silent[node_id]))
         roster.log_exchange()
+        if self.planner.relays:
+            self.planner.relays.log_new(self.result.relayed)
         self.privacy.add(requests.values(), self.reports)
         self.result.unreachable = roster.unreachable_pairs()
         # A node that mixes a round again, as for an evaluation, may give another reason.
@@ -234,6 +236,9 @@ class Messenger:
             self.measured.setdefault(node, []).append(report.measured)
         self.result.traffic.bytes_between_clients += report.bytes_fetched
         self.result.traffic.bytes_relayed += report.bytes_relayed
+        self.result.relayed.update({(node, holder): n for holder, n in report.relayed.items()})
+        if self.planner.relays:
+            self.planner.relays.indirect[node] = report.indirect
         if report.clipped and plan.robust:
             # A node can only speak of the models that it has read. In Gossip, slots are nodes.
             rounds = (round - 1 for round in report.rounds if round > 1)

@@ -38,7 +38,7 @@ from ..server_free.runs.tensorboard import EventFiles, check_installed
 from ..server_free.runs.writer import RunWriter, claim, default_folder, now, recorded_settings
 from ..server_free.versions import plugin_version
 from .contract import SegmentStrategy
-from .results import METRICS, take_new
+from .results import METRICS, take_new, take_relayed
 from .run import TrainingRun
 from .settings import Settings
 
@@ -158,6 +158,7 @@ class RunRecorder:
             node_seconds={node: round(s, 4) for node, s in sorted(costs.seconds.items())},
             epsilon=result.epsilon,
             outliers=result.outliers(training.plan, training.last),
+            relayed=take_relayed(self.counts, result),
         )
         self._emit([*rows, segment])
         self.first, self.written_s = training.last + 1, self.seconds()

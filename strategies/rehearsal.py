@@ -160,6 +160,7 @@ class Rehearsal:
             sites=sites,
             links=measured.links,
             unreachable=tuple(training.result.unreachable),
+            relayed=dict(training.result.relayed),
             failures={node: reasons[-1] for node, reasons in sorted(roster.failures.items())},
             savings={option: share for option, share in savings.items() if share >= WORTHWHILE},
         )

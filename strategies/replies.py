@@ -221,6 +221,9 @@ def read_reply(request: WorkRequest, content: RecordDict) -> Reported:
         missing = _plausible(missing_from_table(report.missing_models), request)
         name = "probed"
         report.probed.check(node, num_nodes)
+        name = "relayed"
+        if (holder := max([*report.relayed, *report.indirect], default=0)) >= num_nodes:
+            raise ValueError(f"it has a route to node {holder} of {num_nodes} nodes")
         name = "measured"
         if (holder := max(report.measured.links, default=0)) >= num_nodes:
             raise ValueError(f"it has a link to node {holder} of {num_nodes} nodes")

@@ -19,7 +19,7 @@ from ..server_free.forecast import Forecast
 from ..server_free.logs import brief
 from ..server_free.messages import MissingModel, PrivacySpent, StaleModel
 from ..server_free.plans import Plan
-from ..server_free.reachability import Unreachable
+from ..server_free.reachability import Unreachable, relayed_text
 from ..server_free.runs.display import epsilon_text, outlier_text
 from ..server_free.runs.rows import Metrics
 from ..server_free.runs.verdict import Verdict
@@ -50,7 +50,7 @@ class TrafficTotal:
     bytes_through_server : int
         Bytes in the content of all Flower messages, in both directions.
     bytes_relayed : int
-        The part of ``bytes_between_clients`` that went through a third node's peer.
+        The part of ``bytes_between_clients`` that went through a relay or a third node's peer.
     """
 
     bytes_between_clients: int = 0
@@ -108,6 +108,8 @@ class GossipResult(Result, OldResult):
     unreachable : list of Unreachable
         Every pair of nodes whose peers cannot connect, with the reason and the node whose peer
         relays between them.
+    relayed : Counter of (int, int)
+        (reader, holder) -> bytes of models that went through a relay or a third node's peer.
     clipped : Counter of int
         Node -> number of times that a neighbour clipped its model by more than half of their
         distance. Only with the option ``robust``.
@@ -146,6 +148,7 @@ class GossipResult(Result, OldResult):
     plan: Plan | None = None
     forecast: Forecast | None = None
     verdict: Verdict = field(default_factory=Verdict, kw_only=True)
+    relayed: Counter[tuple[int, int]] = field(default_factory=Counter, kw_only=True)
     # Pairs of a node and the first round that it has trained; the last pair of a node counts.
     _first_trained: list[tuple[int, int]] = field(default_factory=list, init=False)
 
@@ -172,6 +175,8 @@ class GossipResult(Result, OldResult):
             f"Between clients: {self.traffic.bytes_between_clients / 1e6:.2f} MB, "
             f"through the server: {self.traffic.bytes_through_server / 1e6:.2f} MB",
         ]
+        if self.relayed:
+            lines.append(relayed_text(self.relayed))
         if self.epsilon:
             lines.append(f"Largest epsilon of a node: {epsilon_text(self.epsilon)}")
         return "\n".join([*lines, *self.problems()]) + "\n"
@@ -223,6 +228,17 @@ def take_new(counts: dict[str, int], name: str, entries: Collection[T]) -> list[
     """
     before, counts[name] = counts.get(name, 0), len(entries)
     return list(islice(entries, before, None))
+
+
+def take_relayed(counts: dict[str, int], result: GossipResult) -> list[tuple[int, int, int]]:
+    """Return reader, holder and the bytes that were relayed since the last call, as above."""
+    found = []
+    for (reader, holder), total in sorted(result.relayed.items()):
+        name = f"relayed {reader} {holder}"
+        if new := total - counts.get(name, 0):
+            found.append((reader, holder, new))
+            counts[name] = total
+    return found
 
 
 @dataclass(slots=True)

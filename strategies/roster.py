@@ -22,6 +22,8 @@ from ..server_free.peers.types import FAILED
 from ..server_free.plans import Plan
 from ..server_free.reachability import (
     MAX_TARGETS,
+    NO_WAY,
+    USE_A_RELAY,
     Probed,
     Relayed,
     Unreachable,
@@ -322,7 +324,7 @@ class Roster:
         if self.mode == "refuse" and self.unreachable:
             raise PeerUnreachable(
                 "some peers cannot be reached by their neighbours; check --listen, --advertise, "
-                'certificates and firewalls, or set unreachable="relay" or "report":\n'
+                'certificates and firewalls, or set unreachable="report":\n'
                 + "\n".join(self._pairs_table())
             )
 
@@ -330,4 +332,6 @@ class Roster:
         lines = pairs_table(self.unreachable_pairs(), self._num_probed)
         if any(len(reached) + 1 >= MAX_TARGETS for reached in self.reached.values()):
             lines.append(f"Each node probes at most {MAX_TARGETS} others, drawn at random.")
+        if any(one.relay < 0 and one.kind in NO_WAY for one in self.unreachable_pairs()):
+            lines.append(USE_A_RELAY)
         return lines

@@ -16,6 +16,7 @@ from flwr.app import ArrayRecord
 from ..server_free.logs import brief, log, size_text
 from ..server_free.models import short
 from ..server_free.plans import Plan
+from ..server_free.reachability import relayed_text
 from ..server_free.runs.display import clock_text, epsilon_text
 from .results import GossipResult, SearchResult
 from .run import TrainingRun
@@ -119,6 +120,8 @@ class RunLog:
         between, through = traffic.bytes_between_clients, traffic.bytes_through_server
         text = "%s went between clients, %s through the server."
         log(INFO, text, size_text(between), size_text(through))
+        if result.relayed:
+            log(INFO, "%s", relayed_text(result.relayed))
         if result.epsilon:
             log(INFO, "The largest epsilon of a node is %s.", epsilon_text(result.epsilon))
         if result.digest:

@@ -37,6 +37,7 @@ from ..server_free.weighting import EXAMPLES
 from .codec_choice import CodecChoice
 from .initial import InitialModel
 from .membership import member_list
+from .relays import Relays
 from .roster import Roster
 from .runtimes import Runtime
 from .settings import Settings
@@ -201,6 +202,8 @@ class SegmentPlanner:
         As in :class:`.RunSetup`.
     whole_models : bool (default: False)
         Whether the training never exchanges models in parts, as its checkpoint may demand.
+    relays : Relays, optional
+        Those of the option ``relay``, in a deployment.
     signing_key : Ed25519PrivateKey
         Signs the final model.
     """
@@ -220,6 +223,7 @@ class SegmentPlanner:
     run_no: int = 0
     checkpoint: int = -1
     whole_models: bool = False
+    relays: Relays | None = None
     signing_key: Ed25519PrivateKey = field(default_factory=Ed25519PrivateKey.generate)
     started: set[int] = field(default_factory=set)  # nodes that have got a message of this run
     signature: Signature = ()
@@ -389,12 +393,18 @@ class SegmentPlanner:
         # Less and less often, since a probe may take ten seconds.
         again = kind is SegmentRequest and num & (num - 1) == 0
         run, relays = self._setup(plan.recent(round - _LOOK_BACK)), self.roster.relays()
+        starting = sorted(own.keys() - self.started)
         messages: list[Message] = []
         for node, fields in own.items():
             is_new = node not in self.started
             pairs: Mapping[str, Any] = {}
             if deployed:
                 pairs = self.roster.connection_fields(plan, node, relays, is_new, again)
+            if self.relays:
+                # A peer is not known to the relays before its node's first message.
+                probe = [other for other in pairs["probe"] if other in own or other in self.started]
+                access = self.relays.access(self.training, node, starting, run.options.start_s)
+                pairs = {**pairs, "probe": probe, "relays": access}
             request = kind(run=run, node=node, checkpoint=self.checkpoint, **pairs, **fields)
             records = RecordDict({RECORD: ConfigRecord(request.to_values())})
             records[self.settings.configrecord_key] = config

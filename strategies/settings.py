@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from difflib import get_close_matches
@@ -39,6 +40,8 @@ _INSTEAD = {
     "num_rounds": "it goes into start(num_rounds=...)",
 }
 """Advice for options of Flower's own strategies that do not exist here."""
+
+_RELAY = re.compile(r"([\w.-]{1,253}|\[[\da-fA-F:.]{2,45}\]):(?P<port>\d{1,5})", re.ASCII)
 
 COMPARE_MODES = ("none", "alone", "cross-site")
 
@@ -114,6 +117,7 @@ class Options(TypedDict, total=False):
     max_staleness: int
     codec: str
     unreachable: str
+    relay: str | Sequence[str] | None
     compare: str
     folder: str | Path | None
     tensorboard: bool
@@ -204,8 +208,14 @@ class Settings:
         What to do about pairs of nodes whose peers cannot connect. The nodes test this before
         their first round. ``"report"`` lists the pairs in the log and in ``result.unreachable``,
         and trains without the models between them. ``"refuse"`` raises ``PeerUnreachable`` before
-        round 1. ``"relay"`` sends the models through the peer of a third node that both can reach.
-        The last two need an additional Flower message per node, and ``"relay"`` tests all pairs.
+        round 1. ``"relay"`` sends the models through the peer of a third node that both can reach,
+        and which sees them. The last two need an additional Flower message per node, and
+        ``"relay"`` tests all pairs. For sites without an open port, use the option ``relay``.
+    relay : str or sequence of str, optional
+        ``"HOST:PORT"`` of a ``flwr-gossip relay``, or several: a list, or separated by commas.
+        Pairs of nodes that cannot connect directly exchange their models through it, encrypted from
+        end to end. Its token comes from the environment variable ``FLWR_GOSSIP_RELAY_TOKEN``,
+        unless it runs as the same user on the ServerApp's machine. None or "" uses no relay.
     compare : str (default: "none")
         With ``"alone"``, each node also trains alone after the run, from the same initial arrays
         and for as many rounds as it has trained in this run. The report then shows what each site
@@ -274,6 +284,7 @@ class Settings:
     max_staleness: int = 0
     codec: str = "none"
     unreachable: str = "report"
+    relay: str | Sequence[str] | None = None
     compare: str = "none"
     folder: str | Path | None = None
     tensorboard: bool = False
@@ -315,6 +326,7 @@ class Settings:
             raise PlanError(f"compare is {self.compare!r}, allowed is one of {COMPARE_MODES}.")
         if self.roles is not None:
             object.__setattr__(self, "roles", check_option(self.roles) or None)
+        object.__setattr__(self, "relay", _check_relay(self.relay) or None)
         self._check_folders()
         self._check_keys()
         refuse(self.changed())
@@ -417,6 +429,23 @@ def _suggestion(option: str, allowed: Collection[str]) -> str:
         return f" ({_INSTEAD[option]})"
     close = get_close_matches(option, allowed, n=1)
     return f" (did you mean {close[0]!r}?)" if close else ""
+
+
+def _check_relay(given: object) -> tuple[str, ...]:
+    """Return the addresses in the option ``relay``; raise ``PlanError`` for an invalid one."""
+    if given is None or given == "":
+        return ()
+    texts = given.split(",") if isinstance(given, str) else given
+    if not isinstance(texts, list | tuple):
+        raise PlanError(f'relay is {_kind(given)}, allowed is "HOST:PORT" or a list of them.')
+    for text in texts:
+        match = _RELAY.fullmatch(text.strip()) if isinstance(text, str) else None
+        if not match or not 0 < int(match["port"]) < 65536:
+            # Shortened, since it may be the relay's token, whose second half is secret.
+            raise PlanError(
+                f'relay has {text!r:.60}, allowed is "HOST:PORT": "relay.example.org:9443".'
+            )
+    return tuple(text.strip() for text in texts)
 
 
 def _check_key(name: str, key: object, taken: Sequence[str]) -> None:

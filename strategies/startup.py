@@ -23,6 +23,7 @@ from .initial import InitialModel
 from .joining import assemble
 from .mean_model import MeanModel, Serves
 from .recording import Recording
+from .relays import open_relays
 from .results import GossipResult
 from .roster import Roster
 from .run import TrainingRun
@@ -117,6 +118,7 @@ def open_run(
     store = checkpoint.folder / "peer" if checkpoint else None
     with open_runtime(roster, plan, from_record(initial.shared), store) as runtime:
         arguments.check_options(*runtime.places)
+        relays = open_relays(settings.relay or (), roster) if runtime.deployed else None
         if runtime.host:
             runtime.host.open(training_id, key, resumed, run_no)
             runtime.host.put_initial(training_id, from_record(initial.shared))
@@ -136,6 +138,7 @@ def open_run(
             as_sent=strategy._reports_as_sent,
             resumed=resumed,
             run_no=run_no,
+            relays=relays,
             checkpoint=resumed if checkpoint else -1,
             whole_models=saved.head.whole_models if saved else not initial.fits_parts,
         )

@@ -56,6 +56,7 @@ CASES: list[tuple[str, Any]] = [
     ("codec", "choco:bf16"),
     ("codec", "auto"),
     ("unreachable", "refuse"),
+    ("relay", "127.0.0.1:9500"),
     ("compare", "alone"),
     ("folder", "mine"),
     ("tensorboard", True),

@@ -97,6 +97,8 @@ class AwaitedModel:
     def write(self, folder: Path) -> None:
         """Write the file, or replace it. Only this user can read it, since it has the run's key."""
         context = replace(self.context, segment="", first=0, last=0, known={})
+        if context.relays:  # when the file is used, nobody is starting any more
+            context = replace(context, relays=replace(context.relays, starting=()))
         text = to_json({"format": AWAITED_MODEL.number, **asdict(replace(self, context=context))})
         write_whole(awaited_path(folder, context.training, context.node), [text])
 

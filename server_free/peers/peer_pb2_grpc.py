@@ -315,6 +315,11 @@ class LocalPeerStub(object):
                 request_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.ReportMissingRequest.SerializeToString,
                 response_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.ReportMissingReply.FromString,
                 _registered_method=True)
+        self.Diagnose = channel.unary_unary(
+                '/flwr_gossip.peers.LocalPeer/Diagnose',
+                request_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.DiagnoseRequest.SerializeToString,
+                response_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.DiagnoseReply.FromString,
+                _registered_method=True)
 
 
 class LocalPeerServicer(object):
@@ -382,6 +387,13 @@ class LocalPeerServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Diagnose(self, request, context):
+        """Tries to reach the peer of a node through the relays of a training.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_LocalPeerServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -429,6 +441,11 @@ def add_LocalPeerServicer_to_server(servicer, server):
                     servicer.ReportMissing,
                     request_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.ReportMissingRequest.FromString,
                     response_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.ReportMissingReply.SerializeToString,
+            ),
+            'Diagnose': grpc.unary_unary_rpc_method_handler(
+                    servicer.Diagnose,
+                    request_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.DiagnoseRequest.FromString,
+                    response_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.DiagnoseReply.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -674,6 +691,33 @@ class LocalPeer(object):
             '/flwr_gossip.peers.LocalPeer/ReportMissing',
             flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.ReportMissingRequest.SerializeToString,
             flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.ReportMissingReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Diagnose(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flwr_gossip.peers.LocalPeer/Diagnose',
+            flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.DiagnoseRequest.SerializeToString,
+            flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.DiagnoseReply.FromString,
             options,
             channel_credentials,
             insecure,

@@ -9,7 +9,7 @@ from enum import StrEnum
 
 from ..errors import PeerError
 from ..membership import NO_MEMBERS, Membership
-from ..reachability import Relayed
+from ..reachability import RelayAccess, Relayed
 from ..serialization import ModelBuffer
 
 WIRE_VERSION = 8
@@ -138,6 +138,8 @@ class RunContext:
     relayed : tuple[Relayed, ...] (default: none)
         The pairs of nodes that cannot connect directly and use a third node's peer as a relay, as
         far as this node is involved.
+    relays : RelayAccess, optional
+        The way to the peers that cannot be reached directly.
     max_bytes : int (default: 0)
         The largest model that another node may send; 0 for the memory limit of the own peer.
     max_tensors : int (default: MAX_TENSORS)
@@ -169,6 +171,7 @@ class RunContext:
     checkpoint: int = -1
     num_slots: int = 0
     members: Membership = NO_MEMBERS
+    relays: RelayAccess | None = None
 
     def __post_init__(self) -> None:
         if not self.training:
@@ -278,7 +281,8 @@ class Traffic:
     """Transfer counters of one client.
 
     ``bytes_fetched`` and ``fetches`` count models from other nodes only. ``bytes_relayed`` is the
-    part of ``bytes_fetched`` that came through a third node's peer. ``links`` maps a holder to the
+    part of ``bytes_fetched`` that came through a relay or a third node's peer, and ``relayed`` the
+    same by holder. ``indirect`` is as in :class:`RelayAccess`. ``links`` maps a holder to the
     number of models that it sent as a stream, and the seconds from when they were ready until they
     were here. ``waited_s`` is how long the client has waited for models that were not ready.
     """
@@ -289,6 +293,8 @@ class Traffic:
     bytes_relayed: int = 0
     links: Mapping[int, tuple[int, float]] = field(default_factory=dict)
     waited_s: float = 0.0
+    relayed: Mapping[int, int] = field(default_factory=dict)
+    indirect: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

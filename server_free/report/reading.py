@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
@@ -15,6 +16,7 @@ import numpy as np
 
 from ..errors import PlanError, RunError
 from ..plans import Plan
+from ..reachability import relayed_text
 from ..runs.reader import ALONE, CONFIG, Run, RunConfig, read_run
 from ..runs.single_file import read_single_file
 from ..runs.verdict import Verdict
@@ -117,6 +119,14 @@ class Reading:
     def outliers(self) -> Mapping[int, tuple[int, int]]:
         """Node -> its models (clipped, sent), if robust mixing clipped most of them."""
         return self.run.segments[-1].outliers if self.run.segments else {}
+
+    @property
+    def relay_note(self) -> str:
+        """A sentence on the pairs of nodes that used a relay, or "" if there are none."""
+        relayed: Counter[tuple[int, int]] = Counter()
+        for row in self.run.segments:
+            relayed.update({(reader, holder): n for reader, holder, n in row.relayed})
+        return relayed_text(relayed) if relayed else ""
 
     @property
     def idle_note(self) -> str:

@@ -71,6 +71,8 @@ class SegmentRow(msgspec.Struct, OldSegmentRow, frozen=True, tag_field="kind", t
         "LocalDpMod" or "Opacus" -> node -> its epsilon since the start of the run.
     outliers : dict of int to (int, int)
         Node -> its models (clipped, sent) since the start, if robust mixing clipped most of them.
+    relayed : list of (int, int, int)
+        Reader, holder, and the bytes that went through a relay since the previous row.
     """
 
     first: int
@@ -86,6 +88,7 @@ class SegmentRow(msgspec.Struct, OldSegmentRow, frozen=True, tag_field="kind", t
     node_seconds: dict[int, Seconds] = {}
     epsilon: dict[str, dict[int, Number]] = {}
     outliers: dict[int, tuple[int, int]] = {}
+    relayed: list[tuple[int, int, int]] = []
 
 
 class EvaluationRow(msgspec.Struct, OldRow, frozen=True, tag_field="kind", tag="evaluation"):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import grpc
@@ -11,6 +11,7 @@ from ...errors import PeerError
 from ..addresses import grpc_target
 from ..own_keys import name_of
 from ..tls import channel_credentials
+from ..tunnel.site import gateway_channel
 from ..types import PeerInfo, RunContext, TlsFiles
 from ..wire import CHANNEL_OPTIONS
 
@@ -29,10 +30,21 @@ CLIENT_OPTIONS = (
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """The peer of a node; ``pin`` is its self-made certificate, or "" in a run without own keys."""
+    """The peer of a node; ``pin`` is its self-made certificate, or "" in a run without own keys.
+
+    With the URL of a ``gateway``, the address is not dialled: the own peer opens a tunnel to
+    ``node`` through a relay.
+    """
 
     address: str
     pin: str = ""
+    gateway: str = field(default="", repr=False)
+    node: int = -1
+
+    @property
+    def label(self) -> str:
+        """The peer's place in messages. Sites behind relays may all have the same address."""
+        return f"the relay's tunnel {self.node}" if self.gateway else self.address
 
 
 def target_of(context: RunContext, node: int) -> Target:
@@ -54,13 +66,18 @@ def open_node_channel(target: Target, tls: TlsFiles | None) -> Any:
     if tls is None:
         return open_channel(target.address)
     options: dict[str, int | str] = dict(CLIENT_OPTIONS)
+    address = target.address
+    if target.gateway:
+        address, through_gateway = gateway_channel(target.gateway, target.node)
+        options.update(through_gateway)
+        options["grpc.default_authority"] = target.address  # an issued certificate names its host
     if tls.self_made:
         try:
             options["grpc.default_authority"] = name_of(target.pin)
         except ValueError as error:
             raise PeerError(f"the run lists no valid certificate for it: {error}") from None
     credentials = _credentials(tls, target.pin)
-    return grpc.aio.secure_channel(target.address, credentials, tuple(options.items()))
+    return grpc.aio.secure_channel(address, credentials, tuple(options.items()))
 
 
 def check_own_peer(info: PeerInfo, context: RunContext) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import Counter
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -21,7 +22,7 @@ from ...serialization import Decoder
 from .. import peer_pb2 as pb
 from ..types import MAX_REASON, Absent, Missing, NotReady, RunContext, TlsFiles
 from ..wire import Methods, ModelHeader, chunks_of, fetch_request, from_frame, parse, unpack
-from .channels import target_of
+from .channels import Target
 from .deadlines import FetchDeadline
 from .missing import MISSING_REPLY_S, MissingNodes
 from .probe import awaits_members
@@ -61,9 +62,9 @@ class FetchState:
         Address -> the latest challenge of that peer.
     small : set[str]
         Addresses whose latest model was small, which makes Ask worth a try.
-    num_fetched, bytes_fetched, bytes_relayed : int
-        Number and size of the models that other nodes have sent, and the part that was relayed.
-    links, waited_s : dict[int, tuple[int, float]], float
+    num_fetched, bytes_fetched : int
+        Number and size of the models that other nodes have sent.
+    relayed, links, waited_s : Counter[int], dict[int, tuple[int, float]], float
         See :class:`..types.Traffic`.
     waited_until : float
         The end of the latest wait in ``waited_s``.
@@ -79,7 +80,7 @@ class FetchState:
     small: set[str] = field(default_factory=set)
     num_fetched: int = 0
     bytes_fetched: int = 0
-    bytes_relayed: int = 0
+    relayed: Counter[int] = field(default_factory=Counter)
     links: dict[int, tuple[int, float]] = field(default_factory=dict)
     waited_s: float = 0.0
     waited_until: float = 0.0
@@ -102,6 +103,8 @@ class Fetch:
         Limits the models that are received at a time; the position of this one in request order.
     oldest : int (default: 0)
         See :meth:`.connect.PeerClient.fetch_each`.
+    target : Target, optional
+        The peer that is called, and the way to it; None for the own peer.
     """
 
     shared: FetchState
@@ -110,6 +113,7 @@ class Fetch:
     window: ReceiveWindow
     position: int
     oldest: int = 0
+    target: Target | None = None
     _requests: int = 0
     _challenges: int = 0
     _transfers: int = 0
@@ -229,12 +233,7 @@ class Fetch:
 
     async def _awaits_members(self, error: grpc.aio.AioRpcError) -> bool:
         """Return whether the peer that was called is alive, but does not know this node yet."""
-        context, id = self.shared.context, self.deadline.id
-        if context.is_own(id):
-            return False
-        relay = context.relay_to(id.node)
-        target = target_of(context, id.node if relay is None else relay)
-        return await awaits_members(error, target, self.shared.tls)
+        return self.target is not None and await awaits_members(error, self.target, self.shared.tls)
 
     def _not_started(self) -> Missing | None:
         """Go on as after a heartbeat of a peer whose client has not started; None is to wait."""
@@ -299,8 +298,9 @@ class Fetch:
                 number, seconds = shared.links.get(deadline.id.node, (0, 0.0))
                 seconds += time.monotonic() - self._ready_at
                 shared.links[deadline.id.node] = number + 1, seconds
-            if shared.context.relay_to(deadline.id.node) is not None:
-                shared.bytes_relayed += header.nbytes
+            is_tunnelled = self.target is not None and self.target.gateway
+            if is_tunnelled or shared.context.relay_to(deadline.id.node) is not None:
+                shared.relayed[deadline.id.node] += header.nbytes
         return model
 
     def _timed_out(self, timer: asyncio.Timeout) -> Missing | None:

@@ -62,14 +62,15 @@ class PeerClient(Protocol):
 
         Later fetches still ask these nodes for a model but do not wait for it, until a node is
         seen at work again. So a dead node costs one deadline, not one in every round. Nodes that
-        only this client cannot reach, or reaches through a relay, are not reported: others may
-        well reach them.
+        only this client cannot reach, or reaches through a third node, are not reported: others
+        may well reach them.
         """
 
     def probe(self, nodes: Collection[int]) -> list[Unreachable]:
         """Contact the peers of ``nodes`` concurrently and return those that cannot be reached.
 
-        Takes about ten seconds at most. Later fetches ask these nodes but do not wait for them.
+        Takes about ten seconds at most, unless it waits for a node to register at a relay. Later
+        fetches ask these nodes but do not wait for them.
         """
 
     @property

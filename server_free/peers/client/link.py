@@ -16,6 +16,7 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from typing import Any, TypeVar
 
 from ...errors import PeerError, PeerUnreachable, one_line
@@ -38,8 +39,9 @@ from .fetch import Fetch, FetchState
 from .interface import PeerClient
 from .local_peer import CLOSE_S, LocalPeerClient
 from .missing import MissingNodes
-from .probe import PROBE_S, Prober
+from .probe import PROBE_S, Prober, with_proxy_note
 from .receive import ReceiveWindow
+from .routes import DIRECT_S, RECONNECT_S, Routes
 
 T = TypeVar("T")
 LONG_WAIT_S = 1.0
@@ -79,6 +81,12 @@ class GrpcPeerClient(PeerClient):
         self._methods: dict[tuple[Target | None, int | None], Methods] = {}
         self._missing = MissingNodes(context, self._pass_on)
         self._fetches = FetchState(context, self._missing)
+        self._routes = Routes(
+            context,
+            self._probe_peer,
+            self._diagnose,
+            lambda test: self._start(test, self._watching),
+        )
         self._bytes_published = 0
         self._long_waits = 0
         # The loop keeps only weak references to tasks: without these sets they could vanish.
@@ -161,13 +169,16 @@ class GrpcPeerClient(PeerClient):
     def traffic(self) -> Traffic:
         """Transfer counters up to now."""
         done = self._fetches
+        relayed = dict(done.relayed)
         return Traffic(
             done.bytes_fetched,
             self._bytes_published,
             done.num_fetched,
-            done.bytes_relayed,
+            sum(relayed.values()),
             dict(done.links),
             done.waited_s,
+            relayed,
+            tuple(self._routes.indirect),
         )
 
     def close(self, failure: str | None = None) -> None:
@@ -273,8 +284,9 @@ class GrpcPeerClient(PeerClient):
             try:
                 await own.attach(self.context)
             except (PeerUnreachable, Unregistered):  # it was restarted since it was opened
-                await own.open(self.context, self._return_s)
+                reply = await own.open(self.context, self._return_s)
                 await own.attach(self.context)
+            self._routes.gateway = reply.gateway
             self._start(self._reattach_after(own.ended), self._watching)
             self._own, self._lost_at = own, None
             if failed is not None:
@@ -316,11 +328,14 @@ class GrpcPeerClient(PeerClient):
         """Tell the own peer what was learned from others about missing nodes."""
         self._notify_own(lambda own: own.report_missing(self.context, missing, found))
 
-    def _start(self, call: Coroutine[Any, Any, None], tasks: set[asyncio.Task[None]]) -> None:
+    def _start(
+        self, call: Coroutine[Any, Any, None], tasks: set[asyncio.Task[None]]
+    ) -> asyncio.Task[None]:
         """Run ``call`` as a task that is in ``tasks`` until it ends."""
         task = asyncio.ensure_future(call)
         tasks.add(task)
         task.add_done_callback(tasks.discard)
+        return task
 
     # ----- the peers of other nodes
 
@@ -355,23 +370,6 @@ class GrpcPeerClient(PeerClient):
         oldest: int,
     ) -> Model | Missing:
         """Fetch a model from its holder's peer, or through the peer that relays its models."""
-        target, relay = None, None
-        if not self.context.is_own(id):
-            target, relay = target_of(self.context, id.node), self.context.relay_to(id.node)
-        deadline = self._missing.deadline_of(
-            id, target.address if target else self._local, timeouts
-        )
-        if id.node in self.context.cut:
-            return deadline.known(self.context.cut[id.node])
-        if (methods := self._methods.get((target, relay))) is None:
-            try:
-                if relay is None:
-                    methods = fetch_methods(self._channel(target))
-                else:
-                    methods = relay_methods(self._channel(target_of(self.context, relay)))
-            except PeerError as error:
-                return deadline.missing("refused", f"is not asked: {error}")
-            self._methods[target, relay] = methods
         ended = asyncio.Event()
         # Shorter waits are part of every round and not worth a call.
         timer = asyncio.get_running_loop().call_later(
@@ -379,31 +377,77 @@ class GrpcPeerClient(PeerClient):
             lambda: self._start(self._announce_wait(ended), self._watching),
         )
         try:
-            fetch = Fetch(self._fetches, methods, deadline, window, position, oldest)
+            while True:
+                is_asked = not (self.context.is_own(id) or id.node in self.context.cut)
+                tunnel = await self._routes.target(id.node) if is_asked else None
+                if tunnel is None or not tunnel.gateway:
+                    return await self._fetch_by(None, id, timeouts, window, position, oldest)
+                patient = replace(timeouts, silence_s=timeouts.silence_s + RECONNECT_S)
+                answer = await self._fetch_by(tunnel, id, patient, window, position, oldest)
+                if not (isinstance(answer, Missing) and self._routes.has_changed(tunnel, id.node)):
+                    return answer
+        finally:
+            timer.cancel()
+            ended.set()
+
+    async def _fetch_by(
+        self,
+        tunnel: Target | None,
+        id: ModelId,
+        timeouts: FetchTimeouts,
+        window: ReceiveWindow,
+        position: int,
+        oldest: int,
+    ) -> Model | Missing:
+        """Fetch a model on one way: through ``tunnel``, or without one."""
+        target, relay = None, None
+        if not self.context.is_own(id):
+            target, relay = (
+                tunnel or target_of(self.context, id.node),
+                self.context.relay_to(id.node),
+            )
+        deadline = self._missing.deadline_of(id, target.label if target else self._local, timeouts)
+        if id.node in self.context.cut:
+            return deadline.known(self.context.cut[id.node])
+        called = target if relay is None else target_of(self.context, relay)
+        if (methods := self._methods.get((target, relay))) is None:
+            try:
+                channel = self._channel(called)
+            except PeerError as error:
+                return deadline.missing("refused", f"is not asked: {error}")
+            methods = fetch_methods(channel) if relay is None else relay_methods(channel)
+            self._methods[target, relay] = methods
+        try:
+            fetch = Fetch(self._fetches, methods, deadline, window, position, oldest, called)
             answer = await fetch.run()
         except Exception as error:
             # Whatever another machine sends, this node must not fail for it.
             answer = deadline.missing("damaged", f"caused an error here: {one_line(error)}")
-        finally:
-            timer.cancel()
-            ended.set()
         if isinstance(answer, Missing):
             self._missing.waited_in_vain(id, time.monotonic() - deadline.began)
+            is_silent = tunnel is not None and answer.kind in ("silent", "unreachable")
+            if is_silent and (reason := await self._diagnose(id.node, DIRECT_S)):
+                return replace(answer, reason=f"{answer.reason}; {reason}")
         return answer
+
+    async def _diagnose(self, node: int, timeout_s: float) -> str:
+        """Return why no relay leads to ``node``, or "" if one does."""
+        try:
+            return await (await self._own_peer()).diagnose(self.context, node, timeout_s)
+        except PeerError as error:  # it is restarting, and the client attaches again by itself
+            return one_line(error)
+
+    async def _probe_peer(self, target: Target, node: int) -> Unreachable | None:
+        try:
+            prober = Prober(self.context, self.info.tls_files, PROBE_S, target)
+            return await prober.probe(self._channel(target), node)
+        except Exception as error:  # nothing that another node says may end this client's work
+            return Unreachable(self.context.node, node, target.address, "failed", one_line(error))
 
     async def _probe(self, nodes: Collection[int]) -> list[Unreachable]:
         await self._own_peer()  # it provides the TLS files
-        prober = Prober(self.context, self.info.tls_files, PROBE_S)
-        address_of = self.context.address_of
-
-        async def probe(node: int) -> Unreachable | None:
-            address = address_of(node)
-            try:
-                return await prober.probe(self._channel(target_of(self.context, node)), node)
-            except Exception as error:  # nothing that another node says may end this client's work
-                return Unreachable(self.context.node, node, address, "failed", one_line(error))
-
-        found = [one for one in await asyncio.gather(*map(probe, nodes)) if one is not None]
+        probes = (self._routes.probe(node, self._return_s) for node in nodes)
+        found = [with_proxy_note(one) for one in await asyncio.gather(*probes) if one is not None]
         reasons = {one.holder: f"not reached from here, {one.why}" for one in found}
         self._missing.add(reasons, only_here=True)
         return found

@@ -79,6 +79,7 @@ class LocalPeerClient:
             num_slots=context.num_slots,
             members=pb.Membership(**asdict(context.members)),
             relayed=[pb.Relayed(**asdict(pair)) for pair in context.relayed],
+            tickets=context.relays.tickets if context.relays else (),
         )
         # A resumed run registers before its first segment, and the peer may then read its store.
         load_s = LOAD_S if context.resumed and not context.segment else 0.0
@@ -170,6 +171,12 @@ class LocalPeerClient:
         if self._attachment is not None:
             request = pb.WaitRequest(attachment=self._attachment, waiting=waiting)
             await self._answer(self._stub.Wait(request, timeout=self._timeout_s))
+
+    async def diagnose(self, context: RunContext, node: int, within_s: float) -> str:
+        """Return why no relay leads from the peer to ``node``, or "" if one does."""
+        request = pb.DiagnoseRequest(training=context.training, node=node, within_s=within_s)
+        call = self._stub.Diagnose(request, timeout=within_s + self._timeout_s)
+        return str((await self._answer(call)).reason)
 
     async def report_missing(
         self, context: RunContext, missing: Mapping[int, str], found: Collection[int] = ()

@@ -10,13 +10,17 @@ import asyncio
 import socket
 import ssl
 import time
-from contextlib import suppress
-from dataclasses import dataclass
+from base64 import b64encode
+from contextlib import closing, suppress
+from dataclasses import dataclass, replace
+from http.client import HTTPConnection
 from typing import Any
+from urllib.parse import urlsplit
+from urllib.request import getproxies_environment
 
 import grpc
 
-from ...reachability import KINDS, Unreachable
+from ...reachability import KINDS, NO_WAY, Unreachable
 from ...versions import mixed_versions, plugin_version
 from .. import peer_pb2 as pb
 from ..addresses import HostPort, parse_host_port
@@ -24,6 +28,7 @@ from ..auth import fingerprint, make_nonce, make_token
 from ..own_keys import name_of
 from ..peer_pb2_grpc import PeerStub
 from ..tls import check_files
+from ..tunnel.site import gateway_channel
 from ..types import WIRE_VERSION, ModelId, RunContext, TlsFiles
 from .channels import Target
 
@@ -38,7 +43,7 @@ NOT_INTRODUCED = "not-introduced"
 
 
 def diagnose(
-    address: str, tls: TlsFiles | None, timeout_s: float, pin: str = ""
+    address: str, tls: TlsFiles | None, timeout_s: float, pin: str = "", via: Target | None = None
 ) -> tuple[str, str]:
     """Try the steps of a connection one by one; return the kind and reason of the first failure.
 
@@ -52,6 +57,8 @@ def diagnose(
         The limit for each step that waits for the network.
     pin : str (default: "")
         The certificate of the peer, if this side has a self-made key.
+    via : Target, optional
+        If it has a gateway, connect through that; the address is then not even looked up.
 
     Returns
     -------
@@ -62,13 +69,17 @@ def diagnose(
         place = parse_host_port(address, "address")
     except ValueError as error:
         return "no-such-name", str(error)
+    tunnel = via if via and via.gateway else None
     try:
-        socket.getaddrinfo(place.host, place.port, type=socket.SOCK_STREAM)
+        if tunnel is None:
+            socket.getaddrinfo(place.host, place.port, type=socket.SOCK_STREAM)
     except (socket.gaierror, UnicodeError) as error:
         said = getattr(error, "strerror", None) or str(error)
         return "no-such-name", f"the name {place.host!r} does not resolve: {said}"
     try:
-        with _connected(place, timeout_s) as connection:
+        with (
+            _tunnelled(tunnel, timeout_s) if tunnel else _connected(place, timeout_s) as connection
+        ):
             if tls is not None and tls.self_made:
                 return _check_pin(connection, tls, pin)
             return _check_protocol(connection, place, tls)
@@ -86,6 +97,17 @@ def _connected(place: HostPort, timeout_s: float) -> socket.socket:
     connection = socket.create_connection((place.host, place.port), timeout=timeout_s)
     connection.settimeout(timeout_s)
     return connection
+
+
+def _tunnelled(target: Target, timeout_s: float) -> socket.socket:
+    gateway = urlsplit(target.gateway)
+    login = b64encode(f"{gateway.username}:{gateway.password}".encode()).decode()
+    name, _ = gateway_channel(target.gateway, target.node)
+    with closing(HTTPConnection(gateway.hostname or "", gateway.port, timeout_s)) as connection:
+        connection.set_tunnel(name, headers={"Host": name, "Proxy-Authorization": f"Basic {login}"})
+        connection.connect()
+        tunnel: socket.socket = connection.sock.dup()
+    return tunnel
 
 
 def _check_protocol(
@@ -191,7 +213,7 @@ async def awaits_members(error: grpc.aio.AioRpcError, target: Target, tls: TlsFi
     """
     if tls is None or not tls.self_made or error.code() != grpc.StatusCode.UNAVAILABLE:
         return False
-    kind, _ = await asyncio.to_thread(diagnose, target.address, tls, DIAGNOSE_S, target.pin)
+    kind, _ = await asyncio.to_thread(diagnose, target.address, tls, DIAGNOSE_S, target.pin, target)
     return kind == NOT_INTRODUCED
 
 
@@ -207,11 +229,14 @@ class Prober:
         The certificates of its peer, None for plain text.
     timeout_s : float
         How long a peer may take to answer.
+    via : Target, optional
+        The way that the channel takes.
     """
 
     context: RunContext
     tls_files: TlsFiles | None
     timeout_s: float
+    via: Target | None = None
 
     async def probe(self, channel: Any, node: int) -> Unreachable | None:
         """Return why the peer of ``node`` cannot be reached, None if it can.
@@ -258,7 +283,9 @@ class Prober:
             return "version", f"{older}; upgrade it to {plugin_version()}", True
         address = self.context.address_of(node)
         pin = self.context.members.certificate_of(node)
-        kind, reason = await asyncio.to_thread(diagnose, address, self.tls_files, DIAGNOSE_S, pin)
+        kind, reason = await asyncio.to_thread(
+            diagnose, address, self.tls_files, DIAGNOSE_S, pin, self.via
+        )
         if kind != "failed":
             return kind, reason, True
         if code == grpc.StatusCode.DEADLINE_EXCEEDED:
@@ -269,6 +296,14 @@ class Prober:
     def _unreachable(self, node: int, kind: str, reason: str) -> Unreachable:
         address = self.context.address_of(node)
         return Unreachable(self.context.node, node, address, kind, reason)
+
+
+def with_proxy_note(failed: Unreachable) -> Unreachable:
+    """Add to the reason of a failed direct connection that it has ignored ``https_proxy``."""
+    if failed.kind not in NO_WAY or "https" not in getproxies_environment():
+        return failed
+    note = 'https_proxy is set, but is used only to reach a relay (relay="HOST:PORT")'
+    return replace(failed, reason=f"{failed.reason}; {note}")
 
 
 def _request(context: RunContext, node: int) -> pb.ProbeRequest:

@@ -44,6 +44,7 @@ from .network_service import NetworkService, RelayPairs
 from .prometheus import Monitor, PeerMetrics
 from .relay import RelayService
 from .store import Store
+from .tunnels import Tunnels
 
 START_S = 20.0
 STOP_S = 10.0
@@ -152,6 +153,7 @@ class PeerHost(BaseHost):
         self._servers: list[Any] = []
         self._relay_pairs = RelayPairs(lambda training: self.mailbox.key(training) is not None)
         self._relay: RelayService | None = None
+        self._tunnels: Tunnels | None = None
         self.address = ""
         self.local_address = ""
         self.listen_address = ""
@@ -284,10 +286,13 @@ class PeerHost(BaseHost):
         # nobody else can connect to it.
         reading = NetworkService(self.mailbox, self._monitor, self._relay_pairs, is_local=True)
         serve_peer(reading, server)
+        own = parse_host_port(self.listen_address, "listen")
+        self._tunnels = Tunnels(own, has_tls=self._tls is not None)
         writing = LocalService(
             self.mailbox,
             lambda: self._group.with_copies(self.info) if self._group else self.info,
             self._relay_pairs,
+            self._tunnels,
             self._metrics,
             shared_files,
         )
@@ -319,6 +324,8 @@ class PeerHost(BaseHost):
             await server.stop(GRACE_S)
         if self._relay is not None:
             await self._relay.close()
+        if self._tunnels is not None:
+            await self._tunnels.close()
 
 
 def _advertised(listen: HostPort, advertise: str | None) -> HostPort:

@@ -31,6 +31,7 @@ from .mailbox import Attachment, Mailbox
 from .network_service import RelayPairs
 from .prometheus import PeerMetrics
 from .retention import Reservation
+from .tunnels import Tunnels
 
 CRASHED = "its client process ended unexpectedly (it crashed or was killed)"
 LOCAL_ERRORS: dict[type[Exception], grpc.StatusCode] = {
@@ -52,6 +53,8 @@ class LocalService(LocalPeerServicer):
         Returns the description of this peer for its clients.
     relay_pairs : RelayPairs
         Receives the pairs of nodes that the ServerApp has assigned a relay.
+    tunnels : Tunnels
+        Registers the runs at their relays.
     metrics : PeerMetrics | None
         Counts the published models.
     shared_files : SharedFiles | None (default: None)
@@ -64,11 +67,13 @@ class LocalService(LocalPeerServicer):
         mailbox: Mailbox,
         info: Callable[[], PeerInfo],
         relay_pairs: RelayPairs,
+        tunnels: Tunnels,
         metrics: PeerMetrics | None,
         shared_files: SharedFiles | None = None,
     ) -> None:
         self._mailbox, self._info, self._metrics = mailbox, info, metrics
         self._trainings = mailbox.trainings
+        self._tunnels = tunnels
         self._relay_pairs, self._shared_files = relay_pairs, shared_files
         self._attachments: dict[int, tuple[Attachment, asyncio.Event]] = {}
 
@@ -101,11 +106,27 @@ class LocalService(LocalPeerServicer):
         )
         await in_thread(register)  # it may read models from disk, while heartbeats must go on
         self._relay_pairs.add(request.training, relayed)
+        # Only now, so that readers who come through a tunnel find their certificates known.
+        gateway = ""
+        if request.tickets:
+            gateway = await self._tunnels.join(request.training, request.tickets, request.final)
         return pb.OpenReply(
+            gateway=gateway,
             peer=frames.to_description(self._info()),
             max_bytes=self._trainings.max_bytes,
             known_missing=self._mailbox.known_missing(request.training, request.segment),
         )
+
+    async def Diagnose(
+        self, request: pb.DiagnoseRequest, context: grpc.aio.ServicerContext
+    ) -> pb.DiagnoseReply:
+        """Return why no relay leads to a node."""
+        try:
+            async with asyncio.timeout(request.within_s):
+                reason = await self._tunnels.site.diagnose(request.training, request.node)
+        except TimeoutError:
+            reason = f"no relay has answered within {request.within_s:g} s"
+        return pb.DiagnoseReply(reason=reason)
 
     async def Attach(self, request: pb.AttachRequest, context: grpc.aio.ServicerContext) -> None:
         """Keep the stream open while the client works, to notice if it crashes.

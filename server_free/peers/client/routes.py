@@ -1,0 +1,113 @@
+"""Chooses the way to the peer of each node: directly if possible, otherwise through a relay.
+
+Each client tests the direct way when it first needs a node, so a pair follows changes of the
+network in both directions. It waits for that test only if the way worked, or was not tried, before.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Coroutine
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from ...reachability import NO_WAY, Unreachable
+from ..types import RunContext
+from .channels import Target, target_of
+
+DIRECT_S = 3.0
+"""How long the direct way is waited for. If it answers later, later fetches still take it."""
+RECONNECT_S = 8.0
+"""The time that both sites may need to find a restarted relay, in addition to ``silence_s``."""
+DIAGNOSE_S = 25.0
+_PAUSE_S = 0.5
+
+
+@dataclass(slots=True)
+class Routes:
+    """The routes of one client. All methods must be called in its event loop.
+
+    Parameters
+    ----------
+    probe_peer : Callable[[Target, int], Awaitable[Unreachable | None]]
+        Probes the peer of a node on one way.
+    diagnose : Callable[[int, float], Awaitable[str]]
+        Returns within some seconds why no relay leads to a node, or "" if one does.
+    start : Callable
+        Runs a coroutine as a task that is cancelled when the client disconnects.
+    gateway : str
+        The URL at which the own peer opens tunnels. It changes when the peer is restarted.
+    indirect : frozenset[int]
+        As in :class:`...reachability.RelayAccess`; may be read in any thread.
+    """
+
+    context: RunContext
+    probe_peer: Callable[[Target, int], Awaitable[Unreachable | None]]
+    diagnose: Callable[[int, float], Awaitable[str]]
+    start: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
+    gateway: str = field(default="", repr=False)
+    indirect: frozenset[int] = frozenset()
+    _began: float = field(default_factory=time.monotonic)
+    _is_direct: dict[int, bool] = field(default_factory=dict)  # by the tests that have ended
+    _tests: dict[int, asyncio.Task[None]] = field(default_factory=dict)  # those that have not
+    _starting: set[int] = field(default_factory=set)  # nodes not seen at a relay yet
+
+    def __post_init__(self) -> None:
+        if access := self.context.relays:
+            self.indirect = frozenset(access.indirect)
+            self._starting = set(access.starting)
+
+    async def target(self, node: int) -> Target:
+        """Return the way to the peer of ``node``; if it is a tunnel, wait for the node's start."""
+        direct, access = target_of(self.context, node), self.context.relays
+        if access is None or (node not in access.closed and await self._connects(direct, node)):
+            return direct
+        while node in self._starting and time.monotonic() < self._began + access.start_s:
+            if await self.diagnose(node, DIAGNOSE_S):
+                await asyncio.sleep(_PAUSE_S)
+            else:
+                self._starting.discard(node)
+        return direct if self._is_direct.get(node) else self._tunnel(node)
+
+    def has_changed(self, target: Target, node: int) -> bool:
+        """Return whether there is a newer way to ``node`` than the tunnel ``target``."""
+        return self._is_direct.get(node, False) or target.gateway != self.gateway
+
+    async def probe(self, node: int, silence_s: float) -> Unreachable | None:
+        """Return why ``node`` cannot be reached; a tunnel gets as much time as in a fetch."""
+        target = await self.target(node)
+        ends = time.monotonic() + silence_s + RECONNECT_S
+        while target.gateway:
+            if reason := await self.diagnose(node, DIAGNOSE_S):
+                found = Unreachable(self.context.node, node, target.address, "no-relay", reason)
+            elif (failed := await self.probe_peer(target, node)) is None:
+                return None
+            else:
+                found = replace(failed, kind="no-relay") if failed.kind in NO_WAY else failed
+            if time.monotonic() > ends:
+                return found
+            await asyncio.sleep(_PAUSE_S)
+            target = await self.target(node)
+        return None if self._is_direct.get(node) else await self.probe_peer(target, node)
+
+    def _tunnel(self, node: int) -> Target:
+        return replace(target_of(self.context, node), gateway=self.gateway, node=node)
+
+    async def _connects(self, direct: Target, node: int) -> bool:
+        """Return whether the direct way is known to work; start its test if there was none."""
+        if node not in self._is_direct:
+            if node not in self._tests:
+                self._tests[node] = self.start(self._test(direct, node))
+                # After a fork it is started again, and until then it must not keep gRPC alive.
+                self._tests[node].add_done_callback(lambda _: self._tests.pop(node))
+            if node not in self.indirect:
+                await asyncio.wait([self._tests[node]], timeout=DIRECT_S)
+        if not (is_direct := self._is_direct.get(node, False)):
+            self.indirect |= {node}
+        return is_direct
+
+    async def _test(self, direct: Target, node: int) -> None:
+        self._is_direct[node] = await self.probe_peer(direct, node) is None
+        if self._is_direct[node]:
+            self.indirect -= {node}

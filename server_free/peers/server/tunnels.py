@@ -1,0 +1,52 @@
+"""Keeps a peer registered at the relays of its runs, also while no client is at work."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+from ...errors import PeerError
+from ..addresses import HostPort
+from ..tunnel.site import Site
+from ..tunnel.tickets import Ticket
+
+IDLE_S = 24 * 3600.0
+"""How long a run stays registered after its last message, for nodes that lack the final model."""
+MAX_ENDED = 4
+"""Ended runs that stay registered; each takes a connection at its relays."""
+
+
+class Tunnels:
+    """The site's end of the tunnels, for the peer that listens at ``own``."""
+
+    def __init__(self, own: HostPort, has_tls: bool) -> None:
+        self.site = Site(own)
+        self._has_tls = has_tls
+        self._leaving: dict[str, asyncio.Task[None]] = {}  # by training
+        self._ended: list[str] = []  # oldest first
+
+    async def join(self, training: str, tickets: Sequence[bytes], final: bool) -> str:
+        """Register a training at the relays of its tickets, and return the gateway's URL."""
+        if not self._has_tls:
+            raise PeerError("the run uses a relay, so this peer needs TLS: leave out --insecure")
+        self._ended = [one for one in self._ended if one != training] + [training] * final
+        self._leave_after(training, IDLE_S)
+        if len(self._ended) > MAX_ENDED:
+            self._leave_after(self._ended.pop(0), 0.0)
+        return await self.site.join([Ticket.decode(ticket) for ticket in tickets])
+
+    async def close(self) -> None:
+        """Leave all relays."""
+        for task in self._leaving.values():
+            task.cancel()
+        await self.site.close()
+
+    def _leave_after(self, training: str, seconds: float) -> None:
+        async def leave() -> None:
+            await asyncio.sleep(seconds)
+            del self._leaving[training]
+            await self.site.leave(training)
+
+        if earlier := self._leaving.get(training):
+            earlier.cancel()
+        self._leaving[training] = asyncio.create_task(leave())

@@ -1,0 +1,303 @@
+"""Whole runs with the option ``relay``: real peers and a real relay, with threads as SuperNodes."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+import time
+from collections.abc import Callable, Iterator
+from contextlib import AsyncExitStack, ExitStack, closing, suppress
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from msgspec.structs import replace
+
+from common.apps import (
+    Calls,
+    deployed,
+    initial,
+    local_update,
+    over_grpc,
+    quadratic_app,
+    to_vector,
+)
+from common.offices import Office
+from common.reference import dense
+from common.tunnels import running_relay
+from flwr_gossip.server_free.errors import PeerUnreachable, PlanError, RosterError
+from flwr_gossip.server_free.peers.addresses import parse_host_port
+from flwr_gossip.server_free.peers.client import routes
+from flwr_gossip.server_free.peers.client.connect import connect
+from flwr_gossip.server_free.peers.event_loop import LoopThread
+from flwr_gossip.server_free.peers.server.host import PeerHost
+from flwr_gossip.server_free.peers.tunnel.connection import Connection, cancel, race, serve
+from flwr_gossip.server_free.peers.tunnel.tickets import TOKEN_VARIABLE, Ticket
+from flwr_gossip.server_free.peers.types import RunContext
+from flwr_gossip.server_free.report import page, read_all
+from flwr_gossip.server_free.simulation import InProcessGrid
+from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
+from flwr_gossip.strategies.joining import Member, assemble
+from flwr_gossip.strategies.relays import open_relays
+from flwr_gossip.strategies.roster import Roster
+from proxies import free_port
+
+pytestmark = pytest.mark.usefixtures("patient_probes", "running_clock")
+Start = Callable[..., PeerHost]
+ROUNDS = 6
+
+
+class TappedRelay:
+    """A relay behind a port that records all bytes in both directions."""
+
+    def __init__(self, folder: Path, loop: LoopThread) -> None:
+        self.address = f"127.0.0.1:{free_port()}"
+        self.streams: list[bytearray] = []
+        self._folder, self._loop = folder, loop
+        self._running = AsyncExitStack()
+
+    def start(self) -> None:
+        self._loop.run(self._start())
+
+    def stop(self) -> None:
+        self._loop.run(self._running.aclose())
+
+    async def _start(self) -> None:
+        self.relay = await self._running.enter_async_context(running_relay(self._folder))
+        port = parse_host_port(self.address, "address").port
+        listener = self._running.enter_context(socket.create_server(("127.0.0.1", port)))
+        self._running.push_async_callback(cancel, [asyncio.create_task(serve(listener, self._tap))])
+
+    async def _tap(self, site: Connection, _host: str) -> None:
+        with suppress(OSError), closing(await self.relay.connect(tls=False)) as relay:
+            await race(self._copy(site, relay), self._copy(relay, site))
+
+    async def _copy(self, source: Connection, sink: Connection) -> None:
+        self.streams.append(stream := bytearray())
+        while data := await source.receive(1 << 16):
+            stream += data
+            await sink.send(data)
+
+
+@pytest.fixture
+def relay(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[TappedRelay]:
+    loop = LoopThread.acquire()
+    tapped = TappedRelay(tmp_path / "relay", loop)
+    tapped.start()
+    monkeypatch.setenv(TOKEN_VARIABLE, tapped.relay.token.text)
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    monkeypatch.setattr(routes, "DIRECT_S", 60.0)  # under load too, the direct way wins
+    yield tapped
+    tapped.stop()
+    loop.release()
+
+
+@pytest.fixture
+def start() -> Iterator[Start]:
+    """Start a peer; by default it has its own key and no public port."""
+    with ExitStack() as stack:
+        yield lambda **options: stack.enter_context(PeerHost(**{"own_key": True, **options}))
+
+
+def sites(start: Start, num_open: int, num_nodes: int = 4) -> list[PeerHost]:
+    return [start(advertise="127.0.0.1:0" if n < num_open else None) for n in range(num_nodes)]
+
+
+def before_connecting(monkeypatch: pytest.MonkeyPatch, call: Callable[[RunContext], None]) -> None:
+    """Call a function whenever a client has got a message, before its peer learns of it."""
+
+    def connect_later(local: str, context: RunContext, **options: Any) -> Any:
+        call(context)
+        return connect(local, context, **options)
+
+    monkeypatch.setattr("flwr_gossip.clients.session.connect", connect_later)
+
+
+def assert_is_reference(result: GossipResult, rounds: int = ROUNDS) -> None:
+    assert result.plan is not None
+    assert (result.missing_models, result.unreachable, result.failures) == ([], [], {})
+    expected = dense(result.plan, to_vector(initial("float64")), local_update, rounds).mean(axis=0)
+    np.testing.assert_allclose(to_vector(result.arrays), expected, rtol=1e-12, atol=1e-12)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("num_open", [0, 2])
+@pytest.mark.parametrize(("kind", "first"), [(Gossip, "ring"), (Teleportation, 2)])
+def test_closed_sites_give_the_reference(
+    relay: TappedRelay, start: Start, num_open: int, kind: Any, first: Any
+) -> None:
+    options = {"topology" if kind is Gossip else "num_active": first, "relay": relay.address}
+    result = deployed(kind(**options), sites(start, num_open), Calls(), ROUNDS)
+    assert_is_reference(result)
+    assert {holder for _, holder in result.relayed} == set(range(num_open, 4))
+    assert result.relayed.total() == result.traffic.bytes_relayed
+    assert (result.traffic.bytes_relayed < result.traffic.bytes_between_clients) == (num_open > 0)
+
+
+@pytest.mark.slow
+def test_a_site_that_starts_late_is_waited_for(
+    relay: TappedRelay, start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(routes, "RECONNECT_S", 0.0)
+    monkeypatch.setattr("flwr_gossip.server_free.peers.client.link.RECONNECT_S", 0.0)
+
+    def late(context: RunContext) -> None:
+        if (context.node, context.first) == (1, 1):
+            time.sleep(7.0)
+
+    before_connecting(monkeypatch, late)
+    strategy = Gossip("ring", relay=relay.address, peer_timeout=2.0)
+    assert_is_reference(deployed(strategy, sites(start, 0), None, ROUNDS))
+
+
+@pytest.mark.slow
+def test_a_restart_of_the_relay_costs_no_model(relay: TappedRelay, start: Start) -> None:
+    def restart(node: int, round: int) -> None:
+        if (node, round) == (0, 3):
+            relay.stop()
+            time.sleep(3.0)
+            relay.start()
+
+    strategy = Gossip("ring", relay=relay.address, peer_timeout=3.0, rounds_per_message=ROUNDS)
+    assert_is_reference(deployed(strategy, sites(start, 0), None, ROUNDS, before_train=restart))
+
+
+@pytest.mark.slow
+def test_the_relay_sees_no_model(relay: TappedRelay, start: Start) -> None:
+    marker = np.float64(1234.5678)
+
+    def update(z: np.ndarray, node: int, round: int) -> np.ndarray:
+        return np.full_like(z, marker)
+
+    result = deployed(Gossip("ring", relay=relay.address), sites(start, 0), None, 3, update=update)
+    np.testing.assert_allclose(to_vector(result.arrays), marker)
+    assert sum(map(len, relay.streams)) > 2 * result.traffic.bytes_between_clients > 0
+    assert not any(marker.tobytes() in stream for stream in relay.streams)
+
+
+@pytest.mark.slow
+def test_a_port_that_never_answers_is_waited_for_once(
+    relay: TappedRelay, start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(routes, "DIRECT_S", 1.0)
+    contexts: list[Any] = []
+    before_connecting(monkeypatch, contexts.append)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        hosts = [start(), start(advertise=f"127.0.0.1:{silent.getsockname()[1]}")]
+        strategy = Gossip("complete", relay=relay.address, rounds_per_message=2)
+        assert_is_reference(deployed(strategy, hosts, None, ROUNDS))
+    known = [context.relays.indirect for context in contexts if context.node == 0]
+    assert known[0] == () and set(known[1:]) == {(1,)}
+
+
+@pytest.mark.slow
+def test_issued_certificates_work_with_names_that_do_not_resolve(
+    relay: TappedRelay, start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def no_direct_way(*arguments: object) -> bool:  # and so no question to a name server
+        return False
+
+    monkeypatch.setattr(routes.Routes, "_connects", no_direct_way)
+    office = Office(tmp_path / "ca")
+    names = ["a.invalid", "b.invalid"]
+    hosts = [
+        start(own_key=False, advertise=f"{name}:9400", tls=office.issue(name, ca=office.ca))
+        for name in names
+    ]
+    result = deployed(Gossip("complete", relay=relay.address), hosts, None, ROUNDS)
+    assert_is_reference(result)
+    assert result.relayed.keys() == {(0, 1), (1, 0)}
+
+
+@pytest.mark.slow
+def test_pairs_are_named_and_secrets_are_not(
+    relay: TappedRelay,
+    start: Start,
+    tmp_path: Path,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    contexts: list[Any] = []
+    before_connecting(monkeypatch, contexts.append)
+    hosts, out = sites(start, 1, 2), tmp_path / "out"
+    options: dict[str, Any] = {"relay": relay.address, "folder": out / "run"}
+    with caplog.at_level(logging.INFO, logger="flwr"):
+        first = deployed(Gossip(checkpoint=out / "saved", **options), hosts, None, 3)
+        resuming = Gossip(resume=out / "saved", **options)
+        result = deployed(resuming, hosts, None, ROUNDS)
+    assert_is_reference(result)
+    assert result.relayed == {(0, 1): result.traffic.bytes_relayed}
+    assert result.relayed[0, 1] > first.relayed[0, 1]
+    assert f"Through a relay ({relay.address}): node 1 to 0." in caplog.text
+    named = "went through a relay: node 1 to 0 ("
+    assert named in caplog.text and named in repr(result)
+    assert named in page(read_all([out / "run"]))
+    tickets = [(one.node, Ticket.decode(*one.relays.tickets)) for one in contexts]
+    assert tickets and all(node == ticket.node for node, ticket in tickets)
+    written = [path.read_bytes() for path in out.rglob("*") if path.is_file()]
+    for secret in (relay.relay.token.secret, *(ticket.mac for _, ticket in tickets)):
+        for text in (*written, caplog.text.encode()):
+            assert secret not in text and secret.hex().encode() not in text
+    rehearsal = deployed(Gossip(relay=relay.address, rehearsal=True), hosts, None, ROUNDS)
+    assert named in str(rehearsal.forecast)
+
+
+@pytest.mark.slow
+def test_a_relay_that_is_down_is_named(
+    relay: TappedRelay, start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("flwr_gossip.strategies.segments._START_S", 0.1)
+    monkeypatch.setattr(routes, "RECONNECT_S", 0.0)
+    relay.stop()
+    strategy = Gossip(relay=relay.address, unreachable="refuse", peer_timeout=0.5)
+    with pytest.raises(PeerUnreachable, match=f"no-relay .*the relay {relay.address}: .*refused"):
+        deployed(strategy, sites(start, 0, 2), None, ROUNDS)
+
+
+def test_it_is_checked_before_round_1(
+    start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv(TOKEN_VARIABLE, raising=False)
+    monkeypatch.setenv("FLWR_HOME", str(tmp_path))
+    calls, address = Calls(), f"127.0.0.1:{free_port()}"
+    with pytest.raises(PlanError, match=f"no token for the relay {address}"):
+        deployed(Gossip(relay=address), sites(start, 0, 2), calls, 2)
+    with pytest.raises(RosterError, match=r"in plain text\. Start the peers without --insecure"):
+        deployed(Gossip(relay=address), [start(own_key=False) for _ in range(2)], calls, 2)
+    assert calls.trained == []
+
+
+def test_closed_sites_on_several_machines_need_a_relay(start: Start) -> None:
+    with InProcessGrid(quadratic_app(), 2, **over_grpc(sites(start, 0, 2))) as grid:
+        members = assemble(grid, 2, 60.0)
+        assert open_relays((), Roster(grid, members)) is None
+        members[1] = Member(members[1].node_id, replace(members[1].join_reply, host="elsewhere"))
+        with pytest.raises(PeerUnreachable, match='relay="HOST:PORT"'):
+            open_relays((), Roster(grid, members))
+
+
+def test_without_a_relay_a_closed_port_names_the_option_and_the_proxy(
+    start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("https_proxy", f"http://127.0.0.1:{free_port()}")
+    hosts = [start(advertise=f"127.0.0.1:{port}") for port in (0, free_port())]
+    with pytest.raises(PeerUnreachable, match=r"(?s)https_proxy is set.*start 'flwr-gossip relay'"):
+        deployed(Gossip(unreachable="refuse"), hosts, None, 2)
+
+
+@pytest.mark.parametrize("given", ["host", "host:0", "a:1,", "https://a:1", ["a:1", 2], True, {}])
+def test_an_invalid_address_is_refused(given: Any) -> None:
+    with pytest.raises(PlanError, match=r'^relay .* allowed is "HOST:PORT"'):
+        Gossip(relay=given)
+
+
+def test_the_forms_of_the_option() -> None:
+    for given in ("a:1, [::1]:2", ["a:1", "[::1]:2"]):
+        assert Gossip(relay=given).settings.relay == ("a:1", "[::1]:2")
+    assert Gossip(relay="").settings.relay is None
+    secret = "cd" * 32
+    with pytest.raises(PlanError) as error:
+        Gossip(relay=f"{'ab' * 32}.{secret}")
+    assert "cdcd" not in str(error.value)
