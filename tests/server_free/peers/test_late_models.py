@@ -7,6 +7,7 @@ import os
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -14,6 +15,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from safetensors.numpy import load_file
 
+from flwr_gossip.server_free.membership import Membership
 from flwr_gossip.server_free.models import Model, content_digest, with_metadata
 from flwr_gossip.server_free.peers import late_models
 from flwr_gossip.server_free.peers.client.connect import connect
@@ -132,3 +134,20 @@ def test_it_gives_up_after_a_week(run: Run, caplog: pytest.LogCaptureFixture) ->
     os.utime(awaited, (0.0, time.time() - late_models.MAX_AGE_S - 60.0))
     wait_until(lambda: not awaited.exists())
     wait_until(lambda: "gave up on a final model that no node had" in caplog.text)
+
+
+def test_it_works_with_self_made_keys(run: Run, tmp_path: Path) -> None:
+    server = Ed25519PrivateKey.generate()
+    signature = server.sign(signed_text("Gossip", 9, content_digest(MODEL)))
+    offered = with_metadata(MODEL, **final_metadata("Gossip", 9, signature))
+    late = PeerHost(own_key=str(tmp_path / "key"), save_models=str(run.folder))
+    with PeerHost(own_key=True) as other:
+        with late:
+            members = Membership(1, (other.info.certificate, late.info.certificate))
+        context = RunContext("t", KEY, 0, "", (other.address, late.address), members=members)
+        with connect(other.local_address, context) as link:
+            link.publish(final_id(0), offered, ())
+        key = server.public_key().public_bytes_raw()
+        AwaitedModel(replace(context, node=1), "77", key).write(run.folder)
+        with PeerHost(own_key=str(tmp_path / "key"), save_models=str(run.folder)):
+            assert run.await_model()[1].digest == content_digest(MODEL)
