@@ -110,7 +110,13 @@ async def fuzz(runs: int, seed: int, folder: Path) -> Report:
         echo_site(relay.ticket(0)) as (_, gateway),
         echo_site(relay.ticket(1)),
     ):
-        with closing(await open_tunnel(gateway, 1)) as tunnel:
+        with (
+            closing(await open_tunnel(gateway, 0)) as own,
+            closing(await open_tunnel(gateway, 1)) as tunnel,
+        ):
+            # The greetings show that both sites have opened all of their sockets.
+            await own.receive_exactly(1)
+            await tunnel.receive_exactly(1)
             files = len(os.listdir("/dev/fd"))
             for _ in range(runs):
                 data = nonsense(rng, relay)
@@ -124,7 +130,7 @@ async def fuzz(runs: int, seed: int, folder: Path) -> Report:
                 if outcome not in HARMLESS:
                     report.problems.append(f"{stage}: {outcome}: {data!r}")
             await tunnel.send(b"ping")
-            if await tunnel.receive_exactly(5) != b"\1ping" or await who_answers(gateway, 1) != 1:
+            if await tunnel.receive_exactly(4) != b"ping" or await who_answers(gateway, 1) != 1:
                 report.problems.append("the run's tunnels are damaged")
             with suppress(TimeoutError):
                 async with asyncio.timeout(10):

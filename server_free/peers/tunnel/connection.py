@@ -12,8 +12,8 @@ import os
 import socket
 import ssl
 import time
-from collections.abc import Callable, Coroutine, Iterable
-from contextlib import suppress
+from collections.abc import Callable, Coroutine, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
 from ..addresses import HostPort
@@ -21,10 +21,11 @@ from ..addresses import HostPort
 T = TypeVar("T")
 BUFFER_BYTES = 1 << 18
 """The most that is held for one direction of a tunnel. Nothing more is read until it has left."""
-BULK_BYTES = 1 << 13
-GATHER_S = 0.005
-"""After a piece of a bulk transfer that did not fill the buffer, more is given time to arrive.
-Waking up for every few packets would cost more than moving them."""
+BATCH_BYTES = 1 << 20
+BULK_BYTES = 1 << 14
+SHORTEST_GATHER_S, LONGEST_GATHER_S = 0.001, 0.02
+"""Waking up for every few packets costs more than moving them. So while data keep arriving, more is
+given time to gather: a tenth of the time that the transfer has taken, within these bounds."""
 IDLE_S = 300.0
 CONNECT_S = 5.0
 CAN_SPLICE = hasattr(os, "splice")
@@ -172,47 +173,79 @@ async def serve(
 
 async def forward(one: Connection, other: Connection, idle_s: float = IDLE_S) -> None:
     """Move bytes both ways until both have ended, or none has moved for ``idle_s`` seconds."""
-    move = _splice if CAN_SPLICE else _copy
-    moved_at = time.monotonic()
+    directions = _Direction(one, other), _Direction(other, one)
     both_ended = asyncio.Barrier(2)
 
-    async def pump(source: Connection, sink: Connection) -> None:
-        nonlocal moved_at
-        while True:
-            await source.ready()
-            if not (size := await move(source, sink)):
-                break
-            moved_at = time.monotonic()
-            if BULK_BYTES <= size < BUFFER_BYTES // 2:
-                await asyncio.sleep(GATHER_S)
-        sink.sock.shutdown(socket.SHUT_WR)
+    async def run(direction: _Direction) -> None:
+        await direction.run()
         await both_ended.wait()
 
     async def watch() -> None:
-        while (left_s := moved_at + idle_s - time.monotonic()) > 0:
+        while (left_s := max(d.moved_at for d in directions) + idle_s - time.monotonic()) > 0:
             await asyncio.sleep(left_s)
 
-    await race(pump(one, other), pump(other, one), watch())
+    await race(*map(run, directions), watch())
 
 
-async def _copy(source: Connection, sink: Connection) -> int:
-    data = await source.receive(BUFFER_BYTES)
-    await sink.send(data)
-    return len(data)
+class _Direction:
+    """One direction of a tunnel."""
+
+    def __init__(self, source: Connection, sink: Connection) -> None:
+        self.moved_at = time.monotonic()
+        self._source = source
+        self._sink = sink
+
+    async def run(self) -> None:
+        """Move bytes until the source ends, and pass the end on."""
+        began = self.moved_at  # of the current transfer
+        with suppress(EOFError):
+            while True:
+                await self._source.ready()
+                if time.monotonic() - self.moved_at > 2 * LONGEST_GATHER_S:
+                    began = time.monotonic()
+                with _pipe() as pipe:  # an idle tunnel holds none
+                    while size := await self._move_batch(pipe):
+                        if size < BULK_BYTES:  # small messages in turn are no long transfer
+                            began = self.moved_at
+                        gather_s = max(SHORTEST_GATHER_S, (self.moved_at - began) / 10)
+                        is_full = size >= BATCH_BYTES
+                        await asyncio.sleep(0 if is_full else min(gather_s, LONGEST_GATHER_S))
+        self._sink.sock.shutdown(socket.SHUT_WR)
+
+    async def _move_batch(self, pipe: tuple[int, int] | None) -> int:
+        """Move what has arrived, up to a batch, and return its size; raises ``EOFError``."""
+        source, sink = self._source.sock, self._sink.sock
+        moved = 0
+        with suppress(BlockingIOError):
+            while moved < BATCH_BYTES:
+                if pipe:
+                    left = size = os.splice(source.fileno(), pipe[1], BUFFER_BYTES)
+                    while left:
+                        ends = pipe[0], sink.fileno()
+                        left -= await self._sink.retry(os.splice, *ends, left, to_write=True)
+                else:
+                    size = len(data := source.recv(BUFFER_BYTES))
+                    await self._sink.send(data)
+                if not size:
+                    raise EOFError
+                moved += size
+                self.moved_at = time.monotonic()
+        return moved
 
 
-async def _splice(source: Connection, sink: Connection) -> int:
-    """Move what has arrived, inside the kernel. An idle tunnel thus holds no pipe."""
+@contextmanager
+def _pipe() -> Iterator[tuple[int, int] | None]:
+    """Yield a pipe through which the kernel moves bytes between sockets, or None if it cannot."""
+    if not CAN_SPLICE:
+        yield None
+        return
     import fcntl  # not at the top: Windows lacks it
 
-    out, into = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+    ends = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
     try:
         with suppress(OSError):  # beyond a user's quota, pipes stay small
-            fcntl.fcntl(into, fcntl.F_SETPIPE_SZ, BUFFER_BYTES)
-        left = size = await source.retry(os.splice, source.sock.fileno(), into, BUFFER_BYTES)
-        while left:
-            left -= await sink.retry(os.splice, out, sink.sock.fileno(), left, to_write=True)
-        return size
+            fcntl.fcntl(ends[1], fcntl.F_SETPIPE_SZ, BUFFER_BYTES)
+        yield ends
     finally:
-        os.close(out)
-        os.close(into)
+        for end in ends:
+            os.close(end)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import secrets
 import socket
 import ssl
@@ -11,17 +12,13 @@ from collections import Counter
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, closing, contextmanager, suppress
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
 from pathlib import Path
-
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
 
 from ...errors import WireError
 from ...files import FolderLock, private_folder, write_whole
 from ...logs import RateLimitedLog, brief
 from ..addresses import HostPort
+from ..own_keys import make_key
 from .connection import IDLE_S, Connection, cancel, forward, race, serve
 from .protocol import (
     FAULTS,
@@ -251,18 +248,8 @@ class RelayServer:
 
 def _create_identity(folder: Path) -> None:
     """Write a new key with its certificate, and then the token, which marks them complete."""
-    key = ec.generate_private_key(ec.SECP256R1())
-    name = x509.Name.from_rfc4514_string("CN=flwr-gossip relay")
-    # Sites compare the certificate with its pin, so neither its name nor its dates matter.
-    dates = datetime(2020, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, tzinfo=UTC)
-    builder = x509.CertificateBuilder(
-        name, name, key.public_key(), x509.random_serial_number(), *dates
-    )
-    certificate = builder.sign(key, hashes.SHA256())
-    pem = serialization.Encoding.PEM
-    private = key.private_bytes(
-        pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-    )
-    write_whole(folder / KEY_FILE, [private, certificate.public_bytes(pem)], durable=True)
-    token = Token(certificate.fingerprint(hashes.SHA256()), secrets.token_bytes(32))
+    key, certificate = make_key()
+    write_whole(folder / KEY_FILE, [key, certificate], durable=True)
+    pin = hashlib.sha256(ssl.PEM_cert_to_DER_cert(certificate.decode())).digest()
+    token = Token(pin, secrets.token_bytes(32))
     write_whole(folder / TOKEN_FILE, [f"{token.text}\n".encode()], durable=True)

@@ -278,5 +278,5 @@ def _in_words(error: Exception) -> str:
     if isinstance(error, socket.gaierror):
         return "the name cannot be resolved"
     if isinstance(error, ssl.SSLError):
-        return f"TLS fails ({error.reason}); the relay is overloaded, or another program listens"
+        return "the TLS handshake fails; the relay is overloaded, or another program listens there"
     return os.strerror(error.errno) if isinstance(error, OSError) and error.errno else str(error)
