@@ -15,8 +15,8 @@ from dataclasses import dataclass, field, replace
 from functools import reduce
 
 INSTEAD = (
-    "Keep this strategy, or use Gossip: robust=1 tolerates false models, and algorithm=... changes "
-    "what the nodes exchange."
+    "Keep this strategy, or use serverless(FedAvg(...)), in which robust=1 tolerates false models, "
+    "and algorithm=... changes what the nodes exchange."
 )
 OPTIMIZERS = ("FedAvgM", "FedAdam", "FedYogi", "FedAdagrad")
 

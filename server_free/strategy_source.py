@@ -27,8 +27,8 @@ SUPPORTED = ("FedAvg", "FedProx", "FaultTolerantFedAvg", "FedOpt", *OPTIMIZERS)
 
 _ADVICE = {
     r"Bulyan|FedMedian|FedTrimmedAvg|(Multi)?Krum": (
-        "compares the models of all nodes, which needs a server. Gossip(robust=1) tolerates one "
-        "false neighbour of each node; see docs/strategies.md."
+        "compares the models of all nodes, which needs a server. serverless(FedAvg(...), robust=1) "
+        "tolerates one false neighbour of each node."
     ),
     r"DifferentialPrivacy\w+|DPFedAvg\w+": (
         "is central differential privacy, which needs a server that sees all updates. Use the "

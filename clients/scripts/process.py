@@ -89,8 +89,8 @@ class Process:
         except SystemExit as error:
             if error.code:
                 raise PlanError(
-                    f"{self.command!r} exited with {error.code!r}. If it lacks arguments, add them "
-                    "to its command in [tool.flwr.app.config]."
+                    f"{self.command!r} exited with {error.code!r}. Correct its arguments in "
+                    "[tool.flwr.app.config], or use fewer nodes if it has no data for this one."
                 ) from None
 
     @contextmanager

@@ -134,6 +134,11 @@ class Reading:
         """Return the last evaluation with this metric."""
         return next((e for e in reversed(self.evaluations) if metric in e.metrics), None)
 
+    def at_nodes(self, metric: str) -> str:
+        """Return the nodes' own form of a metric of the mean model, if it is as recent."""
+        last, own = self.last(metric), metric.removesuffix(_SERVED)
+        return own if last and own in last.metrics else metric
+
     def node(self, index: int) -> str:
         """Return the name of a node."""
         names = self.run.config.nodes

@@ -13,7 +13,7 @@ from ...server_free.errors import PlanError
 from ...server_free.logs import log
 from ...server_free.plans import Plan
 from ...server_free.topologies import Topology, from_spec
-from ...server_free.weighting import EXAMPLES
+from ...server_free.weighting import EQUAL, EXAMPLES
 from ..gossip import Gossip
 from ..settings import Options
 from ..strategy import Decentralized
@@ -48,7 +48,9 @@ class Serverless(Decentralized):
                 f"serverless(...) got {name}, but the strategy decides that: leave it out, and set "
                 f"it in {traits.name}(...)."
             )
-        given: Any = {"weighting": EXAMPLES, "evaluate_every": 1, **options}
+        # A node that may lie about its model may also lie about its examples.
+        weighting = EQUAL if options.get("robust") else EXAMPLES
+        given: Any = {"weighting": weighting, "evaluate_every": 1, **options}
         given["fraction_evaluate"] = float(traits.evaluates)
         given |= {name: getattr(strategy, name) for name in _KEYS if not traits.is_old}
         self.optimizer = server_optimizer(traits)

@@ -12,6 +12,7 @@ from flower_projects import INITIAL, SIZES, Project, assert_close
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.strategies import GossipResult, serverless
 from flwr_gossip.strategies.adapted import traits
+from report_pages import page_of
 
 EVERYWHERE = pytest.mark.parametrize("over_peers", [False, True], ids=["simulated", "peers"])
 HISTORIES = ("train_metrics_clientapp", "evaluate_metrics_clientapp", "evaluate_metrics_serverapp")
@@ -293,6 +294,22 @@ def test_the_options_work_as_usual(over_peers):
     assert list(result.evaluate_metrics_clientapp) == [2, 4]
     assert list(result.evaluate_metrics_serverapp) == [0, 2, 4]
     assert result.alone.evaluate_metrics_clientapp
+
+
+def test_the_advice_for_a_median_works():
+    result = Project(rounds=2).start(serverless(FedAvg(), robust=1))
+    assert result.plan.robust == 1
+    assert result.served_round == 2
+
+
+def test_the_report_has_the_nodes_beside_the_evaluation_at_the_server(tmp_path):
+    def loss(round, arrays):
+        return MetricRecord({"loss": 1.0})
+
+    Project(rounds=2).start(serverless(FedAvg(), folder=tmp_path / "run"), evaluate_fn=loss)
+    page = page_of(tmp_path / "run").words()
+    assert "loss of the mean model" in page
+    assert "only a mean is known" not in page
 
 
 def test_a_rehearsal_gives_a_forecast():
