@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from .adapted import serverless
+from .adapted.function import serverless
 from .gossip import Gossip
 from .results import GossipResult, SearchResult, Trial
 from .saving import save_result
