@@ -210,6 +210,17 @@ def running_server() -> tuple[Any, Any, Grid] | None:
     return None
 
 
+def after_fit(server: Any, function: Callable[[], None]) -> None:
+    """Call a function once when the running ``fit`` of a ``Server`` has returned."""
+
+    def disconnect(*args: Any, **kwargs: Any) -> None:  # Flower's next call
+        del server.disconnect_all_clients
+        function()
+        server.disconnect_all_clients(*args, **kwargs)
+
+    server.disconnect_all_clients = disconnect
+
+
 @contextmanager
 def observed_old_runs(observe: Callable[..., AbstractContextManager[Any]]) -> Iterator[None]:
     """Until the end of the block, run each old strategy inside ``with observe(...)``.

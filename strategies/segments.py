@@ -236,7 +236,12 @@ class SegmentPlanner:
         return [held[place * len(held) // wanted] for place in range(wanted)]
 
     def evaluators(self, plan: Plan, round: int, slots: Sequence[int] = ()) -> dict[int, int]:
-        """Return node -> slot for the sampled nodes that evaluate after ``round``.
+        """Return the sample of :meth:`candidates` that evaluates after ``round``."""
+        holders = self.candidates(plan, round, slots)
+        return {node: holders[node] for node in self.sampled(holders, round)}
+
+    def candidates(self, plan: Plan, round: int, slots: Sequence[int] = ()) -> dict[int, int]:
+        """Return node -> slot for the nodes that may be asked to evaluate after ``round``.
 
         During a run, these are the nodes that train next, with the models that they start from.
         After the last round, or to evaluate certain ``slots``, all live nodes can be sampled, and
@@ -253,7 +258,7 @@ class SegmentPlanner:
                 node: held[node % len(held)] if active[slot] == VACANT else slot
                 for node, slot in wanted.items()
             }
-        return {node: holders[node] for node in self.sampled(holders, round)}
+        return holders
 
     def sampled(self, candidates: Iterable[int], round: int) -> list[int]:
         """Return ``fraction_evaluate`` of the candidates that can evaluate, at least one."""

@@ -4,6 +4,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 
 import numpy as np
+import pytest
 from flwr import common
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
 from flwr.client import NumPyClient
@@ -17,6 +18,10 @@ from flwr_gossip.server_free.simulation import InProcessGrid
 
 SIZES = [10, 300, 25, 70, 5, 140]
 INITIAL = [np.linspace(-1.0, 1.0, 6).reshape(2, 3), np.zeros(2)]
+
+EVERYWHERE = pytest.mark.parametrize(
+    "over_peers", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["simulated", "peers"]
+)
 
 
 @dataclass

@@ -231,7 +231,8 @@ class _ForFlowersLoop(Strategy):
 
     def _configure(self, method: Any, round: int, arrays: ArrayRecord, *args: Any) -> list[Message]:
         run = self.run
-        messages = list(method(round, run.handed(arrays), *args))
+        # Copies, since the strategy may keep its messages and read their arrays later.
+        messages = [copy(message) for message in method(round, run.handed(arrays), *args)]
         key = run.rounds.strategy.settings.arrayrecord_key
         for message in messages:
             if key in message.content:
@@ -246,7 +247,10 @@ def _stand_in(run: _Run) -> type[Any]:
     named = type(traits.name, (_ForFlowersLoop,), {"records_itself": True})  # for Flower's log
 
     def start(self: Any, *args: Any, **kwargs: Any) -> Result:
-        return Strategy.start(named(self, run), *args, **kwargs)
+        given = dict(zip(_START, args, strict=False)) | kwargs
+        if (own := given.get("evaluate_fn")) not in (None, run.evaluate):  # from a subclass
+            given["evaluate_fn"] = lambda round, arrays: own(round, run.handed(arrays))
+        return Strategy.start(named(self, run), **given)
 
     def configure_train(self: Any, server_round: int, *args: Any, **kwargs: Any) -> list[Message]:
         drawn = list(traits.averaging.configure_train(self, server_round, *args, **kwargs))

@@ -86,10 +86,11 @@ class Models:
     fault: PlanError | None = None
     _handed: list[weakref.ref[Deferred]] = field(default_factory=list)
     _sealed: list[tuple[Deferred, Any]] = field(default_factory=list)  # with the reply's weight
+    _read: list[tuple[Any, Any]] = field(default_factory=list)  # means, each with a copy
 
     def mean(self, for_flower: bool = False) -> Deferred:
         """Return the content of the mean model. Flower's own loops only pass it on."""
-        content = self._deferred(partial(self._load, self.round), is_mean=True)
+        content = self._deferred(partial(self._lend, self.round), is_mean=True)
         if not for_flower:
             self._handed.append(weakref.ref(content))
         return content
@@ -101,11 +102,17 @@ class Models:
         return content
 
     def next_round(self, round: int) -> None:
-        """Fetch the mean if the strategy has kept it, since the nodes are about to replace it."""
+        """Fetch the mean if the strategy has kept it, since the nodes are about to replace it.
+
+        Stop if it has changed the mean in place, since a server would go on from that.
+        """
+        # An empty one was converted with keep_input=False.
+        if any(lent and not _is_close(lent, mean) for lent, mean in self._read):
+            self.stop("changes or replaces the averaged model")
         for content in (reference() for reference in self._handed):
             if content is not None:
                 _ = content.data
-        self._handed, self._sealed, self.round = [], [], round
+        self._handed, self._sealed, self._read, self.round = [], [], [], round
 
     def check_replies(self, replies: Iterable[tuple[Any, Any]]) -> None:
         """Stop unless the strategy averages all nodes' contents, with their own weights."""
@@ -147,6 +154,11 @@ class Models:
     def _deferred(self, load: Callable[[], Any], is_mean: bool) -> Deferred:
         return (_Tensors if self.traits.is_old else _Arrays)(load, is_mean)
 
+    def _lend(self, round: int) -> dict[str, Array] | list[bytes]:
+        lent = self._load(round)
+        self._read.append((lent, self._load(round)))
+        return lent
+
     def _load(self, round: int) -> dict[str, Array] | list[bytes]:
         record = self.fetch(round)
         if self.traits.is_old:
@@ -156,6 +168,8 @@ class Models:
 
 
 def _is_close(content: Any, mean: Mapping[str, Array] | Sequence[bytes]) -> bool:
+    if content == mean:
+        return True
     found, wanted = _numbers(content), _numbers(mean)
     return found.keys() == wanted.keys() and all(
         found[name].shape == array.shape

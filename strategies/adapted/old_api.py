@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from logging import WARNING
 from typing import Any
@@ -9,7 +10,7 @@ from typing import Any
 from flwr.app import ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 
 from ...server_free.errors import GossipError, ModelError, PlanError
-from ...server_free.flower_internals import old, running_server
+from ...server_free.flower_internals import after_fit, old, running_server
 from ...server_free.logs import log
 from ...server_free.messages import OLD_METRICS, OLD_RESULT
 from ..results import GossipResult
@@ -37,14 +38,14 @@ class OldApiStrategy(Facade, old.Strategy):  # type: ignore[misc, name-defined]
     def evaluate(self, server_round: int, parameters: Any) -> Any:
         """Begin the run in round 0, and return the strategy's evaluation of the mean model."""
         if server_round == 0:
-            object.__setattr__(self, "_run", _Run(Rounds(self._next_run())))
+            self._open(parameters)
         with self._run.rounds.guarded():
-            if server_round == 0:
-                self._run.open(parameters)
             return self._run.evaluate(server_round, parameters)
 
     def configure_fit(self, server_round: int, parameters: Any, client_manager: Any) -> Any:
         """Train a round, and return clients that have their results at hand."""
+        if "_run" not in vars(self):  # a Server of the project may skip the evaluation of round 0
+            self._open(parameters)
         with self._run.rounds.guarded():
             return self._run.ask(server_round, parameters, evaluating=False)
 
@@ -57,22 +58,24 @@ class OldApiStrategy(Facade, old.Strategy):  # type: ignore[misc, name-defined]
         """Evaluate at the nodes, and return clients that have their results at hand."""
         with self._run.rounds.guarded():
             asked = self._run.ask(server_round, parameters, evaluating=True)
-        if not asked:
-            self._end_after(server_round)
+            if not asked:
+                self._run.rounds.end_round(server_round)
         return asked
 
     def aggregate_evaluate(self, server_round: int, results: Any, failures: Any) -> Any:
         """Return the strategy's loss and metrics."""
         with self._run.rounds.guarded():
             found = self._strategy.aggregate_evaluate(server_round, _in_order(results), failures)
-        self._end_after(server_round)
+            self._run.rounds.end_round(server_round)
         return found
 
-    def _end_after(self, round: int) -> None:
+    def _open(self, parameters: Any) -> None:
+        object.__setattr__(self, "_run", _Run(Rounds(self._next_run())))
         with self._run.rounds.guarded():
-            self._run.rounds.end_round(round)
-        if round == self._run.rounds.arguments.num_rounds:
-            object.__setattr__(self, "gossip_result", self._run.rounds.close())
+            self._run.open(parameters, self._close)
+
+    def _close(self) -> None:
+        object.__setattr__(self, "gossip_result", self._run.rounds.close())
 
 
 def _running_server() -> tuple[Any, Any, Any]:
@@ -121,8 +124,8 @@ class _Run:
         """The project's strategy."""
         return self.rounds.strategy.traits.strategy
 
-    def open(self, parameters: Any) -> None:
-        """Begin the run of the server that has called."""
+    def open(self, parameters: Any, close: Callable[[], None]) -> None:
+        """Begin the run of the server that has called, and have it ``close`` the run at its end."""
         self.server, config, self.grid = _running_server()
         rounds, serverless = self.rounds, self.rounds.strategy
         if not parameters.tensors:
@@ -145,16 +148,18 @@ class _Run:
             evaluate_config=self._first_config(self.strategy.on_evaluate_config_fn),
             evaluate_fn=self._evaluate_record if evaluates else None,
         )
-        if config.num_rounds == 0:
-            self.evaluate(0, parameters)
-            rounds.close()
+        if not rounds.is_open and rounds.result.arrays:  # the run to resume was complete
+            self.server.parameters = _parameters(rounds.result.arrays)
+        after_fit(self.server, close)  # not after the last round: a Server may stop earlier
 
     def evaluate(self, round: int, parameters: Any) -> Any:
         """Return the strategy's evaluation of the mean model, and record it."""
         if not self.rounds.has(round, evaluating=True):
             return None
         self.rounds.check_mean(parameters.tensors)
-        found = self.strategy.evaluate(round, parameters=self.mean())
+        given = self.mean()
+        found = self.strategy.evaluate(round, parameters=given)
+        self.rounds.check_mean(given.tensors)
         if found is not None:
             self.rounds.add_server_metrics(round, _numbers(*found))
         return found
@@ -162,12 +167,15 @@ class _Run:
     def ask(self, round: int, parameters: Any, evaluating: bool) -> list[tuple[_Answered, Any]]:
         """Train or evaluate as the strategy configures it; return the clients that were asked."""
         rounds = self.rounds
+        rounds.check_count(round)
         if not rounds.has(round, evaluating):
             return []
         rounds.check_mean(parameters.tensors)
         written = self._written(round, evaluating)
         replies = (rounds.evaluate if evaluating else rounds.train)(round, written)
         del self._configs[round, evaluating]
+        if not (replies or evaluating):  # the server would keep the mean of an earlier round
+            self.server.parameters = self.mean(for_flower=type(self.server) is old.Server)
         return [(client, None) for client in self._clients(replies, evaluating)]
 
     def aggregate_fit(self, round: int, results: list[Any], failures: list[Any]) -> Any:
@@ -238,9 +246,7 @@ class _Run:
         return ConfigRecord({**(function(1) if function else {}), **mu})
 
     def _evaluate_record(self, round: int, arrays: ArrayRecord) -> MetricRecord | None:
-        found = self.strategy.evaluate(
-            round, old.ndarrays_to_parameters(arrays.to_numpy_ndarrays())
-        )
+        found = self.strategy.evaluate(round, _parameters(arrays))
         return None if found is None else _numbers(*found)
 
     def _clients(self, replies: Replies, evaluating: bool) -> list[_Answered]:
@@ -262,6 +268,10 @@ class _Run:
             return old.EvaluateRes(_OK, loss, count, metrics)
         sealed = old.Parameters(self.rounds.models.sealed(count), "numpy.ndarray")
         return old.FitRes(_OK, sealed, count, metrics)
+
+
+def _parameters(arrays: ArrayRecord) -> Any:
+    return old.ndarrays_to_parameters(arrays.to_numpy_ndarrays())
 
 
 def _numbers(loss: Any, metrics: Any) -> MetricRecord:

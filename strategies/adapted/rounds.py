@@ -179,8 +179,9 @@ class Rounds:
             if plan.has_idle_nodes and not self.is_ahead and not written.keys() <= active:
                 self.models.stop("replaces nodes that super() has sampled by others")
             if self.is_ahead and not plan.has_idle_nodes and len(written) < plan.num_nodes:
-                self.is_ahead = False  # a callback has lowered the fraction
+                self.is_ahead = False  # a callback has lowered the fraction, or it is 0
                 self.training.scheduler.by_round = True
+                self.training.evaluations.waits_for_metrics = True
             self._advance(written)
         return self._take(round, False, written)
 
@@ -196,9 +197,9 @@ class Rounds:
                 self._advance({})  # the nodes evaluate a model before they train it
             if round < training.last:
                 return self._take(round, True, written)
-        every = training.planner.evaluators(training.plan, round, range(training.plan.num_slots))
-        ids = self.node_ids()
-        evaluators = {node: slot for node, slot in every.items() if ids[node] in written}
+        every = training.planner.candidates(training.plan, round, range(training.plan.num_slots))
+        ids, able = self.node_ids(), sorted(every.keys() & training.roster.evaluating)
+        evaluators = {node: every[node] for node in able if ids[node] in written}
         drafts = training.evaluation_messages(round, ConfigRecord(), "Serverless", evaluators)
         replies = training.exchange(with_records(drafts, written, self.strategy.settings))
         self._is_saved = training.is_over
@@ -248,6 +249,8 @@ class Rounds:
         training.scheduler.by_round = not self.is_ahead
         training.scheduler.pauses = waits and self.is_ahead
         training.evaluations.waits_for_metrics = waits
+        if by_round:  # that code may also begin to evaluate in a later round
+            training.evaluations.every = self.strategy.settings.evaluate_every
         if training.planner.runtime.deployed and by_round:
             log(INFO, "Each round has a Flower message of its own, as with FedAvg: %s.", by_round)
         elif training.planner.runtime.deployed and waits and arguments.evaluate_every == 1:

@@ -110,13 +110,8 @@ class Serverless(Decentralized):
         the model then, and those that it leaves out do not train.
         """
         num_active = self.traits.num_trained(num_nodes)
-        if self.selects or num_active >= num_nodes:
+        if self.selects or not 0 < num_active < num_nodes:
             return self._gossip
-        if num_active < 1:
-            raise PlanError(
-                f"{self.traits.name} samples {num_active} of {num_nodes} nodes for the training; "
-                "raise its fraction, or its minimum."
-            )
         return Teleportation(num_active, self._gossip.topology, **self._options)
 
 

@@ -78,9 +78,8 @@ class Traits:
         """True if the project's own code chooses the nodes that train."""
         own = self.overridden
         names = [n for n in _CONFIGURE if n in own]
-        calls_base = all(
-            n in getattr(getattr(own[n], "__code__", 0), "co_names", ()) for n in names
-        )
+        used = {n: getattr(getattr(own[n], "__code__", 0), "co_names", ()) for n in names}
+        calls_base = all(n in used[n] and "super" in used[n] for n in names)
         return not calls_base or "_construct_messages" in own
 
     @property
@@ -131,6 +130,9 @@ def _is_pure(function: Any) -> bool:
     """Return True if a function surely changes nothing outside itself."""
     if not isinstance(function, FunctionType) or function.__closure__:
         return False
+    defaults = [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
+    if not all(isinstance(one, int | float | str | None) for one in defaults):
+        return False
     codes = [function.__code__]
     for code in codes:  # grows meanwhile, by comprehensions and inner functions
         codes += [inner for inner in code.co_consts if isinstance(inner, CodeType)]
@@ -139,11 +141,9 @@ def _is_pure(function: Any) -> bool:
                 return False
             if one.opname == "LOAD_GLOBAL" and one.argval in function.__globals__:
                 used = function.__globals__[one.argval]
-                name = (
-                    used.__name__
-                    if isinstance(used, ModuleType)
-                    else getattr(used, "__module__", "")
-                )
+                # An object of Flower's classes, such as a config or a strategy, can be changed.
+                module = getattr(used, "__module__", "") if callable(used) else ""
+                name = used.__name__ if isinstance(used, ModuleType) else module
                 if str(name).partition(".")[0] not in ("flwr", "numpy", "math", "typing"):
                     return False
     return True

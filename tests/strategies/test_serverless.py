@@ -8,13 +8,12 @@ import pytest
 from flwr.app import Array, ConfigRecord, MetricRecord
 from flwr.serverapp.strategy import FedAvg, FedMedian, FedProx, Result
 
-from flower_projects import INITIAL, SIZES, Project, assert_close
+from flower_projects import EVERYWHERE, INITIAL, SIZES, Project, assert_close
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.strategies import GossipResult, serverless
 from flwr_gossip.strategies.adapted import traits
 from report_pages import page_of
 
-EVERYWHERE = pytest.mark.parametrize("over_peers", [False, True], ids=["simulated", "peers"])
 HISTORIES = ("train_metrics_clientapp", "evaluate_metrics_clientapp", "evaluate_metrics_serverapp")
 
 
@@ -80,7 +79,7 @@ def test_the_result_is_that_of_the_strategy(make, evaluate_fn, over_peers):
     assert_same(ours, theirs)
 
 
-@pytest.mark.parametrize("fraction_evaluate", [0.0, 1.0])
+@pytest.mark.parametrize("fraction_evaluate", [pytest.param(0.0, marks=pytest.mark.slow), 1.0])
 def test_a_plain_strategy_needs_few_messages_and_no_model(fraction_evaluate, caplog):
     caplog.set_level(logging.INFO, logger="flwr")
     project = Project(rounds=30, over_peers=True)
@@ -150,6 +149,7 @@ def test_nodes_that_the_project_selects_are_the_ones_that_train(over_peers):
     assert not ours.problems()
 
 
+@pytest.mark.slow
 def test_a_metric_function_with_a_state_steers_the_next_round():
     def run(wrap, **options):
         config = ConfigRecord({"rate": 0.4})
@@ -164,6 +164,7 @@ def test_a_metric_function_with_a_state_steers_the_next_round():
     assert_same(run(serverless, over_peers=True), run(lambda strategy: strategy))
 
 
+@pytest.mark.slow
 def test_evaluate_fn_may_change_the_config_and_the_fraction():
     def run(wrap, **options):
         config, strategy = ConfigRecord({"rate": 0.4}), FedProx(proximal_mu=0.1)
@@ -177,6 +178,84 @@ def test_evaluate_fn_may_change_the_config_and_the_fraction():
         return sorted((call[1], call[3]["rate"]) for call in project.calls if call[0] == "train")
 
     assert run(serverless, over_peers=True) == run(lambda strategy: strategy)
+
+
+CONFIG = ConfigRecord()
+
+
+def halve_global(records, key):
+    CONFIG["rate"] /= 2
+    return MetricRecord()
+
+
+def halve_default(records, key, config=CONFIG):
+    config["rate"] /= 2
+    return MetricRecord()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("halve", [halve_global, halve_default])
+def test_a_metric_function_may_change_a_config_of_its_module(halve):
+    def run(wrap, **options):
+        CONFIG["rate"] = 0.4
+        strategy = wrap(FedAvg(train_metrics_aggr_fn=halve))
+        return Project(rounds=4, **options).start(strategy, train_config=CONFIG)
+
+    assert_same(run(serverless, over_peers=True), run(lambda strategy: strategy))
+
+
+def test_a_callback_may_turn_the_evaluation_on():
+    def run(wrap):
+        strategy = FedAvg(fraction_evaluate=0.0)
+
+        def turn_on(round, arrays):
+            strategy.fraction_evaluate = float(round >= 3)
+
+        return Project().start(wrap(strategy), evaluate_fn=turn_on)
+
+    assert_same(run(serverless), run(lambda strategy: strategy))
+
+
+@EVERYWHERE
+def test_a_strategy_may_only_evaluate(over_peers):
+    ours = Project(rounds=2, over_peers=over_peers).start(serverless(FedAvg(fraction_train=0.0)))
+    theirs = Project(rounds=2).start(FedAvg(fraction_train=0.0))
+    theirs.arrays = INITIAL  # Flower leaves them empty
+    assert_same(ours, theirs)
+
+
+def test_kept_messages_and_arguments_have_the_model_of_their_round():
+    class Keeping(FedAvg):
+        def start(self, grid, initial_arrays, num_rounds):
+            self.sent, self.seen = [], []
+            return super().start(grid, initial_arrays, num_rounds, evaluate_fn=self.see)
+
+        def see(self, round, arrays):
+            if round % 2:
+                self.seen.append(arrays)
+
+        def configure_train(self, server_round, arrays, config, grid):
+            messages = super().configure_train(server_round, arrays, config, grid)
+            if server_round % 2:
+                self.sent += messages[:1]
+            return messages
+
+    plain, adapted = Keeping(), Keeping()
+    assert_same(Project().start(serverless(adapted)), Project().start(plain))
+    for found, wanted in zip(adapted.seen, plain.seen, strict=True):
+        assert_close(found, wanted)
+    for found, wanted in zip(adapted.sent, plain.sent, strict=True):
+        assert_close(found.content["arrays"], wanted.content["arrays"])
+
+
+@pytest.mark.parametrize("when", [2, 5])
+def test_a_change_of_the_mean_in_place_stops_the_run(when):
+    def shrink(round, arrays):
+        if round == when:
+            arrays["0"] = Array(0.5 * arrays["0"].numpy())
+
+    with pytest.raises(PlanError, match=f"changes or replaces the averaged model in round {when}"):
+        Project().start(serverless(FedAvg()), evaluate_fn=shrink)
 
 
 def look(self, replies, proceed):

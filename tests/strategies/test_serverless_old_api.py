@@ -3,15 +3,13 @@
 import numpy as np
 import pytest
 from flwr.common import ndarrays_to_parameters, parameters_to_ndarrays
-from flwr.server import Server, SimpleClientManager
+from flwr.server import History, Server, SimpleClientManager
 from flwr.server.strategy import FaultTolerantFedAvg, FedAvg, FedProx, Krum
 
-from flower_projects import INITIAL, SIZES, Project, assert_close
+from flower_projects import EVERYWHERE, INITIAL, SIZES, Project, assert_close
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.strategies import serverless
 from flwr_gossip.strategies.adapted import traits
-
-EVERYWHERE = pytest.mark.parametrize("over_peers", [False, True], ids=["simulated", "peers"])
 
 
 def schedule(round):
@@ -77,6 +75,7 @@ def test_model_history_and_configs_are_those_of_the_strategy(make, over_peers):
     )
 
 
+@pytest.mark.slow
 def test_a_schedule_needs_few_messages_and_is_asked_once_for_each_round():
     asked = []
 
@@ -92,6 +91,7 @@ def test_a_schedule_needs_few_messages_and_is_asked_once_for_each_round():
     assert_same(ours, Project(rounds=30).serve(FedAvg(**options)))
 
 
+@pytest.mark.slow
 def test_a_config_may_depend_on_the_metrics():
     def make():
         seen = [1.0]
@@ -143,6 +143,73 @@ def test_an_own_server_and_client_manager_keep_working():
     assert_same(Project().serve(serverless(FedAvg(fraction_fit=0.5)), Keeping, First), theirs)
     for found, wanted in zip(kept[5:], kept[:5], strict=True):
         assert_close(parameters_to_ndarrays(found), parameters_to_ndarrays(wanted))
+
+
+def test_a_server_of_the_project_may_have_its_own_loop():
+    class Short(Server):
+        def fit(self, num_rounds, timeout):
+            self.parameters = ndarrays_to_parameters(INITIAL)
+            for round in range(1, self.last + 1):
+                self.parameters = self.fit_round(round, timeout)[0]
+            return History(), 0.0
+
+    Short.last, plain = 2, FedAvg()
+    strategy = serverless(plain)
+    assert_same(Project().serve(strategy, Short), Project().serve(FedAvg(), Short))
+    assert strategy.gossip_result.plan.num_rounds == 2
+    assert type(plain) is FedAvg
+    with pytest.raises(PlanError, match="trains in round 2, but num_rounds is 1"):
+        Project(rounds=1).serve(serverless(FedAvg()), Short)
+
+
+@pytest.mark.parametrize("skipped", [{1}, {3, 4, 5}])
+def test_rounds_without_clients_leave_the_model_as_it_is(skipped):
+    class Skipping(FedAvg):
+        def configure_fit(self, server_round, parameters, client_manager):
+            if server_round in skipped:
+                return []
+            return super().configure_fit(server_round, parameters, client_manager)
+
+    assert_same(Project().serve(serverless(Skipping())), Project().serve(Skipping()))
+
+
+def test_a_subclass_may_turn_the_evaluation_on():
+    class Rarely(FedAvg):
+        def aggregate_fit(self, server_round, results, failures):
+            self.fraction_evaluate = float(server_round in (3, 5))
+            return super().aggregate_fit(server_round, results, failures)
+
+    ours = Project().serve(serverless(Rarely(fraction_evaluate=0.0)))
+    assert_same(ours, Project().serve(Rarely(fraction_evaluate=0.0)))
+
+
+def test_a_subclass_may_sample_without_super():
+    class Explicit(FedAvg):
+        def configure_fit(self, server_round, parameters, client_manager):
+            return FedAvg.configure_fit(self, server_round, parameters, client_manager)
+
+    project = Project()
+    project.serve(serverless(Explicit(fraction_fit=0.5, **CALLBACKS)))
+    assert [len(nodes) for nodes in project.asked("train").values()] == [2] * 5
+
+
+def test_a_run_without_rounds_evaluates_the_initial_parameters():
+    ours = Project(rounds=0).serve(serverless(FedAvg(evaluate_fn=total)))
+    assert_same(ours, Project(rounds=0).serve(FedAvg(evaluate_fn=total)))
+
+
+def test_the_server_gets_the_final_model_of_a_complete_checkpoint(tmp_path):
+    trained, _ = Project().serve(serverless(FedAvg(), checkpoint=tmp_path))
+    assert_close(Project().serve(serverless(FedAvg(), resume=tmp_path))[0], trained)
+
+
+def test_an_evaluation_that_replaces_the_parameters_stops_the_run():
+    class Zeroing(FedAvg):
+        def evaluate(self, server_round, parameters):
+            parameters.tensors = ndarrays_to_parameters([0 * one for one in INITIAL]).tensors
+
+    with pytest.raises(PlanError, match="changes or replaces"):
+        Project().serve(serverless(Zeroing()))
 
 
 def test_a_round_that_flower_would_discard_counts_after_a_warning(caplog):
