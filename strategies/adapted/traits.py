@@ -101,10 +101,7 @@ class Traits:
         name = "evaluate" if evaluating else "fit" if self.is_old else "train"
         suffix = "aggregation" if self.is_old else "aggr"
         function = getattr(self.strategy, f"{name}_metrics_{suffix}_fn")
-        has_schedule = not self.is_old or any(
-            (self.strategy.on_fit_config_fn, self.strategy.on_evaluate_config_fn)
-        )
-        return has_schedule and function is not None and not _is_pure(function)
+        return function is not None and not _is_pure(function)
 
     @contextmanager
     def rebased(self, stand_in: type[Any]) -> Iterator[None]:

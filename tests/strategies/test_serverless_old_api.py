@@ -108,6 +108,19 @@ def test_a_config_may_depend_on_the_metrics():
     assert_same(Project(over_peers=True).serve(serverless(make())), Project().serve(make()))
 
 
+@pytest.mark.slow
+def test_a_metric_function_may_change_the_strategy():
+    def make():
+        def halve(metrics):
+            strategy.proximal_mu /= 2
+            return {}
+
+        strategy = FedProx(proximal_mu=0.4, fit_metrics_aggregation_fn=halve)
+        return strategy
+
+    assert_same(Project(over_peers=True).serve(serverless(make())), Project().serve(make()))
+
+
 @EVERYWHERE
 @pytest.mark.parametrize("fraction_evaluate", [0.0, 0.5])
 def test_a_fraction_is_fedavg_over_the_sampled_nodes(fraction_evaluate, over_peers):
