@@ -79,7 +79,8 @@ def test_the_result_is_that_of_the_strategy(make, evaluate_fn, over_peers):
     assert_same(ours, theirs)
 
 
-@pytest.mark.parametrize("fraction_evaluate", [pytest.param(0.0, marks=pytest.mark.slow), 1.0])
+@pytest.mark.slow
+@pytest.mark.parametrize("fraction_evaluate", [0.0, 1.0])
 def test_a_plain_strategy_needs_few_messages_and_no_model(fraction_evaluate, caplog):
     caplog.set_level(logging.INFO, logger="flwr")
     project = Project(rounds=30, over_peers=True)
@@ -135,7 +136,7 @@ def test_a_fraction_is_fedavg_over_the_sampled_nodes(make, over_peers):
     assert found == pytest.approx(losses)
 
 
-@EVERYWHERE
+@pytest.mark.parametrize("over_peers", [False, True], ids=["simulated", "peers"])
 def test_nodes_that_the_project_selects_are_the_ones_that_train(over_peers):
     class Selecting(FedAvg):
         def _construct_messages(self, record, node_ids, message_type):
@@ -340,7 +341,7 @@ def test_attributes_are_those_of_the_strategy():
     assert list(strategy.saved) == [1]
 
 
-@pytest.mark.parametrize("fraction", [1.0, 0.5])
+@pytest.mark.parametrize("fraction", [pytest.param(1.0, marks=pytest.mark.slow), 0.5])
 def test_a_resumed_run_calls_the_code_only_for_its_own_rounds(fraction, tmp_path):
     def make():
         return Saving(range(9), fraction_train=fraction)
