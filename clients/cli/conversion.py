@@ -29,6 +29,7 @@ class Conversion:
     obstacles: dict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
     notes: dict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
     num_nodes: int | None = None  # if the project expects a certain number
+    is_loose: bool = False  # True if scripts start the app, and no pyproject.toml does
 
     def name(self, path: Path) -> str:
         """Return the name under which the user sees a file."""

@@ -11,6 +11,7 @@ import re
 import shlex
 import tomllib
 from collections.abc import Sequence
+from contextlib import suppress
 from difflib import unified_diff
 from pathlib import Path
 from typing import Any
@@ -21,10 +22,10 @@ from ...server_free.errors import PlanError
 from ...server_free.files import read_text
 from .conversion import Conversion
 from .dependency import VENDORED
-from .modules import Module, find_module, project_files, read_modules
+from .modules import find_module, importers, project_files, read_modules
 from .project_code import Code
 from .script_apps import APP, plan_scripts
-from .verdict import is_none, judge, strategy_places, uses
+from .verdict import SCRIPTS, is_none, judge, strategy_places, uses
 
 _NO_STRATEGY = (
     "This ServerApp starts no strategy of Flower. A protocol of its own needs the server. If it "
@@ -73,7 +74,7 @@ def convert_app(
     if existing:
         files = shlex.join(existing)
         print(f"In a Git repository, this returns to your last commit: git checkout {files}")
-    if _components(conversion.folder / "pyproject.toml") is not None:
+    if not conversion.is_loose:
         print(f"To run the app: flwr-gossip simulate {name} --nodes {conversion.num_nodes or 8}")
     return 0
 
@@ -123,7 +124,15 @@ def plan_conversion(
         if found[0].is_relative_to(roots[1]) and not components[key].startswith("src."):
             conversion.notes[_IN_SRC].append(components[key])
     modules = read_modules(paths, roots)
-    _change_apps(modules, conversion, components["serverapp"], components["clientapp"])
+    name = components["serverapp"].partition(":")[2].partition(".")[0]
+    if not modules[0].may_define(name):
+        advice = f"`flwr run` cannot start this app, since {paths[0].name} has no {name!r}."
+        loose = _plan_loose_apps(file.parent, besides=paths[0])
+        (loose or conversion).notes[advice].append(file.name)
+        if loose:
+            return loose
+    code = judge(modules, conversion, is_imported=True)
+    _change_apps(code, conversion, components["serverapp"], components["clientapp"])
     conversion.write_project(read_text(file))
     return conversion
 
@@ -138,25 +147,35 @@ def _components(file: Path) -> dict[str, Any] | None:
     return app.get("components", {}) if app else None
 
 
-def _plan_loose_apps(folder: Path) -> Conversion | None:
+def _plan_loose_apps(folder: Path, besides: Path | None = None) -> Conversion | None:
     """Return the changes for apps that no pyproject.toml names, as for ``run_simulation``."""
     texts = {path: path.read_bytes() for path in project_files(folder, "*.py")}
-    texts = {path: text for path, text in texts.items() if b"flwr" in text}
     paths = [path for path, text in texts.items() if re.search(rb"(Server|Client)App\(", text)]
+    paths = [path for path in paths if b"flwr" in texts[path]]
     if not any(b"ServerApp(" in texts[path] for path in paths):
         return None
-    conversion = Conversion(folder)
-    _change_apps(read_modules(paths, (folder, folder / "src")), conversion, ".", ".")
+    roots = (folder, folder / "src")
+    modules = {module.path: module for module in read_modules(paths, roots)}
+    if not any(
+        module.makes_app(module.tree) for path, module in modules.items() if path != besides
+    ):
+        return None
+    # The scripts that import an app may pass it the strategy.
+    for path in importers(paths, texts):
+        with suppress(PlanError):  # a script that cannot run chooses nothing
+            modules = {module.path: module for module in read_modules([path], roots)} | modules
+    conversion = Conversion(folder, is_loose=True)
+    _change_apps(judge(list(modules.values()), conversion), conversion, ".", ".")
     advice = "No pyproject.toml names this app. Run it as before, with flwr-gossip installed."
     conversion.notes[advice] += map(conversion.name, paths)
     return conversion
 
 
-def _change_apps(modules: list[Module], conversion: Conversion, server: str, client: str) -> None:
+def _change_apps(code: Code, conversion: Conversion, server: str, client: str) -> None:
     """Plan the edits of a ServerApp and a ClientApp, which have these names in messages."""
-    code = judge(modules, conversion)
     if not uses(code, r"flwr_gossip\.strategies\..*"):
-        places = strategy_places(code)
+        scripts = code.calls(SCRIPTS)  # serverless(...) works only in an app
+        places = [place for place in strategy_places(code) if place[0] not in scripts]
         if not places and not conversion.obstacles:
             conversion.obstacles[_NO_STRATEGY].append(server)
         for call, strategy in places:
@@ -166,7 +185,7 @@ def _change_apps(modules: list[Module], conversion: Conversion, server: str, cli
         conversion.obstacles[_NO_CLIENT].append(client)
     for call in clients:
         _add_mod(code, call, conversion)
-    for module in modules:
+    for module in dict.fromkeys(code.module.values()):
         if (text := module.edited()) != module.text:
             conversion.write(module.path, text)
 

@@ -11,6 +11,7 @@ import re
 import warnings
 from collections.abc import Iterable, Sequence
 from pathlib import Path
+from platform import python_version
 
 from ...server_free.errors import PlanError
 from ...server_free.files import read_text
@@ -45,7 +46,10 @@ class Module:
         try:
             self.tree = _parse(self.text)
         except SyntaxError as error:
-            raise PlanError(f"{path}:{error.lineno}: {error.msg}; correct this first.") from error
+            raise PlanError(
+                f"{path}:{error.lineno}: {error.msg}; correct this first. If the project needs a "
+                f"later Python than {python_version()}, run this command with that one."
+            ) from error
         self.nodes = sorted(ast.walk(self.tree), key=lambda node: getattr(node, "lineno", 0))
         self._parents = {child: n for n in self.nodes for child in ast.iter_child_nodes(n)}
         self.calls = [node for node in self.nodes if isinstance(node, ast.Call)]
@@ -68,6 +72,16 @@ class Module:
         if isinstance(node, ast.Attribute):
             return f"{owner}.{node.attr}" if (owner := self.full_name(node.value)) else ""
         return self.names.get(node.id, "") if isinstance(node, ast.Name) else ""
+
+    def makes_app(self, node: ast.AST) -> bool:
+        """Return whether the code in ``node`` calls ``ServerApp``."""
+        calls = (one for one in ast.walk(node) if isinstance(one, ast.Call))
+        return any(self.full_name(call.func).endswith(".ServerApp") for call in calls)
+
+    def may_define(self, name: str) -> bool:
+        """Return False if the module certainly has no attribute of this name."""
+        bound = {getattr(node, "id", None) or getattr(node, "name", None) for node in self.nodes}
+        return bool(self.starred or {name, "__getattr__", "globals"} & {*bound, *self.names})
 
     def file_of(self, name: str, roots: Sequence[Path]) -> list[Path]:
         """Return the file of a module that this one imports, as a list that may be empty."""
@@ -183,6 +197,13 @@ def read_modules(paths: Iterable[Path], roots: Sequence[Path]) -> list[Module]:
             modules[path] = Module(path)
             waiting += modules[path].imported_files(roots)
     return list(modules.values())
+
+
+def importers(paths: Sequence[Path], texts: dict[Path, bytes]) -> list[Path]:
+    """Return the files among ``texts`` that seem to import one of ``paths``."""
+    stems = "|".join(re.escape(path.stem) for path in paths)
+    importing = re.compile(rf"(?m)^\s*(from|import) .*\b({stems})\b".encode())
+    return [path for path, text in texts.items() if paths and importing.search(text)]
 
 
 def project_files(folder: Path, pattern: str) -> list[Path]:

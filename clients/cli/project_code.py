@@ -6,6 +6,7 @@ import ast
 import re
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from itertools import product
 from pathlib import Path
 
 from .modules import Module
@@ -20,7 +21,7 @@ _TRANSPARENT = r"functools\.partial|flwr_gossip\.strategies\.serverless"
 
 
 class Code:
-    """The modules of a project.
+    """The modules of a project. If ``is_imported``, none of them runs as ``__main__``.
 
     Attributes
     ----------
@@ -30,7 +31,7 @@ class Code:
         The nodes that may run, without functions and classes that nothing mentions.
     """
 
-    def __init__(self, modules: Sequence[Module], roots: Sequence[Path]) -> None:
+    def __init__(self, modules: Sequence[Module], roots: Sequence[Path], is_imported: bool) -> None:
         self.module = {node: module for module in modules for node in module.nodes}
         self._roots = roots
         self._files = {module.path.resolve(): module for module in modules}
@@ -41,7 +42,7 @@ class Code:
                     self._bindings[self._scopes(node)[0], name].append(node)
                 case ast.FunctionDef(name=name) | ast.ClassDef(name=name):
                     self._bindings[self._scopes(node)[0], name].append(node)
-        self.live = self._find_live(modules)
+        self.live = self._find_live(modules, is_imported)
 
     def around(self, node: ast.AST) -> list[ast.AST]:
         """Return the nodes around ``node``, from the innermost one to the module."""
@@ -57,13 +58,19 @@ class Code:
         names = (one for one in self.ancestry(value) if isinstance(one, str))
         return next((name for name in names if re.fullmatch(pattern, name)), "")
 
-    def ancestry(self, value: Value, below: Sequence[Value] = ()) -> list[Value]:
-        """Return a class and its bases, in the order in which Python searches them."""
-        found = [value]
-        for base in value.bases if isinstance(value, ast.ClassDef) and value not in below else ():
-            for one in self.values(base):
-                found += self.ancestry(one, [*below, value])
-        return [one for index, one in enumerate(found) if one not in found[index + 1 :]]
+    def ancestry(self, value: Value) -> list[Value]:
+        """Return a class and all that may be its bases."""
+        return list(dict.fromkeys(one for line in self.lineages(value) for one in line))
+
+    def lineages(self, value: Value, below: Sequence[Value] = ()) -> list[list[Value]]:
+        """Return a class and its bases in Python's order of search, for each choice of bases."""
+        bases = value.bases if isinstance(value, ast.ClassDef) and value not in below else ()
+        options = [
+            [line for one in self.values(base) for line in self.lineages(one, [*below, value])]
+            for base in bases
+        ]
+        lines = (sum(chosen, [value]) for chosen in product(*options))
+        return [[one for i, one in enumerate(line) if one not in line[i + 1 :]] for line in lines]
 
     def function(self, node: ast.AST) -> ast.FunctionDef | None:
         """Return the project's function that an expression names."""
@@ -81,6 +88,8 @@ class Code:
         match node:
             case ast.Name():
                 found += self._variable(self.module[node], node.id, node, seen)
+            case ast.Call(ast.Name("type"), [inner]) | ast.Attribute(inner, "__class__"):
+                parts = [inner]
             case ast.Attribute():
                 for owner in self.values(node.value, seen):
                     found += self._member(owner, node, seen)
@@ -174,14 +183,15 @@ class Code:
     def _statement(self, node: ast.AST) -> ast.stmt:
         return next(one for one in (node, *self.around(node)) if isinstance(one, ast.stmt))
 
-    def _find_live(self, modules: Sequence[Module]) -> list[ast.AST]:
-        is_app = any(m.full_name(c.func).endswith(".ServerApp") for m in modules for c in m.calls)
+    def _find_live(self, modules: Sequence[Module], is_imported: bool) -> list[ast.AST]:
         waiting: list[ast.stmt] = []
         unmentioned: dict[str, list[ast.stmt]] = defaultdict(list)
         for node in (node for module in modules for node in module.tree.body):
-            if isinstance(node, _DEFINITIONS) and not node.decorator_list:
+            # Code that makes its own app may be started from anywhere, such as a notebook.
+            is_entry = not is_imported and self.module[node].makes_app(node)
+            if isinstance(node, _DEFINITIONS) and not node.decorator_list and not is_entry:
                 unmentioned[node.name].append(node)
-            elif not (is_app and ast.unparse(node).startswith("if __name__ == '__main__'")):
+            elif not (is_imported and ast.unparse(node).startswith("if __name__ == '__main__'")):
                 waiting.append(node)
         live: set[ast.AST] = set()
         for statement in waiting:  # grows meanwhile

@@ -15,7 +15,7 @@ import tomlkit
 from ...server_free.errors import PlanError
 from ...server_free.files import read_text
 from .conversion import Conversion
-from .modules import Module, project_files, read_modules
+from .modules import Module, importers, project_files, read_modules
 from .script_arguments import infer_commands
 from .verdict import judge
 
@@ -78,9 +78,6 @@ def plan_scripts(folder: Path, server: str | None, clients: Sequence[str]) -> Co
         return conversion
     main = _script_of(server, folder) if server else servers[0]
     place = _name(main, folder)
-    if not server and servers[1:]:
-        others = ", ".join(_name(path, folder) for path in servers[1:])
-        conversion.notes[f"This script is used; --server chooses another: {others}."].append(place)
     config = {"server-command": " ".join(_commands(main, server, "--server", conversion))}
     paths = [_script_of(command, folder) for command in clients]
     is_pair = bool(clients) or "simulation" not in scripts.get(main, ())
@@ -99,6 +96,10 @@ def plan_scripts(folder: Path, server: str | None, clients: Sequence[str]) -> Co
     modules = _modules([main, *paths], folder)
     on_server = _modules([main], folder)
     judge(modules, conversion)
+    if not server and servers[1:]:
+        others = ", ".join(_name(path, folder) for path in servers[1:])
+        advice = conversion.obstacles or conversion.notes  # an obstacle hides the notes
+        advice[f"This script is used; --server chooses another: {others}."].append(place)
     conversion.num_nodes = len(commands) if commands[1:] else _num_nodes(on_server)
     if is_pair and not conversion.num_nodes:
         conversion.num_nodes = 2  # what Flower's strategies wait for by default
@@ -128,15 +129,12 @@ def _find_scripts(folder: Path) -> dict[Path, set[str]]:
     texts = {path: path.read_bytes() for path in project_files(folder, "*.py")}
     starts = re.compile("|".join(_STARTS).encode())
     calling = [path for path, text in texts.items() if b"flwr" in text and starts.search(text)]
-    stems = "|".join(re.escape(path.stem) for path in calling)
-    importing = re.compile(rf"(?m)^\s*(from|import) .*\b({stems})\b".encode())
     found, errors = {}, []
-    for path, text in texts.items() if calling else ():
-        if path in calling or importing.search(text):
-            try:
-                found[path] = _roles(_modules([path], folder))
-            except PlanError as error:  # a script that cannot run may have a sibling that can
-                errors.append(error)
+    for path in sorted({*calling, *importers(calling, texts)}):
+        try:
+            found[path] = _roles(_modules([path], folder))
+        except PlanError as error:  # a script that cannot run may have a sibling that can
+            errors.append(error)
     if errors and not any(roles - {"client"} for roles in found.values()):
         raise errors[0]
     order = sorted(found, key=lambda p: (len(p.parts), p.stem.lower() not in _USUAL_NAMES, p))

@@ -95,6 +95,8 @@ def infer_commands(
             continue
         elif is_client and _COUNT.fullmatch(one.key):
             value = "{num-partitions}"
+        elif value is None and selector and _goes_with(one, selector, modules[0]):
+            value = "\0"
         elif value is None:
             unknown.append(one.name)
             value = one.key.upper()
@@ -110,6 +112,25 @@ def infer_commands(
 
 def _known_value(one: Input) -> str | None:
     return next((value for name, value in _UNUSED.items() if re.fullmatch(name, one.key)), None)
+
+
+def _usage(module: Module) -> str:
+    """Return the text of the files next to a script or to its src/ that may show its command."""
+    folders = [module.path.parent]
+    if folders[0].name == "src":
+        folders.append(folders[0].parent)
+    kinds = ("sh", "bat", "md", "yml", "yaml")
+    paths = [path for folder in folders for kind in kinds for path in folder.glob(f"*.{kind}")]
+    return "\n".join(path.read_text("utf-8", "replace") for path in paths if path.is_file())
+
+
+def _goes_with(one: Input, selector: Input, module: Module) -> bool:
+    """Return whether a shell script gives an option the same variable as the selector."""
+    for line in _usage(module).replace("\\\n", " ").splitlines():
+        given = dict(re.findall(r"(--?[\w-]+)[ =]+\"?\$\{?(\w+)\}?\"?(?!\S)", line))
+        if one.name in given and given[one.name] == given.get(selector.name):
+            return True
+    return False
 
 
 def _inputs(module: Module, imported: bool = False) -> Iterator[Input]:
@@ -192,10 +213,7 @@ def _first_numbers(one: Input, modules: Sequence[Module]) -> Iterator[tuple[int,
     if found := re.search(r"\b([01]) *(-|to|\.\.|,|or|~)", str(one.literal("help"))):
         yield int(found[1]), "its help"
     folder = modules[0].path.parent
-    texts = [
-        path for kind in ("sh", "bat", "md", "yml", "yaml") for path in folder.glob(f"*.{kind}")
-    ]
-    usage = "\n".join(path.read_text("utf-8", "replace") for path in texts if path.is_file())
+    usage = _usage(modules[0])
     given = re.escape(modules[0].path.name if one.form == "{}" else one.name)
     numbers = re.findall(rf"{given}[ =:]+\"?(\d+)\b", usage)
     if re.search(rf"{given}[ =]+\"?\$\{{?\w", usage):

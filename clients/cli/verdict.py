@@ -5,6 +5,8 @@ from __future__ import annotations
 import ast
 import re
 from collections.abc import Sequence
+from importlib.metadata import version
+from importlib.util import find_spec
 
 from ...server_free.strategy_source import INSTEAD, base_advice, objections
 from ...server_free.unsupported import why_unsupported
@@ -15,7 +17,7 @@ from .project_code import Code, Value
 STRATEGY = r"flwr\.(compat\.)?server(app)?\.strategy\.(\w+\.)?(?!Result)[A-Z]\w+"
 _SERVER = r"flwr\.(\w+\.)+Server"
 COMPONENTS = r"flwr\.(\w+\.)+ServerApp(Components)?"
-_SCRIPTS = r"flwr\.(\w+\.)+start_(server|simulation)"
+SCRIPTS = r"flwr\.(\w+\.)+start_(server|simulation)"
 
 OBSTACLES = {
     r"secagg(plus)?_mod|SecAgg(Plus)?Workflow": why_unsupported("secagg"),
@@ -34,14 +36,17 @@ _UNKNOWN = (
 )
 
 
-def judge(modules: Sequence[Module], conversion: Conversion) -> Code:
+def judge(modules: Sequence[Module], conversion: Conversion, is_imported: bool = False) -> Code:
     """Add obstacles and notes for all in these modules that needs a server."""
-    code = Code(modules, (conversion.folder, conversion.folder / "src"))
+    code = Code(modules, (conversion.folder, conversion.folder / "src"), is_imported)
 
     def place(node: ast.AST) -> str:
         return conversion.place(code.module[node], node)
 
     for node in code.live:
+        if (gone := _missing_module(node)) and not isinstance(code.around(node)[0], ast.Try):
+            advice = f"Flower {version('flwr')} has no module {gone}. Update this import."
+            conversion.notes[advice].append(place(node))
         package, _, name = code.module[node].full_name(node).rpartition(".")
         for names, advice in OBSTACLES.items():
             if package.startswith("flwr") and re.fullmatch(names, name):
@@ -55,11 +60,17 @@ def judge(modules: Sequence[Module], conversion: Conversion) -> Code:
     # What needs a server is in the way only if the project has no other strategy to choose.
     refused: list[tuple[ast.AST, str]] = []
     has_choice = False
-    for call, given in strategy_places(code):
+    for call, named in strategy_places(code):
+        given = named or next((item.value for item in call.keywords if item.arg is None), None)
         choices = _choices(code, given) if given else {}
         if given and not choices:
             conversion.notes[_UNKNOWN].append(place(call))
-        verdicts = [_objections(code, kind, node) for kind, node in choices.items()]
+        verdicts = [
+            _objections(code, line, node)
+            for kind, node in choices.items()
+            for line in code.lineages(kind)
+            if _base(line)
+        ]
         has_choice |= not choices or not all(verdicts)
         refused += [one for verdict in verdicts for one in verdict]
     for node, advice in dict.fromkeys(refused):
@@ -67,6 +78,17 @@ def judge(modules: Sequence[Module], conversion: Conversion) -> Code:
             advice = f"serverless(...) will refuse this choice of strategy. {advice}"
         (conversion.notes if has_choice else conversion.obstacles)[advice].append(place(node))
     return code
+
+
+def _missing_module(node: ast.AST) -> str:
+    """Return the module of an earlier Flower that a statement imports; "" if there is none."""
+    match node:
+        case ast.ImportFrom(module=str(name), level=0) | ast.Import([ast.alias(name), *_]):
+            try:
+                return name if name.startswith("flwr.") and not find_spec(name) else ""
+            except ModuleNotFoundError:  # its package is missing too
+                return name
+    return ""
 
 
 def uses(code: Code, pattern: str) -> list[ast.AST]:
@@ -96,13 +118,15 @@ def strategy_places(code: Code) -> list[tuple[ast.Call, ast.expr | None]]:
         for decorator in getattr(node, "decorator_list", ())
     )
     servers = code.calls(_SERVER)
-    for call in code.calls(f"{COMPONENTS}|{_SCRIPTS}"):
+    for call in code.calls(f"{COMPONENTS}|{SCRIPTS}"):
         module = code.module[call]
         is_app = any(code.base(one, r".*\.ServerApp") for one in code.values(call.func))
-        if is_app and (has_main or places or not is_none(module.argument(call, "server_fn", 4))):
+        strategy = module.argument(call, "strategy", 2)
+        is_elsewhere = has_main or places or not is_none(module.argument(call, "server_fn", 4))
+        if is_app and is_elsewhere and is_none(strategy):
             continue
         if is_none(module.argument(call, "server", 0)) or not servers:
-            places.append((call, module.argument(call, "strategy", 2)))
+            places.append((call, strategy))
     for call in servers:
         # A subclass may take the strategy by position.
         kinds = [k for one in code.values(call.func) for k in code.ancestry(one)]
@@ -153,14 +177,19 @@ def _is_strategy(code: Code, value: Value) -> bool:
     return bool(code.base(value, STRATEGY))
 
 
-def _objections(code: Code, kind: Value, node: ast.AST) -> list[tuple[ast.AST, str]]:
-    """Return the reasons why a strategy needs a server, with their places."""
-    base = code.base(kind, STRATEGY)
+def _base(line: list[Value]) -> str:
+    return next((one for one in line if isinstance(one, str) and re.fullmatch(STRATEGY, one)), "")
+
+
+def _objections(code: Code, line: list[Value], node: ast.AST) -> list[tuple[ast.AST, str]]:
+    """Return the reasons why a class with these bases needs a server, with their places."""
+    kind = line[0]
+    base = _base(line)
     if advice := base_advice(base):
         if isinstance(kind, ast.ClassDef):
             return [(kind, f"{kind.name} extends {base.rpartition('.')[2]}. {advice}")]
         return [(node, advice)]
-    classes = [one for one in code.ancestry(kind) if isinstance(one, ast.ClassDef)]
+    classes = [one for one in line if isinstance(one, ast.ClassDef)]
     return [(one.node, one.text) for one in objections(base, classes, code.function)]
 
 

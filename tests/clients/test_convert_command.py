@@ -242,6 +242,40 @@ def test_a_choice_that_needs_a_server_gets_a_note(code: str, tmp_path: Path) -> 
     assert "will refuse this choice of strategy. Krum" in done.output
 
 
+@pytest.mark.parametrize("base", ["type(chosen)", "chosen.__class__"])
+@pytest.mark.parametrize(("read", "exit_code"), [("num_examples", 0), ("parameters.tensors", 1)])
+def test_a_subclass_is_judged_with_each_base_that_it_may_have(
+    base: str, read: str, exit_code: int, tmp_path: Path
+) -> None:
+    server = f"""\
+chosen = fl.server.strategy.Krum() if robust else fl.server.strategy.FedAvg()
+class Counting({base}):
+    def aggregate_fit(self, number, results, failures):
+        print([len(reply.{read}) for _, reply in results])
+        return super().aggregate_fit(number, results, failures)
+app = fl.server.ServerApp(strategy=Counting())
+"""
+    done = convert(make_app(tmp_path, FLOWER + server))
+    assert (done.exit_code, "Counting extends Krum" in done.output) == (exit_code, True)
+    assert ("reads the arrays of a single node" in done.output) == bool(exit_code)
+
+
+@pytest.mark.parametrize(
+    ("code", "has_note"),
+    [
+        ("from flwr.common.gone.deeper import Record", True),
+        ("import flwr.gone", True),
+        ("from flwr.server.strategy.aggregate import weighted_loss_avg", False),
+        ("try:\n    import flwr.gone\nexcept ImportError:\n    pass", False),
+    ],
+)
+def test_a_module_that_flower_has_removed_gets_a_note(
+    code: str, has_note: bool, tmp_path: Path
+) -> None:
+    done = convert(make_app(tmp_path, f"{SERVER}{code}\n"))
+    assert (done.exit_code, "has no module flwr." in done.output) == (0, has_note)
+
+
 def test_an_app_of_an_earlier_version_is_done(tmp_path: Path) -> None:
     server = SERVER.replace(f"{OLD} FedAvg", "from flwr_gossip.strategies import Gossip")
     client = CLIENT.replace("ClientApp()", "ClientApp(mods=[gossip_mod, *mods])")
@@ -451,9 +485,50 @@ def test_apps_without_a_pyproject_are_changed_in_place(tmp_path: Path) -> None:
     assert "ClientApp(mods=[gossip_mod])" in text
 
 
+EXPERIMENT = """\
+import flwr as fl
+class Experiment:
+    def server_fn(self, context):
+        return fl.server.ServerAppComponents(strategy=self.strategy)
+    def run(self):
+        run_simulation(fl.server.ServerApp(server_fn=self.server_fn), fl.client.ClientApp(make))
+"""
+
+
+@pytest.mark.parametrize(("name", "exit_code"), [("", 0), ("FedAvg", 0), ("Krum", 1)])
+def test_an_app_in_a_class_gets_its_strategy_from_a_script(
+    name: str, exit_code: int, tmp_path: Path
+) -> None:
+    (tmp_path / "lab.py").write_text(EXPERIMENT)
+    (tmp_path / "draft.py").write_text("import lab\ndef broken(:")
+    if name:
+        start = f"if __name__ == '__main__':\n    lab.Experiment(fl.server.strategy.{name}()).run()"
+        (tmp_path / "go.py").write_text(f"{FLOWER}import lab\n{start}")
+    assert convert(tmp_path, "--apply").exit_code == exit_code
+    assert ("serverless(self.strategy)" in files_of(tmp_path)["lab.py"]) == (exit_code == 0)
+
+
+def test_scripts_with_apps_count_if_the_named_app_does_not_exist(tmp_path: Path) -> None:
+    script = """\
+if __name__ == "__main__":
+    for strategy in strategies:
+        run_simulation(fl.server.ServerApp(strategy=«strategy»), client)
+    run_simulation(fl.server.ServerApp(strategy=«last»), client)
+    fl.server.start_server(strategy=last)
+"""
+    make_app(tmp_path, "def server_fn(context): ...")
+    (tmp_path / "go.py").write_text(FLOWER + script.replace("«", "").replace("»", ""))
+    output = convert(tmp_path, "--apply").output
+    assert ("server_app.py has no 'app'" in output, "To run the app" in output) == (True, False)
+    assert files_of(tmp_path)["go.py"].endswith(
+        script.replace("«", "serverless(").replace("»", ")")
+    )
+
+
 @pytest.mark.parametrize(
     ("server", "says"),
     [
+        ("x = f'{y[1]'", "If the project needs a later Python than 3."),
         ("x = 1\ndef broken(:\n", "server_app.py:2: invalid syntax; correct this first"),
         ("x = 1\0", "server_app.py has a zero byte"),
         (None, "serverapp in [tool.flwr.app.components] of"),

@@ -110,3 +110,29 @@ def test_clients_in_folders_of_their_own_read_their_own_files(tmp_path):
     assert convert_app(write(tmp_path, files), check=False, apply=True) == 0
     run_app_in_process(tmp_path, 3, "")
     np.testing.assert_allclose(np.loadtxt(tmp_path / "result.txt"), by_hand(), rtol=1e-6)
+
+
+@pytest.mark.parametrize(("seed", "is_known"), [('"${i}"', True), ("$i.txt", False), ("$j", False)])
+def test_an_option_follows_the_selector_if_a_shell_script_says_so(tmp_path, seed, is_known):
+    client = CLIENT + "p.add_argument('--cid'); p.add_argument('--seed', required=True)"
+    loop = f"for i in 1 2 3; do\n  python src/client.py --cid $i \\\n --seed {seed} &\ndone"
+    write(tmp_path, {"src/server.py": SERVER, "src/client.py": client, "run.sh": loop})
+    if is_known:
+        command = "src/client.py --cid {partition-id+1} --seed {partition-id+1}"
+        assert config_of(tmp_path)["client-command"] == command
+    else:
+        assert "The script needs --seed" in str(plan_conversion(tmp_path).obstacles)
+
+
+def test_a_refused_server_names_the_other_servers(tmp_path):
+    krum = SERVER.replace("()", "(strategy=fl.server.strategy.Krum())")
+    write(tmp_path, {"server.py": krum, "server_mean.py": SERVER, "client.py": CLIENT})
+    assert "--server chooses another: server_mean.py" in str(plan_conversion(tmp_path).obstacles)
+    assert config_of(tmp_path, "server_mean.py")["server-command"] == "server_mean.py"
+
+
+@pytest.mark.parametrize(("name", "is_refused"), [("FedProx", False), ("Krum", True)])
+def test_a_strategy_among_unpacked_arguments_is_judged(tmp_path, name, is_refused):
+    script = f"""{HEAD}arguments = {{"num_clients": 2, "strategy": fl.server.strategy.{name}()}}
+fl.simulation.start_simulation(**arguments)"""
+    assert bool(plan_conversion(write(tmp_path, {"main.py": script})).obstacles) == is_refused
