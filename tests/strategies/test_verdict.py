@@ -69,14 +69,14 @@ def headline_of(folder: Path) -> str:
 
 def cut_links(monkeypatch: pytest.MonkeyPatch, is_cut: Callable[[int, ModelId], bool]) -> None:
     """Let the models of other nodes go missing for which ``is_cut(reader, id)`` is true."""
-    accept = Fetcher._accept
+    accept = Fetcher.accept
 
-    def accept_some(self: Fetcher, id: ModelId, answer: Any, rounds: Any) -> Any:
+    def accept_some(self: Fetcher, id: ModelId, answer: Any, rounds: Any = None) -> Any:
         if id.node != self.node and is_cut(self.node, id):
             answer = Missing(id, "damaged", "the link is cut")
         return accept(self, id, answer, rounds)
 
-    monkeypatch.setattr(Fetcher, "_accept", accept_some)
+    monkeypatch.setattr(Fetcher, "accept", accept_some)
 
 
 @contextmanager
