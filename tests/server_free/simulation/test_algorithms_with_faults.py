@@ -87,7 +87,7 @@ def test_missing_models_in_the_vectorized_runtime(make: Make) -> None:
 def test_missing_models_at_clients(
     make: Make, over_grpc: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    plan, accept, calls = make().plan(NODES, ROUNDS), Fetcher._accept, Calls()
+    plan, accept, calls = make().plan(NODES, ROUNDS), Fetcher.accept, Calls()
     missing = dropped(plan)
 
     def damaging(self: Fetcher, id: ModelId, answer: Any, rounds: Any) -> Any:
@@ -95,7 +95,7 @@ def test_missing_models_at_clients(
             answer = Missing(id, "damaged", "its checksum is wrong")
         return accept(self, id, answer, rounds)
 
-    monkeypatch.setattr(Fetcher, "_accept", damaging)
+    monkeypatch.setattr(Fetcher, "accept", damaging)
     with ExitStack() as stack:
         grid: dict[str, Any] = {}
         if over_grpc:
