@@ -48,12 +48,12 @@ class Serverless(Decentralized):
                 f"serverless(...) got {name}, but the strategy decides that: leave it out, and set "
                 f"it in {traits.name}(...)."
             )
+        self.optimizer = server_optimizer(traits)
         # A node that may lie about its model may also lie about its examples.
-        weighting = EQUAL if options.get("robust") else EXAMPLES
+        weighting = EQUAL if options.get("robust") and not self.optimizer else EXAMPLES
         given: Any = {"weighting": weighting, "evaluate_every": 1, **options}
         given["fraction_evaluate"] = float(traits.evaluates)
         given |= {name: getattr(strategy, name) for name in _KEYS if not traits.is_old}
-        self.optimizer = server_optimizer(traits)
         if self.optimizer:
             for name in options.keys() & {"algorithm", "momentum"}:
                 raise PlanError(

@@ -60,6 +60,7 @@ RUN = RunSetup(
 NESTED: dict[str, Any] = {
     "RunSetup": RUN,
     "dict[int, str]": {1: "text"},
+    "dict[int, dict[str, Any]]": {1: {"rate": 0.5, "note": b"\x00", "name": "a"}},
     "dict[int, bytes]": {1: b"\x00\xff"},
     "dict[int, PlainRecords]": {1: {"scores": ("metrics", {"loss": 0.5})}},
     "tuple[Relayed, ...]": (Relayed(0, 1, 2),),
