@@ -14,7 +14,7 @@ from ...server_free.logs import log
 from ...server_free.options import refuse
 from ...server_free.plans import Plan
 from ...server_free.topologies import Topology, from_spec
-from ...server_free.weighting import EXAMPLES
+from ...server_free.weighting import EQUAL, EXAMPLES
 from ..gossip import Gossip
 from ..settings import Options
 from ..strategy import Decentralized
@@ -49,10 +49,12 @@ class Serverless(Decentralized):
                 f"serverless(...) got {name}, but the strategy decides that: leave it out, and set "
                 f"it in {traits.name}(...)."
             )
-        given: Any = {"weighting": EXAMPLES, "evaluate_every": 1, **options}
+        self.optimizer = server_optimizer(traits)
+        # A node that may lie about its model may also lie about its examples.
+        weighting = EQUAL if options.get("robust") and not self.optimizer else EXAMPLES
+        given: Any = {"weighting": weighting, "evaluate_every": 1, **options}
         given["fraction_evaluate"] = float(traits.evaluates)
         given |= {name: getattr(strategy, name) for name in _KEYS if not traits.is_old}
-        self.optimizer = server_optimizer(traits)
         if self.optimizer:
             for name in options.keys() & {"algorithm", "momentum"}:
                 raise PlanError(
@@ -120,13 +122,8 @@ class Serverless(Decentralized):
         the model then, and those that it leaves out do not train.
         """
         num_active = self.traits.num_trained(num_nodes)
-        if self.selects or num_active >= num_nodes:
+        if self.selects or not 0 < num_active < num_nodes:
             return self._gossip
-        if num_active < 1:
-            raise PlanError(
-                f"{self.traits.name} samples {num_active} of {num_nodes} nodes for the training; "
-                "raise its fraction, or its minimum."
-            )
         return Teleportation(num_active, self._gossip.topology, **self._options)
 
 
