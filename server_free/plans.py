@@ -429,7 +429,9 @@ class Plan:
 
     def to_json(self) -> str:
         """Return the plan as JSON; see :class:`PlanContent`."""
-        return to_json(PlanContent.of(self)).decode()
+        text = to_json(PlanContent.of(self)).decode()
+        # Earlier releases can read all other plans. These they would recompute wrongly.
+        return f'{{"format":{PLAN.number},{text[1:]}' if self.joined else text
 
     @staticmethod
     def from_json(text: str, algorithm: Algorithm | None = None) -> Plan:

@@ -37,3 +37,9 @@ def journal_4_to_5(records: list[Json]) -> list[Json]:
     """State that all nodes count alike, as they always did."""
     head, *others = records
     return [head | {"format": 5, "run": head["run"] | {"weighting": "equal"}}, *others]
+
+
+def journal_5_to_6(records: list[Json]) -> list[Json]:
+    """Change only the number: no node has joined or was removed."""
+    head, *others = records
+    return [head | {"format": 6}, *others]

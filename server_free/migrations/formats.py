@@ -98,9 +98,14 @@ SAVED_MODEL = Format(
 )
 CHECKPOINT = Format(
     "checkpoint",
-    5,
+    6,
     CheckpointError,
-    {1: checkpoints.journal_1_to_3, 3: checkpoints.journal_3_to_4, 4: checkpoints.journal_4_to_5},
+    {
+        1: checkpoints.journal_1_to_3,
+        3: checkpoints.journal_3_to_4,
+        4: checkpoints.journal_4_to_5,
+        5: checkpoints.journal_5_to_6,
+    },
 )
 MODEL_FILE = Format("model file", 4, PeerError, {1: stores.model_1_to_3, 3: stores.model_3_to_4})
 STORE = Format(
@@ -111,5 +116,5 @@ PRIVACY_COUNT = Format("privacy count", 1, PeerError, unnumbered=_first)
 # These three state their number only from format 2 on. In a history it would be a new column for
 # users' own programs, and checkpoints identify a topology by the digest of its bytes.
 HISTORY = Format("history", 1, PlanError, unnumbered=_first)
-PLAN = Format("plan", 1, PlanError, {0: fields.plan_0_to_1}, fields.plan_number)
+PLAN = Format("plan", 2, PlanError, {0: fields.plan_0_to_1, 1: dict}, fields.plan_number)
 TOPOLOGY = Format("topology", 1, PlanError, unnumbered=_first)
