@@ -7,13 +7,13 @@ import logging
 import socket
 import time
 from collections.abc import Callable, Iterator
-from contextlib import AsyncExitStack, ExitStack, closing, suppress
+from contextlib import AsyncExitStack, ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
-from msgspec.structs import replace
+from msgspec import structs
 
 from common.apps import (
     Calls,
@@ -27,12 +27,14 @@ from common.apps import (
 from common.offices import Office
 from common.reference import dense
 from common.tunnels import running_relay
-from flwr_gossip.server_free.errors import PeerUnreachable, PlanError, RosterError
+from flwr_gossip.server_free.errors import PeerError, PeerUnreachable, PlanError, RosterError
+from flwr_gossip.server_free.peers import late_models
 from flwr_gossip.server_free.peers.addresses import parse_host_port
 from flwr_gossip.server_free.peers.client import routes
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.event_loop import LoopThread
 from flwr_gossip.server_free.peers.server.host import PeerHost
+from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.peers.tunnel.connection import Connection, cancel, race, serve
 from flwr_gossip.server_free.peers.tunnel.tickets import TOKEN_VARIABLE, Ticket
 from flwr_gossip.server_free.peers.types import RunContext
@@ -55,7 +57,7 @@ class TappedRelay:
     def __init__(self, folder: Path, loop: LoopThread) -> None:
         self.address = f"127.0.0.1:{free_port()}"
         self.streams: list[bytearray] = []
-        self._folder, self._loop = folder, loop
+        self.folder, self._loop = folder, loop
         self._running = AsyncExitStack()
 
     def start(self) -> None:
@@ -65,7 +67,7 @@ class TappedRelay:
         self._loop.run(self._running.aclose())
 
     async def _start(self) -> None:
-        self.relay = await self._running.enter_async_context(running_relay(self._folder))
+        self.relay = await self._running.enter_async_context(running_relay(self.folder))
         port = parse_host_port(self.address, "address").port
         listener = self._running.enter_context(socket.create_server(("127.0.0.1", port)))
         self._running.push_async_callback(cancel, [asyncio.create_task(serve(listener, self._tap))])
@@ -81,17 +83,25 @@ class TappedRelay:
             await sink.send(data)
 
 
+@contextmanager
+def running(folder: Path) -> Iterator[TappedRelay]:
+    loop = LoopThread.acquire()
+    tapped = TappedRelay(folder, loop)
+    tapped.start()
+    try:
+        yield tapped
+    finally:
+        tapped.stop()
+        loop.release()
+
+
 @pytest.fixture
 def relay(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[TappedRelay]:
-    loop = LoopThread.acquire()
-    tapped = TappedRelay(tmp_path / "relay", loop)
-    tapped.start()
-    monkeypatch.setenv(TOKEN_VARIABLE, tapped.relay.token.text)
     monkeypatch.setenv("no_proxy", "127.0.0.1")
     monkeypatch.setattr(routes, "DIRECT_S", 60.0)  # under load too, the direct way wins
-    yield tapped
-    tapped.stop()
-    loop.release()
+    with running(tmp_path / "relay") as tapped:
+        monkeypatch.setenv(TOKEN_VARIABLE, tapped.relay.token.text)
+        yield tapped
 
 
 @pytest.fixture
@@ -162,6 +172,106 @@ def test_a_restart_of_the_relay_costs_no_model(relay: TappedRelay, start: Start)
 
     strategy = Gossip("ring", relay=relay.address, peer_timeout=3.0, rounds_per_message=ROUNDS)
     assert_is_reference(deployed(strategy, sites(start, 0), None, ROUNDS, before_train=restart))
+
+
+@pytest.mark.slow
+def test_another_relay_takes_over(relay: TappedRelay, start: Start) -> None:
+    def end_relay(node: int, round: int) -> None:
+        if (node, round) == (0, 3):
+            relay.stop()
+
+    with running(relay.folder) as other:
+        strategy = Gossip("ring", relay=[relay.address, other.address])
+        assert_is_reference(
+            deployed(strategy, sites(start, 0), None, ROUNDS, before_train=end_relay)
+        )
+
+
+@pytest.mark.slow
+def test_a_peer_that_restarts_registers_again(
+    relay: TappedRelay, start: Start, tmp_path: Path
+) -> None:
+    def stored() -> PeerHost:
+        return start(listen=listen, local=local, store=Store(tmp_path / "store"))
+
+    def restart(node: int, round: int) -> None:
+        if (node, round) == (0, 3):
+            time.sleep(0.5)  # node 1 is waiting for this model through its gateway
+            hosts[1].stop()
+            stored()
+
+    listen, local = (f"127.0.0.1:{free_port()}" for _ in range(2))
+    hosts = [start(), stored()]
+    strategy = Gossip(
+        "complete",
+        relay=relay.address,
+        peer_timeout=3.0,
+        evaluate_every=ROUNDS,
+        rounds_per_message=ROUNDS,
+    )
+    assert_is_reference(deployed(strategy, hosts, None, ROUNDS, before_train=restart))
+
+
+@pytest.mark.slow
+def test_a_closed_site_joins_a_run(relay: TappedRelay, start: Start) -> None:
+    calls, hosts = Calls(), sites(start, 0, 3)
+
+    class Growing(InProcessGrid):
+        def get_node_ids(self) -> list[int]:
+            return list(super().get_node_ids())[: 3 if calls.trained else 2]
+
+    def node_config(node: int) -> dict[str, Any]:
+        return {"gossip-peer": hosts[node].local_address, "num-partitions": max(2, node + 1)}
+
+    strategy = Gossip("complete", relay=relay.address, admit_new_nodes=True)
+    with Growing(quadratic_app(calls), 3, max_workers=3, node_config=node_config) as grid:
+        result = strategy.start(grid, initial("float64"), ROUNDS, timeout=60)
+    assert_is_reference(result)
+    assert {(2, 0), (0, 2)} <= result.relayed.keys()
+
+
+@pytest.mark.slow
+def test_a_site_that_was_away_gets_the_final_model(
+    relay: TappedRelay, start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def away(context: RunContext) -> None:
+        if context.node == 2 and not context.segment:
+            raise PeerError("away")
+
+    before_connecting(monkeypatch, away)
+    monkeypatch.setattr(late_models, "FIRST_S", 0.1)
+    hosts = [start(save_models=str(tmp_path / str(node))) for node in range(3)]
+    deployed(Gossip("complete", relay=relay.address, evaluate_every=2), hosts, None, 2)
+    (awaited,) = (tmp_path / "2").iterdir()
+    assert awaited.suffix == late_models.SUFFIX
+    monkeypatch.setattr(late_models, "IDLE_S", 0.1)
+    ends = time.monotonic() + 60.0
+    while awaited.exists() and time.monotonic() < ends:
+        time.sleep(0.05)
+    assert not awaited.exists() and any((tmp_path / "2").iterdir())
+
+
+@pytest.mark.slow
+def test_a_pair_returns_to_the_direct_way(
+    relay: TappedRelay, start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    contexts: list[Any] = []
+    test = routes.Routes._test
+
+    async def blocked_at_first(self: routes.Routes, direct: Any, node: int) -> None:
+        if self.context.first != 1:
+            await test(self, direct, node)
+
+    monkeypatch.setattr(routes.Routes, "_test", blocked_at_first)
+    before_connecting(monkeypatch, contexts.append)
+    strategy = Gossip("complete", relay=relay.address, rounds_per_message=2, evaluate_every=12)
+    result = deployed(
+        strategy, sites(start, 2, 2), None, 12, before_train=lambda *_: time.sleep(0.1)
+    )
+    assert_is_reference(result, 12)
+    known = [context.relays.indirect for context in contexts if context.node == 0]
+    assert (known[0], known[1], known[-1]) == ((), (1,), ())
+    assert 0 < result.traffic.bytes_relayed < result.traffic.bytes_between_clients
 
 
 @pytest.mark.slow
@@ -273,7 +383,9 @@ def test_closed_sites_on_several_machines_need_a_relay(start: Start) -> None:
     with InProcessGrid(quadratic_app(), 2, **over_grpc(sites(start, 0, 2))) as grid:
         members = assemble(grid, 2, 60.0)
         assert open_relays((), Roster(grid, members)) is None
-        members[1] = Member(members[1].node_id, replace(members[1].join_reply, host="elsewhere"))
+        members[1] = Member(
+            members[1].node_id, structs.replace(members[1].join_reply, host="elsewhere")
+        )
         with pytest.raises(PeerUnreachable, match='relay="HOST:PORT"'):
             open_relays((), Roster(grid, members))
 
