@@ -149,10 +149,7 @@ def test_the_table_of_pairs_is_the_one_logged() -> None:
 def test_the_supernode_command_starts_a_peer_with_mutual_tls(tmp_path: Path) -> None:
     (command,) = (c for c in commands() if c.startswith("flwr-gossip supernode"))
     ca = trustme.CA()
-    certificate = ca.issue_cert("127.0.0.1")
     ca.cert_pem.write_to_path(str(tmp_path / "ca.pem"))
-    certificate.private_key_pem.write_to_path(str(tmp_path / "peer.key"))
-    certificate.cert_chain_pems[0].write_to_path(str(tmp_path / "peer.pem"))
     local = command.replace("0.0.0.0:9400", "127.0.0.1:0").replace("10.0.0.1:8000", "127.0.0.1:1")
     local = local.replace("--advertise 10.0.0.3:9400", "")
     arguments = shlex.split(local)

@@ -1,4 +1,5 @@
-# The same deployment in containers on one machine. This file has not been run with Docker.
+# The deployment with open ports and a CA, in containers on one machine. This file has not been run
+# with Docker.
 #
 #   ./certificates.sh certificates superlink coordinator localhost 127.0.0.1
 #   for name in a b c; do ./certificates.sh certificates hospital-$name hospital-$name; done
