@@ -116,6 +116,7 @@ def supernode(
     name: str,
     peer: bool = False,
     peer_options: Sequence[str] = (),
+    env: Mapping[str, str] | None = None,
 ) -> Iterator[Program]:
     """Run a SuperNode until the block ends; it is registered with the SuperLink when it begins.
 
@@ -131,6 +132,8 @@ def supernode(
         Also run a peer (``flwr-gossip supernode``), on a free port.
     peer_options : Sequence[str] (default: ())
         Further options of ``flwr-gossip supernode``. Without certificates the peer has no TLS.
+    env : Mapping[str, str], optional
+        Further environment variables.
     """
     program = [program_path("flower-supernode")]
     if peer:
@@ -146,7 +149,7 @@ def supernode(
         options = [*security, "--superlink", link.fleet_address, "--port", str(port)]
         return [*program, *options, "--node-config", pairs(node_config)]
 
-    node, _ = _start(name, command, link.home / name, ready_text="SuperNode ID:")
+    node, _ = _start(name, command, link.home / name, ready_text="SuperNode ID:", env=env)
     with node:
         yield node
 
@@ -192,12 +195,13 @@ def _start(
     home: Path,
     ready_text: str = "",
     certificates: Certificates | None = None,
+    env: Mapping[str, str] | None = None,
 ) -> tuple[Program, int]:
     """Start a server on a free port; try another port if that one was taken in the meantime."""
     for _ in range(STARTS - 1):
         with suppress(PortTaken):
-            return _start_once(name, command, home, ready_text, certificates)
-    return _start_once(name, command, home, ready_text, certificates)
+            return _start_once(name, command, home, ready_text, certificates, env or {})
+    return _start_once(name, command, home, ready_text, certificates, env or {})
 
 
 def _start_once(
@@ -206,9 +210,10 @@ def _start_once(
     home: Path,
     ready_text: str,
     certificates: Certificates | None,
+    env: Mapping[str, str],
 ) -> tuple[Program, int]:
     port = free_port()
-    program = start(name, command(port), home, environment(home))
+    program = start(name, command(port), home, {**environment(home), **env})
 
     def ready() -> bool:
         return _healthy(port, certificates) and ready_text in read(program.log)

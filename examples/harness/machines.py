@@ -54,11 +54,11 @@ class Machines:
 
     def unplug(self, machine: Machine) -> None:
         """Disconnect a machine from the switch; all traffic from and to it is silently lost."""
-        _run("ip", "-n", self.switch, "link", "set", machine.port, "down")
+        configure("ip", "-n", self.switch, "link", "set", machine.port, "down")
 
     def plug_in(self, machine: Machine) -> None:
         """Connect a machine to the switch again."""
-        _run("ip", "-n", self.switch, "link", "set", machine.port, "up")
+        configure("ip", "-n", self.switch, "link", "set", machine.port, "up")
 
     def cut(self, one: Machine, other: Machine) -> None:
         """Drop all traffic between two machines, as a firewall would."""
@@ -120,9 +120,9 @@ def machines(
         raise NoNamespaces(why)
     tag = f"fg{os.getpid():x}"
     with ExitStack() as stack:
-        switch = _namespace(f"{tag}-switch", stack)
-        _run("ip", "-n", switch, "link", "add", "br0", "type", "bridge")
-        _run("ip", "-n", switch, "link", "set", "br0", "up")
+        switch = add_namespace(f"{tag}-switch", stack)
+        configure("ip", "-n", switch, "link", "add", "br0", "type", "bridge")
+        configure("ip", "-n", switch, "link", "set", "br0", "up")
         made = tuple(
             _machine(tag, name, number, switch, (others or {}).get(name, link or Link()), stack)
             for number, name in enumerate(names)
@@ -140,8 +140,10 @@ def why_not() -> str | None:
     probe = f"fg{os.getpid():x}-probe"
     try:
         with ExitStack() as stack:
-            _namespace(probe, stack)
-            _run("ip", "-n", probe, "link", "add", "eth0", "type", "veth", "peer", "name", "eth1")
+            add_namespace(probe, stack)
+            configure(
+                "ip", "-n", probe, "link", "add", "eth0", "type", "veth", "peer", "name", "eth1"
+            )
             _shape(probe, "eth0", "100mbit")
             os.close(_end(probe, "eth2"))
     except NoNamespaces as error:
@@ -153,26 +155,27 @@ def _machine(
     tag: str, name: str, number: int, switch: str, link: Link, stack: ExitStack
 ) -> Machine:
     address = f"10.77.0.{number + 1}"
-    machine = Machine(name, _namespace(f"{tag}-{name}", stack), address, f"port{number}")
+    machine = Machine(name, add_namespace(f"{tag}-{name}", stack), address, f"port{number}")
     inside = ("ip", "-n", machine.namespace)
     if link.is_plain:
         pair = ("type", "veth", "peer", "name", machine.port, "netns", switch)
-        _run(*inside, "link", "add", "eth0", *pair)
+        configure(*inside, "link", "add", "eth0", *pair)
     else:
         ends = _end(machine.namespace, "eth0"), _end(switch, machine.port)
         stack.enter_context(Cable(ends, link.delay_s, link.loss, seed=number))
-    _run(*inside, "addr", "add", f"{address}/24", "dev", "eth0")
-    _run(*inside, "link", "set", "eth0", "up")
-    _run(*inside, "link", "set", "lo", "up")
-    _run("ip", "-n", switch, "link", "set", machine.port, "master", "br0", "up")
+    configure(*inside, "addr", "add", f"{address}/24", "dev", "eth0")
+    configure(*inside, "link", "set", "eth0", "up")
+    configure(*inside, "link", "set", "lo", "up")
+    configure("ip", "-n", switch, "link", "set", machine.port, "master", "br0", "up")
     _shape(machine.namespace, "eth0", link.rate)
     _shape(switch, machine.port, link.rate)
     return machine
 
 
-def _namespace(name: str, stack: ExitStack) -> str:
-    _run("ip", "netns", "add", name)
-    stack.callback(_run, "ip", "netns", "delete", name)
+def add_namespace(name: str, stack: ExitStack) -> str:
+    """Create a network namespace, which is deleted when ``stack`` ends."""
+    configure("ip", "netns", "add", name)
+    stack.callback(configure, "ip", "netns", "delete", name)
     return name
 
 
@@ -187,15 +190,16 @@ def _end(namespace: str, device: str) -> int:
 
 def _shape(namespace: str, device: str, rate: str) -> None:
     limit = ("rate", rate, "burst", "256kb", "latency", "100ms")
-    _run("tc", "-n", namespace, "qdisc", "add", "dev", device, "root", "tbf", *limit)
+    configure("tc", "-n", namespace, "qdisc", "add", "dev", device, "root", "tbf", *limit)
 
 
 def _neighbour(here: Machine, there: Machine, verb: str, *what: str) -> None:
     place = ("dev", "eth0")
-    _run("ip", "-n", here.namespace, "neigh", verb, there.address, *what, *place)
+    configure("ip", "-n", here.namespace, "neigh", verb, there.address, *what, *place)
 
 
-def _run(*command: str) -> None:
+def configure(*command: str) -> None:
+    """Run a command that sets up the network."""
     done = subprocess.run(command, capture_output=True, text=True, timeout=COMMAND_S, check=False)
     if done.returncode != 0:
         raise NoNamespaces(f"{' '.join(command)}: {done.stderr.strip() or done.returncode}")
