@@ -17,9 +17,10 @@ from ..types import Kind, ModelId, StaleRun, Unregistered
 from .store import NoStore, Store
 from .training import TrainingState
 
-IDLE_S = 300.0
+IDLE_S = 900.0
 """When memory runs low, a training that was idle for this long may be deleted. Between two messages
-of a run its peers are idle for some seconds, or minutes if other runs use the same SuperNodes."""
+of a run its peers are idle for some seconds, but up to ten minutes while its SuperNodes work on a
+segment of another run."""
 MAX_AGE_S = 7 * 24 * 3600.0
 """A training without a checkpoint, which nobody can resume, leaves a store after this idle time."""
 
@@ -37,7 +38,7 @@ class Trainings:
     """The trainings of a :class:`.Mailbox`, which describes the arguments.
 
     When memory runs low, whole trainings without an attached client are deleted: first those that
-    were idle for five minutes, then those that have finished. Their final models go last, and their
+    were idle for 15 minutes, then those that have finished. Their final models go last, and their
     privacy budgets stay. A training with a checkpoint only leaves the memory: its files stay in the
     store, and are read when it is opened again.
 

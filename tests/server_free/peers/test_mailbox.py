@@ -28,6 +28,7 @@ from flwr_gossip.server_free.peers.types import (
     final_id,
 )
 from flwr_gossip.server_free.serialization import encode
+from flwr_gossip.strategies import segments
 
 KEY, OTHER_KEY = b"k" * 32, b"o" * 32
 MODEL = encode({"w": np.arange(10, dtype=np.float32)})
@@ -299,10 +300,25 @@ def test_runs_that_died_make_room_before_one_that_has_just_finished(
     box.put("new", at(1), MODEL)
     assert (box.held("finished"), box.held("at work")) == ((), (INITIAL,))
     box.detach(attachment)
-    with pytest.raises(MailboxFull, match="Other runs have 40 bytes, freed 300 s after"):
+    with pytest.raises(MailboxFull, match="Other runs have 40 bytes, freed 900 s after"):
         box.put("new", at(2), MODEL)
     now += retention.IDLE_S + 1
     box.put("new", at(2), MODEL)
+
+
+def test_a_run_keeps_its_models_during_the_longest_segment_of_another(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    now = 1000.0
+    monkeypatch.setattr(retention.time, "monotonic", lambda: now)
+    box = Mailbox(max_bytes=100)
+    for name in ("waiting", "at work"):
+        box.open(name, KEY)
+        box.put(name, INITIAL, MODEL)
+    now += 1.2 * segments._LONGEST_S
+    with pytest.raises(MailboxFull):
+        box.put("at work", at(1), MODEL)
+    assert box.held("waiting") == (INITIAL,)
 
 
 def test_privacy_budgets_never_make_room() -> None:
