@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Collection
+from contextlib import suppress
 from dataclasses import dataclass, field
 from logging import INFO, WARNING
 from pathlib import Path
@@ -17,6 +18,7 @@ from ..server_free.plans import Plan
 from ..server_free.runs.reader import REMOVED
 from .joining import Member, check_newcomer, join_request, read_join_reply, send_join_requests
 from .membership import check_keys
+from .relays import check_routes
 from .replies import PendingMessages
 from .roster import Roster
 
@@ -37,6 +39,8 @@ class Arrivals:
         Whether nodes that are not in the roster may join.
     wait_s : float
         Seconds for which a segment waits for the reply of a new SuperNode, once for each.
+    relays : collection of str
+        The addresses of the run's relays.
     folder : Path, optional
         The run folder, into which ``flwr-gossip remove`` writes.
     on_change : callable
@@ -48,6 +52,7 @@ class Arrivals:
     roster: Roster
     admits: bool
     wait_s: float
+    relays: Collection[str] = ()
     folder: Path | None = None
     on_change: Callable[[], None] = lambda: None
     moved: set[int] = field(default_factory=set)
@@ -91,17 +96,19 @@ class Arrivals:
             self._ask()
         return plan, returned
 
+    def read_removals(self) -> set[int]:
+        """Return the nodes that the operator has newly named; the roster has them as leaving."""
+        roster, named = self.roster, set[str]()
+        if self.folder:
+            with suppress(OSError):  # usually there is no such file
+                named.update((self.folder / REMOVED).read_text("utf-8", "replace").splitlines())
+        nodes = {node for node, one in enumerate(roster.members) if one.identity in named}
+        roster.leaving = nodes - roster.removed
+        return roster.leaving
+
     def remove(self) -> set[int]:
         """Remove the nodes that the operator has named, and return the new ones among them."""
-        roster = self.roster
-        try:
-            text = (self.folder / REMOVED).read_text("utf-8", "replace") if self.folder else ""
-        except OSError:  # usually there is no such file
-            return set()
-        named = set(text.splitlines())
-        nodes = {
-            n for n, one in enumerate(roster.members) if one.identity in named
-        } - roster.removed
+        roster, nodes = self.roster, self.read_removals()
         for node in sorted(nodes):
             log(INFO, "node %d (%s) is removed from the run.", node, roster.members[node].identity)
         roster.removed |= nodes
@@ -142,7 +149,7 @@ class Arrivals:
                 f"Flower node {member.node_id} claims {member.identity}, like node {node}, and is "
                 "ignored while that one is online. Each node needs an identity of its own."
             )
-        self._check_key(node, member)
+        self._check_peer(node, member)
         if replace(member.join_reply, process=0) != replace(before.join_reply, process=0):
             self.moved.add(node)
         roster.enter(node, member)
@@ -158,19 +165,24 @@ class Arrivals:
             )
         check_newcomer(member, self.roster.members[0])
         node = plan.num_nodes
-        self._check_key(node, member)
+        self._check_peer(node, member)
         plan = plan.with_newcomers([first])
         self.roster.enter(node, member)
         self.moved.add(node)
         log(INFO, "node %d (%s) joins in round %d.", node, brief(member.identity), first)
         return plan
 
-    def _check_key(self, node: int, member: Member) -> None:
+    def _check_peer(self, node: int, member: Member) -> None:
         """Raise ``RosterError`` if the other peers must not or cannot accept that of ``member``."""
         members, key = self.roster.members, member.join_reply.certificate
         if key and any(members[one].join_reply.certificate == key for one in self.roster.removed):
             raise RosterError(f"Ignored {member.identity}, which has the key of a removed site.")
-        check_keys({other: members[other] for other in sorted(self.roster.live)} | {node: member})
+        together = {other: members[other] for other in sorted(self.roster.live)} | {node: member}
+        try:
+            check_keys(together)
+            check_routes(self.relays, together)
+        except GossipError as error:
+            raise RosterError(f"Ignored {member.identity} as node {node}: {error}") from None
 
     def _ask(self) -> None:
         """Ask the SuperNodes that take no part, and again at doubling intervals if they are silent.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from logging import INFO
 
@@ -10,6 +10,7 @@ from ..server_free.errors import PeerUnreachable, RosterError
 from ..server_free.logs import log, node_list
 from ..server_free.peers.tunnel.tickets import Token, find_token
 from ..server_free.reachability import USE_A_RELAY, RelayAccess, pair_list
+from .joining import Member
 from .roster import Roster
 
 
@@ -37,7 +38,7 @@ class Relays:
         tickets = (token.ticket(relay, training, node) for relay, token in self.tokens.items())
         return RelayAccess(
             tickets=tuple(ticket.encode() for ticket in tickets),
-            closed=tuple(_closed(self.roster)),
+            closed=tuple(n for n, one in enumerate(self.roster.members) if one.join_reply.closed),
             indirect=self.indirect.get(node, ()),
             starting=tuple(starting),
             start_s=start_s,
@@ -53,26 +54,29 @@ class Relays:
 def open_relays(addresses: Sequence[str], roster: Roster) -> Relays | None:
     """Return the relays of a deployment, or None if it names none.
 
-    Raises ``PlanError`` if a token is not found, ``RosterError`` if a peer uses plain text, and
-    ``PeerUnreachable`` if there is no relay although a peer needs one.
+    Raises ``PlanError`` if a token is not found, and the errors of :func:`check_routes`.
     """
-    replies = {node: roster.members[node].join_reply for node in sorted(roster.live)}
-    if not addresses:
-        # On one machine, loopback does connect.
-        if (closed := _closed(roster)) and len({reply.host for reply in replies.values()}) > 1:
-            raise PeerUnreachable(
-                f"other machines cannot read the models of {node_list(closed)}, since there is no "
-                f"public port. {USE_A_RELAY}"
-            )
-        return None
-    if plain := [node for node, reply in replies.items() if not reply.tls]:
+    check_routes(addresses, {node: roster.members[node] for node in sorted(roster.live)})
+    tokens = {one: find_token(one, n, len(addresses)) for n, one in enumerate(addresses)}
+    return Relays(roster, tokens) if tokens else None
+
+
+def check_routes(relays: Collection[str], members: Mapping[int, Member]) -> None:
+    """Raise an error if these nodes cannot be in one run that has these ``relays``.
+
+    It is ``RosterError`` if a relay would get plain text, and ``PeerUnreachable`` if there is no
+    relay although a peer needs one.
+    """
+    replies = {node: member.join_reply for node, member in members.items()}
+    closed = [node for node, reply in replies.items() if reply.closed]
+    # On one machine, loopback does connect.
+    if closed and not relays and len({reply.host for reply in replies.values()}) > 1:
+        raise PeerUnreachable(
+            f"other machines cannot read the models of {node_list(closed)}, since there is no "
+            f"public port. {USE_A_RELAY}"
+        )
+    if relays and (plain := [node for node, reply in replies.items() if not reply.tls]):
         raise RosterError(
-            f"relay is {', '.join(addresses)!r}, which would see the models of {node_list(plain)} "
+            f"relay is {', '.join(relays)!r}, which would see the models of {node_list(plain)} "
             "in plain text. Start the peers without --insecure; they then make their own keys."
         )
-    count = len(addresses)
-    return Relays(roster, {one: find_token(one, n, count) for n, one in enumerate(addresses)})
-
-
-def _closed(roster: Roster) -> list[int]:
-    return [node for node, member in enumerate(roster.members) if member.join_reply.closed]

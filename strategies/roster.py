@@ -78,6 +78,8 @@ class Roster:
         The first round whose models are read in this exchange.
     removed : set of int
         The nodes that the operator has removed for good.
+    leaving : set of int
+        The nodes that are to be removed, but still finish their last round.
     untested : set of int
         The nodes with a new peer, which the others probe in this exchange.
     """
@@ -88,6 +90,7 @@ class Roster:
     failures: dict[int, list[str]] = field(default_factory=dict)
     live: set[int] = field(init=False)
     removed: set[int] = field(default_factory=set)
+    leaving: set[int] = field(default_factory=set)
     evaluating: set[int] = field(init=False)
     reached: dict[int, set[int]] = field(default_factory=dict)
     unreachable: dict[tuple[int, int], Unreachable] = field(default_factory=dict)
@@ -173,8 +176,8 @@ class Roster:
 
     def enter(self, node: int, member: Member) -> None:
         """Make ``member`` the live node with this number; the next free number adds a node."""
-        if node < len(self.members):
-            del self._nodes[self.members[node].node_id]
+        # Its previous Flower node id may be another site's by now.
+        self._nodes = {id: other for id, other in self._nodes.items() if other != node}
         self.members[node : node + 1] = [member]
         self._nodes[member.node_id] = node
         self.live.add(node)
@@ -259,9 +262,9 @@ class Roster:
     # ----- pairs of nodes that cannot connect
 
     def by_connections(self, nodes: Iterable[int]) -> list[int]:
-        """Return the nodes sorted: first those that can connect with most others."""
+        """Return the nodes sorted: first those that stay, and can connect with most others."""
         lacking = Counter(node for pair in self.unreachable for node in pair)
-        return sorted(nodes, key=lambda node: (lacking[node], node))
+        return sorted(nodes, key=lambda node: (node in self.leaving, lacking[node], node))
 
     @property
     def _num_probed(self) -> int:

@@ -57,7 +57,8 @@ class TrainingRun:
         self.messenger = Messenger(self.roster, self.planner, self.scheduler, self.result)
         settings = self.planner.settings
         admits = settings.admit_new_nodes and not settings.rehearsal
-        self.arrivals = Arrivals(self.roster, admits, settings.peer_timeout)
+        relays = self.planner.relays.tokens.keys() if self.planner.relays else ()
+        self.arrivals = Arrivals(self.roster, admits, settings.peer_timeout, tuple(relays))
         self.drafts: list[Message] = []
         self._planned = 0
         self.retries = Retries(self.roster)
@@ -256,9 +257,13 @@ class TrainingRun:
         """Fetch the mean model, or all models, if they did not come with the last replies."""
         if self.mean.serves == "never":
             return
+        if self.mean.holder in self.arrivals.read_removals():
+            self.mean.served = {}  # the others must neither trust it nor depend on its peer
         if self.last not in self.evaluations.sketches:
             # The segment did not end with a mixing step: its clients ran sequentially, or
             # should_stop ended the run where no evaluation was planned.
+            for node in sorted(self.roster.removed.intersection(self.plan.active(self.last))):
+                self.roster.mark_absent(node, "it was removed, so it has no part in the mean model")
             self.request(self.mean.mixing_tasks(self.plan, self.last))
         if not self.mean.served and (slots := self.mean.slots(self.plan, self.last)):
             self.fetch(slots)
@@ -295,7 +300,8 @@ class TrainingRun:
     def end_now(self) -> None:
         """Make the current round the last one, and fetch its models."""
         self.plan = replace(self.plan, num_rounds=self.last)
-        if self.result.served_round < self.last:
+        holder_leaves = self.mean.holder in self.arrivals.read_removals()
+        if self.result.served_round < self.last or holder_leaves:
             self.fetch_models()
             self.evaluations.add_distances()
 

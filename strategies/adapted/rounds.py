@@ -182,9 +182,7 @@ class Rounds:
             if plan.has_idle_nodes and not self.is_ahead and not written.keys() <= active:
                 self.models.stop("replaces nodes that super() has sampled by others")
             if self.is_ahead and not plan.has_idle_nodes and len(written) < plan.num_nodes:
-                self.is_ahead = False  # a callback has lowered the fraction, or it is 0
-                self.training.scheduler.by_round = True
-                self.training.evaluations.waits_for_metrics = True
+                _go_by_round(self)  # a callback has lowered the fraction, or it is 0
             self._advance(written)
         return self._take(round, False, written)
 
@@ -197,7 +195,12 @@ class Rounds:
             if round == training.last and not training.is_over:
                 self._complete()
             if round == training.last and not training.is_over:
-                self._advance({})  # the nodes evaluate a model before they train it
+                training.plan_segment(round + 1)
+                count = training.plan.num_nodes
+                if training.plan.joined and self.strategy.traits.num_trained(count) < count:
+                    _go_by_round(self)  # with the new nodes, the strategy begins to sample
+                else:
+                    self._advance({})  # the nodes evaluate a model before they train it
             if round < training.last:
                 return self._take(round, True, written)
         if training.is_over:
@@ -360,3 +363,10 @@ class Rounds:
                 "The code of %s needed the mean model after %s before the last: %s to the server."
             )
             log(INFO, text, self.strategy.traits.name, counted(count, "round"), size)
+
+
+def _go_by_round(rounds: Rounds) -> None:
+    """Ask the strategy before each further round, since it leaves nodes out."""
+    rounds.is_ahead = False
+    rounds.training.scheduler.by_round = True
+    rounds.training.evaluations.waits_for_metrics = True

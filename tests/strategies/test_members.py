@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import re
+from collections import Counter
 from contextlib import ExitStack, contextmanager
 
 import numpy as np
 import pytest
 from flwr.serverapp.strategy import FedAdam, FedAvg
+from msgspec.structs import replace
 from typer.testing import CliRunner
 
 from common import reference
@@ -22,6 +25,8 @@ from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.runs.reader import read_config
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
+from flwr_gossip.strategies.joining import Member, assemble, read_join_reply
+from flwr_gossip.strategies.roster import Roster
 
 X0 = initial("float64")
 ADMIT = {"admit_new_nodes": True, "rounds_per_message": 4, "evaluate_every": 100}
@@ -149,6 +154,36 @@ def test_a_strategy_that_samples_keeps_its_number_of_slots():
     assert {node for node, _ in grid.calls.trained} & {4, 5}
 
 
+@pytest.mark.slow
+def test_a_strategy_samples_once_there_are_more_nodes_than_its_minimum():
+    with sites(6, dict.fromkeys(range(2, 6), 2)) as grid:
+        result = serverless(FedAvg(fraction_train=0.5)).start(grid, X0, 5, timeout=60)
+    assert Counter(round for _, round in grid.calls.trained) == {1: 2, 2: 2, 3: 3, 4: 3, 5: 3}
+    assert sorted(result.evaluate_metrics_clientapp) == [1, 2, 3, 4, 5]
+
+
+@pytest.mark.slow
+def test_a_closed_newcomer_on_another_machine_needs_a_relay(monkeypatch, caplog):
+    def elsewhere(reply):
+        member = read_join_reply(reply)
+        return Member(member.node_id, replace(member.join_reply, host="elsewhere"))
+
+    monkeypatch.setattr("flwr_gossip.strategies.arrivals.read_join_reply", elsewhere)
+    with sites(3, {2: 1}, own_key=True) as grid:
+        result = Gossip(**ADMIT).start(grid, X0, 8, timeout=60)
+    assert (result.plan.num_nodes, result.failures) == (2, {})
+    assert re.search(r'Ignored partition-id 2 .* no public port.* relay="HOST:PORT"', caplog.text)
+
+
+def test_two_sites_may_swap_their_flower_node_ids():
+    with sites(2, {}) as grid:
+        roster = Roster(grid, members := assemble(grid, 2, 60))
+    first, second = members
+    roster.enter(0, Member(second.node_id, first.join_reply))
+    roster.enter(1, Member(first.node_id, second.join_reply))
+    assert (roster.node_of(second.node_id), roster.node_of(first.node_id)) == (0, 1)
+
+
 @pytest.mark.parametrize(
     ("options", "config", "text"),
     [
@@ -209,6 +244,46 @@ def test_a_removed_site_is_out_for_good(when, own_key, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("rounds", "evaluates"), [(4, False), (12, False), (12, True)], ids=["end", "stop", "pause"]
+)
+def test_the_final_model_does_not_come_from_a_removed_site(rounds, evaluates, tmp_path):
+    remove = remover(tmp_path / "run", 0, 2)
+
+    def before_train(node, round):
+        remove(node, round)
+        (tmp_path / "run" / "stop").touch()
+
+    options = {"evaluate_every": 4, "rounds_per_message": 4, "folder": tmp_path / "run"}
+    evaluate_fn = (lambda round, arrays: None) if evaluates else None
+    with sites(4, {}, True, before_train=before_train) as grid:
+        result = Gossip(**options).start(grid, X0, rounds, timeout=60, evaluate_fn=evaluate_fn)
+    assert result.plan.num_rounds == 4
+    assert {grid.requests[node].holders[-1] for node in (1, 2, 3)} == {1}
+    if rounds > 4 and not evaluates:  # otherwise it was asked before it was removed
+        assert not grid.requests[0].average
+    assert_dense(result, grid)
+
+
+@pytest.mark.slow
+def test_the_mean_does_not_wait_for_a_site_that_was_just_removed(tmp_path):
+    means = []
+
+    class Reading(FedAvg):
+        def configure_train(self, server_round, arrays, config, grid):
+            if server_round == 3:
+                means.append(to_vector(arrays))
+            return super().configure_train(server_round, arrays, config, grid)
+
+    strategy = serverless(Reading(fraction_evaluate=0.0), folder=tmp_path / "run")
+    with sites(3, {}, before_train=remover(tmp_path / "run", 0, 2)) as grid:
+        result = strategy.start(grid, X0, 4, timeout=20)
+    assert result.plan.live == ((1, (0, 1, 2)), (3, (1, 2)))
+    assert "no part in the mean" in grid.requests[1].run.lost[0]  # so nobody waits for it
+    np.testing.assert_allclose(means[0], grid.calls.given[1, 3])
+
+
+@pytest.mark.slow
 def test_a_newcomer_without_any_model_does_not_train_the_initial_arrays(monkeypatch):
     accept = Fetcher.accept
 
@@ -247,6 +322,7 @@ def test_a_resumed_run_keeps_its_newcomers_and_removals(dies_after, tmp_path):
 def test_a_site_that_moves_between_two_segments_is_found(own_key):
     with ExitStack() as stack:
         grid = stack.enter_context(sites(3, {}, own_key))
+        former = grid.hosts[1].info.certificate
 
         def move(round, result):
             if round == 4:
@@ -255,6 +331,9 @@ def test_a_site_that_moves_between_two_segments_is_found(own_key):
 
         strategy = Gossip("complete", rounds_per_message=4, evaluate_every=100, peer_timeout=1)
         result = strategy.start(grid, X0, 24, timeout=60, on_round=move)
+        trusted = set().union(*(host.mailbox.trainings.certificates() for host in grid.hosts))
+    assert former not in trusted
+    assert len(trusted) == (3 if own_key else 0)
     assert ("another key" if own_key else "another address") in result.failures[1][0]
     assert result.plan.active(24) == (0, 1, 2)
     assert max(one.round for one in result.missing_models) < 20
