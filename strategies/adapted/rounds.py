@@ -1,42 +1,32 @@
-"""A decentralized run that advances when the project's strategy asks for the next round.
-
-If no code of the project can influence the next rounds, one Flower message asks for many of them,
-as usual, and the strategy gets their replies one round after another.
-"""
+"""A decentralized run that advances when the project's strategy asks for the next round."""
 
 from __future__ import annotations
 
-import dataclasses
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field
-from itertools import islice
+from dataclasses import dataclass, field, replace
 from logging import INFO
 from typing import Any
 
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp import Grid
-from msgspec.structs import replace
 
 from ...server_free.errors import PeerError, PlanError
 from ...server_free.flower_internals import metrics_of
 from ...server_free.logs import counted, log, size_text
-from ...server_free.messages import RECORD, SegmentRequest, read_request
 from ...server_free.plans import VACANT
 from ..hooks import with_records
 from ..loop import Loop, add_evaluation, stop_requests
 from ..results import GossipResult
 from ..run import TrainingRun
-from ..startup import StartArguments, open_run
+from ..startup import open_run
 from .models import Models
 from .optimizers import server_optimizer
+from .pace import ConfigFn, Pace
 from .strategy import Serverless
 
 Replies = dict[int, RecordDict | str]
 """Flower node id -> the records of its reply, or the reason why there is none."""
-
-ConfigFn = Callable[[int, bool], dict[str, Any]]
-"""Returns the config of a round for the training, or if the flag is set for the evaluation."""
 
 _NO_REPLY = "the node has failed or is absent; the log says why"
 
@@ -49,18 +39,16 @@ class Rounds:
     ----------
     config_of : callable, optional
         Supplies the configs of later rounds, if they are not all the same.
-    is_ahead : bool
-        Whether a segment may go on beyond the round that the strategy has asked for.
     is_open : bool
         False after the run, and if it has nothing to train: a rehearsal, or a complete run.
     """
 
     strategy: Serverless
     config_of: ConfigFn | None = None
-    is_ahead: bool = False
     result: GossipResult = field(init=False)
     training: TrainingRun = field(init=False)
     is_open: bool = False
+    _pace: Pace = field(init=False)
     _loop: Loop = field(init=False)
     _is_complete: bool = True  # the loop has completed the latest segment
     _replies: dict[tuple[int, bool], dict[int, RecordDict]] = field(default_factory=dict)
@@ -82,10 +70,7 @@ class Rounds:
         strategy = self.strategy
         arguments = self._stack.enter_context(strategy._starting(grid, **start))
         # The strategy gives a slow node the whole timeout, but neighbours wait a quarter of ours.
-        self.arguments = arguments = dataclasses.replace(
-            arguments, timeout_s=4 * arguments.timeout_s
-        )
-        self._config = arguments.train
+        self.arguments = arguments = replace(arguments, timeout_s=4 * arguments.timeout_s)
         self._stack.enter_context(self._run)
         if finished := strategy._finished_result(arguments):
             self.result = finished
@@ -101,7 +86,8 @@ class Rounds:
         training = self.training = self._run.enter_context(run)
         self.result, self.models.round = training.result, training.last
         training.arrivals.admits = strategy.admits(plan)
-        self._choose_segments(arguments, by_round)
+        self._pace = Pace(strategy.traits, training, arguments.train, self.config_of)
+        self._pace.choose(arguments, by_round)
         self._is_stop_requested = self._run.enter_context(
             stop_requests(training, arguments.recording.written)
         )
@@ -179,10 +165,10 @@ class Rounds:
         plan, ids = self.training.plan, self.node_ids()
         if round > self.training.last:
             active = {ids[node] for node in plan.active(round) if node != VACANT}
-            if plan.has_idle_nodes and not self.is_ahead and not written.keys() <= active:
+            if plan.has_idle_nodes and not self._pace.is_ahead and not written.keys() <= active:
                 self.models.stop("replaces nodes that super() has sampled by others")
-            if self.is_ahead and not plan.has_idle_nodes and len(written) < plan.num_nodes:
-                _go_by_round(self)  # a callback has lowered the fraction, or it is 0
+            if self._pace.is_ahead and not plan.has_idle_nodes and len(written) < plan.num_nodes:
+                self._pace.go_by_round()  # a callback has lowered the fraction, or it is 0
             self._advance(written)
         return self._take(round, False, written)
 
@@ -198,7 +184,7 @@ class Rounds:
                 training.plan_segment(round + 1)
                 count = training.plan.num_nodes
                 if training.plan.joined and self.strategy.traits.num_trained(count) < count:
-                    _go_by_round(self)  # with the new nodes, the strategy begins to sample
+                    self._pace.go_by_round()  # with the new nodes, the strategy begins to sample
                 else:
                     self._advance({})  # the nodes evaluate a model before they train it
             if round < training.last:
@@ -242,32 +228,6 @@ class Rounds:
             self.arguments.log.end(self.result, self.arguments.recording.written)
         return self.result
 
-    def _choose_segments(self, arguments: StartArguments, by_round: str) -> None:
-        """Make segments as long as the project's code allows, and say what prevents long ones."""
-        traits, training = self.strategy.traits, self.training
-        if traits.overridden:
-            by_round = f"{traits.name} overrides {', '.join(sorted(traits.overridden))}"
-        elif traits.keeps_state(evaluating=False):
-            by_round = "the function for the train metrics may change the next config"
-        self.is_ahead = not by_round and not training.planner.runtime.sequential
-        # Within a segment, all nodes evaluate, and only those that train next have the model.
-        is_partial = training.plan.has_idle_nodes or traits.strategy.fraction_evaluate < 1
-        waits = traits.evaluates and (is_partial or traits.keeps_state(evaluating=True))
-        waits = waits or bool(arguments.evaluate_fn or arguments.should_stop) or not self.is_ahead
-        training.scheduler.by_round = not self.is_ahead
-        training.scheduler.pauses = waits and self.is_ahead
-        training.evaluations.waits_for_metrics = waits
-        if by_round:  # that code may also begin to evaluate in a later round
-            training.evaluations.every = self.strategy.settings.evaluate_every
-        if training.planner.runtime.deployed and by_round:
-            log(INFO, "Each round has a Flower message of its own, as with FedAvg: %s.", by_round)
-        elif training.planner.runtime.deployed and waits and arguments.evaluate_every == 1:
-            text = (
-                "Each round has a Flower message of its own, as with FedAvg, since the server "
-                "waits for its evaluation. For fewer: serverless(strategy, evaluate_every=10)."
-            )
-            log(INFO, "%s", text)
-
     def _advance(self, written: Mapping[int, RecordDict]) -> None:
         """Train the next segment, and keep the replies of its rounds."""
         training = self.training
@@ -275,35 +235,15 @@ class Rounds:
         is_needed = all(self._needed[-2:]) and bool(self._needed)
         is_early = is_needed and not training.planner.runtime.sequential
         training.mean.serves = "always" if is_early else "end"
-        if not self.is_ahead:
+        if not self._pace.is_ahead:
             training.scheduler.pauses = is_early
         self._needed.append(False)
-        evaluations = self._loop.train(lambda first: self._messages(first, written))
+        evaluations = self._loop.train(lambda first: self._pace.messages(first, written))
         self._is_complete = False
         for round, records in self.strategy.trained.items():
             self._replies[round, False] = records
         for round, evaluated in evaluations.items():
             self._keep(round, evaluated)
-
-    def _messages(self, first: int, written: Mapping[int, RecordDict]) -> list[Message]:
-        """Return the messages of the segment that begins with ``first``."""
-        training, settings = self.training, self.strategy.settings
-        if not self.is_ahead:
-            drafts = training.start_segment(first, ConfigRecord())
-            return with_records(drafts, written, settings)
-        for content in islice(written.values(), 1):  # without a subclass, all get the same
-            self._config = content.config_records[settings.configrecord_key]
-        drafts = training.start_segment(first, self._config)
-        if self.config_of:
-            configs = {t: self.config_of(t, False) for t in range(first, training.last + 1)}
-            due = training.evaluations.due if training.evaluations.enabled else []
-            evaluate = {t: self.config_of(t, True) for t in due}
-            for draft in drafts:
-                request = read_request(dict(draft.content[RECORD].items()))
-                if isinstance(request, SegmentRequest):
-                    request = replace(request, train_configs=configs, evaluate_configs=evaluate)
-                    draft.content[RECORD] = ConfigRecord(request.to_values())
-        return drafts
 
     def _complete(self, is_done: bool = False) -> None:
         if self.is_open and not self._is_complete:
@@ -363,10 +303,3 @@ class Rounds:
                 "The code of %s needed the mean model after %s before the last: %s to the server."
             )
             log(INFO, text, self.strategy.traits.name, counted(count, "round"), size)
-
-
-def _go_by_round(rounds: Rounds) -> None:
-    """Ask the strategy before each further round, since it leaves nodes out."""
-    rounds.is_ahead = False
-    rounds.training.scheduler.by_round = True
-    rounds.training.evaluations.waits_for_metrics = True

@@ -52,7 +52,7 @@ class Serverless(Decentralized):
         self.optimizer = server_optimizer(traits)
         # A node that may lie about its model may also lie about its examples.
         weighting = EQUAL if options.get("robust") and not self.optimizer else EXAMPLES
-        given: Any = {"weighting": weighting, "evaluate_every": 1, **options}
+        given: Any = {"weighting": weighting, **options}
         given["fraction_evaluate"] = float(traits.evaluates)
         given |= {name: getattr(strategy, name) for name in _KEYS if not traits.is_old}
         if self.optimizer:
@@ -114,6 +114,9 @@ class Serverless(Decentralized):
             )
             saved = 100 * (1 - most / (count - 1))
             log(INFO, text, count - 1, _SPARSE, most, int(saved), self.traits.name)
+
+    def _evaluate_every(self, num_rounds: int) -> int:
+        return self.settings.evaluate_every or 1
 
     def _inner(self, num_nodes: int) -> Decentralized:
         """Return the strategy that plans the run.

@@ -87,6 +87,7 @@ def test_a_plain_strategy_needs_few_messages_and_no_model(fraction_evaluate, cap
     ours = project.start(serverless(FedAvg(fraction_evaluate=fraction_evaluate)))
     assert project.messages <= 8 * project.num_nodes
     assert not fetched(caplog)
+    assert not [one for one in caplog.records if "evaluate_every is" in one.getMessage()]
     assert_same(ours, Project(rounds=30).start(FedAvg(fraction_evaluate=fraction_evaluate)))
 
 
