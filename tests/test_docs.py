@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
+import shutil
 import time
 from collections.abc import Iterator
 from importlib import import_module
@@ -145,6 +146,8 @@ def test_a_command_runs(command: str, tmp_path: Path, monkeypatch: pytest.Monkey
         folder = ROOT / arguments[1]
         run_app_in_process(folder, int(arguments[3]), SMALL[folder.name])
     else:
+        if arguments[0] == "convert":  # a copy, since it may write
+            shutil.copytree(ROOT / arguments[1], tmp_path / arguments[1])
         run_command(arguments)
 
 
