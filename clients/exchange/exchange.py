@@ -163,7 +163,8 @@ class Exchange:
             private = self._after_rounding(private, h, seen)
         own = ModelId(round, slot, fetcher.node)
         fetcher.latest = Latest(own, seen, private, examples)
-        if private and (next_holders or last or self._step):
+        # Also an empty part, as of a model without weights: the next holder waits for it.
+        if (private or fetcher.plan.algorithm.own) and (next_holders or last or self._step):
             self.link.publish(replace(own, kind=Kind.PRIVATE), private, next_holders, keep=last)
 
     def _after_rounding(self, private: Model, h: Model, seen: Model) -> Model:

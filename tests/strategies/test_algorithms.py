@@ -23,7 +23,9 @@ from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.algorithms import DSGD, ExactDiffusion, State, Tensors, get_algorithm
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.flower_internals import from_record, to_record
+from flwr_gossip.server_free.peers.in_process_peer import InProcessPeerClient
 from flwr_gossip.server_free.peers.server.host import PeerHost
+from flwr_gossip.server_free.peers.types import Kind, Missing
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.server_free.topologies import from_matrix, from_networkx, from_spec
@@ -312,3 +314,17 @@ def test_the_class_of_an_algorithm_is_no_algorithm() -> None:
 
 def test_private_names_may_come_from_a_generator() -> None:
     assert Gossip(private=(name for name in ["head.*"])).settings.private == ("head.*",)  # type: ignore[arg-type]
+
+
+def test_nobody_waits_for_the_momentum_of_a_model_without_weights(monkeypatch):
+    fetch, answers = InProcessPeerClient.fetch, []
+
+    def watched(self, wants, *args):
+        found = fetch(self, wants, *args)
+        answers.extend(one for id, one in zip(wants, found, strict=True) if id.kind == Kind.PRIVATE)
+        return found
+
+    monkeypatch.setattr(InProcessPeerClient, "fetch", watched)
+    play(Gossip(momentum=0.9, roles={"*": "statistics"}), quadratic_app(), 3, 2)
+    assert answers
+    assert not any(isinstance(answer, Missing) for answer in answers)
