@@ -7,13 +7,13 @@ from collections import Counter
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
-from logging import INFO, WARNING
+from logging import INFO
 from pathlib import Path
 
 from msgspec.structs import replace
 
 from ..server_free.errors import GossipError, RosterError
-from ..server_free.logs import brief, log
+from ..server_free.logs import brief, log, warn_once
 from ..server_free.plans import Plan
 from ..server_free.runs.reader import REMOVED
 from .joining import Member, check_newcomer, join_request, read_join_reply, send_join_requests
@@ -207,6 +207,4 @@ class Arrivals:
         self._asked_at.pop(node_id, None)
 
     def _warn(self, text: str) -> None:
-        if text not in self._logged:  # a node is asked again before each segment
-            self._logged.add(text)
-            log(WARNING, "%s", text)
+        warn_once(self._logged, text, "%s", text)  # a node is asked again before each segment

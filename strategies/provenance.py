@@ -86,9 +86,12 @@ class Provenance:
         )
         if (one := next(blocked, None)) is None:
             return
+        check = "--listen, --advertise, certificates and firewalls"
+        if training.planner.settings.relay:
+            check = "that the option relay has the relay's address, and that the sites can reach it"
         advice = (
             f"Node {one.reader} got none from node {one.holder}: {brief(one.reason, MAX_TEXT)}. "
-            "Check --listen, --advertise, certificates and firewalls."
+            f"Check {check}."
         )
         if training.is_over:
             result.verdict = Verdict(no_exchange=True)

@@ -57,6 +57,9 @@ def open_relays(addresses: Sequence[str], roster: Roster) -> Relays | None:
     Raises ``PlanError`` if a token is not found, and the errors of :func:`check_routes`.
     """
     check_routes(addresses, {node: roster.members[node] for node in sorted(roster.live)})
+    if not addresses and any(member.join_reply.closed for member in roster.members):
+        text = "Peers without a public port connect only because they are on one machine. %s"
+        log(INFO, text, USE_A_RELAY)
     tokens = {one: find_token(one, n, len(addresses)) for n, one in enumerate(addresses)}
     return Relays(roster, tokens) if tokens else None
 

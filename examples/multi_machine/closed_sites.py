@@ -26,8 +26,7 @@ from pathlib import Path
 import numpy as np
 
 from app.marked_models import MARKER, SIZE, model, step
-from flwr_gossip.server_free.peers.client.auto import READY, is_running
-from flwr_gossip.server_free.plans import VACANT, Plan
+from flwr_gossip.server_free.plans import Plan
 from harness import firewalls
 from harness.local_flower import LocalError, Program, Value, run_app, superlink, supernode
 from harness.local_processes import private_folder, program_path, read, start, wait_until
@@ -101,8 +100,8 @@ class Deployment:
         """End all peers and delete their keys. The closed sites start new ones by themselves."""
         folders = list(self.link.home.glob("site-*/gossip/peers/*"))
         for folder in folders:
-            (folder / READY).unlink(missing_ok=True)
-        if not wait_until(lambda: not any(map(is_running, folders)), READY_S):
+            (folder / "ready").unlink(missing_ok=True)
+        if not wait_until(lambda: not any(map(_has_peer, folders)), READY_S):
             raise LocalError(f"a peer in {folders} does not end")
         for folder in folders:
             shutil.rmtree(folder)
@@ -194,6 +193,16 @@ class Deployment:
         return place
 
 
+def _has_peer(folder: Path) -> bool:
+    """Return whether a peer still runs in its folder, in which it locks a file."""
+    with (folder / ".lock").open() as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+    return False
+
+
 def _serve(place: Machine, home: Path, *arguments: str) -> Program:
     """Start a server of ``flwr-gossip`` on a machine, and wait until it is ready."""
     with place.inside():
@@ -208,7 +217,7 @@ def recomputed(plan: Plan) -> np.ndarray:
     """Return the final weights of a run with this plan, computed in one process."""
     mixed = np.zeros((plan.num_slots, SIZE))
     for round in range(1, plan.num_rounds + 1):
-        sites = {slot: site for slot, site in enumerate(plan.active(round)) if site != VACANT}
+        sites = {slot: site for slot, site in enumerate(plan.active(round)) if site >= 0}
         trained = {slot: step(mixed[slot], site, round) for slot, site in sites.items()}
         for slot in range(plan.num_slots):
             mixed[slot] = sum(one.weight * trained[one.slot] for one in plan.row(slot, round))

@@ -167,6 +167,8 @@ def ranked(readings: Sequence[Reading], metric: str) -> list[Reading]:
 def _beats(one: Evaluation, other: Evaluation, metric: str) -> bool:
     """Return whether the first is better; accuracies must differ by over two standard errors."""
     a, b = one.metrics[metric].mean, other.metrics[metric].mean
+    if math.isclose(a, b, rel_tol=1e-5):  # the same training, added up in another order
+        return False
     if is_loss(metric) or not (0 <= a <= 1 and 0 <= b <= 1):
         return a < b if is_loss(metric) else a > b
     sizes = [[own.get("num-examples") for own in e.nodes.values()] for e in (one, other)]

@@ -174,6 +174,6 @@ def test_help_lists_the_options_of_the_readme(command: str) -> None:
     )
     assert run.returncode == 0
     ours = {word for one in commands() for word in one[: one.index("--")] if word[:2] == "--"}
-    assert ours >= {"--listen", "--advertise", "--ssl-ca-certfile"}
-    for option in (*ours, "--insecure", "--local", "--max-memory"):
+    assert ours >= {"--listen", "--advertise"}
+    for option in (*ours, "--ssl-ca-certfile", "--insecure", "--local", "--max-memory"):
         assert option in run.stdout

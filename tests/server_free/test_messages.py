@@ -36,7 +36,7 @@ from flwr_gossip.server_free.messages import (
 )
 from flwr_gossip.server_free.models import TensorSpec
 from flwr_gossip.server_free.plans import Plan, PlanContent
-from flwr_gossip.server_free.reachability import Probed, Relayed, Unreachable
+from flwr_gossip.server_free.reachability import Probed, RelayAccess, Relayed, Unreachable
 from flwr_gossip.server_free.schedules import Teleport
 from flwr_gossip.server_free.topologies import ring
 from flwr_gossip.server_free.versions import plugin_version
@@ -61,6 +61,9 @@ NESTED: dict[str, Any] = {
     "RunSetup": RUN,
     "dict[int, str]": {1: "text"},
     "dict[int, dict[str, Any]]": {1: {"rate": 0.5, "note": b"\x00", "name": "a"}},
+    "dict[Count, Count]": {1: 300},
+    "tuple[Count, ...]": (1, 2),
+    "RelayAccess | None": RelayAccess((b"ticket",), closed=(1,), starting=(2,), start_s=5.0),
     "dict[int, bytes]": {1: b"\x00\xff"},
     "dict[int, PlainRecords]": {1: {"scores": ("metrics", {"loss": 0.5})}},
     "tuple[Relayed, ...]": (Relayed(0, 1, 2),),
@@ -98,6 +101,7 @@ VALUES: dict[str, st.SearchStrategy[Any]] = {
 }
 WRONG: dict[str, list[Any]] = {
     **{text: [1, "{}", [1]] for text in NESTED},
+    "tuple[Count, ...]": [1, "{}", [-1]],
     "RunSetup": [b"", b"x", zlib.compress(b"\x80"), "text", [b"x"]],
     "Count": [-1, 1.0, "1", True, None],
     "Seconds": [-1.0, math.nan, math.inf, "1.0", True, None],

@@ -44,7 +44,7 @@ class Target:
     @property
     def label(self) -> str:
         """The peer's place in messages. Sites behind relays may all have the same address."""
-        return f"the relay's tunnel {self.node}" if self.gateway else self.address
+        return f"the relay (node {self.node})" if self.gateway else self.address
 
 
 def target_of(context: RunContext, node: int) -> Target:
