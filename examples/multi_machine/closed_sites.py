@@ -10,6 +10,7 @@ nftables, tinyproxy and openssl.
 from __future__ import annotations
 
 import argparse
+import fcntl
 import json
 import shutil
 import signal

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import shlex
 import shutil
@@ -136,17 +137,21 @@ def test_the_readme_has_the_deployment_command() -> None:
 
 @pytest.mark.slow
 def test_the_command_of_the_readme_is_accepted(tmp_path: Path) -> None:
-    """It stops at the missing certificates. flower-supernode accepts the options after ``--``."""
+    """The peer starts, and flower-supernode accepts its options and stops at the missing CA."""
     for command in commands():
         run = subprocess.run(
-            [program_path(command[0]), *command[1:]],
+            [
+                program_path(command[0]),
+                *(w.replace("0.0.0.0:9400", "127.0.0.1:0") for w in command[1:]),
+            ],
             cwd=tmp_path,
+            env=os.environ | {"FLWR_HOME": str(tmp_path)},
             capture_output=True,
             text=True,
             timeout=250,
         )
-        assert run.returncode == 2
-        assert "certfile 'peer.pem' cannot be read" in run.stderr
+        assert run.returncode == 1
+        assert "`--root-certificates` does not point to a file" in run.stderr
         assert_flower_takes(command[command.index("--") + 1 :])
 
 
