@@ -125,6 +125,11 @@ def delete_unfinished(folder: Path) -> None:
         path.unlink(missing_ok=True)
 
 
+def flower_home() -> Path:
+    """Return Flower's folder for this user, in which peers and relays keep their keys too."""
+    return Path(os.environ.get("FLWR_HOME") or "~/.flwr").expanduser()
+
+
 def private_folder(folder: Path, field: str) -> Path:
     """Return ``folder``; create it with access for this user only if it does not exist.
 

@@ -39,7 +39,7 @@ class Input:
 
     @property
     def is_int(self) -> bool:
-        """Whether the script converts it to an integer."""
+        """True if the script converts it to an integer."""
         return getattr(self.keywords.get("type"), "id", "") == "int"
 
     @property
@@ -134,12 +134,9 @@ def _goes_with(one: Input, selector: Input, module: Module) -> bool:
 
 
 def _inputs(module: Module, imported: bool = False) -> Iterator[Input]:
-    parents = {child: node for node in module.nodes for child in ast.iter_child_nodes(node)}
     positions: dict[int, Input] = {}
     for node in module.nodes:
-        around = [node]
-        while around[-1] in parents:
-            around.append(parents[around[-1]])
+        around = [node, *module.enclosing(node)]
         tests = [ast.unparse(one.test) for one in around if isinstance(one, ast.If | ast.IfExp)]
         if imported and any("__name__" in test for test in tests):
             continue

@@ -8,7 +8,6 @@ name is the hash of its key, so it cannot stand in for another member's.
 from __future__ import annotations
 
 import hashlib
-import os
 from datetime import UTC, datetime
 from functools import lru_cache
 from pathlib import Path
@@ -19,7 +18,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.utils import decode_dss_signature
 
-from ..files import private_folder, write_whole
+from ..files import flower_home, private_folder, write_whole
 from .types import TlsFiles
 
 KEY_FILE = "own-key.pem"
@@ -33,8 +32,8 @@ _PEM = serialization.Encoding.PEM
 
 def default_folder(*addresses: str | None) -> Path:
     """Return the folder for the key of this user's peer with these addresses."""
-    home = Path(os.environ.get("FLWR_HOME") or "~/.flwr")
-    return home / "gossip" / "keys" / hashlib.sha256(repr(addresses).encode()).hexdigest()[:16]
+    name = hashlib.sha256(repr(addresses).encode()).hexdigest()[:16]
+    return flower_home() / "gossip" / "keys" / name
 
 
 def own_files(folder: Path) -> TlsFiles:
@@ -57,7 +56,7 @@ def make_key() -> tuple[bytes, bytes]:
     key = ec.generate_private_key(_CURVE)
     template = _template(key.public_key())
     while not _is_canonical(certificate := template.sign(key, hashes.SHA256())):
-        pass  # every other signature is
+        pass  # signatures are random, and half of them are canonical
     secret = key.private_bytes(
         _PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )

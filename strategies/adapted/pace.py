@@ -1,4 +1,4 @@
-"""How many rounds of a project's strategy one Flower message asks for.
+"""The length of the segments in which a project's strategy runs.
 
 If no code of the project can influence the next rounds, a message asks for many of them, as usual,
 and the strategy gets their replies one round after another.

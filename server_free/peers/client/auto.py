@@ -18,7 +18,7 @@ from pathlib import Path
 from urllib.request import getproxies_environment
 
 from ...errors import PeerError
-from ...files import POLL_S, FolderInUse, FolderLock, private_folder
+from ...files import POLL_S, FolderInUse, FolderLock, flower_home, private_folder
 from ...logs import brief
 from ...platforms import check_peers_can_run
 from ...versions import plugin_version
@@ -69,8 +69,7 @@ def ensure_peer(node_id: int) -> str:
     which names the peer's log, if that fails.
     """
     check_peers_can_run(f'gossip-peer="{AUTO}"')
-    home = Path(os.environ.get("FLWR_HOME") or "~/.flwr").expanduser().absolute()
-    folder = home / "gossip" / "peers" / str(node_id)
+    folder = flower_home().absolute() / "gossip" / "peers" / str(node_id)
     try:
         for one in (folder.parent, folder, folder / GATE):
             private_folder(one, "its folder")

@@ -14,7 +14,7 @@ import msgspec
 from msgspec import Meta
 
 from ...errors import PlanError, WireError
-from ...files import read_text
+from ...files import flower_home, read_text
 from ...logs import brief
 from ..addresses import parse_host_port
 
@@ -98,7 +98,7 @@ class Token:
 
 def default_folder() -> Path:
     """Return the folder of this user's relays."""
-    return Path(os.environ.get("FLWR_HOME") or "~/.flwr").expanduser() / "gossip-relay"
+    return flower_home() / "gossip-relay"
 
 
 def find_token(relay: str, position: int = 0, count: int = 1) -> Token:
