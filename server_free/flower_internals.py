@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from functools import lru_cache
@@ -255,6 +255,16 @@ def old_metrics_of(content: RecordDict) -> dict[str, Any] | str:
         if name.endswith(".metrics"):
             found |= {k: float(v) for k, v in record.items() if isinstance(v, int | float)}
     return found
+
+
+def old_evaluation(loss: Any, metrics: Mapping[Any, Any] | None) -> dict[str, Any]:
+    """Return the loss and the numeric metrics that ``evaluate`` of an old strategy has returned."""
+    return {
+        str(name): float(value)
+        for name, value in {"loss": loss, **(metrics or {})}.items()
+        if hasattr(value, "__float__") and getattr(value, "ndim", 0) == 0
+        if not isinstance(value, str)  # numpy's strings have both
+    }
 
 
 def start_functions() -> list[tuple[Any, str]]:

@@ -30,6 +30,7 @@ from ..flower_internals import (
     from_record,
     metrics_of,
     observed_old_runs,
+    old_evaluation,
     old_metrics_of,
 )
 from ..logs import log
@@ -355,9 +356,7 @@ def _old_run(
         def recorded(self: Any, server_round: int, *args: Any, **kwargs: Any) -> Any:
             found = evaluate.__get__(self)(server_round, *args, **kwargs)
             if found is not None and self is strategy:  # and not one that it wraps
-                metrics = {"loss": found[0], **(found[1] or {})}
-                numbers = {str(k): float(v) for k, v in metrics.items() if _is_number(v)}
-                run.evaluated(server_round, numbers)
+                run.evaluated(server_round, old_evaluation(found[0], found[1]))
             return found
 
         # In the class, since a strategy may copy or pickle itself.
@@ -368,14 +367,6 @@ def _old_run(
             model = {str(place): np.load(BytesIO(one)) for place, one in enumerate(tensors())}
             run.writer.configure(**_size_of(model))
             run.writer.model(lambda: model, num_rounds)
-
-
-def _is_number(value: object) -> bool:
-    return (
-        hasattr(value, "__float__")
-        and getattr(value, "ndim", 0) == 0
-        and not isinstance(value, str)
-    )
 
 
 def _size_of(model: Model) -> dict[str, Any]:

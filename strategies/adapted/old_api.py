@@ -10,7 +10,7 @@ from typing import Any
 from flwr.app import ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 
 from ...server_free.errors import GossipError, ModelError, PlanError
-from ...server_free.flower_internals import after_fit, old, running_server
+from ...server_free.flower_internals import after_fit, old, old_evaluation, running_server
 from ...server_free.logs import log
 from ...server_free.messages import OLD_METRICS, OLD_RESULT
 from ..results import GossipResult
@@ -161,7 +161,7 @@ class _Run:
         found = self.strategy.evaluate(round, parameters=given)
         self.rounds.check_mean(given.tensors)
         if found is not None:
-            self.rounds.add_server_metrics(round, _numbers(*found))
+            self.rounds.add_server_metrics(round, MetricRecord(old_evaluation(*found)))
         return found
 
     def ask(self, round: int, parameters: Any, evaluating: bool) -> list[tuple[_Answered, Any]]:
@@ -247,7 +247,7 @@ class _Run:
 
     def _evaluate_record(self, round: int, arrays: ArrayRecord) -> MetricRecord | None:
         found = self.strategy.evaluate(round, _parameters(arrays))
-        return None if found is None else _numbers(*found)
+        return None if found is None else MetricRecord(old_evaluation(*found))
 
     def _clients(self, replies: Replies, evaluating: bool) -> list[_Answered]:
         clients = []
@@ -272,15 +272,6 @@ class _Run:
 
 def _parameters(arrays: ArrayRecord) -> Any:
     return old.ndarrays_to_parameters(arrays.to_numpy_ndarrays())
-
-
-def _numbers(loss: Any, metrics: Any) -> MetricRecord:
-    """Return the loss and the numeric metrics of an evaluation, for the run folder."""
-    record = MetricRecord()
-    for name, value in {"loss": loss, **(metrics or {})}.items():
-        if hasattr(value, "__float__") and getattr(value, "ndim", 0) == 0:
-            record[str(name)] = float(value)
-    return record
 
 
 def _stand_in(run: _Run) -> type[Any]:
