@@ -2,11 +2,11 @@
 
     python benchmarks/relay.py [--quick] [--megabytes 100] [--repeat 5]
 
-A reader fetches from a holder over gRPC with mutual TLS, in messages of 1 MiB as peers send them,
-directly and through `flwr-gossip relay` in turn. Holder, relay, the reader's end of the tunnel and
-the reader are four processes, and CPU seconds are those of all four. This runs on loopback and, as
-root, on three network namespaces with links of 200 Mbit/s. Figures are medians, and so are the
-ratios of the pairs.
+A client fetches a model from another node's peer, with mutual TLS and self-made keys, directly and
+through `flwr-gossip relay` in turn. Each fetch has a new client, as each Flower message does, and
+so includes the handshakes. The two peers, the relay and the client are four processes, and CPU
+seconds are those of all four. This runs on loopback and, as root, on three network namespaces with
+links of 200 Mbit/s. Figures are medians, and so are the ratios of the pairs.
 
 Then the relay's memory is read while a reader takes only 1 MB/s of an endless stream, and while 200
 sites have a tunnel each. The kernel's buffers are not part of a process's memory, so the bytes that
@@ -22,79 +22,77 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import Iterator
 from contextlib import AsyncExitStack, ExitStack, closing, contextmanager, nullcontext
 from pathlib import Path
 from statistics import median
-from typing import Any
 
-import grpc
-import trustme
+import numpy as np
 
 from common.tunnels import Relay, echo_site, open_tunnel
 from common.workers import Worker, cpu_s, peak_bytes, reset_peak, rss_bytes
-from flwr_gossip.server_free.peers.addresses import HostPort
-from flwr_gossip.server_free.peers.event_loop import LoopThread
+from flwr_gossip.server_free.membership import Membership
+from flwr_gossip.server_free.models import Model
+from flwr_gossip.server_free.peers.client.connect import connect
+from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.limits import allow_more_files
 from flwr_gossip.server_free.peers.tunnel.connection import Connection, cancel
-from flwr_gossip.server_free.peers.tunnel.site import Site, gateway_channel
-from flwr_gossip.server_free.peers.tunnel.tickets import Ticket, Token
-from flwr_gossip.server_free.peers.wire import CHANNEL_OPTIONS
+from flwr_gossip.server_free.peers.tunnel.tickets import Token
+from flwr_gossip.server_free.peers.types import FetchTimeouts, Missing, ModelId, RunContext
+from flwr_gossip.server_free.reachability import RelayAccess
 from harness.machines import Link, Machine, machines, why_not
 
 MESSAGE = bytes(1 << 20)
-NAME = "holder"
 NUM_SITES = 200
-Keys = tuple[bytes, bytes, bytes]
-"""The CA's certificate, and a key with its certificate."""
+HOLDER, READER = 0, 1
+KEY = b"k" * 32
+
+
+def model_of(nbytes: int) -> Model:
+    """Return a random model of this size."""
+    return {"weights": np.random.default_rng(0).random(nbytes // 4, np.float32)}
 
 
 class Peer:
-    """A gRPC server and a site's end of the tunnels, which share a loop as they do in a peer."""
+    """A peer with a self-made key."""
 
-    def __init__(self) -> None:
-        self._loop = LoopThread.acquire()
+    def __init__(self, host: str) -> None:
+        self._stack = ExitStack()
+        keys = self._stack.enter_context(tempfile.TemporaryDirectory())
+        self._host = self._stack.enter_context(PeerHost(f"{host}:0", own_key=keys))
 
-    def start(self, host: str, keys: Keys, ticket: Ticket) -> tuple[str, str]:
-        """Return the server's address and the gateway."""
-        return self._loop.run(self._start(host, keys, ticket))
+    def describe(self) -> tuple[str, str, str]:
+        """Return its address, its certificate and its address for clients."""
+        return self._host.address, self._host.info.certificate, self._host.local_address
 
-    async def _start(self, host: str, keys: Keys, ticket: Ticket) -> tuple[str, str]:
-        async def stream(request: bytes, _context: Any) -> AsyncIterator[bytes]:
-            for start in range(0, int(request), len(MESSAGE)):
-                yield MESSAGE[: int(request) - start]
-
-        handlers = {"Get": grpc.unary_stream_rpc_method_handler(stream)}
-        service = grpc.method_handlers_generic_handler("bare", handlers)
-        self._server = grpc.aio.server(handlers=[service], options=CHANNEL_OPTIONS)
-        credentials = grpc.ssl_server_credentials([keys[1:]], keys[0], require_client_auth=True)
-        own = HostPort(host, self._server.add_secure_port(f"{host}:0", credentials))
-        await self._server.start()
-        self._site = Site(own)
-        return str(own), await self._site.join([ticket])
+    def publish(self, context: RunContext, round: int, nbytes: int) -> None:
+        """Publish the model of a round."""
+        with connect(self._host.local_address, context) as link:
+            link.publish(ModelId(round, HOLDER, HOLDER), model_of(nbytes), readers=[READER])
 
     def close(self) -> None:
-        """Stop both."""
-        self._loop.run(self._site.close())
-        self._loop.run(self._server.stop(None))
-        self._loop.release()
+        """Stop it."""
+        self._stack.close()
 
 
 class Reader:
     """The client that fetches."""
 
-    def fetch(self, target: str, options: tuple[Any, ...], keys: Keys, nbytes: int) -> None:
-        """Connect, and fetch ``nbytes``."""
+    def __init__(self) -> None:
+        self._model: Model = {}
 
-        async def fetch() -> int:
-            credentials = grpc.ssl_channel_credentials(*keys)
-            every = (*CHANNEL_OPTIONS, *options, ("grpc.ssl_target_name_override", NAME))
-            async with grpc.aio.secure_channel(target, credentials, every) as channel:
-                call = channel.unary_stream("/bare/Get")(str(nbytes).encode())
-                return sum([len(message) async for message in call])
+    def fetch(self, local: str, context: RunContext, round: int) -> None:
+        """Connect to the own peer at ``local``, and fetch the model of a round."""
+        with connect(local, context) as link:
+            [model] = link.fetch([ModelId(round, HOLDER, HOLDER)], FetchTimeouts())
+        if isinstance(model, Missing):
+            raise RuntimeError(model.reason)
+        self._model = model
 
-        if (got := asyncio.run(fetch())) != nbytes:
-            raise RuntimeError(f"{got} of {nbytes} bytes have arrived")
+    def check(self, nbytes: int) -> None:
+        """Compare the fetched model with the published one, and drop it."""
+        if not np.array_equal(self._model.pop("weights"), model_of(nbytes)["weights"]):
+            raise RuntimeError("the fetched model is not the published one")
 
 
 @contextmanager
@@ -113,35 +111,38 @@ def relay_process(host: str) -> Iterator[tuple[Relay, int]]:
 
 def compare(label: str, hosts: tuple[Machine, ...] | None, nbytes: int, repeat: int) -> None:
     """Print a direct and a relayed fetch; ``hosts`` are those of relay, holder and reader."""
-    ca = trustme.CA()
-    leaf = ca.issue_cert(NAME)
-    keys = ca.cert_pem.bytes(), leaf.private_key_pem.bytes(), leaf.cert_chain_pems[0].bytes()
     inside = [host.inside for host in hosts] if hosts else [nullcontext] * 3
     addresses = [host.address for host in hosts] if hosts else ["127.0.0.1"] * 3
     with ExitStack() as stack:
         with inside[0]():
             relay, relay_pid = stack.enter_context(relay_process(addresses[0]))
         with inside[1]():
-            holder = stack.enter_context(Worker(Peer))
+            holder = stack.enter_context(Worker(Peer, addresses[1]))
         with inside[2]():
-            own = stack.enter_context(Worker(Peer))
+            own = stack.enter_context(Worker(Peer, addresses[2]))
             reader = stack.enter_context(Worker(Reader))
-        address, _ = holder.ask("start", addresses[1], keys, relay.ticket(1)).result
-        _, gateway = own.ask("start", addresses[2], keys, relay.ticket(0)).result
-        routes = {
-            "direct": (address, (("grpc.enable_http_proxy", 0),)),
-            "relayed": gateway_channel(gateway, 1),
-        }
+        described = (peer.ask("describe").result for peer in (holder, own))
+        peers, certificates, sockets = zip(*described, strict=True)
+
+        def context(route: str, node: int) -> RunContext:
+            """Each route has its own training. A closed node is never dialled directly."""
+            access = RelayAccess((relay.ticket(node, route).encode(),), closed=(HOLDER, READER))
+            relays = access if route == "relayed" else None
+            members = Membership(1, certificates)
+            return RunContext(route, KEY, node, "segment", peers, members=members, relays=relays)
+
         pids = relay_pid, holder.pid, own.pid, reader.pid
-        rows: dict[str, list[tuple[float, float, float]]] = {name: [] for name in routes}
-        for route in routes.values():
-            reader.ask("fetch", *route, keys, len(MESSAGE))
-        for _ in range(repeat):
-            for name, route in routes.items():
+        rows: dict[str, list[tuple[float, float, float]]] = {"direct": [], "relayed": []}
+        # The first pair is not counted: it imports modules and connects the peers to the relay.
+        for round, size in enumerate([len(MESSAGE)] + [nbytes] * repeat, 1):
+            for route, measured in rows.items():
+                holder.ask("publish", context(route, HOLDER), round, size)
                 before = [cpu_s(pid) for pid in pids]
-                wall_s = reader.ask("fetch", *route, keys, nbytes).wall_s
-                used = [(cpu_s(p) - b) * 1e9 / nbytes for p, b in zip(pids, before, strict=True)]
-                rows[name].append((nbytes / wall_s / 1e6, sum(used), used[0]))
+                wall_s = reader.ask("fetch", sockets[READER], context(route, READER), round).wall_s
+                used = [(cpu_s(p) - b) * 1e9 / size for p, b in zip(pids, before, strict=True)]
+                reader.ask("check", size)
+                if round > 1:
+                    measured.append((size / wall_s / 1e6, sum(used), used[0]))
     for name, measured in rows.items():
         speed, cpu, in_relay = map(median, zip(*measured, strict=True))
         print(
