@@ -35,7 +35,8 @@ class Relays:
         self, training: str, node: int, starting: Collection[int], start_s: float
     ) -> RelayAccess:
         """Return the part of a request with which ``node``, and no other, uses the relays."""
-        tickets = (token.ticket(relay, training, node) for relay, token in self.tokens.items())
+        removed = self.roster.removed
+        tickets = (one.ticket(relay, training, node, removed) for relay, one in self.tokens.items())
         return RelayAccess(
             tickets=tuple(ticket.encode() for ticket in tickets),
             closed=tuple(n for n, one in enumerate(self.roster.members) if one.join_reply.closed),

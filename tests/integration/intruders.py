@@ -15,6 +15,7 @@ import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import patch
 
 import msgspec
 
@@ -24,6 +25,7 @@ from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.own_keys import KEY_FILE
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.store import RECORD, _read_record
+from flwr_gossip.server_free.peers.tunnel import tickets
 from flwr_gossip.server_free.peers.tunnel.protocol import Read
 from flwr_gossip.server_free.peers.tunnel.site import _try_relay
 from flwr_gossip.server_free.peers.tunnel.tickets import Ticket, Token
@@ -79,6 +81,8 @@ def main(homes: Path, open_peer: str, relay: str, last_round: int) -> None:
     def ticket(node: int, name: str = run.training, by: Token = token) -> Ticket:
         return by.ticket(relay, name, node)
 
+    with patch.object(tickets, "VALID_S", tickets.VALID_S - 3600):  # as if an hour old
+        before_removal = ticket(REMOVED)
     edit = msgspec.structs.replace
     readers = {
         "member": (MEMBER, MEMBER, ticket(MEMBER)),
@@ -88,7 +92,7 @@ def main(homes: Path, open_peer: str, relay: str, last_round: int) -> None:
         "another name in the ticket": (MEMBER, VICTIM, edit(ticket(MEMBER), node=VICTIM)),
         "another run": (None, VICTIM, ticket(VICTIM, "other")),
         "another run in the ticket": (None, VICTIM, edit(ticket(VICTIM, "x"), run=run.training)),
-        "removed": (REMOVED, REMOVED, ticket(REMOVED)),
+        "removed": (REMOVED, REMOVED, before_removal),
     }
     tunnels = [asyncio.run(_try_relay(Read(one, CLOSED))) for *_, one in readers.values()]
     with ThreadPoolExecutor(len(readers)) as pool:

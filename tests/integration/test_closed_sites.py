@@ -34,7 +34,7 @@ ANSWERS = {  # of the relay, the open peer, and a closed peer
     "another name in the ticket": (FORGED, WRONG_KEY, "no tunnel"),
     "another run": ("node 2 is not connected", WRONG_KEY, WRONG_KEY),
     "another run in the ticket": (FORGED, NO_HANDSHAKE, "no tunnel"),
-    "removed": ("joined", "node 1 was removed", "node 1 was removed"),
+    "removed": ("node 1 was removed", "node 1 was removed", "node 1 was removed"),
 }
 
 

@@ -88,6 +88,8 @@ class RelayServer:
         self._holders: dict[Member, _Holder] = {}
         self._registered = asyncio.Condition()
         self._calls: dict[tuple[Member, bytes], asyncio.Future[Connection]] = {}
+        self._removals: dict[str, Ticket] = {}  # run -> its newest ticket that names removed nodes
+        self._tunnels: dict[asyncio.Timeout, Ticket] = {}  # a timer that ends it -> its reader
         self._log = RateLimitedLog()
 
     @asynccontextmanager
@@ -110,6 +112,7 @@ class RelayServer:
         with suppress(*FAULTS):
             try:
                 hello = await self._greet(connection, host)
+                self._note_removals(hello.ticket)
                 if isinstance(hello, Hold):
                     await self._hold(connection, hello.ticket)
                 elif isinstance(hello, Read):
@@ -146,6 +149,23 @@ class RelayServer:
         if hello.ticket.expires < time.time():
             raise TunnelError("the ticket has expired; check the clocks of relay and ServerApp")
         return hello
+
+    def _note_removals(self, ticket: Ticket) -> None:
+        """Learn from a valid ticket which nodes were removed, and end their tunnels."""
+        known = self._removals.get(ticket.run)
+        if not ticket.removed or (known and _age_order(known) >= _age_order(ticket)):
+            return
+        now = time.time()
+        self._removals = {run: one for run, one in self._removals.items() if one.expires >= now}
+        self._removals[ticket.run] = ticket
+        for timer, reader in self._tunnels.items():
+            if self._is_revoked(reader) and not timer.expired():
+                timer.reschedule(0)
+
+    def _is_revoked(self, ticket: Ticket) -> bool:
+        # A later ticket counts: the run may have been resumed from before the removal.
+        newest = self._removals.get(ticket.run, ticket)
+        return ticket.node in newest.removed and ticket.expires <= newest.expires
 
     @contextmanager
     def _reserve(self, ticket: Ticket, count: int) -> Iterator[None]:
@@ -207,6 +227,17 @@ class RelayServer:
                     del self._holders[member]
 
     async def _read(self, reader: Connection, hello: Read) -> None:
+        """Serve a reader until it is removed. As a holder it stays: its last model may be read."""
+        if self._is_revoked(hello.ticket):
+            raise TunnelError(f"node {hello.ticket.node} was removed from the run")
+        async with asyncio.timeout(None) as timer:
+            self._tunnels[timer] = hello.ticket
+            try:
+                await self._join(reader, hello)
+            finally:
+                del self._tunnels[timer]
+
+    async def _join(self, reader: Connection, hello: Read) -> None:
         # Both ends count for the reader, or it could use up another node's share.
         with self._reserve(hello.ticket, 2):
             holder = await self._call((hello.ticket.run, hello.holder))
@@ -244,6 +275,11 @@ class RelayServer:
         if answer is None:
             raise TunnelError("nobody waits for this answer")
         answer.set_result(connection.hand_over())
+
+
+def _age_order(ticket: Ticket) -> tuple[int, int]:
+    """Return a key that sorts the tickets of a run by age, also within one second."""
+    return ticket.expires, len(ticket.removed)
 
 
 def _create_identity(folder: Path) -> None:

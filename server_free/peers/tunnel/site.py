@@ -115,7 +115,7 @@ class _Run:
     def __init__(self, own: HostPort) -> None:
         self.tickets: dict[str, Ticket] = {}  # by relay
         self._own = own
-        self._holding: dict[tuple[str, bytes, int], asyncio.Task[None]] = {}
+        self._holding: dict[tuple[str, bytes, int, tuple[int, ...]], asyncio.Task[None]] = {}
         self._connected: set[str] = set()
         self._tasks: set[asyncio.Task[None]] = set()
         self._log = RateLimitedLog()
@@ -127,9 +127,9 @@ class _Run:
         self._start(serve(self._listener, self._serve_client))
 
     def use(self, tickets: Sequence[Ticket]) -> None:
-        """Replace the tickets. Connections to relays that are still named stay open."""
+        """Replace the tickets. Register anew only if a relay has something to learn from them."""
         self.tickets = {ticket.relay: ticket for ticket in tickets}
-        wanted = {(ticket.relay, ticket.pin, ticket.node) for ticket in tickets}
+        wanted = {(one.relay, one.pin, one.node, one.removed) for one in tickets}
         for key in self._holding.keys() - wanted:
             self._holding.pop(key).cancel()
         for key in wanted - self._holding.keys():

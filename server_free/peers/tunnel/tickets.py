@@ -6,6 +6,7 @@ import hmac
 import os
 import re
 import time
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated
@@ -22,13 +23,18 @@ TOKEN_VARIABLE = "FLWR_GOSSIP_RELAY_TOKEN"
 TOKEN_FILE = "token"
 VALID_S = 7 * 24 * 3600
 """Every message brings a new ticket, so one has to outlast only the longest segment."""
+MAX_REMOVED = 100
+"""Removed nodes that a ticket names; more would not fit into a message to the relay."""
 
 Digest = Annotated[bytes, Meta(min_length=32, max_length=32)]
 Node = Annotated[int, Meta(ge=0, lt=1 << 31)]
 
 
 class Ticket(msgspec.Struct, frozen=True, array_like=True):
-    """One node's admission to one relay; ``pin`` is the SHA-256 of the relay's certificate."""
+    """One node's admission to one relay; ``pin`` is the SHA-256 of the relay's certificate.
+
+    ``removed`` tells the relay whose older tickets open no more tunnels.
+    """
 
     relay: Annotated[str, Meta(pattern=r"\A[!-~]{1,260}\Z")]
     pin: Digest
@@ -36,6 +42,7 @@ class Ticket(msgspec.Struct, frozen=True, array_like=True):
     node: Node
     expires: Annotated[int, Meta(ge=0, lt=1 << 62)]
     mac: Digest
+    removed: Annotated[tuple[Node, ...], Meta(max_length=MAX_REMOVED)] = ()
 
     def __post_init__(self) -> None:
         parse_host_port(self.relay, "relay")
@@ -83,17 +90,20 @@ class Token:
         """The token as its operator passes it on."""
         return f"{self.pin.hex()}.{self.secret.hex()}"
 
-    def ticket(self, relay: str, run: str, node: int) -> Ticket:
+    def ticket(self, relay: str, run: str, node: int, removed: Collection[int] = ()) -> Ticket:
         """Return a ticket for ``node`` of ``run`` to the relay at the address ``relay``."""
         expires = int(time.time()) + VALID_S
-        return Ticket(relay, self.pin, run, node, expires, self._mac(run, node, expires))
+        named = tuple(sorted(removed)[-MAX_REMOVED:])
+        mac = self._mac(run, node, expires, named)
+        return Ticket(relay, self.pin, run, node, expires, mac, named)
 
     def has_issued(self, ticket: Ticket) -> bool:
         """Return True if ``ticket`` was made with this token; it may have expired."""
-        return hmac.compare_digest(ticket.mac, self._mac(ticket.run, ticket.node, ticket.expires))
+        mac = self._mac(ticket.run, ticket.node, ticket.expires, ticket.removed)
+        return hmac.compare_digest(ticket.mac, mac)
 
-    def _mac(self, run: str, node: int, expires: int) -> bytes:
-        return hmac.digest(self.secret, f"ticket {node} {expires} {run}".encode(), "sha256")
+    def _mac(self, run: str, node: int, expires: int, removed: tuple[int, ...]) -> bytes:
+        return hmac.digest(self.secret, f"ticket {node} {expires} {removed} {run}".encode(), "sha256")
 
 
 def default_folder() -> Path:

@@ -266,6 +266,42 @@ async def test_strangers_impostors_and_other_runs_get_nothing(
 
 
 @in_loop
+async def test_a_removed_site_loses_its_tunnels_also_after_a_restart(tmp_path: Path) -> None:
+    async with AsyncExitStack() as sites:
+        async with running_relay(tmp_path) as relay:
+            old = relay.ticket(1)
+            member, to_removed = await sites.enter_async_context(echo_site(relay.ticket(0)))
+            _, gateway = await sites.enter_async_context(echo_site(old))
+            new = relay.token.ticket(relay.address, RUN, 0, {1})
+            assert "not of this relay" in await reply_to(relay, Hold(replace(old, removed=(0,))))
+            with closing(await open_tunnel(gateway, 1)) as to_itself:
+                assert await to_itself.receive(1) == b"\1"
+                await member.join([new])
+                assert await is_closed(to_itself)
+            for holder in (0, 1):
+                assert await reply_to(relay, Read(old, holder)) == "node 1 was removed from the run"
+            assert await who_answers(to_removed, 1) == 1
+        async with running_relay(tmp_path, address=parse_host_port(relay.address, "relay")):
+            assert await who_answers(to_removed, 0) == 0
+            assert await reply_to(relay, Read(old, 0)) == "node 1 was removed from the run"
+
+
+@in_loop
+async def test_a_removal_concerns_only_older_tickets_of_its_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run, absent = "r" * 128, "node 0 is not connected to it"
+    async with running_relay(tmp_path, IMPATIENT) as relay:
+        old, foreign = relay.ticket(999, run), relay.ticket(999)
+        longest = relay.token.ticket(f"{'h' * 253}:443", run, 1, range(1000))
+        assert await reply_to(relay, Hold(longest)) == "accepted"
+        assert "removed" in await reply_to(relay, Read(old, 0))
+        assert await reply_to(relay, Read(foreign, 0)) == absent
+        monkeypatch.setattr(tickets, "VALID_S", tickets.VALID_S + 1)
+        assert await reply_to(relay, Read(relay.ticket(999, run), 0)) == absent
+
+
+@in_loop
 async def test_a_site_talks_only_to_the_pinned_relay(tmp_path: Path) -> None:
     async with (
         running_relay(tmp_path) as relay,
