@@ -70,6 +70,8 @@ def test_the_limits_are_those_of_the_code() -> None:
     assert f"{limits.MAX_REQUESTS // limits.MAX_STREAMS} connections are enough" in MODEL
     at_once = f"{limits.MAX_REQUESTS}; {limits.MAX_STREAMS} on one connection"
     assert stated["concurrent requests"] == at_once
+    pending = stated["requests that the peer has not begun to read"]
+    assert pending.startswith(f"{limits.MAX_PENDING}; ")
     waiting = stated["waiting for an unknown run"]
     assert waiting.startswith(f"{network_service.MAX_STRANGERS} requests, ")
     assert f"{network_service.STRANGER_WAIT_S:.0f} s each" in waiting

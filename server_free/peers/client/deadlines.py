@@ -142,6 +142,14 @@ class FetchDeadline:
             f"is alive, but its client has not been at work for {self.timeouts.start_s:g} s",
         )
 
+    def overloaded(self, detail: str, now: float) -> Missing | None:
+        """Take note that a live peer had no room for the request; return None to ask again."""
+        self.last_heard = now
+        as_before = NotReady(self.was_at_work, 0, {})  # it says nothing about its client
+        if now < max(self.give_up_at(as_before), self.began + self.timeouts.silence_s):
+            return None
+        return self.missing("late", f"was overloaded for {now - self.began:.0f} s: {detail}")
+
     def _how_late(self, answer: NotReady, now: float) -> str:
         waited_s = self.timeouts.ceiling_s if not answer.waiting else now - self.began
         text = (

@@ -42,6 +42,8 @@ REFUSALS = {
     grpc.StatusCode.UNIMPLEMENTED,
 }
 """Errors that a retry would not cure."""
+OVERLOADED = {grpc.StatusCode.RESOURCE_EXHAUSTED, grpc.StatusCode.CANCELLED}
+"""Answers of a live peer with too many requests; gRPC cancels those that its queue cannot take."""
 
 
 @dataclass(slots=True)
@@ -325,9 +327,9 @@ class Fetch:
         deadline, now = self.deadline, time.monotonic()
         if error.code() in REFUSALS:
             return deadline.missing("refused", f"refuses: {_detail(error)}")
-        if error.code() == grpc.StatusCode.RESOURCE_EXHAUSTED:  # overloaded, and so alive
-            deadline.last_heard = now
-            return deadline.overdue(NotReady(False, 0, {}), now)
+        if error.code() in OVERLOADED:
+            self._problem = ""
+            return deadline.overloaded(_detail(error), now)
         self._problem = _detail(error)
         if now < deadline.last_heard + deadline.timeouts.silence_s:
             return None

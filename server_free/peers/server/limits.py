@@ -22,6 +22,10 @@ MAX_REQUESTS = 8192
 """Concurrent requests over all connections. Further ones are refused, and their senders retry."""
 MAX_STREAMS = 1024
 """Concurrent requests on one connection. Further ones wait at the sender."""
+MAX_PENDING = 256
+"""Requests that wait for the event loop. From half of this on, gRPC cancels some of the new ones,
+and their senders retry. In its own queue of 3,000 they would wait so long, behind a flood and on a
+busy machine, that this peer would be taken for dead."""
 MAX_REQUEST_BYTES = 64 << 10
 BUFFERED_BYTES = 65_535
 """Bytes that gRPC buffers for a request; the least that HTTP/2 allows, since requests are small."""
@@ -76,6 +80,8 @@ def network_options() -> tuple[tuple[str, int], ...]:
     return (
         ("grpc.max_receive_message_length", MAX_REQUEST_BYTES),
         ("grpc.max_concurrent_streams", MAX_STREAMS),
+        ("grpc.server.max_pending_requests", MAX_PENDING // 2),
+        ("grpc.server.max_pending_requests_hard_limit", MAX_PENDING),
         ("grpc.http2.lookahead_bytes", BUFFERED_BYTES),
         ("grpc.http2.bdp_probe", 0),  # else gRPC enlarges its buffers on fast connections
         ("grpc.max_allowed_incoming_connections", max_connections()),

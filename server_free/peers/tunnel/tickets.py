@@ -103,7 +103,9 @@ class Token:
         return hmac.compare_digest(ticket.mac, mac)
 
     def _mac(self, run: str, node: int, expires: int, removed: tuple[int, ...]) -> bytes:
-        return hmac.digest(self.secret, f"ticket {node} {expires} {removed} {run}".encode(), "sha256")
+        return hmac.digest(
+            self.secret, f"ticket {node} {expires} {removed} {run}".encode(), "sha256"
+        )
 
 
 def default_folder() -> Path:

@@ -217,6 +217,37 @@ def test_requests_beyond_the_limit_are_refused(
             call.cancel()
 
 
+@pytest.mark.parametrize("code", [grpc.StatusCode.CANCELLED, grpc.StatusCode.RESOURCE_EXHAUSTED])
+@pytest.mark.slow
+def test_an_overloaded_peer_is_not_taken_for_dead(
+    start: Callable[[], PeerHost], monkeypatch: pytest.MonkeyPatch, code: grpc.StatusCode
+) -> None:
+    serve, refusals = network_service.NetworkService.Fetch, 0
+
+    async def overloaded(self: object, request: object, context: object) -> None:
+        nonlocal refusals
+        if refusals:
+            refusals -= 1
+            raise limits.Refusal(code, "no room")
+        await serve(self, request, context)
+
+    monkeypatch.setattr(network_service.NetworkService, "Fetch", overloaded)
+    monkeypatch.setattr(network_service.NetworkService, "Ask", overloaded)
+    host, timeouts = start(), FetchTimeouts(silence_s=2.0, start_s=WAIT_S, ceiling_s=WAIT_S)
+    with (
+        connect(host.local_address, RunContext("t", KEY, 0, "s", (host.address,))) as holder,
+        connect(start().local_address, member(host)) as reader,
+    ):
+        for id in (FIRST, ModelId(2, 0, 0)):  # before and after the holder was seen at work
+            holder.publish(id, {"w": np.ones(3)}, [1])
+            refusals = 9  # with the pauses, they take longer than silence_s
+            (model,) = reader.fetch([id], timeouts)
+            np.testing.assert_array_equal(model["w"], np.ones(3))
+        refusals = 1000
+        (late,) = reader.fetch([ModelId(3, 0, 0)], FetchTimeouts(2.0, 0.1, 0.1))
+        assert late.kind == "late" and "was overloaded for" in late.reason
+
+
 def test_the_health_service_refuses_watch(start: Callable[[], PeerHost]) -> None:
     request = health_pb2.HealthCheckRequest()
     with grpc.insecure_channel(start().address) as channel, pytest.raises(grpc.RpcError) as caught:
