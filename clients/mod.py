@@ -34,6 +34,7 @@ from ..server_free.messages import (
     read,
     read_request,
 )
+from ..server_free.peers.client.connect import check_relays
 from ..server_free.peers.client.connect import describe as describe_peer
 from ..server_free.peers.types import WIRE_VERSION
 from ..server_free.unsupported import why_unsupported
@@ -116,7 +117,7 @@ def _identify(values: dict[str, Any], placement: Placement, ctxt: Context) -> Jo
     try:
         _check_outermost(placement)
         _check_mods(placement)
-        read(JoinRequest, values, SERVER)
+        request = read(JoinRequest, values, SERVER)
         for field, value in numbers.items():
             if type(value) is not int:
                 raise ModError(
@@ -131,6 +132,8 @@ def _identify(values: dict[str, Any], placement: Placement, ctxt: Context) -> Jo
             closed = info.closed
             ends = min(info.certificate_ends, MAX_SECONDS)  # some "end" in the year 9999
             certificate, tls = info.certificate, info.tls
+            if request.tickets:
+                check_relays(local, request.tickets)
     except GossipError as error:
         log(ERROR, "gossip_mod: %s", error)
         failure = str(error)

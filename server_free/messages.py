@@ -109,9 +109,14 @@ class Payload(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class JoinRequest(Payload, frozen=True, kw_only=True):
-    """Asks a client for its identity and the address of its peer."""
+    """Asks a client for its identity and the address of its peer.
+
+    With ``tickets``, the reply has a failure unless one of their relays admits that peer.
+    """
 
     KIND: ClassVar[str] = "join request"
+
+    tickets: list[bytes] = []
 
 
 class ExchangeOptions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -49,9 +49,9 @@ class Member:
         return f"partition-id {reply.partition}" if reply.partition >= 0 else _NAMELESS
 
 
-def join_request(node_id: int) -> Message:
+def join_request(node_id: int, tickets: Iterable[bytes] = ()) -> Message:
     """Return the join request to a node."""
-    record = ConfigRecord(JoinRequest().to_values())
+    record = ConfigRecord(JoinRequest(tickets=list(tickets)).to_values())
     return Message(RecordDict({RECORD: record}), node_id, MessageType.TRAIN)
 
 

@@ -2,16 +2,24 @@
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from logging import INFO
+from logging import INFO, WARNING
+
+from flwr.app import ConfigRecord
 
 from ..server_free.errors import PeerUnreachable, RosterError
-from ..server_free.logs import log, node_list
+from ..server_free.logs import brief, log, node_list
+from ..server_free.messages import RECORD
 from ..server_free.peers.tunnel.tickets import Token, find_token
 from ..server_free.reachability import USE_A_RELAY, RelayAccess, pair_list
-from .joining import Member
+from .joining import Member, join_request
+from .replies import PendingMessages
 from .roster import Roster
+
+CHECK_S = 60.0
+"""How long the sites may take to try the relays. One that takes longer is not counted."""
 
 
 @dataclass(slots=True)
@@ -35,15 +43,41 @@ class Relays:
         self, training: str, node: int, starting: Collection[int], start_s: float
     ) -> RelayAccess:
         """Return the part of a request with which ``node``, and no other, uses the relays."""
-        removed = self.roster.removed
-        tickets = (one.ticket(relay, training, node, removed) for relay, one in self.tokens.items())
         return RelayAccess(
-            tickets=tuple(ticket.encode() for ticket in tickets),
+            tickets=self._tickets(training, node),
             closed=tuple(n for n, one in enumerate(self.roster.members) if one.join_reply.closed),
             indirect=self.indirect.get(node, ()),
             starting=tuple(starting),
             start_s=start_s,
         )
+
+    def check(self) -> None:
+        """Let the sites try the relays; raise ``PeerUnreachable`` if half of them reach none.
+
+        The ServerApp cannot try that itself: the address is the one that the sites see.
+        """
+        roster, pending = self.roster, PendingMessages(self.roster.grid)
+        run = secrets.token_hex(16)  # a test must not displace a node's real registration
+        ids = {node: roster.members[node].node_id for node in sorted(roster.live)}
+        pending.push([join_request(id, self._tickets(run, node)) for node, id in ids.items()])
+        failed: dict[int, str] = {}
+        for replies in pending.poll(CHECK_S):
+            for reply in replies:
+                # Other errors of a node show with its first segment.
+                record = None if reply.has_error() else reply.content.get(RECORD)
+                if isinstance(record, ConfigRecord) and (failure := record.get("failure")):
+                    failed[roster.node_of(reply.metadata.src_node_id)] = str(failure)
+            if not pending.messages:
+                break
+        if failed:
+            text = (
+                f"relay is {', '.join(self.tokens)!r}, which {node_list(failed)} cannot use: "
+                f"{brief(failed[min(failed)], 600)}. Give the HOST:PORT at which the sites reach "
+                "`flwr-gossip relay`, and check that it runs and that its port is open."
+            )
+            if 2 * len(failed) >= len(roster.live):
+                raise PeerUnreachable(text)
+            log(WARNING, "%s", text)
 
     def log_new(self, pairs: Collection[tuple[int, int]]) -> None:
         """Log those of the relayed pairs (reader, holder) that are not in the log yet."""
@@ -51,18 +85,29 @@ class Relays:
             self._logged |= new
             log(INFO, "Through a relay (%s): %s.", ", ".join(self.tokens), pair_list(new))
 
+    def _tickets(self, run: str, node: int) -> tuple[bytes, ...]:
+        return tuple(
+            token.ticket(relay, run, node, self.roster.removed).encode()
+            for relay, token in self.tokens.items()
+        )
+
 
 def open_relays(addresses: Sequence[str], roster: Roster) -> Relays | None:
     """Return the relays of a deployment, or None if it names none.
 
-    Raises ``PlanError`` if a token is not found, and the errors of :func:`check_routes`.
+    Raises ``PlanError`` if a token is not found, and the errors of :func:`check_routes` and
+    :meth:`Relays.check`.
     """
     check_routes(addresses, {node: roster.members[node] for node in sorted(roster.live)})
     if not addresses and any(member.join_reply.closed for member in roster.members):
         text = "Peers without a public port connect only because they are on one machine. %s"
         log(INFO, text, USE_A_RELAY)
     tokens = {one: find_token(one, n, len(addresses)) for n, one in enumerate(addresses)}
-    return Relays(roster, tokens) if tokens else None
+    if not tokens:
+        return None
+    relays = Relays(roster, tokens)
+    relays.check()
+    return relays
 
 
 def check_routes(relays: Collection[str], members: Mapping[int, Member]) -> None:

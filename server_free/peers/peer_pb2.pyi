@@ -259,14 +259,16 @@ class OpenReply(_message.Message):
     def __init__(self, peer: _Optional[_Union[DescribeReply, _Mapping]] = ..., max_bytes: _Optional[int] = ..., known_missing: _Optional[_Mapping[int, str]] = ..., gateway: _Optional[str] = ...) -> None: ...
 
 class DiagnoseRequest(_message.Message):
-    __slots__ = ("training", "node", "within_s")
+    __slots__ = ("training", "node", "within_s", "tickets")
     TRAINING_FIELD_NUMBER: _ClassVar[int]
     NODE_FIELD_NUMBER: _ClassVar[int]
     WITHIN_S_FIELD_NUMBER: _ClassVar[int]
+    TICKETS_FIELD_NUMBER: _ClassVar[int]
     training: str
     node: int
     within_s: float
-    def __init__(self, training: _Optional[str] = ..., node: _Optional[int] = ..., within_s: _Optional[float] = ...) -> None: ...
+    tickets: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, training: _Optional[str] = ..., node: _Optional[int] = ..., within_s: _Optional[float] = ..., tickets: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class DiagnoseReply(_message.Message):
     __slots__ = ("reason",)

@@ -8,6 +8,7 @@ import socket
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AsyncExitStack, ExitStack, closing, contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -42,7 +43,7 @@ from flwr_gossip.server_free.report import page, read_all
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
 from flwr_gossip.strategies.joining import Member, assemble
-from flwr_gossip.strategies.relays import open_relays
+from flwr_gossip.strategies.relays import Relays, open_relays
 from flwr_gossip.strategies.roster import Roster
 from proxies import free_port
 
@@ -360,10 +361,74 @@ def test_a_relay_that_is_down_is_named(
 ) -> None:
     monkeypatch.setattr("flwr_gossip.strategies.segments._START_S", 0.1)
     monkeypatch.setattr(routes, "RECONNECT_S", 0.0)
-    relay.stop()
+    check = Relays.check
+
+    def stop_afterwards(self: Relays) -> None:
+        check(self)
+        relay.stop()
+
+    monkeypatch.setattr(Relays, "check", stop_afterwards)
     strategy = Gossip(relay=relay.address, unreachable="refuse", peer_timeout=0.5)
     with pytest.raises(PeerUnreachable, match=f"no-relay .*the relay {relay.address}: .*refused"):
         deployed(strategy, sites(start, 0, 2), None, ROUNDS)
+
+
+@pytest.mark.parametrize("wrong", ["port", "secret", "pin"])
+def test_a_relay_that_the_sites_cannot_use_is_refused_before_round_1(
+    relay: TappedRelay, start: Start, monkeypatch: pytest.MonkeyPatch, wrong: str
+) -> None:
+    calls, address = Calls(), relay.address
+    if wrong == "port":
+        address = f"127.0.0.1:{free_port()}"
+    else:
+        monkeypatch.setenv(TOKEN_VARIABLE, replace(relay.relay.token, **{wrong: bytes(32)}).text)
+    reason = {"port": "nothing listens", "secret": "not of this relay", "pin": "not the one in"}
+    with pytest.raises(PeerUnreachable, match=f"relay is '{address}'.*{reason[wrong]}.*Give the"):
+        deployed(Gossip(relay=address), sites(start, 0, 2), calls, 2)
+    assert calls.trained == []
+
+
+@pytest.mark.slow
+def test_one_of_three_sites_without_a_relay_is_only_named(
+    relay: TappedRelay,
+    start: Start,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    async def blocked(*arguments: object) -> str:
+        return "blocked"
+
+    hosts = sites(start, 3, 3)
+    monkeypatch.setattr(hosts[2]._tunnels, "diagnose", blocked)
+    assert_is_reference(deployed(Gossip("ring", relay=relay.address), hosts, None, ROUNDS))
+    assert "which node 2 cannot use" in caplog.text and "blocked" in caplog.text
+
+
+@pytest.mark.slow
+def test_a_direct_way_that_breaks_costs_no_model(relay: TappedRelay, start: Start) -> None:
+    def cut(node: int, round: int) -> None:
+        if (node, round) == (1, 3):
+            port.stop()
+
+    loop = LoopThread.acquire()
+    port = TappedRelay(relay.folder, loop)  # here it forwards to the peer
+    hosts = [start(), start(advertise=port.address)]
+    strategy = Gossip(
+        "complete",
+        relay=relay.address,
+        peer_timeout=3.0,
+        evaluate_every=ROUNDS,
+        rounds_per_message=ROUNDS,
+    )
+    try:
+        port.start()
+        port.relay = replace(port.relay, address=hosts[1].listen_address)
+        result = deployed(strategy, hosts, None, ROUNDS, before_train=cut)
+    finally:
+        port.stop()
+        loop.release()
+    assert_is_reference(result)
+    assert 0 < result.relayed[0, 1] < result.relayed[1, 0]
 
 
 def test_it_is_checked_before_round_1(

@@ -8,6 +8,9 @@ process, everything else uses gRPC.
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
+from ...errors import PeerUnreachable
 from ...platforms import check_peers_can_run
 from ..types import PeerInfo, RunContext
 from .interface import PeerClient as PeerClient
@@ -58,3 +61,11 @@ def describe(local: str, *, timeout_s: float = 10.0) -> PeerInfo:
     from .link import describe_peer
 
     return describe_peer(local, timeout_s=timeout_s)
+
+
+def check_relays(local: str, tickets: Collection[bytes]) -> None:
+    """Raise ``PeerUnreachable`` unless a relay of ``tickets`` admits the peer at ``local``."""
+    from .link import why_no_relay
+
+    if reason := why_no_relay(local, tickets):
+        raise PeerUnreachable(reason)

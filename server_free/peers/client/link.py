@@ -41,7 +41,7 @@ from .local_peer import CLOSE_S, LocalPeerClient
 from .missing import MissingNodes
 from .probe import PROBE_S, Prober, with_proxy_note
 from .receive import ReceiveWindow
-from .routes import DIRECT_S, RECONNECT_S, Routes
+from .routes import DIAGNOSE_S, DIRECT_S, RECONNECT_S, Routes
 
 T = TypeVar("T")
 LONG_WAIT_S = 1.0
@@ -50,16 +50,28 @@ LONG_WAIT_S = 1.0
 
 def describe_peer(local: str, timeout_s: float) -> PeerInfo:
     """Return the self-description of the peer at ``local``; raises ``PeerUnreachable``."""
+    return _ask_once(local, timeout_s, LocalPeerClient.describe)
+
+
+def why_no_relay(local: str, tickets: Collection[bytes], timeout_s: float = 10.0) -> str:
+    """Return why no relay of ``tickets`` admits the peer at ``local``, or "" if one does."""
+    return _ask_once(local, timeout_s, lambda own: own.try_relays(tickets, DIAGNOSE_S))
+
+
+def _ask_once(local: str, timeout_s: float, call: Callable[[LocalPeerClient], Awaitable[T]]) -> T:
+    async def ask() -> T:
+        async with open_channel(local) as channel:
+            return await call(LocalPeerClient(channel, local, timeout_s))
+
     loop = LoopThread.acquire()
     try:
-        return loop.run(_describe(local, timeout_s))
+        return loop.run(ask())
     finally:
         loop.release()
 
 
-async def _describe(local: str, timeout_s: float) -> PeerInfo:
-    async with open_channel(local) as channel:
-        return await LocalPeerClient(channel, local, timeout_s).describe()
+def _is_silence(answer: Model | Missing) -> bool:
+    return isinstance(answer, Missing) and answer.kind in ("silent", "unreachable")
 
 
 class GrpcPeerClient(PeerClient):
@@ -381,7 +393,10 @@ class GrpcPeerClient(PeerClient):
                 is_asked = not (self.context.is_own(id) or id.node in self.context.cut)
                 tunnel = await self._routes.target(id.node) if is_asked else None
                 if tunnel is None or not tunnel.gateway:
-                    return await self._fetch_by(None, id, timeouts, window, position, oldest)
+                    answer = await self._fetch_by(None, id, timeouts, window, position, oldest)
+                    if tunnel and _is_silence(answer) and await self._routes.fall_back(id.node):
+                        continue
+                    return answer
                 patient = replace(timeouts, silence_s=timeouts.silence_s + RECONNECT_S)
                 answer = await self._fetch_by(tunnel, id, patient, window, position, oldest)
                 if not (isinstance(answer, Missing) and self._routes.has_changed(tunnel, id.node)):
@@ -425,7 +440,7 @@ class GrpcPeerClient(PeerClient):
             answer = deadline.missing("damaged", f"caused an error here: {one_line(error)}")
         if isinstance(answer, Missing):
             self._missing.waited_in_vain(id, time.monotonic() - deadline.began)
-            is_silent = tunnel is not None and answer.kind in ("silent", "unreachable")
+            is_silent = tunnel is not None and _is_silence(answer)
             if is_silent and (reason := await self._diagnose(id.node, DIRECT_S)):
                 return replace(answer, reason=f"{answer.reason}; {reason}")
         return answer

@@ -178,6 +178,11 @@ class LocalPeerClient:
         call = self._stub.Diagnose(request, timeout=within_s + self._timeout_s)
         return str((await self._answer(call)).reason)
 
+    async def try_relays(self, tickets: Collection[bytes], within_s: float) -> str:
+        """Return why no relay admits the peer with its ticket, or "" if one does."""
+        request = pb.DiagnoseRequest(tickets=tickets, within_s=within_s)
+        return str((await self._first_answer(self._stub.Diagnose, request, work_s=within_s)).reason)
+
     async def report_missing(
         self, context: RunContext, missing: Mapping[int, str], found: Collection[int] = ()
     ) -> None:

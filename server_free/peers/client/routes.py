@@ -70,6 +70,16 @@ class Routes:
                 self._starting.discard(node)
         return direct if self._is_direct.get(node) else self._tunnel(node)
 
+    async def fall_back(self, node: int) -> bool:
+        """Give up a direct way that has fallen silent, if a relay leads to ``node``.
+
+        Otherwise the node itself is gone, and a second wait would only delay its readers.
+        """
+        if self.context.relays is None or await self.diagnose(node, DIRECT_S):
+            return False
+        self._is_direct[node] = False
+        return True
+
     def has_changed(self, target: Target, node: int) -> bool:
         """Return whether there is a newer way to ``node`` than the tunnel ``target``."""
         return self._is_direct.get(node, False) or target.gateway != self.gateway

@@ -123,7 +123,9 @@ class LocalService(LocalPeerServicer):
         """Return why no relay leads to a node."""
         try:
             async with asyncio.timeout(request.within_s):
-                reason = await self._tunnels.site.diagnose(request.training, request.node)
+                reason = await self._tunnels.diagnose(
+                    request.training, request.node, request.tickets
+                )
         except TimeoutError:
             reason = f"no relay has answered within {request.within_s:g} s"
         return pb.DiagnoseReply(reason=reason)

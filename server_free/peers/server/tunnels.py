@@ -7,7 +7,8 @@ from collections.abc import Sequence
 
 from ...errors import PeerError
 from ..addresses import HostPort
-from ..tunnel.site import Site
+from ..tunnel.protocol import Hold
+from ..tunnel.site import Site, try_relays
 from ..tunnel.tickets import Ticket
 
 IDLE_S = 24 * 3600.0
@@ -34,6 +35,12 @@ class Tunnels:
         if len(self._ended) > MAX_ENDED:
             self._leave_after(self._ended.pop(0), 0.0)
         return await self.site.join([Ticket.decode(ticket) for ticket in tickets])
+
+    async def diagnose(self, training: str, node: int, tickets: Sequence[bytes]) -> str | None:
+        """Return why no relay leads to ``node``, or why none admits one of ``tickets`` if given."""
+        if tickets:
+            return await try_relays([Hold(Ticket.decode(ticket)) for ticket in tickets])
+        return await self.site.diagnose(training, node)
 
     async def close(self) -> None:
         """Leave all relays."""

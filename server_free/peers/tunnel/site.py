@@ -94,14 +94,7 @@ class Site:
         if run not in self._runs:
             return "this site has no ticket for a relay"
         tickets = self._runs[run].tickets.values()
-        attempts = [asyncio.create_task(_try_relay(Read(ticket, node))) for ticket in tickets]
-        try:
-            for attempt in asyncio.as_completed(attempts):
-                if await attempt is None:
-                    return None
-            return "; ".join(str(attempt.result()) for attempt in attempts)
-        finally:
-            await cancel(attempts)
+        return await try_relays([Read(ticket, node) for ticket in tickets])
 
     async def close(self) -> None:
         """Leave all runs."""
@@ -223,7 +216,19 @@ class _Run:
         return None
 
 
-async def _try_relay(hello: Read) -> str | None:
+async def try_relays(hellos: Sequence[Hold | Read]) -> str | None:
+    """Return why no relay accepts its message, or None as soon as one does."""
+    attempts = [asyncio.create_task(_try_relay(hello)) for hello in hellos]
+    try:
+        for attempt in asyncio.as_completed(attempts):
+            if await attempt is None:
+                return None
+        return "; ".join(str(attempt.result()) for attempt in attempts)
+    finally:
+        await cancel(attempts)
+
+
+async def _try_relay(hello: Hold | Read) -> str | None:
     try:
         (await _dial(hello)).close()
     except TunnelError as error:
