@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from logging import WARNING
 from pathlib import Path
@@ -40,7 +41,7 @@ from ..server_free.messages import (
 from ..server_free.models import Model
 from ..server_free.peers.client.connect import PeerClient
 from ..server_free.peers.late_models import AwaitedModel
-from ..server_free.peers.types import Traffic
+from ..server_free.peers.types import SegmentEnded, Traffic
 from ..server_free.sketches import sketch
 from ..server_free.versions import plugin_version
 from ..server_free.weighting import examples_in
@@ -96,6 +97,18 @@ def _await_final(link: PeerClient, key: bytes, ctxt: Context) -> None:
         log(WARNING, text, one_line(error))
 
 
+def _begin(link: PeerClient, round: int, mixed: Mixed) -> Mixed:
+    """Return the training's start; raises ``SegmentEnded`` if ``round`` is no longer due."""
+    link.begin(mixed.next_round)
+    last = link.context.last
+    if round > last:
+        raise SegmentEnded
+    if mixed.next_round > last:  # a node that skips rounds must still train the last one
+        stale = [replace(one, next_round=last) for one in mixed.stale]
+        return replace(mixed, next_round=last, stale=stale)
+    return mixed
+
+
 @dataclass(slots=True)
 class _Runner:
     """Runs one segment at one client and collects the results.
@@ -140,16 +153,20 @@ class _Runner:
         )
         started, newest = time.monotonic(), 0
         try:
-            for round in range(request.first, request.last + 1):
-                slot = session.plan.slot(request.node, round)
-                if slot is not None and round > newest:
-                    newest = self._run_round(session, budget, round, slot)
-                if self.unevaluated is not None:
-                    self._evaluate(round - 1, self.unevaluated)
-                    self.unevaluated = None
-            self._mix_last_round(session)
+            with suppress(SegmentEnded):
+                for round in range(request.first, request.last + 1):
+                    slot = session.plan.slot(request.node, round)
+                    if slot is not None and round > newest:
+                        newest = self._run_round(session, budget, round, slot)
+                    if self.unevaluated is not None:
+                        self._evaluate(round - 1, self.unevaluated)
+                        self.unevaluated = None
+                    if round == session.link.context.last < request.last:
+                        raise SegmentEnded
+                self._mix_last_round(session)
         finally:
-            self.report.privacy = budget.report(session.plan.num_rounds - request.last)
+            last = session.link.context.last or request.last
+            self.report.privacy = budget.report(session.plan.num_rounds - last)
             self.report.seconds = time.monotonic() - started
 
     def _check_digest(self, session: Session) -> None:
@@ -173,7 +190,7 @@ class _Runner:
         Returns the round of h. It is later than ``round`` if this node has skipped some.
         """
         self.current_round = round
-        mixed = session.exchange.mix(slot, round - 1, trains=True)
+        mixed = _begin(session.link, round, session.exchange.mix(slot, round - 1, trains=True))
         ready_at = time.monotonic()
         self.report.stale_models += mixed.stale
         # A missing model would change the sum of the nodes' corrections, and so bias the result.

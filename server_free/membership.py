@@ -17,11 +17,14 @@ class Membership:
         The self-made certificate of each node's peer, in PEM; empty in a run without own keys.
     removed : frozenset[int] (default: none)
         The nodes that are served no more.
+    server : str (default: "")
+        The ServerApp's self-made certificate, in a deployment. Its key may end a segment early.
     """
 
     version: int = 0
     certificates: tuple[str, ...] = ()
     removed: frozenset[int] = frozenset()
+    server: str = ""
 
     def certificate_of(self, node: int) -> str:
         """Return the self-made certificate of ``node``, or "" if it has none."""

@@ -38,7 +38,7 @@ def run_segments(
     Parameters
     ----------
     is_stop_requested : callable, optional
-        Called after each segment. If it returns true, the run ends with this segment.
+        If it returns true, the run ends with the current segment, which a deployment shortens.
     evaluate : callable, optional
         Replaces the evaluation at the nodes and at the server whenever the run pauses for one.
     """
@@ -90,7 +90,7 @@ class Loop:
         first = training.last + 1
         outgoing = messages(first)
         with self.arguments.recording.recorder.pending(first):
-            replies = training.train(first, outgoing)
+            replies = training.train(first, outgoing, self.is_stop_requested)
         self._provenance.add_segment(first, replies)
         self.strategy.aggregate_train(first, replies)
         roster.check_alive()

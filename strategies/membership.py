@@ -10,10 +10,14 @@ from ..server_free.membership import Membership
 from .joining import Member
 
 
-def member_list(members: Sequence[Member], removed: Collection[int], version: int) -> Membership:
+def member_list(
+    members: Sequence[Member], removed: Collection[int], version: int, server: str
+) -> Membership:
     """Return the list for the peers; ``version`` must grow from one message to the next."""
     certificates = tuple(member.join_reply.certificate for member in members)
-    return Membership(version, certificates if any(certificates) else (), frozenset(removed))
+    return Membership(
+        version, certificates if any(certificates) else (), frozenset(removed), server
+    )
 
 
 def check_keys(members: Mapping[int, Member]) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from logging import WARNING
 
@@ -22,6 +22,7 @@ from .quorum import QUORUM, last_affordable
 from .results import GossipResult
 from .retries import Retries
 from .segments import SegmentPlanner, SegmentScheduler, Task
+from .stopping import shorten_segment
 
 
 @dataclass
@@ -202,10 +203,28 @@ class TrainingRun:
                 parts,
             )
 
-    def train(self, first: int, messages: Sequence[Message]) -> list[Message]:
+    def train(
+        self, first: int, messages: Sequence[Message], is_stop_requested: Callable[[], bool]
+    ) -> list[Message]:
         """Return the replies to the segment's messages, and adapt later segments to its times."""
+        can_shorten = self.planner.runtime.deployed and self.last > first + 1
+        planned = self.last
+
+        def meanwhile() -> None:
+            nonlocal can_shorten
+            self.arrivals.look()
+            if can_shorten and is_stop_requested():
+                can_shorten = False
+                self.last = shorten_segment(self.messenger, first, self.last)
+
         sent = time.monotonic()
-        replies = self.exchange(messages)
+        replies = self.exchange(messages, meanwhile)
+        if self.last < planned:
+            self.evaluations.due = [round for round in self.evaluations.due if round < self.last]
+            # Nodes whose turns were all later have not been asked to train after all.
+            active = {node for t in range(first, self.last + 1) for node in self.plan.active(t)}
+            requests = self.messenger.requests.items()
+            self.messenger.requests = {key: one for key, one in requests if one.node in active}
         wall_s = time.monotonic() - sent
         if first == self.planner.resumed + 1:
             self._check_resumed()
@@ -278,10 +297,12 @@ class TrainingRun:
         last = self.last
         self.exchange(self.planner.segment_messages(self.plan, last + 1, last, self.config, tasks))
 
-    def exchange(self, messages: Sequence[Message]) -> list[Message]:
+    def exchange(
+        self, messages: Sequence[Message], meanwhile: Callable[[], None] | None = None
+    ) -> list[Message]:
         """Send the messages, keep the models and measurements in the replies, and return these."""
         messenger = self.messenger
-        replies = messenger.exchange(self.plan, messages, self.arrivals.look)
+        replies = messenger.exchange(self.plan, messages, meanwhile or self.arrivals.look)
         for reply in replies:
             node = self.roster.node_of(reply.metadata.src_node_id)
             if (reported := messenger.reports.get(node)) is None or reply.has_error():

@@ -31,6 +31,7 @@ from ..server_free.messages import (
 )
 from ..server_free.models import Signature, signature
 from ..server_free.peers.late_models import signed_text
+from ..server_free.peers.own_keys import make_key
 from ..server_free.plans import VACANT, Plan, PlanContent
 from ..server_free.schedules import sample
 from ..server_free.weighting import EXAMPLES
@@ -59,7 +60,7 @@ _NUM_PAUSES = 25
 4 % of the time, which leaves room for their variation."""
 
 _LONGEST_S = 600.0
-"""Limit for that, since results, checkpoints and a stop wait for the end of a segment."""
+"""Limit for that, since results and checkpoints wait for the end of a segment."""
 
 _START_S = 120.0
 """Seconds that a client may take to start: it must receive the message and start a process."""
@@ -206,6 +207,8 @@ class SegmentPlanner:
         Those of the option ``relay``, in a deployment.
     signing_key : Ed25519PrivateKey
         Signs the final model.
+    identity : (bytes, bytes)
+        The key and the certificate with which the ServerApp calls peers, to end a segment early.
     """
 
     settings: Settings
@@ -225,6 +228,7 @@ class SegmentPlanner:
     whole_models: bool = False
     relays: Relays | None = None
     signing_key: Ed25519PrivateKey = field(default_factory=Ed25519PrivateKey.generate)
+    identity: tuple[bytes, bytes] = field(default_factory=make_key, repr=False)
     started: set[int] = field(default_factory=set)  # nodes that have got a message of this run
     signature: Signature = ()
     model_bytes: int = 0
@@ -365,13 +369,14 @@ class SegmentPlanner:
             ceiling_s=self.timeout_s / 4,
         )
         self.num_setups += 1
+        server = self.identity[1].decode() if self.runtime.deployed else ""
         return RunSetup(
             training=self.training,
             key=self.key,
             plan_content=PlanContent.of(plan),
             options=options,
             addresses=tuple(peers),
-            members=member_list(self.roster.members, self.roster.removed, self.num_setups),
+            members=member_list(self.roster.members, self.roster.removed, self.num_setups, server),
             local=host.local_address if host else "",
             resumed=self.resumed,
             run_no=self.run_no,

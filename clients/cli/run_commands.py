@@ -296,9 +296,9 @@ def stop_run(run: Annotated[Path | None, typer.Argument(metavar="[RUN]")] = None
     RUN is the folder that a run prints when it starts. It can be left out if only one run is active
     in ./runs, or in $FLWR_GOSSIP_RUNS if that is set.
 
-    The nodes finish the rounds that they are working on. This takes about a minute, or up to ten if
-    Flower's messages are slow; the command says how long. Then the run ends as after its last
-    round: all nodes get the final model, and it is evaluated and saved.
+    On real machines the nodes stop within two rounds, if the ServerApp can call their peers.
+    Otherwise they finish their segment; the command says how long that takes. Then the run ends as
+    after its last round: all nodes get the final model, and it is evaluated and saved.
 
     Works with Gossip and Teleportation.
     """
@@ -319,6 +319,10 @@ def stop_run(run: Annotated[Path | None, typer.Argument(metavar="[RUN]")] = None
         left_s = pending.seconds_left(time.time())
         expected = f"in about {clock_text(left_s)}" if left_s > 0 else "which is overdue"
         when = f"round {pending.last}, {expected}"
+    if config.runtime == "deployment":
+        when = (
+            f"two more rounds at most. If the ServerApp cannot call the peers, it ends after {when}"
+        )
     print(
         f"The run in {folder} ends after {when}. "
         "The final model is then evaluated and saved there.\n"

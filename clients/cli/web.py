@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from html import escape
@@ -10,6 +11,7 @@ from pathlib import Path
 from threading import Lock
 
 from ...server_free.errors import RunError
+from ...server_free.runs.pending import read_pending
 
 PORT = 8350
 
@@ -36,7 +38,10 @@ def serve_report(run: Callable[[], Path], port: int = PORT) -> ThreadingHTTPServ
             else:
                 try:
                     with drawing:
-                        content = page(read_all([run()]))
+                        content = page(read_all([folder := run()]))
+                    if pending := read_pending(folder):
+                        note = f"<p>Now: {pending.describe(time.time())}.</p>"
+                        content = content.replace("<body>", f"<body>{note}", 1)
                 except RunError as error:  # no run has begun yet
                     content = f"Waiting: {escape(str(error))}"
             self.send_response(200)

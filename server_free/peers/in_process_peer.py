@@ -254,6 +254,9 @@ class InProcessPeerClient(PeerClient):
         mine = self.context
         self._mailbox.report_missing(mine.training, mine.segment, missing, run=self._run)
 
+    def begin(self, round: int) -> None:
+        """Do nothing: only the segments of a deployment end early."""
+
     def probe(self, nodes: Collection[int]) -> list[Unreachable]:
         """Return an empty list: there is no connection that could fail."""
         return []

@@ -11,6 +11,7 @@ import hashlib
 from datetime import UTC, datetime
 from functools import lru_cache
 from pathlib import Path
+from typing import cast
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
@@ -61,6 +62,22 @@ def make_key() -> tuple[bytes, bytes]:
         _PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
     return secret, certificate.public_bytes(_PEM)
+
+
+def sign(secret: bytes, text: bytes) -> bytes:
+    """Return the signature of ``text`` with a private key from :func:`make_key`."""
+    key = cast(ec.EllipticCurvePrivateKey, serialization.load_pem_private_key(secret, None))
+    return key.sign(text, ec.ECDSA(hashes.SHA256()))
+
+
+def has_signed(pem: str, signature: bytes, text: bytes) -> bool:
+    """Return whether the key of a certificate that passed :func:`name_of` has signed ``text``."""
+    key = cast(ec.EllipticCurvePublicKey, x509.load_pem_x509_certificate(pem.encode()).public_key())
+    try:
+        key.verify(signature, text, ec.ECDSA(hashes.SHA256()))
+    except InvalidSignature:
+        return False
+    return True
 
 
 def name_of(pem: str) -> str:

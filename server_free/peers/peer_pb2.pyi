@@ -114,6 +114,28 @@ class ProbeReply(_message.Message):
     reason: str
     def __init__(self, version: _Optional[str] = ..., protocol: _Optional[int] = ..., known: bool = ..., kind: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
 
+class StopRequest(_message.Message):
+    __slots__ = ("training", "segment", "node", "hold_s", "last", "signature")
+    TRAINING_FIELD_NUMBER: _ClassVar[int]
+    SEGMENT_FIELD_NUMBER: _ClassVar[int]
+    NODE_FIELD_NUMBER: _ClassVar[int]
+    HOLD_S_FIELD_NUMBER: _ClassVar[int]
+    LAST_FIELD_NUMBER: _ClassVar[int]
+    SIGNATURE_FIELD_NUMBER: _ClassVar[int]
+    training: str
+    segment: str
+    node: int
+    hold_s: float
+    last: int
+    signature: bytes
+    def __init__(self, training: _Optional[str] = ..., segment: _Optional[str] = ..., node: _Optional[int] = ..., hold_s: _Optional[float] = ..., last: _Optional[int] = ..., signature: _Optional[bytes] = ...) -> None: ...
+
+class StopReply(_message.Message):
+    __slots__ = ("begun",)
+    BEGUN_FIELD_NUMBER: _ClassVar[int]
+    begun: int
+    def __init__(self, begun: _Optional[int] = ...) -> None: ...
+
 class State(_message.Message):
     __slots__ = ("started", "round", "waiting", "working_s", "busy")
     STARTED_FIELD_NUMBER: _ClassVar[int]
@@ -220,14 +242,16 @@ class OpenRequest(_message.Message):
     def __init__(self, training: _Optional[str] = ..., key: _Optional[bytes] = ..., addresses: _Optional[_Iterable[str]] = ..., segment: _Optional[str] = ..., final: bool = ..., resumed: _Optional[int] = ..., relayed: _Optional[_Iterable[_Union[Relayed, _Mapping]]] = ..., run_no: _Optional[int] = ..., checkpoint: _Optional[int] = ..., num_slots: _Optional[int] = ..., tickets: _Optional[_Iterable[bytes]] = ..., members: _Optional[_Union[Membership, _Mapping]] = ...) -> None: ...
 
 class Membership(_message.Message):
-    __slots__ = ("version", "certificates", "removed")
+    __slots__ = ("version", "certificates", "removed", "server")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     CERTIFICATES_FIELD_NUMBER: _ClassVar[int]
     REMOVED_FIELD_NUMBER: _ClassVar[int]
+    SERVER_FIELD_NUMBER: _ClassVar[int]
     version: int
     certificates: _containers.RepeatedScalarFieldContainer[str]
     removed: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, version: _Optional[int] = ..., certificates: _Optional[_Iterable[str]] = ..., removed: _Optional[_Iterable[int]] = ...) -> None: ...
+    server: str
+    def __init__(self, version: _Optional[int] = ..., certificates: _Optional[_Iterable[str]] = ..., removed: _Optional[_Iterable[int]] = ..., server: _Optional[str] = ...) -> None: ...
 
 class Relayed(_message.Message):
     __slots__ = ("reader", "holder", "relay")
@@ -321,6 +345,24 @@ class WaitRequest(_message.Message):
 class WaitReply(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
+
+class BeginRequest(_message.Message):
+    __slots__ = ("training", "segment", "node", "round")
+    TRAINING_FIELD_NUMBER: _ClassVar[int]
+    SEGMENT_FIELD_NUMBER: _ClassVar[int]
+    NODE_FIELD_NUMBER: _ClassVar[int]
+    ROUND_FIELD_NUMBER: _ClassVar[int]
+    training: str
+    segment: str
+    node: int
+    round: int
+    def __init__(self, training: _Optional[str] = ..., segment: _Optional[str] = ..., node: _Optional[int] = ..., round: _Optional[int] = ...) -> None: ...
+
+class BeginReply(_message.Message):
+    __slots__ = ("last",)
+    LAST_FIELD_NUMBER: _ClassVar[int]
+    last: int
+    def __init__(self, last: _Optional[int] = ...) -> None: ...
 
 class PublishHeader(_message.Message):
     __slots__ = ("training", "id", "readers", "header", "keep", "run")

@@ -49,6 +49,11 @@ class PeerStub(object):
                 request_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.ProbeRequest.SerializeToString,
                 response_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.ProbeReply.FromString,
                 _registered_method=True)
+        self.Stop = channel.unary_unary(
+                '/flwr_gossip.peers.Peer/Stop',
+                request_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.StopRequest.SerializeToString,
+                response_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.StopReply.FromString,
+                _registered_method=True)
 
 
 class PeerServicer(object):
@@ -77,6 +82,13 @@ class PeerServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Stop(self, request, context):
+        """Ends a segment early. Only the ServerApp can sign such an order.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_PeerServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -94,6 +106,11 @@ def add_PeerServicer_to_server(servicer, server):
                     servicer.Probe,
                     request_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.ProbeRequest.FromString,
                     response_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.ProbeReply.SerializeToString,
+            ),
+            'Stop': grpc.unary_unary_rpc_method_handler(
+                    servicer.Stop,
+                    request_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.StopRequest.FromString,
+                    response_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.StopReply.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -177,6 +194,33 @@ class Peer(object):
             '/flwr_gossip.peers.Peer/Probe',
             flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.ProbeRequest.SerializeToString,
             flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.ProbeReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Stop(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flwr_gossip.peers.Peer/Stop',
+            flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.StopRequest.SerializeToString,
+            flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.StopReply.FromString,
             options,
             channel_credentials,
             insecure,
@@ -295,6 +339,11 @@ class LocalPeerStub(object):
                 request_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.WaitRequest.SerializeToString,
                 response_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.WaitReply.FromString,
                 _registered_method=True)
+        self.Begin = channel.unary_unary(
+                '/flwr_gossip.peers.LocalPeer/Begin',
+                request_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.BeginRequest.SerializeToString,
+                response_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.BeginReply.FromString,
+                _registered_method=True)
         self.Publish = channel.stream_unary(
                 '/flwr_gossip.peers.LocalPeer/Publish',
                 request_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.PublishFrame.SerializeToString,
@@ -354,6 +403,13 @@ class LocalPeerServicer(object):
 
     def Wait(self, request, context):
         """Tells the peer that the client waits for models of other nodes, or has stopped waiting.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Begin(self, request, context):
+        """The client asks before it trains a round. The answer waits while the ServerApp holds it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -421,6 +477,11 @@ def add_LocalPeerServicer_to_server(servicer, server):
                     servicer.Wait,
                     request_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.WaitRequest.FromString,
                     response_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.WaitReply.SerializeToString,
+            ),
+            'Begin': grpc.unary_unary_rpc_method_handler(
+                    servicer.Begin,
+                    request_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.BeginRequest.FromString,
+                    response_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.BeginReply.SerializeToString,
             ),
             'Publish': grpc.stream_unary_rpc_method_handler(
                     servicer.Publish,
@@ -583,6 +644,33 @@ class LocalPeer(object):
             '/flwr_gossip.peers.LocalPeer/Wait',
             flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.WaitRequest.SerializeToString,
             flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.WaitReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Begin(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flwr_gossip.peers.LocalPeer/Begin',
+            flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.BeginRequest.SerializeToString,
+            flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.BeginReply.FromString,
             options,
             channel_credentials,
             insecure,

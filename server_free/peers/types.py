@@ -20,6 +20,8 @@ MAX_REASON = 300
 """Characters of a reason that one machine gives another, which repeats it to others and the log."""
 MAX_NAMED = 256
 """Missing nodes that one heartbeat names; the other ones are found out without it."""
+MAX_HOLD_S = 30.0
+"""The longest time for which the ServerApp can keep a client from beginning a round."""
 FAILED = "failed"
 """The kind of a missing model whose training failed, and the metadata that tells its readers."""
 
@@ -401,6 +403,10 @@ Answer = Ready | NotReady | Absent
 
 class Unregistered(PeerError):
     """The peer does not know the training, for example after a restart."""
+
+
+class SegmentEnded(Exception):
+    """The ServerApp has ended the segment before the round that a client is about to train."""
 
 
 class StaleRun(PeerError):

@@ -7,6 +7,7 @@ import re
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from http.client import HTTPConnection
 from pathlib import Path
@@ -16,6 +17,7 @@ import pytest
 
 from flwr_gossip.clients.cli.web import serve_report
 from flwr_gossip.server_free.errors import RunError
+from flwr_gossip.server_free.runs.pending import PendingSegment, write_pending
 from run_samples import write_sample
 
 
@@ -49,6 +51,8 @@ def test_the_page_waits_for_a_run_and_shows_it(port: int, tmp_path: Path) -> Non
     assert get(port, "/report") == (200, "Waiting: there is no run &lt;yet&gt;")
     write_sample(tmp_path / "run")
     assert "Teleportation" in get(port, "/report")[1]
+    write_pending(tmp_path / "run", PendingSegment(4, 6, time.time(), 3600.0))
+    assert "rounds 4 to 6 are in progress: about round 4" in get(port, "/report")[1]
 
 
 def test_other_paths_and_other_names_of_the_host_are_refused(port: int) -> None:

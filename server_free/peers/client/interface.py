@@ -57,6 +57,13 @@ class PeerClient(Protocol):
             If the own peer does not answer.
         """
 
+    def begin(self, round: int) -> None:
+        """Announce the training of ``round``, and wait while the ServerApp holds the clients.
+
+        If it has ended the segment early, ``context.last`` is the new end from now on. A long wait
+        for the models of a later training then raises :class:`SegmentEnded`.
+        """
+
     def report_missing(self, missing: Mapping[int, str]) -> None:
         """Report missing nodes, with reasons, to the own peer, which tells the nodes that ask it.
 

@@ -15,6 +15,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Mapping, Sequence
+from concurrent.futures import wait
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Any, TypeVar
@@ -26,10 +27,12 @@ from .. import wire as frames
 from ..event_loop import LoopThread, suspend_during_forks
 from ..types import (
     FetchTimeouts,
+    Kind,
     Missing,
     ModelId,
     PeerInfo,
     RunContext,
+    SegmentEnded,
     Traffic,
     Unregistered,
 )
@@ -101,6 +104,7 @@ class GrpcPeerClient(PeerClient):
         )
         self._bytes_published = 0
         self._long_waits = 0
+        self._ends_early = False
         # The loop keeps only weak references to tasks: without these sets they could vanish.
         # Disconnecting waits for the first, and cancels the second, which run until something ends.
         self._background: set[asyncio.Task[None]] = set()
@@ -149,13 +153,31 @@ class GrpcPeerClient(PeerClient):
             )
             try:
                 for position in range(len(wants)):
-                    fetches[0].exception()  # waits; if that is interrupted, it is cancelled below
+                    # If the wait is interrupted, the fetch is cancelled below.
+                    while not wait([fetches[0]], LONG_WAIT_S).done:
+                        self._check_needed(wants[position])
                     yield fetches.popleft().result()
                     if window.release(position):
                         loop.call_soon_threadsafe(window.notify)
             finally:
                 for unread in fetches:
                     unread.cancel()
+
+    def begin(self, round: int) -> None:
+        """Announce a round to the own peer; round 0 only asks for the end of the segment."""
+        if self.context.segment and self.context.members.server:
+            with self._in_use() as thread:
+                last = thread.run(self._call_own(lambda own: own.begin(self.context, round)))
+            if 0 < last < self.context.last:
+                self.context, self._ends_early = replace(self.context, last=last), True
+
+    def _check_needed(self, id: ModelId) -> None:
+        """Raise ``SegmentEnded`` if ``id`` is for a training after an early end of the segment."""
+        with suppress(PeerError):  # the next publish reports a problem with the own peer
+            self.begin(0)
+        needed_in = id.round if id.kind == Kind.AVERAGE else id.round + 1
+        if self._ends_early and needed_in > self.context.last:
+            raise SegmentEnded
 
     def report_missing(self, missing: Mapping[int, str]) -> None:
         """Report missing nodes to the own peer."""

@@ -25,7 +25,7 @@ from ..auth import fingerprint
 from ..event_loop import in_thread
 from ..peer_pb2_grpc import LocalPeerStub
 from ..shared_memory import write_chunks
-from ..types import ModelId, PeerInfo, RunContext, Unregistered
+from ..types import MAX_HOLD_S, ModelId, PeerInfo, RunContext, Unregistered
 from ..wire import pack, raw_publish, raw_publish_whole
 
 T = TypeVar("T")
@@ -171,6 +171,14 @@ class LocalPeerClient:
         if self._attachment is not None:
             request = pb.WaitRequest(attachment=self._attachment, waiting=waiting)
             await self._answer(self._stub.Wait(request, timeout=self._timeout_s))
+
+    async def begin(self, context: RunContext, round: int) -> int:
+        """Announce a round; return the last one if the ServerApp has named one, or else 0."""
+        request = pb.BeginRequest(
+            training=context.training, segment=context.segment, node=context.node, round=round
+        )
+        call = self._stub.Begin(request, timeout=self._timeout_s + (MAX_HOLD_S if round else 0.0))
+        return int((await self._answer(call)).last)
 
     async def diagnose(self, context: RunContext, node: int, within_s: float) -> str:
         """Return why no relay leads from the peer to ``node``, or "" if one does."""

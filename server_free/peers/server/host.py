@@ -1,7 +1,7 @@
 """The peer server: one mailbox behind two gRPC servers.
 
-The *network* server is read-only and open to other peers. The *local* server also writes the
-mailbox, so only clients on this machine can reach it.
+The *network* server only reads the mailbox, and is open to other peers. The *local* server also
+writes it, so only clients on this machine can reach it.
 """
 
 from __future__ import annotations
@@ -43,6 +43,7 @@ from .mailbox import DEFAULT_MAX_BYTES
 from .network_service import NetworkService, RelayPairs
 from .prometheus import Monitor, PeerMetrics
 from .relay import RelayService
+from .stops import Stops
 from .store import Store
 from .tunnels import Tunnels
 
@@ -152,6 +153,7 @@ class PeerHost(BaseHost):
         self._files = ExitStack()  # deletes the files of the running servers
         self._servers: list[Any] = []
         self._relay_pairs = RelayPairs(lambda training: self.mailbox.key(training) is not None)
+        self._stops = Stops()
         self._relay: RelayService | None = None
         self._tunnels: Tunnels | None = None
         self.address = ""
@@ -192,8 +194,9 @@ class PeerHost(BaseHost):
             if self._own_key:
                 self._tls = own_files(self._key_folder())
             if self._tls is not None:
-                members = self.mailbox.trainings.certificates
-                self._credentials = ServerCredentials(self._tls, str(self._advertise), members)
+                self._credentials = ServerCredentials(
+                    self._tls, str(self._advertise), self._callers
+                )
             self._loop.run(self._start_network(), START_S)
             self._loop.run(self._start_local(), START_S)
             if self._metrics is not None:
@@ -224,6 +227,10 @@ class PeerHost(BaseHost):
                 self._files.close()
             self.mailbox.trainings.disk.close()
 
+    def _callers(self) -> set[str]:
+        """Return the self-made certificates that may connect."""
+        return self.mailbox.trainings.certificates() | self.mailbox.trainings.server_certificates()
+
     def _key_folder(self) -> Path:
         """Return the folder in which this peer finds its own key again after a restart."""
         if isinstance(self._own_key, str):
@@ -246,7 +253,9 @@ class PeerHost(BaseHost):
             interceptors=[ErrorInterceptor(ERRORS, MESSAGE_TIMEOUT_S)],
             maximum_concurrent_rpcs=MAX_REQUESTS,
         )
-        service = NetworkService(self.mailbox, self._monitor, self._relay_pairs, self._tls)
+        service = NetworkService(
+            self.mailbox, self._monitor, self._relay_pairs, self._tls, stops=self._stops
+        )
         serve_peer(service, server)
         self._relay = RelayService(service, self._credentials)
         serve_relay(self._relay, server)
@@ -293,6 +302,7 @@ class PeerHost(BaseHost):
             lambda: self._group.with_copies(self.info) if self._group else self.info,
             self._relay_pairs,
             self._tunnels,
+            self._stops,
             self._metrics,
             shared_files,
         )

@@ -31,6 +31,7 @@ from .mailbox import Attachment, Mailbox
 from .network_service import RelayPairs
 from .prometheus import PeerMetrics
 from .retention import Reservation
+from .stops import Stops
 from .tunnels import Tunnels
 
 CRASHED = "its client process ended unexpectedly (it crashed or was killed)"
@@ -55,6 +56,8 @@ class LocalService(LocalPeerServicer):
         Receives the pairs of nodes that the ServerApp has assigned a relay.
     tunnels : Tunnels
         Registers the runs at their relays.
+    stops : Stops
+        Has the ServerApp's orders to end a segment early.
     metrics : PeerMetrics | None
         Counts the published models.
     shared_files : SharedFiles | None (default: None)
@@ -68,12 +71,14 @@ class LocalService(LocalPeerServicer):
         info: Callable[[], PeerInfo],
         relay_pairs: RelayPairs,
         tunnels: Tunnels,
+        stops: Stops,
         metrics: PeerMetrics | None,
         shared_files: SharedFiles | None = None,
     ) -> None:
         self._mailbox, self._info, self._metrics = mailbox, info, metrics
         self._trainings = mailbox.trainings
         self._tunnels = tunnels
+        self._stops = stops
         self._relay_pairs, self._shared_files = relay_pairs, shared_files
         self._attachments: dict[int, tuple[Attachment, asyncio.Event]] = {}
 
@@ -174,6 +179,12 @@ class LocalService(LocalPeerServicer):
             self._mailbox.wait(attachment, request.waiting)
         return pb.WaitReply()
 
+    async def Begin(
+        self, request: pb.BeginRequest, context: grpc.aio.ServicerContext
+    ) -> pb.BeginReply:
+        """Let a client begin a round, and tell it if its segment ends early."""
+        return await self._stops.begin(request)
+
     async def Publish(
         self, requests: AsyncIterator[bytes], context: grpc.aio.ServicerContext
     ) -> pb.PublishReply:
@@ -270,13 +281,16 @@ class LocalService(LocalPeerServicer):
 
 def _checked(members: pb.Membership) -> Membership:
     """Return a member list; raises ``ValueError`` if TLS must not trust one of its certificates."""
-    for node, certificate in enumerate(members.certificates):
+    for node, certificate in [*enumerate(members.certificates), (None, members.server)]:
         try:
             if certificate:
                 name_of(certificate)
         except ValueError as error:
-            raise ValueError(f"the certificate of node {node} is not valid: {error}") from None
-    return Membership(members.version, tuple(members.certificates), frozenset(members.removed))
+            owner = "the ServerApp" if node is None else f"node {node}"
+            raise ValueError(f"the certificate of {owner} is not valid: {error}") from None
+    return Membership(
+        members.version, tuple(members.certificates), frozenset(members.removed), members.server
+    )
 
 
 async def _receive(

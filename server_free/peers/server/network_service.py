@@ -22,7 +22,8 @@ from ...serialization import joined
 from ...versions import plugin_version
 from .. import peer_pb2 as pb
 from .. import wire as frames
-from ..auth import Challenge, fingerprint, token_is_good
+from ..auth import Challenge, fingerprint, stop_text, token_is_good
+from ..own_keys import has_signed
 from ..peer_pb2_grpc import PeerServicer
 from ..tls import covers
 from ..types import WIRE_VERSION, Absent, Answer, Kind, ModelId, NotReady, Ready, TlsFiles
@@ -30,6 +31,7 @@ from ..wire import pack
 from .limits import Refusal
 from .mailbox import Mailbox
 from .prometheus import FetchEvent, Monitor
+from .stops import Stops
 
 
 class RelayPairs:
@@ -168,6 +170,7 @@ class NetworkService(PeerServicer):
     tls: TlsFiles | None = None
     is_local: bool = False
     challenge: Challenge = field(default_factory=Challenge)
+    stops: Stops = field(default_factory=Stops)
     _strangers: int = 0
 
     async def Fetch(self, request: pb.FetchRequest, context: grpc.aio.ServicerContext) -> None:
@@ -208,6 +211,14 @@ class NetworkService(PeerServicer):
             if reason := self.why_no_member(request.training, node, context, node):
                 reply.kind, reply.reason = "certificate", reason
         return reply
+
+    async def Stop(self, order: pb.StopRequest, context: grpc.aio.ServicerContext) -> pb.StopReply:
+        """Hold or end a segment, if the run's ServerApp has signed the order."""
+        server = self.mailbox.trainings.members(order.training).server
+        if not (server and has_signed(server, order.signature, stop_text(order))):
+            reason = "the order is not from the ServerApp of a run that is registered here"
+            raise Refusal(grpc.StatusCode.PERMISSION_DENIED, reason)
+        return self.stops.obey(order)
 
     def why_no_member(
         self, training: str, reader: int, context: grpc.aio.ServicerContext, node: int

@@ -96,6 +96,11 @@ class Trainings:
             if node not in members.removed
         }
 
+    def server_certificates(self) -> set[str]:
+        """Return those of their ServerApps, which pass TLS but cannot read a model."""
+        with self.lock:
+            return {state.members.server for state in self.states.values()}
+
     def last_used(self, training: str) -> float:
         """Return the monotonic time at which ``training`` last changed.
 

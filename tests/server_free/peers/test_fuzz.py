@@ -46,7 +46,7 @@ def test_the_fuzzer_notices_a_model_that_is_served(fuzz_peer: Any) -> None:
     assert outcome == "SERVED"
 
 
-NETWORK = [f"/flwr_gossip.peers.{name}" for name in ("Peer/Fetch", "Peer/Ask", "Peer/Probe")]
+NETWORK = [f"/flwr_gossip.peers.Peer/{name}" for name in ("Fetch", "Ask", "Probe", "Stop")]
 
 
 def test_any_bytes_are_refused(fuzz_peer: Any) -> None:

@@ -712,6 +712,7 @@ def test_the_network_server_is_read_only(host: PeerHost) -> None:
             "Attach": lambda: next(local.Attach(pb.AttachRequest(training="t"), timeout=WAIT_S)),
             "Detach": lambda: local.Detach(pb.DetachRequest(), timeout=WAIT_S),
             "Wait": lambda: local.Wait(pb.WaitRequest(), timeout=WAIT_S),
+            "Begin": lambda: local.Begin(pb.BeginRequest(), timeout=WAIT_S),
             "Diagnose": lambda: local.Diagnose(pb.DiagnoseRequest(), timeout=WAIT_S),
             "Publish": lambda: local.Publish(iter([pb.PublishFrame()]), timeout=WAIT_S),
             "PublishWhole": lambda: local.PublishWhole(pb.PublishHeader(), timeout=WAIT_S),

@@ -1,0 +1,58 @@
+"""Ends a segment early on the ServerApp's order, which cannot reach a busy SuperNode via Flower.
+
+A client asks its peer before it trains a round. The ServerApp first *holds* all clients there and
+learns how far they are. Then it names a last round that none of them has begun.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import defaultdict
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+from .. import peer_pb2 as pb
+from ..types import MAX_HOLD_S
+
+MAX_SEGMENTS = 4096
+"""Segments that a peer remembers, counted once for each of its nodes."""
+
+
+@dataclass(slots=True)
+class _Progress:
+    begun: int = 0
+    last: int = 0
+    held_until: float = 0.0  # monotonic time
+    decided: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+class Stops:
+    """The progress of this peer's clients. All methods belong to one event loop."""
+
+    def __init__(self) -> None:
+        self._segments: defaultdict[tuple[str, str, int], _Progress] = defaultdict(_Progress)
+
+    async def begin(self, request: pb.BeginRequest) -> pb.BeginReply:
+        """Note that a client begins a round, after a hold has ended or lapsed."""
+        progress = self._progress(request)
+        if request.round and (left_s := progress.held_until - time.monotonic()) > 0:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(progress.decided.wait(), left_s)
+        progress.begun = max(progress.begun, request.round)
+        return pb.BeginReply(last=progress.last)
+
+    def obey(self, order: pb.StopRequest) -> pb.StopReply:
+        """Carry out an order whose signature was checked. A replay of it changes nothing."""
+        progress = self._progress(order)
+        if order.hold_s and not progress.held_until:
+            progress.held_until = time.monotonic() + min(order.hold_s, MAX_HOLD_S)
+        if order.last and not progress.last:
+            progress.last = order.last
+            progress.decided.set()
+        return pb.StopReply(begun=progress.begun)
+
+    def _progress(self, request: pb.BeginRequest | pb.StopRequest) -> _Progress:
+        if len(self._segments) > MAX_SEGMENTS:
+            del self._segments[next(iter(self._segments))]
+        return self._segments[request.training, request.segment, request.node]

@@ -1,0 +1,255 @@
+"""``flwr-gossip stop`` ends a long segment of a deployment within two rounds: over real peers."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AsyncExitStack, ExitStack
+from pathlib import Path
+from threading import Event
+from typing import Any
+
+import grpc
+import numpy as np
+import pytest
+from flwr.serverapp.strategy import FedAvg
+from msgspec import structs
+
+from common.apps import Calls, initial, local_update, over_grpc, quadratic_app, to_vector
+from common.offices import Office
+from common.reference import dense
+from common.tunnels import running_relay
+from flwr_gossip.server_free import parts
+from flwr_gossip.server_free.membership import Membership
+from flwr_gossip.server_free.peers import peer_pb2 as pb
+from flwr_gossip.server_free.peers.auth import stop_text
+from flwr_gossip.server_free.peers.client.connect import connect
+from flwr_gossip.server_free.peers.client.stop import SegmentStop
+from flwr_gossip.server_free.peers.event_loop import LoopThread
+from flwr_gossip.server_free.peers.own_keys import make_key, sign
+from flwr_gossip.server_free.peers.peer_pb2_grpc import PeerStub
+from flwr_gossip.server_free.peers.server.host import PeerHost
+from flwr_gossip.server_free.peers.tunnel.tickets import TOKEN_VARIABLE
+from flwr_gossip.server_free.peers.types import Kind, RunContext
+from flwr_gossip.server_free.simulation import InProcessGrid
+from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, run, serverless
+
+pytestmark = pytest.mark.usefixtures("patient_probes", "running_clock")
+ROUNDS, STOP_IN = 24, 5
+
+
+class StoppedRun:
+    """Runs one long segment. In round ``STOP_IN`` the user stops it, which that round outlasts."""
+
+    def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.folder, self.calls, self.has_asked = folder, Calls(), Event()
+        shorten = run.shorten_segment
+
+        def shorten_and_tell(*arguments: Any) -> int:
+            try:
+                return shorten(*arguments)
+            finally:
+                self.has_asked.set()
+
+        monkeypatch.setattr(run, "shorten_segment", shorten_and_tell)
+
+    def before_train(self, node: int, round: int) -> None:
+        if round == STOP_IN:
+            (self.folder / "run" / "stop").touch()
+            assert self.has_asked.wait(100.0)
+
+    def play(self, kind: Any, hosts: Sequence[PeerHost], **options: Any) -> GossipResult:
+        options |= {"rounds_per_message": ROUNDS, "checkpoint": str(self.folder / "saved")}
+        options |= {"weighting": "equal"}
+        app = quadratic_app(self.calls, before_train=self.before_train)
+        strategy = kind(folder=str(self.folder / "run"), evaluate_every=2, **options)
+        with InProcessGrid(app, len(hosts), **over_grpc(hosts)) as grid:
+            return strategy.start(grid, initial("float64"), ROUNDS)
+
+    def resume(self, kind: Any, hosts: Sequence[PeerHost], **options: Any) -> GossipResult:
+        strategy = kind(
+            resume=str(self.folder / "saved"), evaluate_every=2, weighting="equal", **options
+        )
+        with InProcessGrid(quadratic_app(None), len(hosts), **over_grpc(hosts)) as grid:
+            return strategy.start(grid, initial("float64"), 10)
+
+
+@pytest.fixture
+def start() -> Iterator[Callable[..., PeerHost]]:
+    """Start a peer; by default it has its own key and no public port."""
+    with ExitStack() as stack:
+        yield lambda **options: stack.enter_context(PeerHost(**{"own_key": True, **options}))
+
+
+@pytest.fixture
+def relay(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    loop, stack = LoopThread.acquire(), AsyncExitStack()
+    running = loop.run(stack.enter_async_context(running_relay(tmp_path / "relay")))
+    monkeypatch.setenv(TOKEN_VARIABLE, running.token.text)
+    yield str(running.address)
+    loop.run(stack.aclose())
+    loop.release()
+
+
+def assert_is_reference(result: GossipResult, rounds: int) -> None:
+    assert (result.plan.num_rounds, result.missing_models, result.failures) == (rounds, [], {})
+    expected = dense(result.plan, to_vector(initial("float64")), local_update, rounds).mean(axis=0)
+    np.testing.assert_allclose(to_vector(result.arrays), expected, rtol=1e-12, atol=1e-12)
+
+
+@pytest.fixture
+def stopped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> StoppedRun:
+    return StoppedRun(tmp_path, monkeypatch)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("way", ["plain", "direct", "relayed"])
+@pytest.mark.parametrize(
+    ("kind", "options"), [(Gossip, {"topology": "ring"}), (Teleportation, {"num_active": 2})]
+)
+def test_the_result_is_that_of_a_shorter_run_and_resumes(
+    stopped: StoppedRun, relay: str, start: Any, way: str, kind: Any, options: Any, caplog
+) -> None:
+    hosts = [start(own_key=way != "plain") for _ in range(5)]
+    if way == "relayed":
+        options = {**options, "relay": relay}
+    result = stopped.play(kind, hosts, **options)
+    last = result.plan.num_rounds
+    assert last == STOP_IN + 1
+    assert_is_reference(result, last)
+    assert list(result.train_metrics_clientapp) == list(range(1, last + 1))
+    assert sorted(result.evaluate_metrics_clientapp) == [2, 4, 6]
+    assert len(stopped.calls.trained) == last * result.plan.num_slots
+    assert result.verdict.left_out == ()
+    assert [one.message for one in caplog.records if one.levelname == "WARNING"] == []
+    assert_is_reference(stopped.resume(kind, hosts, **options), 10)
+
+
+@pytest.mark.slow
+def test_nodes_whose_turn_has_not_come_are_not_left_out(stopped: StoppedRun, start: Any) -> None:
+    result = stopped.play(Teleportation, [start() for _ in range(8)], num_active=1)
+    assert_is_reference(result, STOP_IN + 1)
+    assert result.verdict.left_out == ()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "options", [{"codec": "choco:block-int8"}, {"algorithm": "gradient-tracking"}]
+)
+def test_the_last_round_publishes_all_that_the_end_needs(
+    stopped: StoppedRun, start: Any, options: Any
+) -> None:
+    hosts = [start() for _ in range(4)]
+    result = stopped.play(Gossip, hosts, topology="ring", **options)
+    whole = Gossip("ring", rounds_per_message=ROUNDS, **options)
+    with InProcessGrid(quadratic_app(None), 4, **over_grpc(hosts)) as grid:
+        expected = whole.start(grid, initial("float64"), STOP_IN + 1)
+    assert (result.digest, result.missing_models) == (expected.digest, [])
+
+
+@pytest.mark.slow
+def test_idle_nodes_that_wait_for_parts_end_too(
+    stopped: StoppedRun, start: Any, monkeypatch
+) -> None:
+    monkeypatch.setattr(parts, "MIN_PART_BYTES", 1)
+    hosts = [start() for _ in range(5)]
+    result = stopped.play(Teleportation, hosts, num_active=3, topology="complete")
+    assert_is_reference(result, STOP_IN + 1)
+    assert any(
+        id.kind == Kind.PART
+        for host in hosts
+        for name in host.mailbox.trainings.states
+        for id in host.mailbox.held(name)
+    )
+
+
+@pytest.mark.slow
+def test_a_strategy_of_flower_stops_too(stopped: StoppedRun, start: Any) -> None:
+    strategy = serverless(FedAvg(), rounds_per_message=ROUNDS, folder=str(stopped.folder / "run"))
+    app = quadratic_app(None, before_train=stopped.before_train)
+    with InProcessGrid(app, 3, **over_grpc([start() for _ in range(3)])) as grid:
+        result = strategy.start(grid, initial("float64"), ROUNDS)
+    with InProcessGrid(quadratic_app(None), 3) as grid:
+        expected = FedAvg().start(grid, initial("float64"), STOP_IN + 1)
+    np.testing.assert_allclose(to_vector(result.arrays), to_vector(expected.arrays), atol=1e-12)
+
+
+@pytest.mark.slow
+def test_nodes_that_skip_rounds_end_with_the_same_round(stopped: StoppedRun, start: Any) -> None:
+    result = stopped.play(Gossip, [start() for _ in range(4)], topology="ring", max_staleness=2)
+    assert STOP_IN < result.plan.num_rounds < ROUNDS
+    assert (result.missing_models, result.failures) == ([], {})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("why", ["issued certificates", "node 1 did not take the order"])
+def test_the_segment_goes_on_if_a_peer_takes_no_order(
+    stopped: StoppedRun, start: Any, tmp_path: Path, monkeypatch, caplog, why: str
+) -> None:
+    if why == "issued certificates":
+        office = Office(tmp_path)
+        files = (office.issue("127.0.0.1", ca=office.ca) for _ in range(3))
+        hosts = [start(own_key=False, tls=one) for one in files]
+    else:
+        hosts, tell = [start() for _ in range(3)], SegmentStop._tell
+
+        async def fail_to_hold(self, node, ways, within_s, hold_s, last):
+            return (
+                why
+                if node == 1 and hold_s
+                else await tell(self, node, ways, within_s, hold_s, last)
+            )
+
+        monkeypatch.setattr(SegmentStop, "_tell", fail_to_hold)
+    assert_is_reference(stopped.play(Gossip, hosts, topology="ring"), ROUNDS)
+    assert caplog.text.count("stops only at the end of the segment, after round 24") == 1
+    assert why in caplog.text
+
+
+@pytest.mark.slow
+def test_a_peer_that_is_out_of_reach_is_given_up(
+    stopped: StoppedRun, relay: str, start: Any, monkeypatch, caplog
+) -> None:
+    monkeypatch.setattr("flwr_gossip.strategies.stopping.MAX_HOLD_S", 1.0)
+    stop = SegmentStop.run
+
+    async def run_without_admission(self, peers, closed, tickets) -> int:
+        return await stop(self, peers, closed, [structs.replace(tickets[0], mac=bytes(32))])
+
+    monkeypatch.setattr(SegmentStop, "run", run_without_admission)
+    result = stopped.play(Gossip, [start() for _ in range(3)], topology="ring", relay=relay)
+    assert_is_reference(result, ROUNDS)
+    assert caplog.text.count("the peer of node 0 did not take the order in 1 s") == 1
+
+
+def test_only_the_serverapp_gives_orders_and_a_hold_lapses(start: Any) -> None:
+    host, (secret, certificate) = start(own_key=False), make_key()
+    members = Membership(1, server=certificate.decode())
+    context = RunContext("t", bytes(32), 0, "s", (host.address,), 1, 9, members=members)
+
+    def order(key: bytes = secret, training: str = "t", **fields: Any) -> pb.StopRequest:
+        request = pb.StopRequest(training=training, segment="s", **fields)
+        request.signature = sign(key, stop_text(request))
+        return request
+
+    changed = order(last=9)
+    changed.last = 2
+    refused = [order(make_key()[0], last=2), order(training="other", last=2), changed]
+    with (
+        connect(host.local_address, context) as link,
+        grpc.insecure_channel(host.address, [("grpc.enable_http_proxy", 0)]) as channel,
+    ):
+        stop = PeerStub(channel).Stop
+        for request in [*refused, pb.StopRequest(training="t", segment="s", hold_s=30.0)]:
+            with pytest.raises(grpc.RpcError, match="not from the ServerApp"):
+                stop(request)
+        link.begin(3)
+        began = time.monotonic()
+        assert stop(order(hold_s=0.3)).begun == 3
+        link.begin(4)
+        assert time.monotonic() - began >= 0.3 and link.context.last == 9
+        stop(order(node=1, last=5))  # another node's order, passed on by that node
+        stop(order(last=6))
+        link.begin(5)
+        assert link.context.last == 6
