@@ -40,7 +40,15 @@ def unit(name: str, variables: Mapping[str, str]) -> tuple[list[str], dict[str, 
 
 def issue(folder: Path, name: str, *hosts: str) -> None:
     """Create the certificate and the keys of a machine with the script of the README."""
-    command = [str(EXAMPLE / "certificates.sh"), str(folder), name, *hosts]
+    _run(str(EXAMPLE / "certificates.sh"), str(folder), name, *hosts)
+
+
+def create_auth_key(folder: Path, name: str) -> None:
+    """Create only the key with which a SuperNode authenticates itself, as the README does."""
+    _run("ssh-keygen", "-t", "ecdsa", "-b", "384", "-N", "", "-f", str(folder / f"{name}.auth"))
+
+
+def _run(*command: str) -> None:
     done = subprocess.run(command, capture_output=True, text=True, timeout=READY_S, check=False)
     if done.returncode != 0:
         raise LocalError(f"{shlex.join(command)} failed: {done.stderr}")
@@ -105,6 +113,11 @@ class Services:
         command = [NGINX, "-p", str(home), "-c", "nginx.conf"]
         return self._start("nginx", command, {}, "start worker process")
 
+    def relay(self) -> Program:
+        """Start the relay's unit in the SuperLink's folder, where the ServerApp finds the token."""
+        command, env = unit("flwr-gossip-relay", {})
+        return self._start("relay", command, env, "The relay listens", self.link.log.parent)
+
     def register(self, name: str) -> int:
         """Register the SuperNode of a site, and return its Flower node id."""
         return register(self.link, self.keys / f"{name}.auth.pub")
@@ -132,10 +145,29 @@ class Services:
         command = [*command[:split], *peer_options, *command[split:], *flower_options]
         return self._start(name, command, env, "SuperNode ID:")
 
-    def _start(
-        self, name: str, command: Sequence[str], env: Mapping[str, str], ready_text: str
+    def stock_site(
+        self, name: str, partition: int, num_partitions: int, peer: str, env: Mapping[str, str]
     ) -> Program:
-        home = self.folder / name
+        """Start the unit of a stock SuperNode, with ``peer`` as its ``gossip-peer``."""
+        variables = {
+            "SUPERLINK": self.public,
+            "NAME": name,
+            "PARTITION": str(partition),
+            "PARTITIONS": str(num_partitions),
+        }
+        command, env = unit("flower-supernode", {**variables, **env})
+        command = [word.replace('"auto"', f'"{peer}"') for word in command]
+        return self._start(name, command, env, "SuperNode ID:")
+
+    def _start(
+        self,
+        name: str,
+        command: Sequence[str],
+        env: Mapping[str, str],
+        ready_text: str,
+        home: Path | None = None,
+    ) -> Program:
+        home = home or self.folder / name
         places = {"/opt/flower": sys.prefix, "/etc/flower": self.keys, "/var/lib/flower": home}
 
         def moved(text: str) -> str:

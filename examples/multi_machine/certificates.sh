@@ -5,8 +5,9 @@
 # a CA first if FOLDER has none. Unless NAME is "superlink", also creates NAME.auth, the key with
 # which the machine's SuperNode authenticates itself.
 #
-# Run it in one safe place. Copy ca.pem and NAME.* to the machine, and NAME.auth.pub to the
-# coordinator. Keep ca.key where it is.
+# Run it in one safe place. Copy ca.pem, NAME.pem and NAME.key to the machine. Only if it has no
+# registered key yet, copy NAME.auth too, and NAME.auth.pub to the coordinator. Keep ca.key where it
+# is.
 set -eu
 [ $# -ge 3 ] || { echo "usage: certificates.sh FOLDER NAME HOST..." >&2; exit 2; }
 folder=$1 name=$2

@@ -1,10 +1,11 @@
 """Rehearse a deployment whose sites accept no connections, in network namespaces.
 
-A SuperLink and a relay run on one machine. Site 0 has an open port, sites 1 and 2 are behind a NAT,
-and site 3 reaches the world only through an HTTP proxy with a password. Each runs a stock
-flower-supernode. Every run is recomputed, and the relay's link is searched for a marker that is in
-every model. At the end, and after Ctrl-C, everything is stopped and removed. Needs root, iproute2,
-nftables, tinyproxy and openssl.
+The coordinator is that of the README: a SuperLink with TLS and SuperNode authentication behind
+nginx, and a relay. Site 0 has an open port, sites 1 and 2 are behind a NAT, and site 3 reaches the
+world only through an HTTP proxy with a password. Each runs a stock flower-supernode. Every run is
+recomputed, and the relay's link is searched for a marker that is in every model. At the end, and
+after Ctrl-C, everything is stopped and removed. Needs root, iproute2, nftables, tinyproxy, nginx,
+openssl and ssh-keygen.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
@@ -29,15 +30,16 @@ import numpy as np
 from app.marked_models import MARKER, SIZE, model, step
 from flwr_gossip.server_free.plans import Plan
 from harness import firewalls
-from harness.local_flower import LocalError, Program, Value, run_app, superlink, supernode
+from harness.local_flower import LocalError, Program, Value, run_app
 from harness.local_processes import private_folder, program_path, read, start, wait_until
-from harness.local_servers import READY_S, environment
-from harness.machines import Machine, NoNamespaces, machines
-from harness.sites import PEER_PORT, certificates
+from harness.local_servers import ONE_PORT, READY_S, environment
+from harness.machines import Link, Machine, NoNamespaces, machines
+from harness.services import Services, create_auth_key, issue
+from harness.sites import PEER_PORT
 
 HERE = Path(__file__).resolve().parent
 STRATEGIES = ("gossip", "teleportation")
-RELAY_PORT = 9443
+PUBLIC_PORT, RELAY_PORT = 8000, 9443
 BEHIND_PROXY, REMOVED, LATE = 3, 1, 4
 LIMIT_S = 600.0
 
@@ -77,20 +79,22 @@ class Outcome:
 class Deployment:
     """The machines and their programs, which exist until ``stack`` ends."""
 
-    def __init__(self, stack: ExitStack, all_closed: bool) -> None:
+    def __init__(self, stack: ExitStack, all_closed: bool, delay_s: float = 0.0) -> None:
         if reason := firewalls.why_not():
             raise NoNamespaces(reason)
         self.stack, self.all_closed = stack, all_closed
-        network = stack.enter_context(machines(["superlink", *(f"site-{n}" for n in range(5))]))
+        names = ["superlink", *(f"site-{n}" for n in range(5))]
+        network = stack.enter_context(machines(names, Link(delay_s=delay_s)))
         self.folder = stack.enter_context(private_folder())
         self.results = self.folder / "results"  # of the latest run
         self.coordinator, *self.routers = network.all
-        files = certificates(self.folder, self.coordinator, "127.0.0.1")
+        self.services = Services(self.folder, f"{self.coordinator.address}:{PUBLIC_PORT}")
+        self.link = self.services.link
+        issue(self.services.keys, "superlink", self.coordinator.address, "localhost", "127.0.0.1")
         with self.coordinator.inside():
-            link = stack.enter_context(superlink(files, host="0.0.0.0"))
-        port = link.address.rpartition(":")[2]
-        self.link = replace(link, address=f"{self.coordinator.address}:{port}")
-        self.home = link.log.parent  # the relay shares it, so the ServerApp finds the token
+            if ONE_PORT:
+                stack.enter_context(self.services.proxy())
+            stack.enter_context(self.services.superlink())
         self.relay_address = f"{self.coordinator.address}:{RELAY_PORT}"
         self.relay = self._start_relay()
         self.open_peer = stack.enter_context(ExitStack())
@@ -112,7 +116,7 @@ class Deployment:
             self.open_peer.callback(shutil.rmtree, home)
             options = ["--listen", f"{self.routers[0].address}:{PEER_PORT}"]
             options += ["--local", f"unix:{home}/socket"]
-            self.open_peer.enter_context(_serve(self.routers[0], home, "peer", *options))
+            self.open_peer.enter_context(_start_peer(self.routers[0], home, *options))
 
     def restart_relay(self) -> None:
         """Kill the relay, and start it again."""
@@ -175,8 +179,8 @@ class Deployment:
         return packets.count(MARKER)
 
     def _start_relay(self) -> Program:
-        relay = _serve(self.coordinator, self.home, "relay", "--listen", self.relay_address)
-        return self.stack.enter_context(relay)
+        with self.coordinator.inside():
+            return self.stack.enter_context(self.services.relay())
 
     def _start_site(self, number: int) -> Machine:
         place, peer, env = self.routers[number], "auto", {}
@@ -187,10 +191,12 @@ class Deployment:
             env = {"https_proxy": firewalls.PROXY, "no_proxy": "127.0.0.1,localhost"}
         else:
             place = self.stack.enter_context(firewalls.behind(place))
-        config: dict[str, Value] = {"partition-id": number, "num-partitions": max(4, number + 1)}
-        config["gossip-peer"] = peer
+        create_auth_key(self.services.keys, place.name)
+        with self.coordinator.inside():
+            self.services.register(place.name)
         with place.inside():
-            self.stack.enter_context(supernode(self.link, config, name=place.name, env=env))
+            node = self.services.stock_site(place.name, number, max(4, number + 1), peer, env)
+            self.stack.enter_context(node)
         return place
 
 
@@ -204,13 +210,12 @@ def _has_peer(folder: Path) -> bool:
     return False
 
 
-def _serve(place: Machine, home: Path, *arguments: str) -> Program:
-    """Start a server of ``flwr-gossip`` on a machine, and wait until it is ready."""
+def _start_peer(place: Machine, home: Path, *options: str) -> Program:
+    """Start a peer on a machine, and wait until it is ready."""
     with place.inside():
-        command = [program_path("flwr-gossip"), *arguments]
-        program = start(arguments[0], command, home, environment(home))
-    ready = {"relay": "The relay listens", "peer": "peer ready"}[arguments[0]]
-    program.wait_ready(lambda: ready in read(program.log), READY_S)
+        command = [program_path("flwr-gossip"), "peer", *options]
+        program = start("peer", command, home, environment(home))
+    program.wait_ready(lambda: "peer ready" in read(program.log), READY_S)
     return program
 
 
@@ -244,6 +249,8 @@ def main() -> bool:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--all-closed", action="store_true", help="put site 0 behind a NAT too")
     parser.add_argument("--strategy", choices=STRATEGIES, help="default: both in turn")
+    delay = "delay of each link; a round trip between two machines takes four times as long"
+    parser.add_argument("--delay-ms", type=float, default=0.0, help=delay)
     runs = parser.add_mutually_exclusive_group()
     runs.add_argument("--starts", type=int, default=1, help="number of runs, each with new peers")
     events = "during the run, add a site, kill and restart the relay, and remove a site"
@@ -252,7 +259,7 @@ def main() -> bool:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # to remove everything that was created
     right = 0
     with ExitStack() as stack:
-        deployment = Deployment(stack, options.all_closed)
+        deployment = Deployment(stack, options.all_closed, options.delay_ms / 1000)
         found = deployment.markers_in_plain_text()
         print(f"In 1,000 bytes of a model in plain text, the capture finds {found} markers.")
         for number in range(options.starts):

@@ -1,5 +1,6 @@
-# The deployment with open ports and a CA, in containers on one machine. This file has not been run
-# with Docker.
+# The README's options "An open port" and "A CA for the peers", in containers on one machine. Unlike
+# its steps 1 to 5, this has no relay and no self-made keys, and one CA signs for both the SuperLink
+# and the peers. This file has not been run with Docker.
 #
 #   ./certificates.sh certificates superlink coordinator localhost 127.0.0.1
 #   for name in a b c; do ./certificates.sh certificates hospital-$name hospital-$name; done

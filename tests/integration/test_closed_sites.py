@@ -15,6 +15,9 @@ from app.marked_models import SIZE, step
 from closed_sites import BEHIND_PROXY, LATE, REMOVED, Deployment
 from common.reference import dense
 from harness import firewalls
+from harness.local_processes import LocalError
+from harness.services import create_auth_key
+from needs_nginx import require_nginx
 
 REASON = firewalls.why_not()
 pytestmark = [
@@ -39,8 +42,12 @@ ANSWERS = {  # of the relay, the open peer, and a closed peer
 
 
 def test_closed_sites_train_exactly_through_changes_and_serve_only_members() -> None:
+    require_nginx()
     with ExitStack() as stack:
         sites = Deployment(stack, all_closed=False)
+        create_auth_key(sites.services.keys, "unregistered")
+        with sites.routers[LATE].inside(), pytest.raises(LocalError, match="Failed to activate"):
+            sites.services.stock_site("unregistered", LATE, LATE + 1, "auto", {})
         assert sites.markers_in_plain_text() > 100
         outcome = sites.train("gossip", events=True, on_line=print)
         plan, last = outcome.plan, outcome.plan.num_rounds
