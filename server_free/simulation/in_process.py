@@ -15,10 +15,12 @@ from flwr.app import ArrayRecord, Context, Error, Message, RecordDict, UserConfi
 from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid
 
+from ..errors import PlanError
 from ..flower_internals import ErrorCode, Run, set_message_id, set_task_identity
 from ..logs import WaitLog, log
 from ..tracebacks import short_traceback
-from ..validation import check_int
+from ..validation import check_int, check_number
+from .network.networks import Network
 
 _SERVER_NODE_ID = 1
 FIRST_NODE_ID = 1000
@@ -52,6 +54,12 @@ class InProcessGrid(Grid):
     progress : bool, optional
         Whether the strategies of this package display the progress of the run; by default, if
         stderr is a terminal. Flower's own strategies log their rounds instead.
+    network : Network, optional
+        The devices and their links. With it, strategies run on a simulated clock, and
+        ``result.simulated_seconds`` is the time at the end. Each ``start`` begins at time 0.
+    max_seconds : float, optional
+        Simulated time after which a run ends, with the model of the last round that fits. It needs
+        a ``network``.
 
     Notes
     -----
@@ -69,11 +77,16 @@ class InProcessGrid(Grid):
         node_config: Callable[[int], dict[str, Any]] | None = None,
         max_workers: int = 1,
         progress: bool | None = None,
+        network: Network | None = None,
+        max_seconds: float | None = None,
     ) -> None:
         self.client_app = client_app
         self.num_nodes = check_int("num_nodes", num_nodes)
         self.max_workers = check_int("max_workers", max_workers)
         self.progress = progress
+        _check_network(network, max_seconds, self.num_nodes)
+        self.network = network
+        self.max_seconds = max_seconds
         self._run_config: UserConfig = dict(run_config or {})
         self._node_config = node_config or (lambda _: {})
         self._contexts: dict[int, Context] = {}  # only of nodes that hold state
@@ -222,6 +235,19 @@ class InProcessGrid(Grid):
             state=RecordDict(),
             run_config=dict(self._run_config),
         )
+
+
+def _check_network(network: Network | None, max_seconds: float | None, num_nodes: int) -> None:
+    if network is not None:
+        if not isinstance(network, Network):
+            raise PlanError(
+                f"network is {network!r}, allowed is a Network, such as Network.home()."
+            )
+        network.check(num_nodes)
+    if max_seconds is not None:
+        check_number("max_seconds", max_seconds, above=0.0, infinite=True)
+        if network is None:
+            raise PlanError("max_seconds counts simulated time; give a network too.")
 
 
 def _log_slow_clients(running: dict[int, WaitLog], closed: Event) -> None:

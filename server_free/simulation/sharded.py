@@ -37,6 +37,7 @@ from ..peers.types import Absent, Answer, ModelId, NotReady, Ready
 from ..platforms import machine_bytes
 from ..serialization import ModelBuffer, SharedModel, encoded_bytes
 from .in_process import FIRST_NODE_ID, InProcessGrid
+from .network.networks import Network
 
 KEPT_ROUNDS = 2
 """Rounds whose models a shard keeps from the others."""
@@ -232,7 +233,7 @@ class ShardedGrid(InProcessGrid):
 
     Parameters
     ----------
-    client_app, num_nodes, run_config, node_config, progress
+    client_app, num_nodes, run_config, node_config, progress, network, max_seconds
         As in :class:`.InProcessGrid`.
     shards : int, optional
         Number of processes. Default: one for each core of the cluster, but at most ``num_nodes``.
@@ -256,8 +257,17 @@ class ShardedGrid(InProcessGrid):
         run_config: UserConfig | None = None,
         node_config: Callable[[int], dict[str, Any]] | None = None,
         progress: bool | None = None,
+        network: Network | None = None,
+        max_seconds: float | None = None,
     ) -> None:
-        super().__init__(client_app, num_nodes, run_config=run_config, progress=progress)
+        super().__init__(
+            client_app,
+            num_nodes,
+            run_config=run_config,
+            progress=progress,
+            network=network,
+            max_seconds=max_seconds,
+        )
         start_ray()
         num = _num_shards(shards, self.num_nodes, cpus_per_shard, gpus_per_shard)
         self.peer = _Peer()

@@ -13,6 +13,7 @@ from math import inf, nan
 from typing import Any, TypeAlias
 
 import numpy as np
+from numpy.typing import ArrayLike
 
 from ...errors import PlanError
 from ...schedules import check_seed
@@ -27,6 +28,7 @@ Latency: TypeAlias = Quantity | Callable[[Ints, Ints], Floats]
 
 RATES = ("upload_bytes_per_s", "download_bytes_per_s")
 QUANTITIES = ("compute_s", "latency_s", *RATES)
+COMPUTE_PER = ("call", "example", "measured")
 _JITTERS = ("compute_jitter", "latency_jitter")
 
 
@@ -69,7 +71,7 @@ class Network:
     Parameters
     ----------
     compute_s : quantity (default: 1.0)
-        Seconds that a node needs for a local step, 0 or more.
+        Seconds that a node needs for a local step, 0 or more. For a ClientApp, see ``compute_per``.
     latency_s : quantity, (n, n) array or callable (default: 0.0)
         Seconds from the request until the first byte arrives, 0 or more. A transfer's latency is
         the *sum* of its sender's and its receiver's value. An (n, n) array [sender, receiver] or a
@@ -90,6 +92,18 @@ class Network:
         Probability, 0 to 1, that a transfer fails just before it is complete.
     seed : int (default: 0)
         Seed of all random numbers. A node's numbers do not depend on the number of nodes.
+    compute_per : str (default: "call")
+        The meaning of ``compute_s`` for a ClientApp. ``"call"``: the seconds of one call of its
+        train function. ``"example"``: the seconds for each example that its reply reports.
+        ``"measured"``: the factor by which the node is slower than this machine, on which each call
+        is timed. Measured times differ from run to run.
+    message_s : float (default: 0.0)
+        Seconds that one Flower message and its reply cost beside their transfer, for all strategies
+        alike: polling, and starting the ClientApp.
+    server_bytes_per_s : float, optional
+        Rate of the server's link in each direction. If it is given, Gossip and Teleportation also
+        spend time on sending the first model and collecting the final one. By default the link has
+        no limit.
 
     Raises
     ------
@@ -108,11 +122,20 @@ class Network:
     overhead_bytes: int = 0
     loss_probability: float = 0.0
     seed: int = 0
+    compute_per: str = "call"
+    message_s: float = 0.0
+    server_bytes_per_s: float | None = None
 
     def __post_init__(self) -> None:
         check_seed(self.seed)
         check_int("overhead_bytes", self.overhead_bytes, least=0)
         check_number("loss_probability", self.loss_probability, 0.0, 1.0)
+        check_number("message_s", self.message_s)
+        if self.server_bytes_per_s is not None:
+            check_number("server_bytes_per_s", self.server_bytes_per_s, above=0.0, infinite=True)
+        if self.compute_per not in COMPUTE_PER:
+            allowed = ", ".join(map(repr, COMPUTE_PER))
+            raise PlanError(f"compute_per is {self.compute_per!r}, allowed are {allowed}.")
         for name in QUANTITIES:
             object.__setattr__(self, name, _as_quantity(name, getattr(self, name)))
         for name in _JITTERS:
@@ -148,6 +171,26 @@ class Network:
         if self.stragglers is not None:
             seconds = seconds * self.stragglers.factors(nodes, round, self.seed)
         return seconds
+
+    def training_seconds(
+        self, nodes: Ints, round: int, examples: ArrayLike, measured_s: ArrayLike
+    ) -> Floats:
+        """Return the time of each node for a call of its train function in a round, (m,) seconds.
+
+        ``examples`` are the numbers of examples that the calls reported, NaN if one reported none.
+        ``measured_s`` are their durations on this machine. Each is one number, or one for each
+        node. Raises ``PlanError`` if the time is given per example and a call reported none.
+        """
+        given = {"call": 1.0, "example": examples, "measured": measured_s}[self.compute_per]
+        amounts = np.broadcast_to(np.asarray(given, np.float64), len(nodes))
+        invalid = ~((amounts >= 0) & (amounts < inf))
+        if invalid.any():
+            raise PlanError(
+                f"the training time is given per example, but node {nodes[invalid][0]} reported no "
+                'valid number of examples; put "num-examples" into the metrics of its reply, or '
+                "give the time per call."
+            )
+        return self.compute(nodes, round) * amounts
 
     def latency(self, senders: Ints, receivers: Ints, round: int) -> Floats:
         """Return the latency of transfers that start in a round, (m,) seconds."""

@@ -252,3 +252,24 @@ def test_a_table_that_is_too_short_is_refused(network: Network, named: str) -> N
     with pytest.raises(PlanError, match=named):
         network.check(3)
     network.check(1)
+
+
+@pytest.mark.parametrize(
+    ("per", "seconds"), [("call", [2, 3]), ("example", [20, 60]), ("measured", [1, 1.5])]
+)
+def test_training_time_is_per_call_per_example_or_measured(per, seconds):
+    network = Network(compute_s=[2, 3], compute_per=per)
+    assert network.training_seconds(np.arange(2), 1, [10, 20], 0.5).tolist() == seconds
+
+
+def test_time_per_example_needs_the_number_of_examples():
+    with pytest.raises(PlanError, match="node 1 reported no valid number of examples"):
+        Network(compute_per="example").training_seconds(np.arange(2), 1, [10, np.nan], 0.5)
+
+
+@pytest.mark.parametrize(
+    ("name", "value"), [("compute_per", "step"), ("message_s", -1), ("server_bytes_per_s", 0)]
+)
+def test_invalid_costs_of_an_app_are_refused(name, value):
+    with pytest.raises(PlanError, match=f"{name} is {value!r}"):
+        Network(**{name: value})
