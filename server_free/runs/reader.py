@@ -28,6 +28,7 @@ from ..migrations.formats import RUN_CONFIG, RUN_ROWS
 from ..plans import Plan
 from .rows import (
     CrossSiteRow,
+    DevicesRow,
     EndRow,
     EvaluationRow,
     MissingModelRow,
@@ -87,6 +88,8 @@ class RunConfig:
     hyperparameters : mapping
         The app's run config and the train config. ``flwr run`` only tells the overrides of the
         former.
+    network : mapping or None
+        The fields of the simulated network, with tables and traces summarized; None without one.
     """
 
     version: str
@@ -107,6 +110,7 @@ class RunConfig:
     error: str | None = None
     resumed_after: int = 0
     hyperparameters: Mapping[str, Any] = field(default_factory=dict)
+    network: Mapping[str, Any] | None = None
 
     @staticmethod
     def of(content: Mapping[str, Any], path: Path) -> RunConfig:
@@ -142,6 +146,8 @@ class Run(OldRun):
         The last row; None while the run is active, or if it was killed.
     missing_left_out : int
         Number of further missing models, which have no row because there were too many.
+    devices : DevicesRow or None
+        The states of the devices over time, once a run on a simulated network has ended.
     """
 
     folder: Path
@@ -155,6 +161,7 @@ class Run(OldRun):
     simulated: tuple[dict[str, float], ...] = ()
     end: EndRow | None = None
     missing_left_out: int = 0
+    devices: DevicesRow | None = None
 
     @property
     def last_round(self) -> int:
@@ -297,4 +304,5 @@ def sorted_rows(folder: Path, config: RunConfig, rows: Iterable[Row]) -> Run:
         simulated=tuple(row.record for row in found[SimulatedRow]),
         end=next(reversed(found[EndRow]), None),
         missing_left_out=sum(row.missing_left_out for row in found[EndRow]),
+        devices=next(reversed(found[DevicesRow]), None),
     )

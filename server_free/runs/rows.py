@@ -32,6 +32,7 @@ else:  # as in the file, with null for NaN
 
 
 Status = Literal["running", "finished", "failed"]
+State = Literal["waiting", "transfer", "training", "absent"]
 
 
 class RoundRow(msgspec.Struct, OldRow, frozen=True, tag_field="kind", tag="round"):
@@ -39,11 +40,13 @@ class RoundRow(msgspec.Struct, OldRow, frozen=True, tag_field="kind", tag="round
 
     In all kinds of rows, ``seconds`` is the wall time from the start of the run to the moment when
     the ServerApp received the data. It is NaN if nobody has measured it.
+    ``simulated_seconds`` is the time on the clock of a simulated network, and None without one.
     """
 
     round: int
     seconds: Seconds
     train: Metrics
+    simulated_seconds: float | None = None
 
 
 class SegmentRow(msgspec.Struct, OldSegmentRow, frozen=True, tag_field="kind", tag="segment"):
@@ -89,6 +92,7 @@ class SegmentRow(msgspec.Struct, OldSegmentRow, frozen=True, tag_field="kind", t
     epsilon: dict[str, dict[int, Number]] = {}
     outliers: dict[int, tuple[int, int]] = {}
     relayed: list[tuple[int, int, int]] = []
+    simulated_seconds: float | None = None
 
 
 class EvaluationRow(msgspec.Struct, OldRow, frozen=True, tag_field="kind", tag="evaluation"):
@@ -102,6 +106,7 @@ class EvaluationRow(msgspec.Struct, OldRow, frozen=True, tag_field="kind", tag="
     metrics: Metrics
     nodes: dict[int, Metrics] = {}
     idle: dict[int, int] = {}
+    simulated_seconds: float | None = None
 
 
 class ServerEvaluationRow(
@@ -112,6 +117,7 @@ class ServerEvaluationRow(
     round: int
     seconds: Seconds
     metrics: Metrics
+    simulated_seconds: float | None = None
 
 
 class CrossSiteRow(msgspec.Struct, frozen=True, tag_field="kind", tag="cross-site"):
@@ -136,6 +142,26 @@ class SimulatedRow(msgspec.Struct, OldRow, frozen=True, tag_field="kind", tag="s
     record: dict[str, Number]
 
 
+class DevicesRow(msgspec.Struct, frozen=True, tag_field="kind", tag="devices"):
+    """The states of the devices on a simulated network, from time 0 to ``simulated_seconds``.
+
+    Attributes
+    ----------
+    followed : int
+        Number of nodes that ``shares`` counts: all, or a sample if there are very many.
+    shares : dict of str to list of float
+        State -> the share of the nodes in it, for equal parts of the time.
+    typical, slowest : dict of int to list of (str, int)
+        Node -> its states in order, each with its relative length.
+    """
+
+    simulated_seconds: float
+    followed: int
+    shares: dict[State, list[float]] = {}
+    typical: dict[int, list[tuple[State, int]]] = {}
+    slowest: dict[int, list[tuple[State, int]]] = {}
+
+
 class EndRow(msgspec.Struct, OldRow, frozen=True, tag_field="kind", tag="end"):
     """The end of the run: its last round, and the status "finished" or "failed".
 
@@ -149,6 +175,7 @@ class EndRow(msgspec.Struct, OldRow, frozen=True, tag_field="kind", tag="end"):
     error: str | None = None
     missing_left_out: int = 0
     verdict: Verdict | None = None
+    simulated_seconds: float | None = None
 
 
 Row = (
@@ -159,6 +186,7 @@ Row = (
     | CrossSiteRow
     | MissingModelRow
     | SimulatedRow
+    | DevicesRow
     | EndRow
 )
 

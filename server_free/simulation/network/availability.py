@@ -156,6 +156,13 @@ class OnlineTrace:
         return place % 2 == 1, edges[place] if place < len(edges) else inf
 
 
+def trace_numbers(trace: OnlineTrace) -> Floats:
+    """Return numbers that are equal only for equal traces: each node, and then its times."""
+    return np.array(
+        [one for node in trace.nodes for one in (-1 - node, *trace._edges[node])], float
+    )
+
+
 def _edges(node: int, given: Iterable[tuple[float, float]]) -> tuple[float, ...]:
     """Return the times at which a node goes online, offline, online, ..., in rising order."""
     edges: list[float] = []

@@ -142,8 +142,8 @@ class Transfer:
         Whether the model is trained, so that the reader can fetch it.
     fails : bool
         Whether the connection breaks just before the last byte.
-    arrived : float
-        Time of arrival, NaN if it did not arrive.
+    began, arrived : float
+        Times of the request and of the arrival; NaN if there was none.
     reason : str
         Why the model is missing; empty if it is not.
     left : float
@@ -160,6 +160,7 @@ class Transfer:
     latency: float = 0.0
     offered: bool = False
     fails: bool = False
+    began: float = nan
     arrived: float = nan
     reason: str = ""
     left: float = field(init=False)
@@ -234,6 +235,7 @@ class Flows:
 
     def start(self, transfer: Transfer, now: float) -> None:
         """Start a new transfer; it stalls at once if one of its nodes is offline."""
+        transfer.began = now - transfer.latency
         if transfer.is_stalled:
             transfer.sender.stalled[transfer] = transfer.receiver.stalled[transfer] = None
         else:

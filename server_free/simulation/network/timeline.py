@@ -32,11 +32,13 @@ from ... import parts
 from ...compat.members import OldStep
 from ...errors import NoNodesLeft, PlanError
 from ...plans import VACANT, Plan
+from ...runs.devices import DeviceStates
 from ...topologies import Topology
 from ...validation import check_int
 from .clock import Clock
 from .jobs import Job, Round, Transfer
 from .networks import Network
+from .recording import add_work
 
 MissingEdge = tuple[int, int, int]
 """(receiving slot, round t, sending slot): a model of round t that a slot had to mix without."""
@@ -222,6 +224,7 @@ class Timeline:
         timeout_s = timeout_s if plan.num_nodes > 1 else inf
         self._clock = Clock(network, timeout_s, self._on_job_end)
         self._rounds = self._clock.rounds
+        self.states: DeviceStates | None = None  # if set, it gets the work of every round
 
     @property
     def plan(self) -> Plan:
@@ -274,6 +277,8 @@ class Timeline:
             self._clock.advance()
         self._played = round
         current.ended_at = max(current.ended_at, self._rounds.pop(round - 1).ended_at)
+        if self.states:
+            add_work(self.states, current.jobs.values(), current.transfers)
         return self._step(current)
 
     # --- segments and rounds ------------------------------------------------------------------
