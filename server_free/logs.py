@@ -6,6 +6,7 @@ The logger is looked up by name: Flower's handlers and levels apply, but Flower 
 from __future__ import annotations
 
 import logging
+import re
 import threading
 import time
 from collections.abc import Iterable, Sequence
@@ -15,9 +16,27 @@ LOGGER = "flwr"
 LINES, PER_S = 20, 60.0
 WAIT_S = 30.0
 _MAX_RANGES = 8
+# Also the marks that reverse the direction of text, and surrogates, which cannot be encoded.
+_CONTROL = re.compile(
+    r"[\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]"
+)
 
-log = logging.getLogger(LOGGER).log
-"""Write to Flower's log: ``log(logging.INFO, "%d nodes", 8)``."""
+
+def printable(text: object, keep: str = "") -> str:
+    """Return text that is safe for a terminal: control characters are written as escapes.
+
+    ``keep`` are those that stay, such as the line breaks of a traceback.
+    """
+    return _CONTROL.sub(lambda c: c[0] if c[0] in keep else ascii(c[0])[1:-1], str(text))
+
+
+def log(level: int, text: str, *args: object, exc_info: BaseException | None = None) -> None:
+    """Write to Flower's log, as in ``log(logging.INFO, "%d nodes", 8)``; see :func:`printable`."""
+    logger = logging.getLogger(LOGGER)
+    if logger.isEnabledFor(level):
+        logger.log(
+            level, printable(text % args if args else text, "\n\t"), exc_info=exc_info, stacklevel=2
+        )
 
 
 def warn_once(logged: set[str], topic: str, text: str, *args: object) -> None:

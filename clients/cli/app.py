@@ -20,6 +20,7 @@ from typing import Annotated, Any
 import typer
 
 from ...server_free.errors import GossipError
+from ...server_free.logs import printable
 from .flags import TopologyOptions
 from .new import new_app
 from .peer import run_peer, run_supernode
@@ -133,6 +134,7 @@ def _add_command(name: str, command: Callable[..., int | None]) -> None:
 
 def _print_error(text: str) -> None:
     """Print to stderr; in a terminal, long lines are broken between words."""
+    text = printable(text, "\n\t")
     if sys.stderr.isatty():
         wrapper = textwrap.TextWrapper(
             shutil.get_terminal_size().columns, break_long_words=False, break_on_hyphens=False

@@ -32,6 +32,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from ..errors import PeerError, one_line
 from ..files import to_json, write_whole
+from ..logs import printable
 from ..migrations.formats import AWAITED_MODEL
 from ..models import Model, content_digest, metadata_of, short
 from ..runs.saved_models import ModelInfo, save_model
@@ -157,7 +158,9 @@ class LateModels:
                 except FileNotFoundError:  # the client has just saved the model
                     continue
                 except Exception as error:  # a full disk, for instance; there is another attempt
-                    log.warning("gossip peer: no final model for %s: %s", path, one_line(error))
+                    log.warning(
+                        "gossip peer: no final model for %s: %s", path, printable(one_line(error))
+                    )
 
     def _look_after(self, path: Path) -> None:
         """Ask for a model if it is time to, or delete the file if it is too old."""
@@ -206,7 +209,10 @@ class LateModels:
                     info = awaited.info_of(model)
                 except PeerError as error:
                     log.warning(
-                        "gossip peer: refused a model %s from node %d: %s", whose, node, error
+                        "gossip peer: refused a model %s from node %d: %s",
+                        whose,
+                        node,
+                        printable(error),
                     )
                     continue
                 if path.exists():  # else the client has saved it meanwhile

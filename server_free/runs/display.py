@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, TextIO
 
-from ..logs import size_text
+from ..logs import printable, size_text
 from .reader import RunConfig
 from .rows import EndRow, EvaluationRow, Metrics, RoundRow, Row, SegmentRow, SimulatedRow
 
@@ -33,6 +33,7 @@ class RunProgress:
     config: RunConfig
     round: int = 0
     seconds: float = 0.0
+    simulated_seconds: float | None = None
     live: int = 0
     active: int = 0
     train: Metrics = field(default_factory=dict)
@@ -53,6 +54,9 @@ class RunProgress:
     def update(self, rows: Iterable[Row]) -> None:
         """Update the metrics with new rows."""
         for row in rows:
+            if (simulated := getattr(row, "simulated_seconds", None)) is not None:
+                # The evaluation of an earlier round may come after the rows of later ones.
+                self.simulated_seconds = max(simulated, self.simulated_seconds or 0.0)
             if isinstance(row, RoundRow):
                 self.round, self.seconds, self.train = row.round, row.seconds, row.train
             elif isinstance(row, SegmentRow):
@@ -81,7 +85,7 @@ class RunProgress:
         self.train = {"loss": record.get("train_loss", math.nan)}
         self.between += int(record.get("bytes", 0))
         self.missing_models += int(record.get("missing", 0))
-        self.seconds = record.get("seconds", self.seconds)
+        self.simulated_seconds = record.get("seconds")
         self.distance = record.get("consensus_distance", self.distance)
         tested = {k.removeprefix("test_"): v for k, v in record.items() if k.startswith("test_")}
         if tested:  # written as in the other runtimes: accuracy-min, not accuracy_min
@@ -123,9 +127,11 @@ class RunProgress:
             found.append(("largest epsilon", epsilon_text(self.epsilon)))
         if self.missing or self.missing_models:
             found.append(("missing", self._missing()))
+        if self.simulated_seconds is not None:
+            found.append(("simulated time", time_text(self.simulated_seconds)))
         if self.seconds:
-            found.append(("time", self._time()))
-        return found
+            found.append(("time" if self.simulated_seconds is None else "real time", self._time()))
+        return [(printable(label), printable(value)) for label, value in found]
 
     def line(self) -> str:
         """Return all metrics in one line, for a log."""
@@ -146,8 +152,7 @@ class RunProgress:
 
     def _time(self) -> str:
         left = self.seconds_left()
-        unit = " simulated" if self.config.runtime == "vectorized" and not self.end else ""
-        spent = f"{clock_text(self.seconds)}{unit}"
+        spent = clock_text(self.seconds)
         if left is None:
             return spent
         rounds = self.round - self.config.resumed_after
@@ -189,6 +194,11 @@ def clock_text(seconds: float) -> str:
     if not math.isfinite(seconds):
         return "?"
     return f"{seconds:.0f} s" if seconds < 59.5 else str(timedelta(seconds=round(seconds)))
+
+
+def time_text(seconds: float) -> str:
+    """Return a duration as :func:`clock_text` does, but a short one with decimals."""
+    return f"{round(seconds, 4):.2g} s" if seconds < 9.95 else clock_text(seconds)
 
 
 @contextmanager
@@ -250,7 +260,7 @@ def _render(progress: RunProgress, note: str = "") -> Group:
     head = Table.grid(padding=(0, 1))
     bar = ProgressBar(total=1.0, completed=progress.share, width=40)
     done = f"round {progress.round} of {config.num_rounds}"
-    name = str(config.strategy.get("name", "run"))
+    name = printable(config.strategy.get("name", "run"))
     head.add_row(Text(name, "bold"), done, bar, f"{progress.share:.0%}")
     table = Table.grid(padding=(0, 2))
     for label, value in progress.lines():
@@ -258,7 +268,7 @@ def _render(progress: RunProgress, note: str = "") -> Group:
     if note:
         table.add_row(Text("  now", "cyan"), Text(note))
     failed = progress.end and progress.end.error
-    return Group(head, table, *([Text(f"  failed: {failed}", "red")] if failed else []))
+    return Group(head, table, *([Text(f"  failed: {printable(failed)}", "red")] if failed else []))
 
 
 @contextmanager

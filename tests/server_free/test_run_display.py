@@ -82,7 +82,7 @@ def test_a_simulated_run_has_the_same_metrics() -> None:
     lines = shown(progress)
     assert lines["accuracy"].startswith("mean 0.8755, worst 0.7755")
     assert lines["bytes"] == "384 kB between clients"
-    assert lines["time"].endswith("simulated")
+    assert lines["simulated time"] == "3.6 s"
 
 
 def test_without_a_terminal_only_lines_are_printed_on_request(
