@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from html.parser import HTMLParser
 from pathlib import Path
+from typing import Any
 
 from msgspec.structs import replace as changed
 
 from flwr_gossip.server_free.report import page, read_all
+from flwr_gossip.server_free.runs.devices import DeviceStates
 from flwr_gossip.server_free.runs.rows import (
     EndRow,
     EvaluationRow,
@@ -16,6 +19,8 @@ from flwr_gossip.server_free.runs.rows import (
     Row,
     SegmentRow,
 )
+from flwr_gossip.server_free.simulation.network.networks import Network
+from flwr_gossip.server_free.simulation.network.recording import described
 from run_samples import sample_config, sample_rows, write_sample
 
 HOSTILE = "<script>alert(1)</script>\"'&\x07\ud800$x_1$]]>"
@@ -92,6 +97,32 @@ def write_fedavg(folder: Path, reached: float, rounds: int = 12) -> Path:
         segment = SegmentRow(round - 2, round, 2.0 * round, 8, bytes_through_server=sent)
         rows += [EvaluationRow(round, 2.0 * round, {"accuracy": reached * round / rounds}), segment]
     return write_sample(folder, config, rows)
+
+
+def write_on_network(
+    folder: Path,
+    name: str,
+    round_s: float = 10.0,
+    values: Sequence[float] = (0.5, 0.7, 0.8, 0.9),
+    every: int = 1,
+    metric: str = "accuracy",
+    **changes: Any,
+) -> Path:
+    """Write a run on a simulated network that sends 1 kB a round, and takes no real time."""
+    network, rounds = Network.home(**changes), every * len(values)
+    config = sample_config(rounds=rounds, active=None)
+    plan = "" if name == "FedAvg" else config.plan_json
+    strategy = {"name": name, "settings": {"min_available_nodes": None}}
+    config = replace(config, strategy=strategy, plan_json=plan, network=described(network))
+    states = DeviceStates(config.num_nodes)
+    states.add(0, "training", 0, round_s * rounds)
+    rows: list[Row] = []
+    for round, value in zip(range(every, rounds + 1, every), values, strict=True):
+        at: dict[str, Any] = {"seconds": 0.0, "simulated_seconds": round * round_s}
+        rows.append(EvaluationRow(round, metrics={metric: value}, **at))
+        rows.append(SegmentRow(round, round, live=8, bytes_through_server=1000 * round, **at))
+    end = EndRow(rounds, status="finished", **at)
+    return write_sample(folder, config, [*rows, states.row(round_s * rounds), end])
 
 
 def write_hostile(folder: Path) -> Path:

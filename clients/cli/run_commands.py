@@ -26,7 +26,7 @@ from urllib.parse import urlparse
 import typer
 
 from ...server_free.errors import RunError
-from ...server_free.logs import brief, listed
+from ...server_free.logs import brief, listed, printable
 from ...server_free.models import short
 from ...server_free.runs.display import Show, clock_text, line_printer, run_display
 from ...server_free.runs.pending import read_pending
@@ -187,7 +187,7 @@ def watch_run(
         return 0
     folder = (_await_run() if run is None else run.expanduser()).absolute()
     config = read_config(folder)
-    print(f"{folder}, started {_age(config.started)} ago", flush=True)
+    _say(f"{folder}, started {_age(config.started)} ago")
     live = (
         run_display(config, True, sys.stdout, lambda: _in_progress(folder))
         if sys.stdout.isatty()
@@ -202,8 +202,13 @@ def watch_run(
     if end.status == "finished":
         print("Finished.")
         return 0
-    print(_KILLED if end.status == "running" else f"Failed: {end.error}")
+    _say(_KILLED if end.status == "running" else f"Failed: {end.error}")
     return 1
+
+
+def _say(line: str) -> None:
+    """Print a line that quotes a run or a saved model, which may contain anything a site sent."""
+    print(printable(line), flush=True)
 
 
 def _newest_run() -> Path:
@@ -234,7 +239,7 @@ def _await_run() -> Path:
     if last and is_held(last) is not False and read_config(last).status == "running":
         return last
     if last:
-        print(f"The last run started {_age(read_config(last).started)} ago and has ended: {last}")
+        _say(f"The last run started {_age(read_config(last).started)} ago and has ended: {last}")
     print(f"Waiting for a new run in {parent}", flush=True)
     while (newest := _newest(parent)) is None or newest == last:
         time.sleep(POLL_S)
@@ -283,7 +288,7 @@ def _follow(folder: Path, show: Show, prints_notes: bool) -> EndRow | RunConfig:
             last_change = time.monotonic()
             if prints_notes and last_change >= next_note:
                 next_note = last_change + NOTE_S
-                print(note, flush=True)
+                _say(note)
         if not has_warned and time.monotonic() - last_change > SILENCE_S:
             has_warned = True
             print(f"Nothing new for {SILENCE_S / 60:.0f} minutes; still watching.", flush=True)
@@ -323,11 +328,10 @@ def stop_run(run: Annotated[Path | None, typer.Argument(metavar="[RUN]")] = None
         when = (
             f"two more rounds at most. If the ServerApp cannot call the peers, it ends after {when}"
         )
-    print(
-        f"The run in {folder} ends after {when}. "
-        "The final model is then evaluated and saved there.\n"
-        f"To wait for it: {shlex.join(['flwr-gossip', 'watch', str(folder)])}"
+    _say(
+        f"The run in {folder} ends after {when}. The final model is then evaluated and saved there."
     )
+    _say(f"To wait for it: {shlex.join(['flwr-gossip', 'watch', str(folder)])}")
 
 
 def remove_node(
@@ -350,7 +354,7 @@ def remove_node(
         raise RunError(f"SITE is {site!r}, but the run in {folder} has {listed(config.nodes)}.")
     with (folder / REMOVED).open("a", encoding="utf-8") as file:
         file.write(f"{min(named)}\n")
-    print(
+    _say(
         f"The site with {min(named)} leaves the run in {folder} after the rounds in progress. "
         "The run's log confirms it."
     )
@@ -391,6 +395,14 @@ def make_report(
     browser: Annotated[
         bool, typer.Option("--open", help="Show the report in the web browser.")
     ] = False,
+    target: Annotated[
+        str | None,
+        typer.Option(
+            metavar="[METRIC=]VALUE",
+            help="For runs on a simulated network: the value to reach, such as 90% or loss=0.3. "
+            "By default one that all runs reach.",
+        ),
+    ] = None,
 ) -> None:
     """Create an HTML report about a run, or compare several runs.
 
@@ -398,23 +410,27 @@ def make_report(
     is set.
 
     The report shows the result, failures, odd nodes and what the run cost. It is a single file that
-    works offline.
+    works offline. For runs on a simulated network, it first says which one is faster.
     """
     from ...server_free.report import read_all, write_pngs, write_report
+    from ...server_free.report.race import race_of
 
     runs = [run.expanduser() for run in runs or [_newest_run()]]
     beside = len(runs) == 1 and runs[0].is_dir()
     page = (out or (runs[0] if beside else Path()) / "report.html").expanduser()
     early = [run for run in runs if _ended_early(run)]
     if 0 < len(early) < len(runs):
-        names = listed([run.name for run in early])
+        names = listed([printable(run.name) for run in early])
         print(f"skipped, since no round was finished there: {names}", file=sys.stderr)
         runs = [run for run in runs if run not in early]
     readings = read_all(runs)
-    write_report(readings, page)
-    print(f"report: {page.resolve()}")
+    write_report(readings, page, target)
+    if race := race_of(readings, target):
+        for line in (race.answer, *race.warnings):
+            _say(line)
+    _say(f"report: {page.resolve()}")
     if png is not None:
-        written = write_pngs(readings, png.expanduser())
+        written = write_pngs(readings, png.expanduser(), target)
         print(f"{len(written)} pictures: {png.expanduser().resolve()}")
     if browser and not webbrowser.open(page.resolve().as_uri()):
         print("No browser was found: open the file yourself.", file=sys.stderr)
@@ -440,8 +456,8 @@ def show_models(folder: Annotated[Path, typer.Argument(metavar="[DIR]")] = Path(
         )
         when = f"{info.saved.astimezone():%Y-%m-%d %H:%M}"
         run = f"{info.strategy}, run {info.run}" if info.run else info.strategy
-        print(f"{when}  digest {short(info.digest)}  {brief(run)}, round {info.round}")
-        print(f"    {path}{metrics and f': {metrics}'}")
+        _say(f"{when}  digest {short(info.digest)}  {brief(run)}, round {info.round}")
+        _say(f"    {path}{metrics and f': {metrics}'}")
 
 
 def _ended_early(folder: Path) -> bool:

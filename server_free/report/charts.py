@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from ..pictures import color_of, new_figure
 from .reading import Evaluation, Reading, is_loss, plain
-from .verdicts import AXES
+from .verdicts import axes_of
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -28,25 +28,30 @@ def points(reading: Reading, metric: str) -> list[Evaluation]:
     return found[:: -max(1, math.ceil(len(found) / MAX_POINTS))][::-1]
 
 
-def draw(readings: Sequence[Reading], metric: str, axis: str, width: float) -> Figure:
+def draw(
+    readings: Sequence[Reading], metric: str, axis: str, width: float, target: float | None = None
+) -> Figure:
     """Plot a metric of up to eight runs: the mean, and a band from the worst to the best node.
 
-    ``axis`` is a key of ``AXES``, and ``width`` is in inches.
+    ``axis`` is a key of ``AXES``, and ``width`` is in inches. A dashed line marks the ``target``.
     """
     height, left, bottom = 3.4 + 0.08 * width, 0.6, 0.5
     figure = new_figure(width, height)
     figure.set_layout_engine("none")
     axes = figure.add_axes((0, 0, 1, 1))
     ends = []
+    is_simulated = axis == "seconds" and any(reading.is_simulated for reading in readings)
     for place, reading in enumerate(readings):
         shown = [e for e in points(reading, metric) if math.isfinite(getattr(e, axis))]
-        if shown:
+        if shown and (reading.is_simulated or not is_simulated):
             x = [getattr(e, axis) / (1e6 if axis == "bytes" else 1) for e in shown]
             means, worst, best = zip(*(e.metrics[metric] for e in shown), strict=True)
             axes.fill_between(x, worst, best, color=color_of(place), alpha=0.15, linewidth=0)
             axes.plot(x, means, color=color_of(place), linewidth=2.2)
             label = plain(reading.name, int(0.4 * width / _LETTER))
             ends.append((means[-1], x[-1], label, color_of(place)))
+    if target is not None:
+        axes.axhline(target, color=_GREY, linestyle="--", linewidth=1.2)
     end = max((x for _, x, *_ in ends), default=1) or 1
     axes.set_xlim(0, end)
     if not is_loss(metric) and all(0 <= y <= 1 for y, *_ in ends):
@@ -61,7 +66,7 @@ def draw(readings: Sequence[Reading], metric: str, axis: str, width: float) -> F
     axes.spines[:].set_visible(False)
     axes.tick_params(length=0, labelcolor=_GREY, labelsize=11)
     axes.grid(axis="y", color=_GREY, alpha=0.4, linewidth=0.6)
-    label = plain(f"{metric} against {AXES[axis]}", int(10 * width))
+    label = plain(f"{metric} against {axes_of(readings)[axis]}", int(10 * width))
     axes.set_xlabel(label, loc="left", color=_GREY, size=11, parse_math=False)
     (low, high), above = axes.get_ylim(), math.inf
     for y, x, name, color in sorted(ends, reverse=True):

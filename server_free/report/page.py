@@ -8,56 +8,64 @@ from pathlib import Path
 
 from ..errors import RunError
 from ..files import FOR_ALL, write_whole
-from ..logs import counted
+from ..logs import counted, size_text
 from ..pictures import save_picture
-from ..runs.display import epsilon_text
-from . import verdicts
+from ..runs.display import epsilon_text, time_text
+from . import devices, verdicts
 from .charts import MAX_RUNS, NARROW, WIDE, as_svg, draw, points
+from .race import Race, race_of
 from .reading import Reading, common_metrics, is_finite, is_loss, plain
 from .sites import baseline, overall, sites
 
 MAX_NODES = 50  # in the table of a run
 
 
-def write_report(readings: Sequence[Reading], path: Path) -> None:
+def write_report(readings: Sequence[Reading], path: Path, target: str | None = None) -> None:
     """Write the page atomically; raises ``RunError`` if it cannot be written."""
     try:
-        write_whole(path, [page(readings).encode()], mode=FOR_ALL)
+        write_whole(path, [page(readings, target).encode()], mode=FOR_ALL)
     except OSError as error:
         raise RunError(f"{path} cannot be written: {error.strerror}.") from error
 
 
-def write_pngs(readings: Sequence[Reading], folder: Path) -> list[Path]:
+def write_pngs(readings: Sequence[Reading], folder: Path, target: str | None = None) -> list[Path]:
     """Write each chart into a folder, which is created if needed, and return the files."""
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         raise RunError(f"{folder} cannot be created: {error.strerror}.") from error
     written = []
-    metrics, axes, shown = _charted(readings)
+    race = race_of(readings, target)
+    metrics, axes, shown = _charted(readings, race)
     for place, metric in enumerate(metrics):
         for axis in axes:
             written.append(folder / f"metric{place}-{axis}.png")
-            save_picture(draw(shown, metric, axis, 8.0), written[-1])
+            save_picture(draw(shown, metric, axis, 8.0, _line(race, metric)), written[-1])
     return written
 
 
-def page(readings: Sequence[Reading]) -> str:
-    """Return the report as an HTML page without scripts and references to other files."""
+def page(readings: Sequence[Reading], target: str | None = None) -> str:
+    """Return the report as an HTML page without scripts and references to other files.
+
+    ``target`` is the value that runs on a simulated network have to reach, such as "90%" or
+    "loss=0.3". Raises ``RunError`` if it is invalid.
+    """
     from jinja2 import ChainableUndefined, Environment
     from markupsafe import Markup
 
-    metrics, axes, charted = _charted(readings)
+    race = race_of(readings, target)
+    metrics, axes, charted = _charted(readings, race)
 
     def chart(metric: str, axis: str, width: float) -> Markup:
         # matplotlib has escaped the names of runs and metrics.
-        return Markup(as_svg(draw(charted, metric, axis, width), f"{metric} {axis} {width}"))
+        figure = draw(charted, metric, axis, width, _line(race, metric))
+        return Markup(as_svg(figure, f"{metric} {axis} {width}"))
 
     # What a run does not have is undefined, and shown as a dash.
     environment = Environment(
         autoescape=True, trim_blocks=True, lstrip_blocks=True, undefined=ChainableUndefined
     )
-    environment.filters |= {"megabytes": _megabytes, "number": verdicts.number}
+    environment.filters |= {"size": _size, "time": _time, "number": verdicts.number}
     template = environment.from_string(Path(__file__).with_name("page.html").read_text("utf-8"))
     return template.render(
         about=_about,
@@ -65,12 +73,14 @@ def page(readings: Sequence[Reading]) -> str:
         baseline=baseline,
         chart=chart,
         charted=charted,
+        devices=devices,
         epsilon_text=epsilon_text,
         metric=metrics[0] if metrics else "",
         metrics=metrics,
         nodes=_nodes,
         overall=overall,
         points=points,
+        race=race,
         readings=readings,
         settings=_settings(readings),
         sites=sites,
@@ -79,14 +89,19 @@ def page(readings: Sequence[Reading]) -> str:
     )
 
 
-def _charted(readings: Sequence[Reading]) -> tuple[list[str], dict[str, str], list[Reading]]:
+def _charted(
+    readings: Sequence[Reading], race: Race | None
+) -> tuple[list[str], dict[str, str], list[Reading]]:
     """Return the metrics, the axes and the runs of the charts."""
     metrics = common_metrics(readings)
+    if race:
+        metrics = [*dict.fromkeys([race.metric, *metrics])][: len(metrics)]
     best = verdicts.ranked(readings, metrics[0] if metrics else "")[:MAX_RUNS]
-    axes = dict(verdicts.AXES)
-    if not all(reading.is_timed for reading in best):
-        del axes["seconds"]
-    return metrics, axes, [reading for reading in readings if reading in best]
+    return metrics, verdicts.axes_of(best), [reading for reading in readings if reading in best]
+
+
+def _line(race: Race | None, metric: str) -> float | None:
+    return race.target if race and race.metric == metric else None
 
 
 def _about(readings: Sequence[Reading], name: str = "") -> str:
@@ -127,5 +142,9 @@ def _settings(readings: Sequence[Reading]) -> list[list[str]]:
     return sorted(rows, key=lambda row: len({*row[1:]} - {"-"}) == 1)
 
 
-def _megabytes(size: float) -> str:
-    return "-" if math.isnan(size) else f"{size / 1e6:,.{1 if 0 < size < 1e8 else 0}f}"
+def _size(size: float) -> str:
+    return size_text(size) if math.isfinite(size) else "-"
+
+
+def _time(seconds: float) -> str:
+    return time_text(seconds) if math.isfinite(seconds) else "-"

@@ -43,8 +43,8 @@ class Spread(NamedTuple):
 class Evaluation:
     """An evaluation, and what the run had cost by then; NaN if unknown.
 
-    ``updates`` are trainings of one node in one round. ``seconds`` start after the first round,
-    which also loads libraries and data.
+    ``updates`` are trainings of one node in one round. ``seconds`` are those since the start, on
+    the simulated clock if the run had one.
     """
 
     round: int
@@ -105,10 +105,28 @@ class Reading:
         return self.plan is not None and self.plan.topology.spec == "alone"
 
     @property
+    def is_simulated(self) -> bool:
+        """True if it ran on a simulated network, so that its times are simulated."""
+        return self.run.config.network is not None or any(
+            "seconds" in r for r in self.run.simulated
+        )
+
+    @property
     def is_timed(self) -> bool:
         """False if its time says nothing about real machines, as one process was all nodes."""
         known = any(math.isfinite(e.seconds) for e in self.evaluations)
-        return known and self.run.config.runtime not in ("in-process", "sharded")
+        is_one_process = self.run.config.runtime in ("in-process", "sharded")
+        return known and (self.is_simulated or not is_one_process)
+
+    @property
+    def seconds(self) -> float:
+        """The duration of the run so far, simulated if it had a network; NaN if it is unknown."""
+        run = self.run
+        if self.is_simulated and run.simulated:
+            return run.simulated[-1].get("seconds", math.nan)
+        times = [_seconds(run, row) for row in (*run.rounds, *run.segments, run.end) if row]
+        times += [evaluation.seconds for evaluation in self.evaluations]
+        return max(filter(math.isfinite, times), default=math.nan)
 
     @property
     def epsilon(self) -> Mapping[str, Mapping[int, float]]:
@@ -245,11 +263,9 @@ def _reading(run: Run, weighted: bool) -> Reading:
         plan = config.plan if config.plan_json else None
     except PlanError:
         plan = None  # damaged, or of another version; the metrics are shown all the same
-    clock = run.rounds or run.evaluations or run.server_evaluations
-    start = np.interp(1, [0, *(r.round for r in clock)], [0.0, *(r.seconds for r in clock)])
     rows: list[tuple[int, float, Mapping[str, Any], Mapping[int, Any], str]] = [
-        *((e.round, e.seconds - start, e.metrics, e.nodes, "") for e in run.evaluations),
-        *((e.round, e.seconds - start, e.metrics, {}, _SERVED) for e in run.server_evaluations),
+        *((e.round, _seconds(run, e), e.metrics, e.nodes, "") for e in run.evaluations),
+        *((e.round, _seconds(run, e), e.metrics, {}, _SERVED) for e in run.server_evaluations),
     ]
     for record in run.simulated:
         models = "nodes_" if "nodes_loss" in record else "test_"  # of all nodes, or of the slots
@@ -267,6 +283,12 @@ def _reading(run: Run, weighted: bool) -> Reading:
     updates, between, through = (float(total[-1]) for total in totals)
     settings, distance = _settings(config, plan), _distance(run)
     return Reading(run, plan, "", settings, found, updates, between, through, distance, weighted)
+
+
+def _seconds(run: Run, row: Any) -> float:
+    """Return the time of a row, on the simulated clock if the run had one."""
+    seconds = row.seconds if run.config.network is None else row.simulated_seconds
+    return math.nan if seconds is None else float(seconds)
 
 
 def _costs(run: Run, last: int) -> list[tuple[float, ...]]:
@@ -324,7 +346,8 @@ def _settings(config: RunConfig, plan: Plan | None) -> dict[str, str]:
     found |= {"nodes": f"{config.num_nodes:,}", "rounds": f"{config.num_rounds:,}"}
     for group in (config.hyperparameters, config.strategy.get("settings")):
         for key, value in islice(group.items() if isinstance(group, dict) else (), MAX_SETTINGS):
-            found.setdefault(plain(key, 40), plain("none" if value in (None, "", []) else value))
+            text = "default" if value is None else "none" if value in ("", []) else plain(value)
+            found.setdefault(plain(key, 40), text)
     return found
 
 

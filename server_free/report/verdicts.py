@@ -38,6 +38,15 @@ class Failure(NamedTuple):
     rounds: list[int]
 
 
+def axes_of(readings: Sequence[Reading]) -> dict[str, str]:
+    """Return the costs by which these runs can be compared, the most telling one first."""
+    others = {axis: name for axis, name in AXES.items() if axis != "seconds"}
+    if count := sum(reading.is_simulated for reading in readings):
+        clock = {"seconds": "simulated seconds"}
+        return clock | others if 2 * count > len(readings) else others | clock
+    return AXES if all(reading.is_timed for reading in readings) else others
+
+
 def failures(reading: Reading) -> list[Failure]:
     """Return the failures of nodes, the most frequent ones first."""
     reasons = [(one.holder, one.reason, one.round) for one in reading.run.missing_models]
@@ -309,7 +318,9 @@ def remarks(readings: Sequence[Reading], metric: str) -> list[str]:
     for other, axis in product(others, ("updates", "bytes", "seconds")):
         if other.is_alone and axis != "updates":
             continue  # its traffic and time are those of a baseline, not of another method
-        end, is_timed = other.last(metric), best.is_timed and other.is_timed
+        end = other.last(metric)
+        # Simulated times are compared by the race.
+        is_timed = all(one.is_timed and not one.is_simulated for one in (best, other))
         cost = getattr(end, axis, math.nan)
         earlier = [e for e in best.evaluations if metric in e.metrics and getattr(e, axis) <= cost]
         if end and earlier and (is_timed or axis != "seconds") and _beats(end, earlier[-1], metric):

@@ -19,6 +19,7 @@ from torch.nn.utils import vector_to_parameters
 
 from ...errors import PlanError, one_line
 from ...plans import Plan
+from ...runs.devices import DeviceStates
 from ...runs.display import Show, run_display
 from ...runs.reader import RunConfig
 from ...runs.rows import EndRow, SimulatedRow, Status
@@ -26,7 +27,8 @@ from ...runs.verdict import Verdict
 from ...runs.writer import RunFolder, RunWriter, now
 from ...schedules import Teleport
 from ...versions import plugin_version
-from ..network.timeline import NodeUsage
+from ..network.recording import described
+from ..network.timeline import NodeUsage, Timeline
 from .batched import Layout
 from .evaluation import mean_model
 from .jsonl import Record, write_jsonl
@@ -38,13 +40,16 @@ if TYPE_CHECKING:
 class RunRecord:
     """Displays the rounds of a run and, with a writer, writes them to a folder."""
 
-    def __init__(self, writer: RunWriter | None, show: Show) -> None:
+    def __init__(self, writer: RunWriter | None, show: Show, states: DeviceStates | None) -> None:
         self.writer, self._show = writer, show
+        self._states = states
+        self._simulated_s: float | None = None
         self._began, self._last = time.monotonic(), 0
 
     def take(self, record: Record) -> None:
         """Display and write a round."""
         self._last = int(record["round"])
+        self._simulated_s = record.get("seconds")
         self._show([SimulatedRow(record)])
         if self.writer:
             self.writer.write([SimulatedRow(record)])
@@ -63,15 +68,23 @@ class RunRecord:
         """Display and write the end of the run, which failed if there is an error."""
         status: Status = "failed" if error else "finished"
         seconds = round(time.monotonic() - self._began, 3)
-        row = EndRow(self._last, seconds, status, error, verdict=verdict)
+        row = EndRow(
+            self._last, seconds, status, error, verdict=verdict, simulated_seconds=self._simulated_s
+        )
         self._show([row])
         if self.writer:
+            if self._states and self._simulated_s:
+                self.writer.write([self._states.row(self._simulated_s)])
             self.writer.end(row, plan.to_json())
 
 
 @contextmanager
 def run_record(
-    plan: Plan, layout: Layout, folder: str | os.PathLike[str] | None, progress: bool | None
+    plan: Plan,
+    layout: Layout,
+    folder: str | os.PathLike[str] | None,
+    progress: bool | None,
+    timeline: Timeline | None = None,
 ) -> Iterator[RunRecord]:
     """Yield the record of a vectorized run, which is written if there is a folder.
 
@@ -94,6 +107,7 @@ def run_record(
         parameters=layout.size,
         model_bytes=layout.num_bytes,
         started=now(),
+        network=described(timeline.network) if timeline else None,
     )
     with run_display(config, progress) as show, ExitStack() as stack:
         writer = None
@@ -101,7 +115,7 @@ def run_record(
             kept = RunFolder(Path(folder).expanduser().absolute())
             stack.callback(kept.release)
             writer = RunWriter(kept.path, config)
-        run = RunRecord(writer, show)
+        run = RunRecord(writer, show, timeline.states if timeline else None)
         try:
             yield run
         except BaseException as error:

@@ -33,6 +33,7 @@ from ...errors import PlanError
 from ...logs import log
 from ...options import Place, check_run, refuse
 from ...plans import Plan
+from ...runs.devices import DeviceStates
 from ...runs.verdict import Verdict
 from ...validation import check_int, check_number
 from ...weighting import EXAMPLES
@@ -259,6 +260,7 @@ def simulate(
     if optimizer.momentum and momentum_travels:
         slot_bytes += batched.layout.num_bytes
     check_number("peer_timeout", peer_timeout)
+    folder = options.folder if folder is None else folder
     timeline = None
     if isinstance(network, Network):
         new_timeline = partial(
@@ -276,6 +278,7 @@ def simulate(
             num_rounds = _rounds_within(max_seconds, plan, new_timeline)
             plan = replace(plan, num_rounds=num_rounds)
         timeline = new_timeline(plan)
+        timeline.states = DeviceStates(plan.num_nodes, network.online) if folder else None
     elif network is not None:
         raise PlanError(
             f"network is {network!r}, allowed is a Network: Network.lan(), Network.home(), "
@@ -313,8 +316,7 @@ def simulate(
     history: list[Record] = []
     slot_metrics: dict[str, Floats] = {}
     diverged_at = None
-    folder = options.folder if folder is None else folder
-    with run_record(plan, batched.layout, folder, progress) as run:
+    with run_record(plan, batched.layout, folder, progress, timeline) as run:
         for round in range(1, num_rounds + 1):
             record = training.run(round)
             finite = math.isfinite(record["train_loss"]) or not record["active"]

@@ -256,11 +256,11 @@ def test_only_live_nodes_count_as_local_updates(tmp_path: Path) -> None:
     assert (reading.bytes_between, reading.bytes_through) == (384_000, 144_000)
 
 
-def test_time_starts_after_the_first_round(tmp_path: Path) -> None:
+def test_time_counts_from_the_start_as_in_the_log(tmp_path: Path) -> None:
     rows = [RoundRow(1, 5.0, {}), RoundRow(2, 6.0, {}), EvaluationRow(2, 6.0, {"accuracy": 0.5})]
     config = replace(sample_config(), runtime="deployment")
     reading = read(write_sample(tmp_path / "run", config, rows))
-    assert reading.is_timed and reading.evaluations[0].seconds == 1.0
+    assert reading.is_timed and reading.evaluations[0].seconds == reading.seconds == 6.0
     assert not read(write_run(tmp_path / "in-process")).is_timed
 
 

@@ -73,3 +73,16 @@ def test_a_folder_that_cannot_be_is_one_error(
     (tmp_path / "file").write_text("")
     with pytest.raises(RunError, match="folder is"):
         run_of(make_problem([8] * 4), Gossip("ring"), folder=tmp_path / "file" / "run")
+
+
+def test_a_run_on_a_network_records_it_and_the_states_of_its_devices(
+    tmp_path: Path, make_problem: Callable[[list[int]], Any]
+) -> None:
+    from flwr_gossip.server_free.simulation import Network
+
+    network = Network(compute_s=2.0)
+    run_of(make_problem([8] * 4), Teleportation(2, "ring"), network=network, folder=tmp_path / "a")
+    run = read_run(tmp_path / "a")
+    assert run.config.network["compute_s"] == 2.0
+    assert run.end.simulated_seconds == run.devices.simulated_seconds == 12.0
+    assert set(run.devices.shares["training"]) == set(run.devices.shares["waiting"]) == {0.5}
