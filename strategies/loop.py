@@ -103,6 +103,7 @@ class Loop:
         training.evaluations.add_distances()
         log(DEBUG, "[ROUND %d/%d]", last, plan.num_rounds)
         self.arguments.recording.recorder.add_rounds()
+        self.arguments.log.end_rounds()
         self._provenance.check_exchange()
         has_gaps = bool(training.result.missing_models) or len(roster.live) < plan.num_nodes
         if has_gaps and not self._has_gaps:

@@ -84,7 +84,7 @@ class RunRecorder:
     sinks: list[Show]
     metrics_at_end: bool = False
     folder: Path | None = None
-    began: float = field(default_factory=time.monotonic)
+    began: float = field(init=False)
     is_due: bool = False
     written_s: float = -_EVERY_S
     first: int = 0
@@ -92,6 +92,7 @@ class RunRecorder:
     marks: list[tuple[int, float]] = field(default_factory=list)
 
     def __post_init__(self) -> None:
+        self.began = time.monotonic()
         self.first = self.training.last + 1
         self.marks.append((self.training.last, 0.0))
         # A resumed run begins with the entries of the earlier one, which has rows for them.

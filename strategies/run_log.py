@@ -46,6 +46,7 @@ class RunLog:
     def __init__(self, num_rounds: int) -> None:
         self.num_rounds = num_rounds
         self._began = self._written = time.monotonic()
+        self._trained_s: float | None = None
         self._widths: dict[str, int] = {}  # column -> characters, as in the last header
         self._num_rows = 0
         self._evaluates_early = False  # before the last round
@@ -64,11 +65,20 @@ class RunLog:
             text += f"; evaluation after rounds {listed} (evaluate_every={every})"
         log(INFO, "%s", text)
 
+    def start_clock(self) -> None:
+        """Count the time from now, when the nodes have joined, as the run folder does."""
+        if self._trained_s is None:  # the passes of a search share one clock
+            self._began = time.monotonic()
+
+    def end_rounds(self) -> None:
+        """Note the end of a segment's rounds. As in the run folder, its evaluation comes later."""
+        self._trained_s = self.seconds()
+
     def add_segment(self, training: TrainingRun) -> None:
         """Add the evaluations that are complete now, or else a sign of life if one is due."""
         result, done = training.result, training.last_complete_round
         nodes, server = result.evaluate_metrics_clientapp, result.evaluate_metrics_serverapp
-        now = (training.last, self.seconds(), result.traffic.bytes_between_clients)
+        now = (training.last, self._trained_s or 0.0, result.traffic.bytes_between_clients)
         if self._before[0] >= training.last:  # the next pass of a search begins
             self._before = (0, 0.0, 0)
         if isinstance(result, SearchResult):  # the search adds the rows of its candidates itself

@@ -154,4 +154,5 @@ def open_run(
             strategy._working_on(training),
             arguments.recording.record(strategy, training),
         ):
+            arguments.log.start_clock()
             yield training

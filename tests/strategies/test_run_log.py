@@ -6,6 +6,7 @@ import logging
 import re
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -14,7 +15,8 @@ from flwr.clientapp import ClientApp
 
 from common.apps import Crash, play, quadratic_app
 from flwr_gossip.clients import gossip_mod
-from flwr_gossip.strategies import Gossip, Teleportation, TeleportationSearch, run_log
+from flwr_gossip.server_free.runs import read_run
+from flwr_gossip.strategies import Gossip, Teleportation, TeleportationSearch, recording, run_log
 from report_pages import page_of
 
 ROUNDS = 20
@@ -60,6 +62,24 @@ def test_a_row_for_each_evaluation(log: pytest.LogCaptureFixture) -> None:
     assert any(re.fullmatch(r"Finished in .*, with accuracy 87\.6%\.", m) for m in log.messages)
     assert re.match(r"To see more: flwr-gossip report /.*gossip", log.messages[-1])
     assert result.evaluate_metrics_clientapp.keys() == {5, 10, 15, 20}
+
+
+def test_the_times_are_those_of_the_run_folder(
+    log: pytest.LogCaptureFixture, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    monkeypatch.setattr(run_log, "time", clock)
+    monkeypatch.setattr(recording, "time", clock)
+
+    def take_ten_seconds(*_: Any) -> MetricRecord:
+        clock.now += 10
+        return MetricRecord({"accuracy": 0.5})
+
+    strategy = Gossip("ring", evaluate_every=1, folder=tmp_path / "run")
+    monkeypatch.setattr(strategy, "summary", take_ten_seconds)  # before the nodes have joined
+    play(strategy, quadratic_app(), 4, 2, evaluate_fn=take_ten_seconds)
+    assert [row.split()[-2] for row in table(log)[-2:]] == ["10", "20"]
+    assert [row.seconds for row in read_run(tmp_path / "run").evaluations] == [10, 20]
 
 
 @pytest.mark.parametrize("num_active", [2, 4])
