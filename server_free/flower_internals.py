@@ -66,6 +66,7 @@ old = SimpleNamespace(
     Code=common.Code,
     EvaluateRes=common.EvaluateRes,
     FitRes=common.FitRes,
+    History=server.History,
     Parameters=common.Parameters,
     Status=common.Status,
     bytes_to_ndarray=common.bytes_to_ndarray,
@@ -80,6 +81,13 @@ old = SimpleNamespace(
     FaultTolerantFedAvg=server.strategy.FaultTolerantFedAvg,
 )
 """The names of Flower's old server API, which ``ServerApp(server_fn=...)`` still runs."""
+
+OLD_LOOPS = (
+    (_old_app, "run_fl"),
+    (DefaultWorkflow, "__call__"),
+    (import_module("flwr.server.server"), "_handle_finished_future_after_fit"),
+)
+"""The owners and names of the old API's two loops, and of the function that takes a result."""
 
 _MAX_DEPTH = 200
 

@@ -25,6 +25,7 @@ from ..server_free.flower_internals import from_record
 from ..server_free.logs import log
 from ..server_free.options import Place, check_run
 from ..server_free.plans import Plan
+from ..server_free.simulation.timed_runs import paused_timing
 from ..server_free.validation import check_int
 from ..server_free.weighting import SizeCheck
 from .alone import train_alone
@@ -160,7 +161,11 @@ class Decentralized(SegmentStrategy):
         places += [] if evaluating else [Place.UNEVALUATED]
         recording = Recording(type(self).__name__, settings)
         try:
-            with closing(recording), open_checkpoint(settings, recording.folder) as checkpoint:
+            with (
+                paused_timing(grid),
+                closing(recording),
+                open_checkpoint(settings, recording.folder) as checkpoint,
+            ):
                 if checkpoint and checkpoint.saved:
                     self._follow(checkpoint.saved.plan)
                 self.summary()

@@ -110,25 +110,30 @@ def topology(options: TopologyOptions) -> None:
 def _add_command(name: str, command: Callable[..., int | None]) -> None:
     """Add a command, which may return its exit code.
 
-    If its first argument is a dataclass, the fields of that class are options too. Errors that the
-    user can fix are reported as one line, with exit code 2.
+    If an argument is a dataclass, the fields of that class are options too. Errors that the user
+    can fix are reported as one line, with exit code 2.
     """
-    first, *others = signature(command, eval_str=True).parameters.values()
-    is_group = is_dataclass(first.annotation)
-    own = signature(first.annotation, eval_str=True).parameters if is_group else {first.name: first}
+    parameters = signature(command, eval_str=True).parameters
+    groups = {
+        name: signature(parameters[name].annotation, eval_str=True).parameters
+        for name, one in parameters.items()
+        if is_dataclass(one.annotation)
+    }
 
     @wraps(command)
     def run(**given: Any) -> None:
         try:
-            if is_group:
-                given[first.name] = first.annotation(**{field: given.pop(field) for field in own})
+            for group, own in groups.items():
+                values = {field: given.pop(field) for field in own}
+                given[group] = parameters[group].annotation(**values)
             code = command(**given)
         except (GossipError, ValueError, OSError) as error:
             _print_error(f"flwr-gossip {name}: error: {error}")
             code = MISUSE
         raise typer.Exit(code or 0)
 
-    run.__signature__ = Signature([*own.values(), *others])  # type: ignore[attr-defined]
+    options = [groups.get(key, {key: one}).values() for key, one in parameters.items()]
+    run.__signature__ = Signature([one for own in options for one in own])  # type: ignore[attr-defined]
     app.command(name)(run)
 
 

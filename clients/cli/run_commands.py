@@ -43,6 +43,7 @@ from ...server_free.runs.reader import (
 from ...server_free.runs.rows import EndRow
 from ...server_free.runs.saved_models import list_models
 from ...server_free.runs.writer import RUNS_VARIABLE, is_held
+from .network_flags import NetworkFlags
 
 POLL_S = 0.5
 
@@ -85,12 +86,17 @@ def simulate_app(
         typer.Option(metavar="G", help="With --ray: GPUs of each process, such as 1 or 0.25."),
     ] = 0.0,
     quiet: Annotated[bool, typer.Option("--quiet", help="Show only warnings.")] = False,
+    *,
+    network_flags: NetworkFlags,
 ) -> None:
     """Simulate a Flower app with up to thousands of nodes.
 
     APP_DIR is the folder with the app's pyproject.toml. The app needs no changes. It runs in this
     process, or with --ray in one process for each core. As in Flower's own simulation, the
     node-config of node i has partition-id=i and num-partitions=N.
+
+    With --network, every strategy runs on a simulated clock, with or without a server. If the
+    network is a file, its column compute_s is a factor on the training time.
 
     With Gossip and Teleportation, Ctrl-C ends the training after the rounds in progress and saves
     the common model. A second Ctrl-C aborts it at once.
@@ -107,15 +113,16 @@ def simulate_app(
     if source := missing_source(app_dir / "pyproject.toml"):
         print(f"{source}\n", flush=True)
     progress = False if quiet else None
+    options = network_flags.grid_options()
     run = partial(run_flower_app, app_dir, nodes, run_config or [], progress=progress)
     if ray:
         from ...server_free.simulation.sharded import ShardedGrid, start_ray
 
         make_importable(app_dir)  # the shards inherit the path
         start_ray(app_dir)
-        run(ShardedGrid, shards=shards, gpus_per_shard=gpus_per_shard)
+        run(ShardedGrid, shards=shards, gpus_per_shard=gpus_per_shard, **options)
     else:
-        run(max_workers=workers)
+        run(max_workers=workers, **options)
 
 
 def missing_source(file: Path) -> str:

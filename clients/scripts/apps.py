@@ -193,8 +193,9 @@ def _await_nodes(grid: Grid, exactly: int | None, at_least: int) -> None:
     wanted = exactly or at_least
     waiting = WaitLog()
     deadline = time.monotonic() + _REGISTRATION_S
-    while (found := len(list(grid.get_node_ids()))) < wanted:
-        if isinstance(grid, InProcessGrid) or (is_simulation(grid) and time.monotonic() > deadline):
+    known = grid.num_nodes if isinstance(grid, InProcessGrid) else 0  # also those that are offline
+    while (found := known or len(list(grid.get_node_ids()))) < wanted:
+        if known or (is_simulation(grid) and time.monotonic() > deadline):
             break
         waiting.update(f"waiting for {wanted} nodes, of which {found} are connected")
         time.sleep(0.2)

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import gc
+import time
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from itertools import count
 from logging import ERROR
@@ -21,6 +22,8 @@ from ..logs import WaitLog, log
 from ..tracebacks import short_traceback
 from ..validation import check_int, check_number
 from .network.networks import Network
+from .network.server_clock import OutOfTime
+from .timed_runs import MEASURED, ServerTiming, timing_of, wrap_flowers_start, wrap_loops
 
 _SERVER_NODE_ID = 1
 FIRST_NODE_ID = 1000
@@ -87,6 +90,10 @@ class InProcessGrid(Grid):
         _check_network(network, max_seconds, self.num_nodes)
         self.network = network
         self.max_seconds = max_seconds
+        self._node_ids = range(FIRST_NODE_ID, FIRST_NODE_ID + self.num_nodes)
+        self._timing = network and ServerTiming(network, self._node_ids, max_seconds)
+        if network:
+            wrap_loops()
         self._run_config: UserConfig = dict(run_config or {})
         self._node_config = node_config or (lambda _: {})
         self._contexts: dict[int, Context] = {}  # only of nodes that hold state
@@ -109,6 +116,8 @@ class InProcessGrid(Grid):
 
     def close(self) -> None:
         """Wait for running clients and restore the task identity."""
+        if self._timing:
+            self._timing.finish()
         self._pool.shutdown(wait=True, cancel_futures=True)
         self._release()  # a finalizer runs only once, so close() may be called again
 
@@ -116,9 +125,15 @@ class InProcessGrid(Grid):
         """Return the grid."""
         return self
 
-    def __exit__(self, *error: object) -> None:
-        """Close the grid."""
+    def __exit__(self, *error: object) -> bool | None:
+        """Close the grid. A loop of the user that has reached ``max_seconds`` ends here."""
         self.close()
+        return any(isinstance(one, OutOfTime) for one in error)
+
+    @property
+    def simulated_seconds(self) -> float | None:
+        """The time of the last replies to a server's own loop; None without a network."""
+        return self._timing.seconds if self._timing else None
 
     def set_run(self, run: Run) -> None:
         """Set the run this grid works in."""
@@ -141,15 +156,34 @@ class InProcessGrid(Grid):
         return Message(content, dst_node_id, message_type, ttl=ttl, group_id=group_id)
 
     def get_node_ids(self) -> Iterable[int]:
-        """Return the Flower node ids of all virtual nodes."""
-        return list(range(FIRST_NODE_ID, FIRST_NODE_ID + self.num_nodes))
+        """Return the Flower node ids of the virtual nodes; with a network, of those online."""
+        timing = timing_of(self)
+        return timing.node_ids() if timing else list(self._node_ids)
 
     def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
         """Hand the messages to the clients; with one worker, run them now, in this thread."""
+        numbered = self._numbered(messages)
+        if (timing := timing_of(self)) is None:
+            return self._push(numbered)
+        messages = list(numbered)
+        timing.push(messages, self._answer)
+        return [message.metadata.message_id for message in messages]
+
+    def _numbered(self, messages: Iterable[Message]) -> Iterator[Message]:
+        for message in messages:
+            set_message_id(message, str(next(self._message_ids)))
+            yield message
+
+    def _answer(self, messages: list[Message]) -> dict[str, Message]:
+        """Run the clients, and return all their replies by the ids of the messages."""
+        ids = self._push(messages)
+        self._wait(ids, None)
+        return dict(zip(ids, self._pull(ids), strict=True))
+
+    def _push(self, messages: Iterable[Message]) -> list[str]:
         ids = []
         for message in messages:
-            identifier = str(next(self._message_ids))
-            set_message_id(message, identifier)
+            identifier = message.metadata.message_id
             if self.max_workers == 1:
                 done: Future[Message] = Future()
                 with self._only_worker:
@@ -173,7 +207,8 @@ class InProcessGrid(Grid):
         if reply_to_message_ids is not None and message_ids is not None:
             raise TypeError("reply_to_message_ids and message_ids mean the same: give only one.")
         wanted = reply_to_message_ids if message_ids is None else message_ids
-        return self._pull(None if wanted is None else list(wanted))
+        timing = timing_of(self)
+        return (timing.pull if timing else self._pull)(None if wanted is None else list(wanted))
 
     def _pull(self, wanted: list[str] | None) -> list[Message]:
         if wanted is None:
@@ -186,14 +221,19 @@ class InProcessGrid(Grid):
     ) -> Iterable[Message]:
         """Push the messages and return the replies that come within ``timeout`` seconds."""
         ids = list(self.push_messages(messages))
-        wait([self._pending[identifier] for identifier in ids], timeout=timeout)
+        timing = timing_of(self)
+        (timing.wait if timing else self._wait)(ids, timeout)
         return self.pull_messages(ids)
+
+    def _wait(self, ids: list[str], timeout: float | None) -> None:
+        wait([self._pending[identifier] for identifier in ids], timeout=timeout)
 
     def call(self, message: Message) -> Message:
         """Run the client to which a message is addressed, and return its reply."""
         node_id = message.metadata.dst_node_id
         content = message.content if message.has_content() else None
         self._running[node_id - FIRST_NODE_ID] = WaitLog()
+        began = time.perf_counter()
         try:
             context = self._contexts.get(node_id) or self._new_context(node_id)
             self._contexts[node_id] = context
@@ -204,12 +244,13 @@ class InProcessGrid(Grid):
             if reply.has_content():
                 reply.content = _copied(reply.content)  # the client may keep using its records
         except Exception as error:  # as in Flower's runtimes, the ServerApp gets an error reply
-            self._log_once(error, node_id - FIRST_NODE_ID)
+            _log_once(self._errors, error, node_id - FIRST_NODE_ID)
             reason = f"{type(error).__name__}: {error}"
             failure = Error(code=ErrorCode.CLIENT_APP_RAISED_EXCEPTION, reason=reason)
             reply = Message(failure, reply_to=message)
         finally:
             self._running.pop(node_id - FIRST_NODE_ID, None)
+        vars(reply)[MEASURED] = time.perf_counter() - began
         if content is not None:
             message.content = content  # frees what a mod added to the copy, such as a model
         kept = self._contexts.get(node_id)
@@ -217,13 +258,6 @@ class InProcessGrid(Grid):
             self._contexts.pop(node_id, None)  # nodes without state then take no memory
         set_message_id(reply, str(next(self._message_ids)))
         return reply
-
-    def _log_once(self, error: Exception, node: int) -> None:
-        """Log an exception's traceback unless an earlier node raised the same one."""
-        text = short_traceback(error)
-        if text not in self._errors:
-            self._errors.add(text)
-            log(ERROR, "the ClientApp of node %d raised an exception:\n%s", node, text)
 
     def _new_context(self, node_id: int) -> Context:
         index = node_id - FIRST_NODE_ID
@@ -235,6 +269,14 @@ class InProcessGrid(Grid):
             state=RecordDict(),
             run_config=dict(self._run_config),
         )
+
+
+def _log_once(logged: set[str], error: Exception, node: int) -> None:
+    """Log an exception's traceback unless an earlier node raised the same one."""
+    text = short_traceback(error)
+    if text not in logged:
+        logged.add(text)
+        log(ERROR, "the ClientApp of node %d raised an exception:\n%s", node, text)
 
 
 def _check_network(network: Network | None, max_seconds: float | None, num_nodes: int) -> None:
@@ -319,3 +361,6 @@ class _ProcessState:
 
 
 _process_state = _ProcessState()
+
+# In FedAvg().start(InProcessGrid(...)), Python looks up the method before the grid exists.
+wrap_flowers_start()

@@ -35,6 +35,7 @@ from ..flower_internals import (
 )
 from ..logs import log
 from ..models import Model
+from ..runs.devices import DeviceStates
 from ..runs.reader import RunConfig
 from ..runs.rows import (
     EndRow,
@@ -48,7 +49,10 @@ from ..runs.rows import (
 )
 from ..runs.writer import RunWriter, claim, default_folder, now, recorded_settings
 from ..versions import plugin_version
-from .in_process import InProcessGrid
+from .in_process import FIRST_NODE_ID, InProcessGrid
+from .network.recording import described
+from .network.server_clock import OutOfTime
+from .timed_runs import ServerTiming, kind_of, timing_of
 
 EvaluateFn = Callable[[int, ArrayRecord], MetricRecord | None]
 
@@ -90,11 +94,18 @@ class ServerRunRecorder:
     """Converts the messages between a server and its nodes into the rows of a run folder.
 
     The rows have the positions of the Flower node ids in ``nodes``. ``weighted_by_key`` is the
-    metric with a node's number of examples.
+    metric with a node's number of examples. A ``timing`` gives simulated times and traffic.
     """
 
-    def __init__(self, writer: RunWriter, nodes: Iterable[int], weighted_by_key: str) -> None:
+    def __init__(
+        self,
+        writer: RunWriter,
+        nodes: Iterable[int],
+        weighted_by_key: str,
+        timing: ServerTiming | None = None,
+    ) -> None:
         self.writer = writer
+        self._timing = timing
         self._nodes = {node_id: node for node, node_id in enumerate(nodes)}
         self._weighted_by_key = weighted_by_key
         self._began = time.monotonic()
@@ -104,7 +115,7 @@ class ServerRunRecorder:
 
     def sent(self, message: Message) -> None:
         """Record a message to a node. The first one of a round completes the round before."""
-        kind = _kind(message)
+        kind = kind_of(message)
         if message.has_content() and kind in (MessageType.TRAIN, MessageType.EVALUATE):
             node = self._nodes.get(message.metadata.dst_node_id, -1)
             number = self._number_of(message, kind, node)
@@ -116,10 +127,11 @@ class ServerRunRecorder:
 
     def received(self, reply: Message) -> None:
         """Record the reply of a node."""
-        kind, node = _kind(reply), self._nodes.get(reply.metadata.src_node_id, -1)
+        kind, node = kind_of(reply), self._nodes.get(reply.metadata.src_node_id, -1)
         self._round.seconds[kind] = self._seconds()
         if reply.has_error():
             self._round.failures.setdefault(node, reply.error.reason or "no reason given")
+            self._round.metrics.get(kind, {}).pop(node, None)  # the clock may withdraw a reply
             return
         self._bytes += content_bytes(reply.content)
         metrics = (old_metrics_of if _is_old(reply) else metrics_of)(reply.content)
@@ -130,7 +142,8 @@ class ServerRunRecorder:
 
     def evaluated(self, server_round: int, metrics: Metrics) -> None:
         """Record the server's evaluation."""
-        self._round.on_server.append(ServerEvaluationRow(server_round, self._seconds(), metrics))
+        row = ServerEvaluationRow(server_round, self._seconds(), metrics, self._simulated())
+        self._round.on_server.append(row)
 
     def recorded(self, evaluate_fn: EvaluateFn) -> EvaluateFn:
         """Return ``evaluate_fn``, with a row for each of its results."""
@@ -145,11 +158,38 @@ class ServerRunRecorder:
 
         return evaluate
 
+    def last_round(self, planned: int) -> int:
+        """Return the round of the final model: the ``planned`` one, unless the time has run out."""
+        if not (self._timing and self._timing.clock.is_out_of_time):
+            return planned
+        return self._round.number - self._is_cut_short()
+
+    def _is_cut_short(self) -> bool:
+        """Return True if the time ran out within the round, and not in the wait before the next."""
+        timing = self._timing
+        return bool(timing and timing.clock.is_out_of_time and timing.is_waiting)
+
+    def _simulated(self) -> float | None:
+        return self._timing.elapsed() if self._timing else None
+
     def end(self, error: str | None) -> None:
         """Write the rows of the last round, and end the run, which failed if there is an error."""
+        if self._is_cut_short():
+            self._round = _Round(self._round.number - 1)
         self._complete_round()
+        if self._timing and self._timing.states:
+            self.writer.write([self._timing.states.row(self._timing.seconds)])
+            self._timing.states = None
         status: Status = "finished" if error is None else "failed"
-        self.writer.end(EndRow(self._round.number, self._seconds(), status, error))
+        self.writer.end(
+            EndRow(
+                self._round.number,
+                self._seconds(),
+                status,
+                error,
+                simulated_seconds=self._simulated(),
+            )
+        )
 
     def _seconds(self) -> float:
         return round(time.monotonic() - self._began, 3)
@@ -175,34 +215,32 @@ class ServerRunRecorder:
             self.writer.write(ended.on_server)
             return
         rows: list[Row] = []
+        simulated = self._simulated()
         if trained := ended.asked.get(MessageType.TRAIN):
             metrics = ended.metrics.get(MessageType.TRAIN, {})
             seconds = ended.seconds.get(MessageType.TRAIN, self._seconds())
             merged = aggregate([*metrics.values()], self._weighted_by_key)
-            rows.append(RoundRow(ended.number, seconds, merged))
+            rows.append(RoundRow(ended.number, seconds, merged, simulated))
             self._num_trained.append(len(trained))
         if metrics := ended.metrics.get(MessageType.EVALUATE, {}):
             seconds = ended.seconds[MessageType.EVALUATE]
             merged = aggregate([*metrics.values()], self._weighted_by_key, spread=True)
-            rows.append(EvaluationRow(ended.number, seconds, merged, dict(sorted(metrics.items()))))
+            nodes = dict(sorted(metrics.items()))
+            rows.append(EvaluationRow(ended.number, seconds, merged, nodes, {}, simulated))
         segment = SegmentRow(
             first=ended.number,
             last=ended.number,
             seconds=max(ended.seconds.values(), default=self._seconds()),
             live=len(self._nodes),
             missing=dict(sorted(ended.failures.items())),
-            bytes_through_server=self._bytes,
+            bytes_through_server=self._timing.moved_bytes if self._timing else self._bytes,
+            simulated_seconds=simulated,
         )
         self.writer.write([*rows, segment, *ended.on_server])
         # The server may ask more nodes in some rounds than in others.
         mean = round(sum(self._num_trained) / max(1, len(self._num_trained)))
         if mean != self.writer.config.num_slots:
             self.writer.configure(num_slots=mean)
-
-
-def _kind(message: Message) -> str:
-    """Return "train" also for the message type "train.my_function"."""
-    return message.metadata.message_type.split(".")[0]
 
 
 def _is_old(message: Message) -> bool:
@@ -214,7 +252,7 @@ class RecordingGrid(InProcessGrid):
     """An in-process grid that shows all messages to its ``recorder``, if there is one."""
 
     recorder: ServerRunRecorder | None = None
-    # An old server sends from several threads, which neither a recorder nor a ShardedGrid expects.
+    # An old server sends from several threads, which a recorder does not expect.
     _lock = RLock()
 
     def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
@@ -224,7 +262,7 @@ class RecordingGrid(InProcessGrid):
             if self.recorder:
                 for message in messages:
                     self.recorder.sent(message)
-            return super().push_messages(messages)
+        return super().push_messages(messages)
 
     def pull_messages(self, *args: Any, **kwargs: Any) -> Iterable[Message]:
         """Return the replies that are ready; each is returned only once."""
@@ -305,14 +343,18 @@ def _recording(
         runtime="in-process",
         num_nodes=grid.num_nodes,
         num_rounds=num_rounds,
+        network=grid.network and described(grid.network),
     )
     key = getattr(strategy, "weighted_by_key", "num-examples")
-    grid.recorder = run = ServerRunRecorder(RunWriter(folder.path, about), grid.get_node_ids(), key)
+    if timing := timing_of(grid):
+        timing.states = DeviceStates(grid.num_nodes, timing.network.online)
+    nodes = range(FIRST_NODE_ID, FIRST_NODE_ID + grid.num_nodes)
+    grid.recorder = run = ServerRunRecorder(RunWriter(folder.path, about), nodes, key, timing)
     failure = None
     try:
         yield run
     except BaseException as error:
-        failure = one_line(error)
+        failure = None if isinstance(error, OutOfTime) else one_line(error)
         raise
     finally:
         grid.recorder = None
@@ -336,7 +378,7 @@ def _recorded(start: Callable[..., Result], grid: RecordingGrid) -> Callable[...
             result = start(strategy, *args, **kwargs)
             if run and isinstance(result, Result):
                 vars(result)[RUN_FOLDER] = run.writer.folder
-                run.writer.model(lambda: from_record(result.arrays), num_rounds)
+                run.writer.model(lambda: from_record(result.arrays), run.last_round(num_rounds))
             return result
 
     return recorded
@@ -366,7 +408,7 @@ def _old_run(
         if all(tensor.startswith(np.lib.format.MAGIC_PREFIX) for tensor in tensors()):
             model = {str(place): np.load(BytesIO(one)) for place, one in enumerate(tensors())}
             run.writer.configure(**_size_of(model))
-            run.writer.model(lambda: model, num_rounds)
+            run.writer.model(lambda: model, run.last_round(num_rounds))
 
 
 def _size_of(model: Model) -> dict[str, Any]:

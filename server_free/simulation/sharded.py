@@ -28,7 +28,7 @@ from flwr.app import Message, UserConfig
 from flwr.clientapp import ClientApp
 
 from ..errors import PlanError, one_line
-from ..flower_internals import set_message_id, unavailable
+from ..flower_internals import unavailable
 from ..logs import WaitLog, brief, log
 from ..models import Model, ReadOnlyModel, metadata_of, signature
 from ..peers.in_process_peer import InProcessPeer
@@ -303,13 +303,16 @@ class ShardedGrid(InProcessGrid):
             ray.kill(worker.actor)
         super().close()
 
-    def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
+    def _push(self, messages: Iterable[Message]) -> list[str]:
+        with self._only_worker:
+            return self._send(messages)
+
+    def _send(self, messages: Iterable[Message]) -> list[str]:
         """Send the messages to the shards of their nodes."""
         of_shard: dict[int, list[Message]] = {}
         ids = []
         for message in messages:
-            ids.append(str(next(self._message_ids)))
-            set_message_id(message, ids[-1])
+            ids.append(message.metadata.message_id)
             shard = bisect_right(self._ends, message.metadata.dst_node_id - FIRST_NODE_ID)
             of_shard.setdefault(shard, []).append(message)
         exports = []
@@ -337,19 +340,17 @@ class ShardedGrid(InProcessGrid):
         if wanted is None:
             sent = (message for _, messages in self._calls.values() for message in messages)
             wanted = [*self._replies, *(message.metadata.message_id for message in sent)]
-        if not any(identifier in self._replies for identifier in wanted):
-            self._receive()
+        if wanted and not any(identifier in self._replies for identifier in wanted):
+            with self._only_worker:
+                self._receive()
         return [self._replies.pop(i) for i in wanted if i in self._replies]
 
-    def send_and_receive(
-        self, messages: Iterable[Message], *, timeout: float | None = None
-    ) -> Iterable[Message]:
-        """Push the messages and return the replies that come within ``timeout`` seconds."""
+    def _wait(self, ids: list[str], timeout: float | None) -> None:
         deadline = math.inf if timeout is None else time.monotonic() + timeout
-        missing, replies = list(self.push_messages(messages)), list[Message]()
-        while len(replies) < len(missing) and time.monotonic() < deadline:
-            replies += self.pull_messages(missing)
-        return replies
+        while not all(one in self._replies for one in ids) and time.monotonic() < deadline:
+            with self._only_worker:
+                if not all(one in self._replies for one in ids):  # another thread may have got them
+                    self._receive()
 
     def _receive(self) -> None:
         """Take the replies of the shards that have answered by now."""

@@ -15,10 +15,12 @@ from typer.testing import CliRunner
 
 from flwr_gossip.clients.cli import run_commands as simulate_command
 from flwr_gossip.clients.cli.app import app
+from flwr_gossip.clients.cli.network_flags import NetworkFlags
 from flwr_gossip.server_free.runs import read_run
 
 ROOT = Path(__file__).parent.parent.parent
 QUICKSTART = str(ROOT / "examples" / "quickstart")
+ON_A_LAN = [QUICKSTART, "--nodes", "4", "--network", "lan"]
 
 # A shell lets programs in the background ignore Ctrl-C, and the tests may be one.
 PROGRAM = """
@@ -41,6 +43,10 @@ app()
         ),
         ([QUICKSTART, "--nodes", "4", "--run-config", "round=3"], "has 'round', which is not in"),
         ([QUICKSTART, "--nodes", "4", "--run-config", "seed 2"], "'seed 2' has no pair"),
+        ([QUICKSTART, "--nodes", "4", "--max-seconds", "9"], "--max-seconds needs --network"),
+        ([QUICKSTART, "--nodes", "4", "--network", "moon"], "allowed are lan, sites, home, mobile"),
+        ([*ON_A_LAN, "--slowdown", "2", "--train-seconds", "1"], "each set the training time"),
+        ([*ON_A_LAN, "--server-mbits", "0"], "--server-mbits is 0.0, allowed is a number above 0"),
         ([QUICKSTART, "--nodes", "4"], "4 of the grid's 4 node(s) are ready and no more can come"),
     ],
 )
@@ -162,3 +168,16 @@ def came_from(origin: object, monkeypatch: pytest.MonkeyPatch) -> None:
     text = None if origin is None else json.dumps(origin)
     installed = SimpleNamespace(read_text=lambda name: text if name == "direct_url.json" else None)
     monkeypatch.setattr(simulate_command, "distribution", lambda name: installed)
+
+
+def test_the_flags_describe_the_network(tmp_path: Path) -> None:
+    devices, online = tmp_path / "devices.csv", tmp_path / "online.csv"
+    header = "node,compute_s,latency_s,upload_bytes_per_s,download_bytes_per_s"
+    devices.write_text(f"{header}\n0,1,0,8,8\n1,3,0,8,8\n")
+    online.write_text("node,from_s,to_s\n0,0,5\n1,0,inf\n")
+    flags = NetworkFlags(str(devices), online, 60.0, example_seconds=0.5, message_seconds=2.0)
+    options = flags.grid_options()
+    network = options["network"]
+    assert (network.compute_s.tolist(), network.compute_per) == ([0.5, 1.5], "example")
+    assert (network.message_s, network.server_bytes_per_s, options["max_seconds"]) == (2, 125e6, 60)
+    assert network.availability.nodes == (0, 1)

@@ -223,7 +223,7 @@ class Nodes:
             self._nodes[index] = node = Node(index, up, down)
             node.next_change = -inf if self.has_outages else inf
         found = [self._nodes[index] for index in indices]
-        self._update_online([node for node in found if node.next_change <= self._clock.now])
+        self.update_online([node for node in found if node.next_change <= self._clock.now])
         return found
 
     def abandon(self, job: Job) -> None:
@@ -236,7 +236,7 @@ class Nodes:
                 if earlier.round.number <= job.round.number:
                     self._clock.end_job(earlier, trained=False)
 
-    def _update_online(self, nodes: Sequence[Node]) -> None:
+    def update_online(self, nodes: Sequence[Node]) -> None:
         """Look up which nodes are online now, and handle those that changed."""
         if not nodes:
             return
@@ -253,7 +253,7 @@ class Nodes:
         Idle nodes are not monitored, so that they cost nothing.
         """
         if node.next_change <= self._clock.now:
-            self._update_online([node])
+            self.update_online([node])
         if node.next_check != node.next_change < inf:
             node.next_check = node.next_change
             self._clock.at(node.next_change, self._check, node)
@@ -289,7 +289,7 @@ class Nodes:
         """Handle the end of a timeout: ``(node, when the timeout started)``."""
         node, since = timeout
         if node.next_change <= self._clock.now:
-            self._update_online([node])
+            self.update_online([node])
         if node.missed_since != since:  # it came back, and may have left again since
             return
         node.given_up, node.timeout_used = True, False

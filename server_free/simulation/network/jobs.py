@@ -305,12 +305,9 @@ class Flows:
 
     def _divide_bandwidth(self, now: float) -> None:
         """Update the shares of nodes that changed, and the rates of their transfers."""
-        for node in self._up:
-            node.up_share = node.up / (len(node.out) or 1)
-        for node in self._down:
-            node.down_share = node.down / (len(node.into) or 1)
         uploads = [transfer for node in self._up for transfer in node.out]
         downloads = [transfer for node in self._down for transfer in node.into]
+        self._update_shares()
         for transfer in (*uploads, *downloads):
             up, down = transfer.sender.up_share, transfer.receiver.down_share
             if (rate := up if up < down else down) != transfer.rate:
@@ -319,6 +316,12 @@ class Flows:
                 transfer.due = now + transfer.left / rate
                 if transfer.due < transfer.scheduled:
                     self._schedule(transfer)
+
+    def _update_shares(self) -> None:
+        for node in self._up:
+            node.up_share = node.up / (len(node.out) or 1)
+        for node in self._down:
+            node.down_share = node.down / (len(node.into) or 1)
         self._up.clear()
         self._down.clear()
 

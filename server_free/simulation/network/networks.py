@@ -207,6 +207,15 @@ class Network:
         drawn = uniforms(self.seed, "latency-jitter", receivers, round, senders)
         return seconds * _checked("latency_jitter", self.latency_jitter.draw(*drawn))
 
+    def server_latency(self, nodes: Ints, round: int) -> Floats:
+        """Return the latency between nodes and the server, (m,) seconds: the nodes' own values.
+
+        If latencies are given for pairs, it is half of that to the previous node, or to node 1.
+        """
+        given = self.latency_s
+        of_pairs = callable(given) or (np.ndim(given) == 2 and np.size(given) > 1)  # type: ignore[arg-type]
+        return self.latency(nodes, np.abs(nodes - 1) if of_pairs else nodes, round) / 2
+
     def rates(self, nodes: Ints) -> tuple[Floats, Floats]:
         """Return the maximum upload and download rates, each (m,) in bytes per second."""
         upload, download = (self._of_nodes(name, nodes) for name in RATES)

@@ -1,0 +1,184 @@
+"""The clock of a training with a server: each message is a download, a job and an upload."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from math import inf
+
+import numpy as np
+
+from ...errors import NoNodesLeft
+from .clock import Clock
+from .distributions import Bools, Ints
+from .jobs import Job, Node, Round, Transfer
+from .networks import Network
+from .server_link import ServerFlows
+
+TIMEOUT_S = 10.0
+"""Seconds until a lost transfer or an absent node is given up: Gossip's ``peer_timeout``."""
+
+_MAX_POLLS = 10_000
+"""Bounds the search for a time with more nodes online, which random outages may never bring."""
+
+
+class OutOfTime(BaseException):
+    """Ends a server's loop at ``max_seconds``. An ``except Exception`` in the loop lets it pass."""
+
+
+@dataclass(slots=True, eq=False)
+class Exchange:
+    """A message to a node, and its reply.
+
+    Attributes
+    ----------
+    examples, measured_s : float
+        As in :meth:`.Network.training_seconds`, if the message ``trains``.
+    transfers, job
+        The download and the upload, and the training once the download has arrived.
+    after_s : float
+        The part of ``message_s`` that comes after the upload.
+    failure : str
+        Why no reply arrives; empty if it does.
+    """
+
+    id: str
+    node: int
+    message_bytes: int
+    trains: bool
+    reply_bytes: int = 0
+    examples: float = 0.0
+    measured_s: float = 0.0
+    transfers: tuple[Transfer, ...] = ()
+    job: Job | None = None
+    after_s: float = 0.0
+    failure: str = ""
+
+
+class ServerClock(Clock):
+    """Plays exchanges, and calls ``on_end`` with each when the server has its reply or gives up.
+
+    Methods that let time pass raise :class:`OutOfTime` instead of going beyond ``max_seconds``.
+    """
+
+    def __init__(
+        self,
+        network: Network,
+        num_nodes: int,
+        max_seconds: float,
+        on_end: Callable[[Exchange], None],
+    ) -> None:
+        super().__init__(network, TIMEOUT_S, self._upload)
+        rate = network.server_bytes_per_s or inf
+        self._server = Node(-1, rate, rate)
+        self.flows = ServerFlows(self._server)
+        self.is_out_of_time = False
+        self._network = network
+        self._max_seconds = max_seconds
+        self._on_end = on_end
+        self._devices = self.nodes.get(range(num_nodes))
+        self._online, self._until = np.ones(num_nodes, np.bool_), np.zeros(num_nodes)
+        self._round = 1  # counts the calls of send, for the random numbers
+        # By the server's job, which reads both transfers, and by the node's.
+        self._exchanges: dict[Job, tuple[Exchange, float]] = {}
+
+    def lost(self, nodes: Ints) -> tuple[Bools, Bools]:
+        """Return which downloads and which uploads of the next call of :meth:`send` fail."""
+        server = np.full(len(nodes), len(self._devices))
+        lost = self._network.lost
+        return lost(server, nodes, self._round), lost(nodes, server, self._round)
+
+    def send(self, exchanges: Sequence[Exchange]) -> None:
+        """Begin exchanges now. Their order does not matter."""
+        if self.is_out_of_time:
+            raise OutOfTime
+        exchanges = sorted(exchanges, key=lambda one: one.node)
+        network, server = self._network, self._server
+        nodes = np.array([one.node for one in exchanges], np.int64)
+        examples, measured = np.array([(one.examples, one.measured_s) for one in exchanges]).T
+        seconds = network.training_seconds(nodes, self._round, examples, measured).tolist()
+        latency = network.server_latency(nodes, self._round).tolist()
+        lost_down, lost_up = (lost.tolist() for lost in self.lost(nodes))
+        devices = [self._devices[one.node] for one in exchanges]
+        self.nodes.update_online([node for node in devices if node.next_change <= self.now])
+        round = Round(self._round)
+        self._round += 1
+        for i, (one, node) in enumerate(zip(exchanges, devices, strict=True)):
+            reader = Job(round, i, server, 0.0)
+            down = Transfer(server, node, one.message_bytes + network.overhead_bytes, reader, i)
+            up = Transfer(node, server, one.reply_bytes + network.overhead_bytes, reader, i)
+            # Nodes poll out of step: each spends another part of message_s before its download, and
+            # the rest after its upload. Meanwhile the server's link serves the others.
+            before_s = network.message_s * (i + 0.5) / len(exchanges)
+            one.after_s = network.message_s - before_s
+            down.latency, down.fails = latency[i] + before_s, lost_down[i]
+            up.latency, up.fails = latency[i], lost_up[i]
+            one.transfers = down, up
+            self._exchanges[reader] = one, seconds[i] * one.trains
+            self.fetch(down)
+
+    def arrive(self, transfer: Transfer) -> None:
+        """Let the node train, or give its reply to the server."""
+        transfer.arrived = self.now
+        if transfer.receiver is self._server:
+            exchange, _ = self._exchanges.pop(transfer.reader)
+            self.at(self.now + exchange.after_s, self._on_end, exchange)
+            return
+        exchange, seconds = self._exchanges[transfer.reader]
+        round = transfer.reader.round
+        round.add(transfer.slot, transfer.receiver, seconds)
+        exchange.job = job = round.jobs[transfer.slot]
+        self._exchanges[job] = exchange, seconds
+        if not job.pending:
+            self.schedule(job)
+
+    def mark_missing(self, transfer: Transfer, reason: str) -> None:
+        """Give up an exchange."""
+        exchange, _ = self._exchanges.pop(transfer.reader)
+        what = "its reply" if transfer.receiver is self._server else "the message"
+        exchange.failure = f"{what} was lost" if reason == "lost" else "the node is offline"
+        self._on_end(exchange)
+
+    def _upload(self, job: Job) -> None:
+        exchange, _ = self._exchanges.pop(job)
+        del job.round.jobs[job.slot]  # or else they would form a cycle that holds all of the round
+        if job.trained:
+            self.fetch(exchange.transfers[1])
+        else:
+            self.mark_missing(exchange.transfers[1], "sender offline")
+
+    def run_until(self, deadline: float, is_done: Callable[[], object] = bool) -> None:
+        """Advance to the ``deadline``, or to the first event after which ``is_done`` is true."""
+        while not is_done():
+            time = min(self._next_time(), deadline)
+            if time > self._max_seconds:
+                self.is_out_of_time = True
+                raise OutOfTime
+            self.advance_to(time)
+            if time == deadline:
+                return
+
+    def online(self, time_s: float) -> Bools:
+        """Return which nodes are online at a time, not before that of the last call."""
+        if (due := np.flatnonzero(self._until <= time_s)).size:
+            self._online[due], self._until[due] = self._network.online(due, time_s)
+        return self._online
+
+    def await_nodes(self, wanted: int) -> None:
+        """Advance until this many nodes are online; raise ``NoNodesLeft`` if they do not come."""
+        time = self.now
+        for _ in range(_MAX_POLLS):
+            if time > self._max_seconds and self._round > 1:
+                self.run_until(time)  # raises OutOfTime
+            if time == inf:
+                break
+            if self.online(time).sum() >= wanted:
+                self.run_until(time)
+                return
+            time = max(time + 1.0, float(self._until.min()))  # Flower looks once a second
+        how_long = "again" if time == inf else f"in the next {time - self.now:,.0f} s"
+        raise NoNodesLeft(
+            f"after {self.now:,.0f} simulated seconds the server waits for more nodes, but "
+            f"{wanted} of {len(self._devices)} are never online at once {how_long}. Lower the "
+            "strategy's minimum numbers of nodes."
+        )

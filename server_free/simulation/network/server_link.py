@@ -1,0 +1,146 @@
+"""A server's link, which thousands of transfers share by the rule of :mod:`.jobs`.
+
+:class:`.Flows` updates all transfers of a node whenever one of them begins or ends, which takes
+quadratic time at a server. But all transfers that the server's share limits have the same rate. So
+one counter of the bytes that each of them has got is enough, and a transfer needs an update only
+when the other end becomes its limit, or ceases to be.
+"""
+
+from __future__ import annotations
+
+from heapq import heapify, heappop, heappush
+from itertools import count
+from math import inf
+
+from .jobs import Flows, Node, Transfer
+
+
+class _Queue:
+    """A priority queue of transfers, from which any can be removed."""
+
+    def __init__(self) -> None:
+        self.entries: dict[Transfer, tuple[float, int, Transfer]] = {}
+        self._heap: list[tuple[float, int, Transfer]] = []
+        self._order = count()
+
+    def put(self, transfer: Transfer, key: float) -> None:
+        if len(self._heap) > 2 * len(self.entries):  # mostly removed entries
+            self._heap = list(self.entries.values())
+            heapify(self._heap)
+        self.entries[transfer] = entry = (key, next(self._order), transfer)
+        heappush(self._heap, entry)
+
+    def least(self) -> float:
+        heap = self._heap
+        while heap and self.entries.get(heap[0][2]) is not heap[0]:
+            heappop(heap)
+        return heap[0][0] if heap else inf
+
+    def pop(self) -> Transfer:
+        """Remove and return the transfer whose key :meth:`least` has just returned."""
+        return self.entries.pop(heappop(self._heap)[2])[2]
+
+
+class _Direction:
+    """The server's uploads or its downloads.
+
+    Attributes
+    ----------
+    share, served, since : float
+        The server's rate for each transfer, and the counter of bytes at the time ``since``.
+    ends, limits : _Queue
+        Transfers at that rate: by the counter at their end, and by their device's share.
+    slower : _Queue
+        The other transfers, the fastest first.
+    """
+
+    def __init__(self) -> None:
+        self.share = self.served = self.since = 0.0
+        self.ends, self.limits, self.slower = _Queue(), _Queue(), _Queue()
+
+    def served_at(self, now: float) -> float:
+        return self.served + self.share * (now - self.since) if self.ends.entries else 0.0
+
+    def time_of(self, served: float) -> float:
+        return self.since + max(0.0, served - self.served) / self.share if served < inf else inf
+
+    def change_share(self, share: float, now: float) -> list[Transfer]:
+        """Set the server's share, and return the transfers whose limit moves to the other end."""
+        self.served = self.served_at(now)
+        self.since = now
+        self.share = share
+        moved = []
+        while self.limits.entries and self.limits.least() <= share:
+            moved.append(self.limits.pop())
+        while -self.slower.least() > share:
+            moved.append(self.slower.pop())
+        return moved
+
+    def remove(self, transfer: Transfer, now: float) -> None:
+        if transfer in self.ends.entries:
+            transfer.left = max(0.0, self.ends.entries[transfer][0] - self.served_at(now))
+        for queue in (self.ends, self.limits, self.slower):
+            queue.entries.pop(transfer, None)
+
+
+class ServerFlows(Flows):
+    """:class:`.Flows` for transfers that all have the ``server``, which is online, at one end."""
+
+    def __init__(self, server: Node) -> None:
+        super().__init__()
+        self._server = server
+        self._out, self._into = _Direction(), _Direction()
+
+    def pause(self, node: Node, now: float) -> None:
+        """Take a device offline: its transfers stall, except those that end at this moment."""
+        for transfer in (*node.out, *node.into):
+            direction = self._direction(transfer)
+            if entry := direction.ends.entries.get(transfer):
+                transfer.due = direction.time_of(entry[0])
+        super().pause(node, now)
+
+    def next_end(self, now: float) -> float:
+        """Return the time at which the next transfer ends, infinity if none is running."""
+        end = super().next_end(now)
+        return min(end, *(one.time_of(one.ends.least()) for one in (self._out, self._into)))
+
+    def ended(self, now: float) -> list[Transfer]:
+        """Remove and return the transfers that have ended by ``now``, in a reproducible order."""
+        done = super().ended(now)
+        for direction in (self._out, self._into):
+            while direction.time_of(direction.ends.least()) <= now:
+                done.append(direction.ends.pop())
+                self._remove(done[-1], now)
+                done[-1].left = 0.0
+        return done
+
+    def _direction(self, transfer: Transfer) -> _Direction:
+        return self._out if transfer.sender is self._server else self._into
+
+    def _remove(self, transfer: Transfer, now: float) -> None:
+        self._direction(transfer).remove(transfer, now)
+        super()._remove(transfer, now)
+
+    def _divide_bandwidth(self, now: float) -> None:
+        server = self._server
+        changed = [one for node in self._up if node is not server for one in node.out]
+        changed += [one for node in self._down if node is not server for one in node.into]
+        self._update_shares()
+        changed += self._out.change_share(server.up_share, now)
+        changed += self._into.change_share(server.down_share, now)
+        for transfer in changed:
+            direction = self._direction(transfer)
+            direction.remove(transfer, now)
+            self._update_left(transfer, now)
+            is_out = direction is self._out
+            limit = transfer.receiver.down_share if is_out else transfer.sender.up_share
+            if direction.share < limit:
+                transfer.rate = 0.0  # the counter tells its progress
+                transfer.due = transfer.scheduled = inf
+                direction.ends.put(transfer, direction.served + transfer.left)
+                direction.limits.put(transfer, limit)
+            else:
+                transfer.rate = limit
+                transfer.due = now + transfer.left / limit
+                self._schedule(transfer)
+                direction.slower.put(transfer, -limit)

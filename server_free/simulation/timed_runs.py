@@ -1,0 +1,415 @@
+"""Strategies with a server, such as Flower's FedAvg, on the clock of a simulated network.
+
+A grid with a network passes its messages through a :class:`ServerTiming`. The clients run at once,
+and their replies are held back until they arrive on the clock. Flower has no hook for the start and
+the end of a run, so its loops are wrapped. The wrappers do nothing on other grids.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from contextvars import ContextVar
+from functools import partial, wraps
+from inspect import isfunction
+from itertools import islice
+from logging import INFO, WARNING
+from math import inf, nan
+from threading import Event, RLock, get_ident
+from traceback import walk_stack, walk_tb
+from types import FrameType
+from typing import Any
+from unittest.mock import patch
+
+import numpy as np
+from flwr.app import ArrayRecord, Message, MessageType
+from flwr.serverapp.strategy import Result, Strategy
+
+from ..errors import GossipError, PlanError
+from ..flower_internals import (
+    OLD_LOOPS,
+    content_bytes,
+    metrics_of,
+    old,
+    running_server,
+    unavailable,
+)
+from ..logs import log, warn_once
+from ..runs.devices import DeviceStates
+from .network.networks import Network
+from .network.recording import add_work
+from .network.server_clock import Exchange, OutOfTime, ServerClock
+
+MEASURED = "_measured_s"
+"""Attribute of a reply: the seconds that the ClientApp took on this machine."""
+
+_TIMED = (MessageType.TRAIN, MessageType.QUERY)
+
+
+class ServerTiming:
+    """The messages of a grid on a :class:`.ServerClock`. ``node_ids`` are Flower's, by node.
+
+    Attributes
+    ----------
+    seconds, moved_bytes
+        The simulated time and the traffic when the server last got replies, or gave up on them.
+    is_paused : bool
+        Whether a strategy of this package is running, which keeps the time itself.
+    states : DeviceStates or None
+        If set, it gets the work of the devices.
+    withdrawn : dict of int to str
+        Node id -> its message whose reply a thread of the old API has, but which never arrives.
+    """
+
+    def __init__(self, network: Network, node_ids: range, max_seconds: float | None) -> None:
+        self.network = network
+        self.is_paused = False
+        self.is_running = False
+        self.states: DeviceStates | None = None
+        self._node_ids = node_ids
+        self._max_seconds = max_seconds or inf
+        self._lock = RLock()
+        self._sleep_patch = ExitStack()
+        self.restart()
+
+    def restart(self, examples_key: str = "num-examples", old_thread: int | None = None) -> None:
+        """Begin at time 0. ``old_thread`` is the thread of a server of Flower's old API."""
+        self.seconds = 0.0
+        self.moved_bytes = self._moved_bytes = 0
+        self.withdrawn: dict[int, str] = {}
+        self.clock = ServerClock(self.network, len(self._node_ids), self._max_seconds, self._ended)
+        self._examples_key = examples_key
+        self.old_thread = old_thread
+        self._offered = list(self._node_ids)
+        self._awaited: dict[str, tuple[Message, Message | None]] = {}
+        self._ready: dict[str, Message] = {}
+        self._batch: dict[int, Exchange] = {}  # of the old server's threads, by node
+        self._has_slept = self._is_finished = False
+        self._warned: set[str] = set()
+
+    def node_ids(self) -> list[int]:
+        """Return the nodes that are online, at least one. An evaluation may use all."""
+        if self._in_pool():  # the old API also polls in the background, at any real time
+            return list(self._offered)
+        self.settle()
+        if any(frame.f_code.co_name == "configure_evaluate" for frame in _callers(20)):
+            self._offered = list(self._node_ids)
+        else:
+            self.clock.await_nodes(1)
+            online = np.flatnonzero(self.clock.online(self.clock.now))
+            self._offered = (online + self._node_ids.start).tolist()
+        if len(self._offered) < len(self._node_ids):
+            self._simulate_sleep()
+        return list(self._offered)
+
+    def push(
+        self, messages: list[Message], run: Callable[[list[Message]], dict[str, Message]]
+    ) -> None:
+        """Send messages. ``run`` calls the clients, and returns the replies by message id."""
+        timed = [one for one in messages if kind_of(one) in _TIMED]
+        nodes = [self._node_of(one) for one in timed]
+        with self._lock:
+            self._sleep_patch.close()
+            if not (self._in_pool() and timed) or not self._batch.keys().isdisjoint(nodes):
+                self.settle()
+            lost_down, lost_up = self.clock.lost(np.array(nodes, np.int64))
+        unsent = {_id(one) for one, is_lost in zip(timed, lost_down, strict=True) if is_lost}
+        replies = run([one for one in messages if _id(one) not in unsent])
+        with self._lock:
+            exchanges = [self._exchange(one, replies.pop(_id(one), None)) for one in timed]
+            self._ready |= replies  # evaluations cost nothing
+            if self._in_pool():
+                # Each thread needs its reply before the others have sent. See settle().
+                for one, is_lost in zip(exchanges, lost_up, strict=True):
+                    message, reply = self._awaited[one.id]
+                    if reply is None or is_lost:
+                        reply = unavailable(message, "the message or its reply was lost")
+                    self._ready[one.id] = reply
+                    self._batch[one.node] = one
+            elif exchanges:
+                self._has_slept = self._is_finished = False
+                self.clock.send(exchanges)
+
+    def wait(self, ids: Iterable[str], timeout: float | None) -> None:
+        """Let time pass until these messages have replies, or drop them after ``timeout``."""
+        missing = [one for one in ids if one in self._awaited]
+        if not missing or self._in_pool():
+            return
+        if timeout is None:  # the old API states its round_timeout only in the message
+            timeout = self._awaited[missing[0]][0].metadata.ttl if self.old_thread else inf
+
+        def is_done() -> bool:
+            while missing and missing[-1] not in self._awaited:
+                missing.pop()
+            return not missing
+
+        self.clock.run_until(self.clock.now + timeout, is_done)
+        if late := [self._awaited.pop(one) for one in missing if one in self._awaited]:
+            text = "%d replies missed the strategy's timeout of %g simulated seconds."
+            warn_once(self._warned, "timeout", text, len(late), timeout)
+        self._note_time()
+
+    def pull(self, ids: Sequence[str] | None) -> list[Message]:
+        """Return the replies that have arrived; if there are none, wait for the next."""
+        wanted = [*self._ready, *self._awaited] if ids is None else ids
+        if not self._in_pool() and not self._awaited.keys().isdisjoint(wanted):
+            known = set(wanted)
+            self.clock.run_until(inf, lambda: not self._ready.keys().isdisjoint(known))
+            self._note_time()
+            if not self._awaited.keys().isdisjoint(wanted):
+                self._simulate_sleep()
+        return [self._ready.pop(one) for one in wanted if one in self._ready]
+
+    def settle(self, can_withdraw: bool = False) -> None:
+        """Play the messages that the threads of an old server have sent, as if sent at once."""
+        batch, self._batch = list(self._batch.values()), {}
+        if not batch:
+            return
+        if not can_withdraw and (self.network.availability or self._max_seconds < inf):
+            text = (
+                "The server calls its clients in threads of its own, so it also gets replies that "
+                "offline nodes never send, or that come too late. Use Flower's fit_clients."
+            )
+            warn_once(self._warned, "threads", text)
+        sent = {one.id: self._awaited[one.id][0] for one in batch}
+        self.clock.send(batch)
+        old_thread, self.old_thread = self.old_thread, get_ident()  # any thread may get here
+        try:
+            self.wait(sent, None)
+        finally:
+            self.old_thread = old_thread
+        for unused in self.withdrawn.values():  # their threads had an error already
+            self._ready.pop(unused, None)
+        self.withdrawn = {}
+        for one in batch:
+            reply = self._ready.pop(one.id, None) or unavailable(sent[one.id], "it was too late")
+            if can_withdraw and reply.has_error():
+                self._ready[one.id] = reply
+                self.withdrawn[self._node_ids[one.node]] = one.id
+
+    @property
+    def is_waiting(self) -> bool:
+        """True if the server still waits for replies."""
+        return bool(self._awaited)
+
+    def elapsed(self) -> float:
+        """Return ``seconds``, with the messages that threads of the old API have sent."""
+        with self._lock, suppress(OutOfTime):
+            self.settle()
+        return self.seconds
+
+    def finish(self) -> None:
+        """Log the simulated time, unless that was done."""
+        self._sleep_patch.close()
+        if self._is_finished:
+            return
+        self._is_finished = True
+        if self.clock.is_out_of_time:
+            text = "The next round does not fit into %g simulated seconds, so the run ends here."
+            log(INFO if self.seconds else WARNING, text, self._max_seconds)
+        if self.seconds:
+            log(INFO, "Simulated time: %s s", f"{self.seconds:,.2f}")
+
+    def _in_pool(self) -> bool:
+        return self.old_thread not in (None, get_ident())
+
+    def _note_time(self) -> None:
+        self.seconds = self.clock.now
+        self.moved_bytes = self._moved_bytes
+
+    def _node_of(self, message: Message) -> int:
+        if (node_id := message.metadata.dst_node_id) not in self._node_ids:
+            raise PlanError(f"a message goes to {node_id}, which is not in grid.get_node_ids().")
+        return node_id - self._node_ids.start
+
+    def _exchange(self, message: Message, reply: Message | None) -> Exchange:
+        self._awaited[_id(message)] = message, reply
+        trains = kind_of(message) == MessageType.TRAIN
+        size = content_bytes(message.content)
+        exchange = Exchange(_id(message), self._node_of(message), size, trains)
+        exchange.measured_s = getattr(reply, MEASURED, 0.0)
+        if reply is not None and reply.has_content():
+            exchange.reply_bytes = content_bytes(reply.content)
+            metrics = metrics_of(reply.content)
+            examples = metrics.get(self._examples_key, metrics.get("num_examples"))  # the old API's
+            exchange.examples = (
+                examples if isinstance(examples, int | float) else nan if trains else 0
+            )
+        return exchange
+
+    def _ended(self, exchange: Exchange) -> None:
+        self._moved_bytes += sum(transfer.sent for transfer in exchange.transfers)
+        if self.states:
+            add_work(self.states, [exchange.job] if exchange.job else [], exchange.transfers)
+        if exchange.id in self._awaited:  # else the server has stopped waiting
+            message, reply = self._awaited.pop(exchange.id)
+            if reply is None or exchange.failure:
+                reply = unavailable(message, exchange.failure)
+            self._ready[exchange.id] = reply
+
+    def _simulate_sleep(self) -> None:
+        """If the caller now sleeps until it polls again, let simulated time pass instead."""
+        self._sleep_patch.close()
+        poller = next((one for one in _callers(6) if "sleep" in one.f_code.co_names), None)
+        if poller is None:
+            return
+        real_sleep = time.sleep
+
+        def sleep(seconds: float) -> None:
+            if sys._getframe(1) is not poller:
+                return real_sleep(seconds)
+            self._sleep_patch.close()
+            if self._has_slept and not self._awaited:  # it waits for nodes, and needs more
+                return self.clock.await_nodes(len(self._offered) + 1)
+            self._has_slept = True
+            return self.clock.run_until(self.clock.now + seconds)
+
+        names = poller.f_globals if poller.f_globals.get("sleep") is real_sleep else vars(time)
+        self._sleep_patch.callback(names.update, sleep=real_sleep)
+        names["sleep"] = sleep
+
+
+def _callers(most: int) -> Iterator[FrameType]:
+    return (frame for frame, _ in islice(walk_stack(sys._getframe(2)), most))
+
+
+def _id(message: Message) -> str:
+    return message.metadata.message_id
+
+
+def kind_of(message: Message) -> str:
+    """Return "train" also for the message type "train.my_function"."""
+    return message.metadata.message_type.split(".")[0]
+
+
+# ----- the start and the end of a run
+
+_old_grid: ContextVar[Any] = ContextVar("old_grid", default=None)
+
+
+def timing_of(grid: object) -> ServerTiming | None:
+    """Return the timing of a grid with a network, unless it is paused."""
+    timing = getattr(grid, "_timing", None)
+    return timing if isinstance(timing, ServerTiming) and not timing.is_paused else None
+
+
+@contextmanager
+def paused_timing(grid: object) -> Iterator[None]:
+    """Let the grid deliver all messages at once during the block, as without a network."""
+    with ExitStack() as stack:
+        if timing := timing_of(grid):
+            timing.restart()
+            stack.enter_context(patch.object(timing, "is_paused", True))
+        yield
+
+
+def wrap_flowers_start() -> None:
+    """Wrap the ``start`` that Flower's strategies inherit."""
+    _wrap(Strategy, "start", _start)
+
+
+def wrap_loops() -> None:
+    """Wrap the loops of the old API, and ``start`` of each strategy class that exists by now."""
+    classes: list[type[Any]] = [Strategy]
+    for one in classes:  # grows meanwhile
+        classes += [sub for sub in one.__subclasses__() if sub not in classes]
+        if not getattr(one, "records_itself", False):
+            _wrap(one, "start", _start)
+    wrappers: list[Callable[..., Any]] = [_serve, _work, _take_result]
+    for (owner, name), wrapper in zip(OLD_LOOPS, wrappers, strict=True):
+        _wrap(owner, name, wrapper)
+
+
+def _wrap(owner: object, name: str, wrapper: Callable[..., Any]) -> None:
+    inner = vars(owner).get(name)
+    if isfunction(inner) and not hasattr(inner, "is_timed"):
+        outer = wraps(inner)(lambda *args, **kwargs: wrapper(inner, *args, **kwargs))
+        vars(outer)["is_timed"] = True
+        setattr(owner, name, outer)
+
+
+def _timed(timing: ServerTiming, loop: Callable[[], Any], kind: type, **settings: Any) -> Any:
+    """Return the result of a server's loop, of this ``kind``, also if the time runs out."""
+    is_outermost = not timing.is_running  # else the start of a subclass has called this one
+    if is_outermost:
+        timing.restart(**settings)
+    try:
+        with patch.object(timing, "is_running", True):
+            result = loop()
+    except OutOfTime as stop:
+        # The loop was left in a round that changed nothing yet, so its variables have the result.
+        frames = [frame.f_locals for frame, _ in walk_tb(stop.__traceback__)][1:]
+        found = [
+            (one, names) for names in frames for one in names.values() if isinstance(one, kind)
+        ]
+        if not found:
+            raise
+        result, names = found[0]
+        if isinstance(result, Result) and isinstance(names.get("arrays"), ArrayRecord):
+            result.arrays = result.arrays or names["arrays"]
+        if isinstance(polling := names.get("f_stop"), Event):  # a workflow's thread
+            polling.set()
+    seconds = timing.elapsed()
+    if isinstance(result, Result | old.History):
+        vars(result)["simulated_seconds"] = seconds
+    if is_outermost:
+        timing.finish()
+    return result
+
+
+def _start(start: Callable[..., Any], strategy: Any, *args: Any, **kwargs: Any) -> Any:
+    timing = next(filter(None, map(timing_of, (*args, *kwargs.values()))), None)
+    loop = partial(start, strategy, *args, **kwargs)
+    if timing is None:
+        return loop()
+    key = getattr(strategy, "weighted_by_key", "num-examples")
+    return _timed(timing, loop, Result, examples_key=key)
+
+
+def _serve(run_fl: Callable[..., Any], server: Any, config: Any) -> Any:
+    grid = (running_server() or [None])[-1]
+    loop = partial(run_fl, server=server, config=config)
+    return _old_run(grid, server.strategy, server.client_manager(), loop, old.History)
+
+
+def _work(call: Callable[..., None], workflow: Any, grid: Any, context: Any) -> None:
+    loop = partial(call, workflow, grid, context)
+    if timing_of(grid) is None or not hasattr(context, "strategy"):
+        loop()
+    else:
+        _old_run(grid, context.strategy, context.client_manager, loop, Event)
+
+
+def _old_run(grid: Any, strategy: Any, manager: Any, loop: Callable[[], Any], kind: type) -> Any:
+    timing = timing_of(grid)
+    if timing is None or getattr(strategy, "records_itself", False):
+        with paused_timing(grid):
+            return loop()
+
+    def wait_for(num_clients: int, timeout: float = inf) -> bool:
+        if len(manager.all()) < num_clients:
+            timing.clock.await_nodes(num_clients)
+        return len(manager.all()) >= num_clients  # all() also registers the nodes that have come
+
+    token = _old_grid.set(grid)
+    try:
+        with patch.object(manager, "wait_for", wait_for):
+            return _timed(timing, loop, kind, old_thread=get_ident())
+    finally:
+        _old_grid.reset(token)
+        timing.old_thread = None
+
+
+def _take_result(take: Callable[..., None], future: Any, results: Any, failures: Any) -> None:
+    """Sort a client's result, which Flower does when all threads of a round have ended."""
+    grid = _old_grid.get()
+    if timing := timing_of(grid):
+        timing.settle(can_withdraw=True)
+        node_id = None if future.exception() else future.result()[0].node_id
+        if node_id in timing.withdrawn:
+            [reply] = grid.pull_messages([timing.withdrawn.pop(node_id)])
+            failures.append(GossipError(reply.error.reason))
+            return
+    take(future=future, results=results, failures=failures)
