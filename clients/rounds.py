@@ -272,7 +272,11 @@ class _Runner:
 
         The model is valid, or None if it has no weight because the node has no examples.
         """
-        reply = budget.train(self.msg, self.ctxt)
+        began = time.perf_counter()
+        try:
+            reply = budget.train(self.msg, self.ctxt)
+        finally:
+            self.report.call_s = time.perf_counter() - began
         if reply.has_error():
             raise ModError(reply.error.reason or f"error code {reply.error.code}")
         trained, beside = self.adapter.arrays(reply.content, given)

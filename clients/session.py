@@ -116,6 +116,7 @@ def open_session(
         # In a simulation all nodes share one terminal, and the ServerApp logs what is missing.
         log_context = "" if run.local else f"run={ctxt.run_id} training={run.training}"
         exchange = Exchange(plan, link, run.signature, run.options, log_context, bool(run.local))
+        exchange.follow(request.arrived)
         if request.probe:
             report.probed = _probe(link, request.probe)
         try:
@@ -128,6 +129,7 @@ def open_session(
             report.indirect = traffic.indirect
             if isinstance(request, SegmentRequest):
                 report.bytes_published = traffic.bytes_published
+                report.published = exchange.published
             report.missing_models = missing_to_table(exchange.missing)
 
 

@@ -214,6 +214,25 @@ class RunSetup(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return zlib.compress(to_json(self))
 
 
+class Arrived(msgspec.Struct, frozen=True):
+    """The outcome of the exchange after ``round`` for one slot, on a simulated network.
+
+    Attributes
+    ----------
+    missing : dict of int to str
+        Slot -> the reason why its model has not arrived.
+    older : dict of int to int
+        Slot -> the round of its model that has arrived instead.
+    fallback : (int, int), optional
+        The round and the holder of the model to continue from, if none has arrived.
+    """
+
+    round: Count
+    missing: dict[Count, str]
+    older: dict[Count, Count]
+    fallback: tuple[Count, Count] | None
+
+
 class Request(Payload, frozen=True, kw_only=True):
     """Base class of the requests for work, with all that a client needs to take part in a run.
 
@@ -223,6 +242,8 @@ class Request(Payload, frozen=True, kw_only=True):
         As in :class:`.RunContext`.
     probe : list of int
         The nodes whose peers the client must probe first.
+    arrived : Arrived, optional
+        The models to mix, if a simulated network has not delivered those of the plan.
     """
 
     run: RunSetup
@@ -233,6 +254,7 @@ class Request(Payload, frozen=True, kw_only=True):
     unread_by: list[int] = []
     relayed: tuple[Relayed, ...] = ()
     relays: RelayAccess | None = None
+    arrived: Arrived | None = None
 
     def _fields(self) -> dict[str, Any]:
         own = msgspec.structs.replace(self, run=None)
@@ -562,6 +584,10 @@ class Report(Payload, frozen=False, kw_only=True):  # type: ignore[misc]
         Whether the mean model did not arrive, so that the node evaluated or saved another one.
     travelled : list of str
         The names in the option ``travelling`` under which the train function has returned a record.
+    call_s : float, optional
+        Wall time of the last call of the train function; None if there was none.
+    published : (int, int)
+        The bytes of the last trained model as it was published, and of the slot's private arrays.
     """
 
     KIND: ClassVar[str] = "report"
@@ -594,6 +620,8 @@ class Report(Payload, frozen=False, kw_only=True):  # type: ignore[misc]
     stale_models: list[StaleModel] = []
     lacks_mean: bool = False
     travelled: list[str] = []
+    call_s: Seconds | None = None
+    published: tuple[Count, Count] = (0, 0)
 
     def _fields(self) -> dict[str, Any]:
         return {"fields": _encoded(self)}

@@ -38,6 +38,7 @@ class Place(Enum):
     SHARDED = "a simulation on Ray"
     IN_PROCESS = "a simulation in one process"
     FEW_WORKERS = "a simulation with fewer workers than nodes"
+    CLOCK = "a grid with a network"
     SIMULATE = "simulate()"
     NO_NETWORK = "simulate() without a network"
     NETWORK = "simulate() with a network"
@@ -64,16 +65,20 @@ class Rule:
 
     It holds in each of the places, or beside the other option, that ``where`` names. ``why`` gives
     the reason and says what to do. For places it starts with the verb: the place is its subject.
+    It does not hold in a run that is also in the place ``unless``.
     """
 
     where: tuple[Place, ...] | Option
     why: str
     only: Option | None = None
+    unless: Place | None = None
     in_place: ClassVar[str] = "{option} is {value}, but {place} {why}"
 
     def message(self, option: str, chosen: Chosen, places: tuple[Place, ...]) -> str:
         """Return the text for the user, or "" if the rule does not concern this run."""
         value, other = _shown(chosen[option]), self.where
+        if self.unless in places:
+            return ""
         if isinstance(other, Option):
             if not other.is_in(chosen):
                 return ""
@@ -201,6 +206,7 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
             (Place.SIMULATION, Place.SHARDED, Place.FEW_WORKERS),
             "may run clients one after another, so a message has one round. Leave it out.",
             Option("rounds_per_message", "above 1", lambda c: c["rounds_per_message"] > 1),
+            unless=Place.CLOCK,
         ),
         Ignored(_SIMULATE, "sends no messages. With a network, use its argument replan_every."),
     ),
@@ -270,7 +276,8 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
         ),
         Ignored(
             (*_SHARED_PEER, Place.NO_NETWORK),
-            "waits for every model. Try it with simulate(..., network=...), or in a deployment.",
+            "waits for every model. Try it with a simulated network, or in a deployment.",
+            unless=Place.CLOCK,
         ),
     ),
     "codec": (
@@ -287,6 +294,7 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
             (*_SHARED_PEER, Place.NO_NETWORK),
             "has no transfers to measure. To compress the models, name a codec such as 'bf16'.",
             _AUTO,
+            unless=Place.CLOCK,
         ),
         Limited(
             Option("algorithm", "without after_rounding", lambda c: keeps_noise(_algorithm(c))),
@@ -328,6 +336,7 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
             "a resumed run saves its checkpoints where it found them: leave checkpoint out.",
         ),
         *_CHECKPOINTS,
+        Refused((Place.CLOCK,), "starts at time 0: leave resume out, or the network."),
         Limited(
             Option("private"),
             "checkpoints lack the private layers, so these start from their initial values again: "
@@ -337,6 +346,7 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
     "rehearsal": (
         Refused(Option("resume"), f"a rehearsal trains from the initial arrays: {_ONE_OUT}"),
         _ONE_RUN,
+        Refused((Place.CLOCK,), "tells the duration itself: leave rehearsal out."),
         Ignored(_SIMULATE, f"trains all rounds, and makes no forecast. {_USE_GRID}"),
     ),
     "travelling": (Ignored(_SIMULATE, "has no records. Use its argument momentum_travels."),),

@@ -36,7 +36,8 @@ class CodecChoice:
         self._is_auto = settings.codec == AUTO
         self._chosen = chosen
         self.current = NONE if self._is_auto else settings.codec
-        self._is_open = runtime.deployed and not settings.rehearsal and self.current == NONE
+        has_transfers = runtime.deployed or runtime.network is not None
+        self._is_open = has_transfers and not settings.rehearsal and self.current == NONE
         self._safe = _safe_codecs(settings)
         if chosen:
             self.current = min(chosen[max(chosen)], self._safe[-1], key=CHOICE.index)

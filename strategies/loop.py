@@ -116,11 +116,15 @@ class Loop:
         training, arguments, result = self.training, self.arguments, self.training.result
         if arguments.should_stop is not None and arguments.should_stop(training.last, result):
             is_done = True
+        if training.clock and training.clock.is_out_of_time:
+            is_done = True
         is_spent = not training.is_over and ends_run(
             training.roster.live, result.without_budget, training.quorum
         )
         if (is_done or self.is_stop_requested() or is_spent) and not training.is_over:
             _stop_early(training, self.evaluate, self._provenance)
+        if training.clock and training.is_over:
+            training.clock.finish()
         self._provenance.judge()
 
         arguments.log.add_segment(training)

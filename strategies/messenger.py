@@ -39,7 +39,7 @@ from .budgets import PrivacyLedger
 from .client_errors import lacks_evaluate, reason_of
 from .joining import AWAY
 from .replies import PendingMessages, Reported, per_round, read_reply
-from .results import GossipResult
+from .results import GossipResult, TrafficTotal
 from .roster import Roster
 from .segments import SegmentPlanner, SegmentScheduler
 
@@ -125,8 +125,11 @@ class Messenger:
     measured: dict[int, list[Measured]] = field(default_factory=dict)
     per_node: PerNode = field(default_factory=PerNode)
     privacy: PrivacyLedger = field(init=False)
+    _traffic: TrafficTotal = field(init=False)
 
     def __post_init__(self) -> None:
+        # On a simulated network, the traffic is what its clock has moved.
+        self._traffic = TrafficTotal() if self.planner.runtime.network else self.result.traffic
         self.known_missing = set(self.result.missing_models)  # not empty in a resumed run
         self.entered = set(map(_without_reason, self.known_missing))
         self.privacy = PrivacyLedger(self.result, self.planner.settings)
@@ -150,7 +153,7 @@ class Messenger:
         last = request.last if request else 0
         roster.start_exchange(request.first - 1 if isinstance(request, SegmentRequest) else last)
         self.reports, self.reasons = {}, []
-        self.result.traffic.bytes_through_server += sum(content_bytes(m.content) for m in messages)
+        self._traffic.bytes_through_server += sum(content_bytes(m.content) for m in messages)
         what, expected_s = self._describe_request(request)
         waiting = WaitLog(expected_s)
         why_silent = dict.fromkeys(requests, f"no reply within timeout={timeout_s:g} s")
@@ -219,7 +222,7 @@ class Messenger:
         try:
             if reply.has_error():
                 raise ModError(reason_of(reply.error))
-            self.result.traffic.bytes_through_server += content_bytes(reply.content)
+            self._traffic.bytes_through_server += content_bytes(reply.content)
             reported = read_reply(requests[node_id], reply.content)
         except GossipError as error:
             self._failed(node, reply, str(error), evaluating=evaluating)
@@ -234,8 +237,8 @@ class Messenger:
         self.per_node.add_report(node, report)
         if self.planner.settings.rehearsal:
             self.measured.setdefault(node, []).append(report.measured)
-        self.result.traffic.bytes_between_clients += report.bytes_fetched
-        self.result.traffic.bytes_relayed += report.bytes_relayed
+        self._traffic.bytes_between_clients += report.bytes_fetched
+        self._traffic.bytes_relayed += report.bytes_relayed
         self.result.relayed.update({(node, holder): n for holder, n in report.relayed.items()})
         if self.planner.relays:
             self.planner.relays.indirect[node] = report.indirect

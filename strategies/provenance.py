@@ -79,6 +79,8 @@ class Provenance:
         training, result = self._training, self._training.result
         if result.traffic.bytes_between_clients or training.planner.settings.rehearsal:
             return
+        if training.clock:  # no connection can be at fault
+            return
         # A node that has failed had no model to send, and the others go on without it.
         between = (one for one in result.missing_models if one.holder != one.reader)
         blocked = (

@@ -36,6 +36,7 @@ from ..server_free.runs.rows import (
 )
 from ..server_free.runs.tensorboard import EventFiles, check_installed
 from ..server_free.runs.writer import RunWriter, claim, default_folder, now, recorded_settings
+from ..server_free.simulation.network.recording import described
 from ..server_free.versions import plugin_version
 from .contract import SegmentStrategy
 from .results import METRICS, take_new, take_relayed
@@ -166,15 +167,22 @@ class RunRecorder:
 
     def end(self, error: str | None) -> EndRow:
         """Record the metrics that have no row yet, and return the last row."""
-        cross_site = self.training.result.cross_site.items()
+        clock, result = self.training.clock, self.training.result
+        if clock:
+            clock.finish(is_complete=False)
+        cross_site = result.cross_site.items()
         rows = (CrossSiteRow(owner, self.seconds(), nodes) for owner, nodes in cross_site)
         self._emit([*self._rounds(), *self._evaluations(), *rows])
         left_out = max(0, self.counts["missing_models"] - MAX_MISSING_ROWS)
         status: Status = "finished" if error is None else "failed"
-        verdict = self.training.result.verdict
-        return EndRow(self.training.last, self.seconds(), status, error, left_out, verdict)
+        last, simulated_s = self.training.last, result.simulated_seconds
+        if clock and clock.states and simulated_s:
+            self._emit([clock.states.row(simulated_s)])
+        return EndRow(last, self.seconds(), status, error, left_out, result.verdict, simulated_s)
 
     def _emit(self, rows: list[Row]) -> None:
+        if self.training.clock:
+            rows = self.training.clock.totals.timed(rows)
         for sink in self.sinks:
             sink(rows)
 
@@ -266,6 +274,8 @@ class Recording:
                 writer = RunWriter(folder.path, config)
                 sinks += [partial(_add_newcomers, writer, training), writer.write]
                 training.arrivals.folder = folder.path
+                if training.clock:
+                    training.clock.is_recorded = True
             if folder and training.planner.settings.tensorboard:
                 try:
                     events = stack.enter_context(closing(EventFiles(folder.path)))
@@ -332,5 +342,6 @@ def _config(strategy: SegmentStrategy, training: TrainingRun) -> RunConfig:
         model_bytes=sum(array.nbytes for array in arrays),
         started=now(),
         resumed_after=training.last,
+        network=described(runtime.network) if runtime.network else None,
         hyperparameters=recorded_settings({**run_config, **training.config}),
     )

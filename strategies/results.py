@@ -128,6 +128,8 @@ class GossipResult(Result, OldResult):
     verdict : Verdict
         Whether the final model is untrained, and which nodes' training is not in it.
         ``str(result.verdict)`` is "" if all is well.
+    simulated_seconds : float, optional
+        If the grid has a network: the simulated time at the end of the run.
     """
 
     served_slots: tuple[int, ...] = ()
@@ -149,6 +151,7 @@ class GossipResult(Result, OldResult):
     forecast: Forecast | None = None
     verdict: Verdict = field(default_factory=Verdict, kw_only=True)
     relayed: Counter[tuple[int, int]] = field(default_factory=Counter, kw_only=True)
+    simulated_seconds: float | None = field(default=None, kw_only=True)
     # Pairs of a node and the first round that it has trained; the last pair of a node counts.
     _first_trained: list[tuple[int, int]] = field(default_factory=list, init=False)
 

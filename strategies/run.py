@@ -15,6 +15,7 @@ from ..server_free.messages import FROM_SCRATCH, MAX_TEXT, RECORD, EvaluationReq
 from ..server_free.plans import VACANT, Plan
 from ..server_free.topologies import num_parts, resized
 from .arrivals import Arrivals
+from .clock import RunClock
 from .evaluations import Evaluations
 from .mean_model import MeanModel
 from .messenger import Messenger
@@ -42,6 +43,8 @@ class TrainingRun:
         Last round of the current segment.
     drafts : list of Message
         The next messages, while a subclass of the strategy may change them; see :mod:`.hooks`.
+    clock : RunClock, optional
+        If the grid has a simulated network.
     """
 
     plan: Plan
@@ -64,6 +67,10 @@ class TrainingRun:
         self._planned = 0
         self.retries = Retries(self.roster)
         self.result.failures = self.roster.failures
+        self.clock: RunClock | None = None
+        if network := self.planner.runtime.network:
+            by_round = self.scheduler.by_round
+            self.clock = RunClock(network, self.plan, self.planner, self.result, by_round)
 
     @property
     def is_over(self) -> bool:
@@ -166,6 +173,10 @@ class TrainingRun:
             if len(active - {VACANT}) == self.plan.num_nodes:
                 break
         tasks = self.evaluations.start_segment(self.plan, first, last, active - {VACANT})
+        if self.clock:
+            tasks = {node: tasks[node] for node in self.clock.start_round(first)}
+            if self.evaluations.enabled and not any("evaluate_after" in t for t in tasks.values()):
+                self.evaluations.due = []  # all who were to evaluate are offline
         mixes_again = self.mean.serves != "never" and not self.planner.runtime.sequential
         if mixes_again and self.pauses:
             for node, task in self.mean.mixing_tasks(self.plan, self.last).items():
@@ -186,6 +197,10 @@ class TrainingRun:
         training = self.roster.live - (self.result.without_budget if self.quorum else set())
         if self.plan.topology.spec != "alone":
             training = self.retries.without_paused(training, first, self.plan.num_rounds)
+        if self.clock:
+            available, training = training, set(self.clock.live(self.plan, first, training))
+            if training != available:  # simulated absences come and go, and need no warning
+                self.plan = self.plan.with_live(first, training)
         plan = self.plan.with_live(first, training)
         is_new, self.plan = plan.live != self.plan.live, plan
         held = [slot for slot, node in enumerate(plan.active(first)) if node != VACANT]
@@ -237,8 +252,11 @@ class TrainingRun:
             self.roster.live -= {n for n, one in self.retries.failing.items() if one.since == 1}
         trained_s = self.messenger.segment_s(self.last)
         self.scheduler.record_duration(self.last - first + 1, trained_s, wall_s)
+        if self.clock:
+            self.clock.add_round(self.plan, first, self.messenger.reports, replies)
         if not self.is_over:
             measured = [one.report.measured for one in self.messenger.reports.values()]
+            measured = self.clock.measured() if self.clock else measured
             self.planner.compression.update(self.last + 1, measured)
         return replies
 

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 from flwr.app import ArrayRecord
 
-from ..server_free.logs import brief, log, size_text
+from ..server_free.logs import brief, duration_text, log, size_text
 from ..server_free.models import short
 from ..server_free.plans import Plan
 from ..server_free.reachability import relayed_text
@@ -126,6 +126,12 @@ class RunLog:
             if result.alone:  # the table above is that of the nodes alone
                 text += " after training together"
         log(INFO, "%s.", text)
+        if result.simulated_seconds is not None:
+            log(
+                INFO,
+                "On the simulated network it took %s.",
+                duration_text(result.simulated_seconds),
+            )
         traffic = result.traffic
         between, through = traffic.bytes_between_clients, traffic.bytes_through_server
         text = "%s went between clients, %s through the server."

@@ -24,6 +24,7 @@ from ..server_free.options import Place
 from ..server_free.peers.client.auto import NO_PEER
 from ..server_free.plans import Plan
 from ..server_free.platforms import check_peers_can_run, machine_bytes
+from ..server_free.simulation.network.networks import Network
 from .membership import check_keys
 from .roster import Roster
 
@@ -45,11 +46,14 @@ class Runtime:
         in a second one, a client would wait for neighbours that start after it has ended.
     host : optional
         The shared peer; None if every node has its own.
+    network : Network, optional
+        The simulated network of the grid.
     """
 
     kind: str
     sequential: bool
     host: InProcessPeer | PeerProcess | None = None
+    network: Network | None = None
 
     @property
     def by_flower(self) -> bool:
@@ -66,7 +70,8 @@ class Runtime:
         """The names of this runtime in the table of options."""
         place = Place[self.kind.upper().replace("-", "_")]
         has_few_workers = place is Place.IN_PROCESS and self.sequential
-        return (place, Place.FEW_WORKERS) if has_few_workers else (place,)
+        places = (place, Place.FEW_WORKERS) if has_few_workers else (place,)
+        return (*places, Place.CLOCK) if self.network else places
 
 
 @contextmanager
@@ -77,10 +82,11 @@ def open_runtime(
 
     Raises ``PlanError`` if a shared peer has too little memory for the models of the plan's slots.
     """
+    network = getattr(roster.grid, "network", None)
     if shared_peer := getattr(roster.grid, "shared_peer", None):
         with shared_peer() as host:
             _check_memory(plan.num_slots, initial, host.max_bytes)
-            yield Runtime("sharded", sequential=True, host=host)
+            yield Runtime("sharded", sequential=True, host=host, network=network)
         return
     replies = [member.join_reply for member in roster.members]
     deployed = any(reply.peer for reply in replies)
@@ -114,9 +120,10 @@ def open_runtime(
 
         check_peers_can_run("Flower's simulation of this strategy")
         kind, shared = "simulation", PeerProcess(max_bytes=max_bytes, store=store)
-    concurrent = getattr(roster.grid, "max_workers", 1) >= plan.num_nodes
+    # The clock of a network decides on each round anew.
+    concurrent = getattr(roster.grid, "max_workers", 1) >= plan.num_nodes and not network
     with shared as host:
-        yield Runtime(kind, sequential=kind == "simulation" or not concurrent, host=host)
+        yield Runtime(kind, kind == "simulation" or not concurrent, host, network)
 
 
 def _check_memory(num_slots: int, initial: Model, max_bytes: int) -> None:

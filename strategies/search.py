@@ -141,6 +141,11 @@ class TeleportationSearch(Decentralized):
                     "a search compares its candidates after the same number of rounds: leave "
                     f"{name} out, or train with the num_active that it has found."
                 )
+        if getattr(roster.grid, "max_seconds", None) is not None:
+            raise PlanError(
+                "a search compares its candidates after the same number of rounds: leave "
+                "max_seconds out, or train with the num_active that it has found."
+            )
         arguments = replace(arguments, check_options=partial(arguments.check_options, Place.SEARCH))
         passes = self.search(len(roster.members)).passes(arguments.num_rounds)
         results = [
@@ -152,8 +157,10 @@ class TeleportationSearch(Decentralized):
         log(INFO, "Best number of active nodes: %d (%s)", best.num_active, best.metric)
         if best.epsilon:
             log(WARNING, "A search reports no epsilon, since its nodes train in several runs.")
+        times = [one.simulated_seconds for one in results if one.simulated_seconds is not None]
         return replace(
             best,
+            simulated_seconds=sum(times) if times else None,
             trials=tuple(trial for result in results for trial in result.trials),
             missing_models=[missing for result in results for missing in result.missing_models],
             traffic=sum((result.traffic for result in results), TrafficTotal()),

@@ -7,7 +7,7 @@ for a segment of several rounds, in which the clients exchange their models with
 from __future__ import annotations
 
 import secrets
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import median
 from typing import Any
@@ -23,6 +23,7 @@ from ..server_free.messages import (
     MAX_SECONDS,
     PRIVATE_RECORD,
     RECORD,
+    Arrived,
     EvaluationRequest,
     ExchangeOptions,
     RunSetup,
@@ -67,6 +68,9 @@ _START_S = 120.0
 
 _SEQUENTIAL_START_S = 2.0
 """The same for sequential runtimes, where earlier clients ended before a message is sent."""
+
+_CLOCK_START_S = 0.01
+"""The same with a simulated network, whose absences must not cost real time."""
 
 _MAX_COLLECTED = 16
 """Default of ``fetch_models`` with ``robust``, where the single models go to the server."""
@@ -209,6 +213,8 @@ class SegmentPlanner:
         Signs the final model.
     identity : (bytes, bytes)
         The key and the certificate with which the ServerApp calls peers, to end a segment early.
+    arrived, is_online : callable, optional
+        Slot -> the outcome of its latest exchange on a simulated network, and if it took part.
     """
 
     settings: Settings
@@ -229,6 +235,8 @@ class SegmentPlanner:
     relays: Relays | None = None
     signing_key: Ed25519PrivateKey = field(default_factory=Ed25519PrivateKey.generate)
     identity: tuple[bytes, bytes] = field(default_factory=make_key, repr=False)
+    arrived: Callable[[int], Arrived | None] | None = None
+    is_online: Callable[[int], bool] | None = None
     started: set[int] = field(default_factory=set)  # nodes that have got a message of this run
     signature: Signature = ()
     model_bytes: int = 0
@@ -243,12 +251,20 @@ class SegmentPlanner:
     def in_parts(self) -> bool:
         """True if nodes that average exactly exchange large models in parts.
 
-        In a simulation, whole models are in memory already. Nodes that do not wait for each other
-        cannot share the work. Further records and the errors of a codec come with whole models.
+        In a simulation, whole models are in memory already.
+        """
+        return self.runtime.deployed and self.allows_parts
+
+    @property
+    def allows_parts(self) -> bool:
+        """True if a deployment of this run would exchange large models in parts.
+
+        Nodes that do not wait for each other cannot share the work. Further records and the errors
+        of a codec come with whole models.
         """
         settings = self.settings
         needs_whole = settings.max_staleness or settings.travelling or self.compression.feeds_back
-        return self.runtime.deployed and not (needs_whole or self.whole_models)
+        return not (needs_whole or self.whole_models)
 
     def segment_messages(
         self, plan: Plan, first: int, last: int, config: ConfigRecord, tasks: Mapping[int, Task]
@@ -276,6 +292,7 @@ class SegmentPlanner:
     def spread(self, slots: Iterable[int]) -> list[int]:
         """Return at most ``fetch_models`` of ``slots``, evenly spaced."""
         held = list(slots)
+        held = list(filter(self.is_online, held)) or held if self.is_online else held
         default = _MAX_COLLECTED if self.settings.robust else len(held)
         wanted = min(len(held), self.settings.fetch_models or default)
         return [held[place * len(held) // wanted] for place in range(wanted)]
@@ -365,7 +382,7 @@ class SegmentPlanner:
             roles=self.initial.roles,
             in_parts=self.in_parts,
             silence_s=settings.peer_timeout,
-            start_s=max(start_s, settings.peer_timeout),
+            start_s=_CLOCK_START_S if self.runtime.network else max(start_s, settings.peer_timeout),
             ceiling_s=self.timeout_s / 4,
         )
         self.num_setups += 1
@@ -415,6 +432,10 @@ class SegmentPlanner:
                 probe = [other for other in pairs["probe"] if other in own or other in self.started]
                 access = self.relays.access(self.training, node, starting, run.options.start_s)
                 pairs = {**pairs, "probe": probe, "relays": access}
+            if self.arrived:
+                trains = fields.get("first", 1) <= fields.get("last", 0)
+                slot = plan.slot(node, round) if trains else fields.get("slot")
+                pairs = {"arrived": None if slot is None else self.arrived(slot)}
             request = kind(run=run, node=node, checkpoint=self.checkpoint, **pairs, **fields)
             records = RecordDict({RECORD: ConfigRecord(request.to_values())})
             records[self.settings.configrecord_key] = config

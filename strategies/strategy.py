@@ -23,7 +23,7 @@ from ..server_free.compression import Codec
 from ..server_free.errors import GossipError, PlanError
 from ..server_free.flower_internals import from_record
 from ..server_free.logs import log
-from ..server_free.options import Place, check_run
+from ..server_free.options import Place, check_run, refuse
 from ..server_free.plans import Plan
 from ..server_free.simulation.timed_runs import paused_timing
 from ..server_free.validation import check_int
@@ -147,6 +147,8 @@ class Decentralized(SegmentStrategy):
             evaluate_config=evaluate_config,
         )
         # Mistakes are reported at once.
+        if getattr(grid, "network", None):
+            refuse(self.settings.changed(), Place.CLOCK)
         initial = InitialModel.of(initial_arrays, self.settings)
         if isinstance(self.settings.algorithm, Algorithm):
             with np.errstate(all="ignore"):  # masks have infinities

@@ -22,15 +22,18 @@ RUNTIMES = {
     "in-process": (Place.IN_PROCESS, Place.FEW_WORKERS),
     "threads": (Place.IN_PROCESS,),
     "sharded": (Place.SHARDED,),
+    "grid with a network": (Place.IN_PROCESS, Place.FEW_WORKERS, Place.CLOCK),
     "vectorized": (Place.SIMULATE, Place.NO_NETWORK),
-    "with a network": (Place.SIMULATE, Place.NETWORK),
+    "vectorized with a network": (Place.SIMULATE, Place.NETWORK),
 }
 
 
 def rules_in(option: str, places: Sequence[Place]) -> list[Rule]:
     """Return the rules for an option that hold in one of the places."""
     in_places = (rule for rule in TABLE[option] if not isinstance(rule.where, Option))
-    return [rule for rule in in_places if set(rule.where) & set(places)]
+    return [
+        rule for rule in in_places if set(rule.where) & set(places) and rule.unless not in places
+    ]
 
 
 def page() -> str:
@@ -81,6 +84,7 @@ def _reasons(title: str, *, of_pairs: bool) -> str:
             where, why = _named(rule.where), rule.why[0].upper() + rule.why[1:]
         else:
             where, why = ", ".join(place.value for place in rule.where), f"It {rule.why}"
+            where += f"; not {rule.unless.value}" if rule.unless else ""
         rows.append([", ".join(names), where, _result(rule), why])
     return _table(["option", title, "result", "why, and what to do"], rows)
 

@@ -22,13 +22,14 @@ from flwr_gossip.server_free.compression import Codec
 from flwr_gossip.server_free.errors import GossipError, PlanError
 from flwr_gossip.server_free.options import TABLE, Ignored, Option, Refused, check_run
 from flwr_gossip.server_free.peers.in_process_peer import InProcessPeer
-from flwr_gossip.server_free.simulation import InProcessGrid
+from flwr_gossip.server_free.simulation import InProcessGrid, Network
 from flwr_gossip.strategies import Gossip, Settings, Teleportation, TeleportationSearch
 from flwr_gossip.strategies.runtimes import Runtime
 from flwr_gossip.strategies.settings import Options
 from options_page import PAGE, RUNTIMES, page, rules_in
 
 NODES, ROUNDS = 4, 3
+NETWORK = Network(upload_bytes_per_s=100, message_s=1.0)
 OPTIONS = [field.name for field in fields(Settings)]
 
 
@@ -121,12 +122,13 @@ def with_clients(strategy: Gossip, grid: dict[str, Any]) -> Outcome:
     evaluated = {key: model.tolist() for key, model in calls.evaluated.items()}
     metrics = result.train_metrics_clientapp, result.evaluate_metrics_clientapp
     seen = sorted(messages), records, evaluated, metrics, bool(result.forecast)
+    seen += (result.simulated_seconds,)
     return Outcome(to_vector(result.arrays).tolist(), seen)
 
 
 def vectorized(strategy: Any, *, on_network: bool = False, **arguments: Any) -> Outcome:
     torch = pytest.importorskip("torch")
-    from flwr_gossip.server_free.simulation import Network, simulate
+    from flwr_gossip.server_free.simulation import simulate
 
     if on_network:
         arguments["network"] = Network(compute_s=[1.0, 1.0, 1.0, 5.0])
@@ -159,7 +161,8 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
             "in-process": lambda strategy: with_clients(strategy, {}),
             "threads": lambda strategy: with_clients(strategy, {"max_workers": NODES}),
             "vectorized": vectorized,
-            "with a network": lambda strategy: vectorized(strategy, on_network=True),
+            "grid with a network": lambda strategy: with_clients(strategy, {"network": NETWORK}),
+            "vectorized with a network": lambda strategy: vectorized(strategy, on_network=True),
         }
 
         def train(runtime: str, topology: str = "ring", **options: Any) -> Outcome:
@@ -203,7 +206,7 @@ def test_the_page_shows_the_table() -> None:
     assert PAGE.read_text("utf-8") == page(), "run: python tests/options_page.py"
 
 
-CHEAP = ["in-process", "threads", "deployment", "vectorized", "with a network"]
+CHEAP = [name for name in RUNTIMES if name not in ("Flower's simulation", "sharded")]
 
 
 @pytest.mark.parametrize("runtime", CHEAP)
@@ -249,7 +252,7 @@ def test_a_runtime_does_what_the_table_says(
         assert outcome == without
     else:
         assert warned == []
-        is_exact = runtime == "with a network"
+        is_exact = runtime == "vectorized with a network"
         needs_more = (name, value) in (*NEEDS_A_SLOW_NODE, NEEDS_A_NEW_NODE)
         assert outcome != without or (needs_more and not is_exact)
 

@@ -14,7 +14,7 @@ from ...server_free.algorithms.weights_only import for_clients
 from ...server_free.compression import Codec, Compressor, Direct
 from ...server_free.compression.choco import Choco
 from ...server_free.logs import brief
-from ...server_free.messages import ExchangeOptions, MissingModel
+from ...server_free.messages import Arrived, ExchangeOptions, MissingModel
 from ...server_free.models import Model, Signature, with_metadata
 from ...server_free.peers.client.connect import PeerClient
 from ...server_free.peers.types import FAILED, MAX_REASON, FetchTimeouts, Kind, ModelId, Traffic
@@ -22,7 +22,7 @@ from ...server_free.plans import VACANT, Plan
 from ..records import join, split
 from .all_reduce import AllReduce
 from .averaging import Averaging, Mixed
-from .fetcher import ROUND, Fetcher, Latest, initial_arrays
+from .fetcher import ROUND, SIMULATED, Fetcher, Latest, initial_arrays
 from .mean import MeanExchange
 from .server_step import ServerStep
 from .shared_mean import SharedMean
@@ -77,11 +77,17 @@ class Exchange:
         self._shared = SharedMean(self._fetcher, self._whole) if is_simulated else None
         self.link = link
         self.mean = MeanExchange(self._fetcher)
+        self.published = (0, 0)  # bytes of the latest half-step model, and of its private arrays
+
+    def follow(self, arrived: Arrived | None) -> None:
+        """Mix the models that a simulated network has delivered."""
+        self._fetcher.arrived = arrived
 
     @property
     def missing(self) -> list[MissingModel]:
         """The models that did not arrive so far, here or at the holders of fetched models."""
-        return self._fetcher.missing
+        # The ServerApp knows those that it has withheld itself.
+        return [one for one in self._fetcher.missing if one.reason != SIMULATED]
 
     @property
     def traffic(self) -> Traffic:
@@ -149,12 +155,14 @@ class Exchange:
         publications, seen = self._averaging(slot, round).encode(slot, round, h)
         fetcher.examples.by_slot[slot] = examples
         frozen.by_slot[slot], frozen.arrays = list(frozen.arrays), {}
+        before = self.link.traffic.bytes_published
         for id, message, readers in publications:
             message = frozen.attach(fetcher.examples.attach(message, slot), slot)
             message = message if is_trained else with_metadata(message, **{UNTRAINED: "1"})
             message = self._step.attach(message) if self._step else message
             noted = with_note(message, missing) if missing else message
             self.link.publish(id, noted, readers, keep=last)
+        public = self.link.traffic.bytes_published
         next_holders = {fetcher.plan.next_holder(slot, round)} - {fetcher.node, VACANT}
         # The private arrays are never compressed: an algorithm would keep the errors.
         if self.validator.compressor.feeds_back:
@@ -166,6 +174,7 @@ class Exchange:
         # Also an empty part, as of a model without weights: the next holder waits for it.
         if (private or fetcher.plan.algorithm.own) and (next_holders or last or self._step):
             self.link.publish(replace(own, kind=Kind.PRIVATE), private, next_holders, keep=last)
+        self.published = public - before, self.link.traffic.bytes_published - public
 
     def _after_rounding(self, private: Model, h: Model, seen: Model) -> Model:
         """Return the algorithm's own arrays, given that the readers of ``h`` get ``seen``."""

@@ -20,7 +20,7 @@ from ...server_free.compression import (
 from ...server_free.compression.codec import NONE
 from ...server_free.errors import ModelError, PeerError, WireError
 from ...server_free.logs import RateLimitedLog, brief
-from ...server_free.messages import FROM_SCRATCH, ExchangeOptions, MissingModel
+from ...server_free.messages import FROM_SCRATCH, Arrived, ExchangeOptions, MissingModel
 from ...server_free.models import Model, Signature
 from ...server_free.peers.client.connect import PeerClient
 from ...server_free.peers.types import INITIAL, FetchTimeouts, Kind, Missing, ModelId
@@ -33,6 +33,8 @@ from .validator import ModelValidator
 
 ROUND = "round"
 """Name of the metadata with the round of a model, in runs with the option ``max_staleness``."""
+
+SIMULATED = "the simulated network has not delivered it"
 
 _SLOT_REACH = 4
 """Rounds to search backwards for a slot's latest model; peers keep at least the last two."""
@@ -94,6 +96,8 @@ class Fetcher:
         noted.
     reader_slot : int, optional
         The slot that reports name as the reader while this node computes the sum of another one.
+    arrived : Arrived, optional
+        The models that a simulated network withholds, or replaces by older ones.
     """
 
     plan: Plan
@@ -106,6 +110,7 @@ class Fetcher:
     latest: Latest | None = None
     missing: list[MissingModel] = field(default_factory=list)
     reader_slot: int | None = None
+    arrived: Arrived | None = None
     log: RateLimitedLog = field(default_factory=RateLimitedLog)
     examples: Examples = field(init=False)
     parts: ModelParts = field(init=False)
@@ -147,6 +152,9 @@ class Fetcher:
         the option ``max_staleness`` allows. All ``wanted`` ones then have the same round.
         """
         timeouts = timeouts or self.timeouts
+        if self.arrived and wanted and wanted[0].round == self.arrived.round:
+            yield from (self._as_arrived(id, self.arrived) for id in wanted)
+            return
         own = self.latest.id if self.latest else None
         remote = [part for id in wanted if id != own for part in self.parts.ids(id)]
         oldest = self._oldest(remote[0]) if remote and rounds is not None else 0
@@ -160,6 +168,13 @@ class Fetcher:
             else:
                 # No name for the model here either.
                 yield self.accept(id, next(fetched), rounds)
+
+    def _as_arrived(self, id: ModelId, arrived: Arrived) -> Model | Missing:
+        if id.kind == Kind.HALF_STEP:
+            if id.slot in arrived.missing:
+                return Missing(id, "known", SIMULATED)
+            id = replace(id, round=arrived.older.get(id.slot, id.round))
+        return self.accept(id, self.link.fetch([id], self.timeouts)[0])
 
     def _oldest(self, id: ModelId) -> int:
         return max(1, id.round - self.options.max_staleness)
@@ -228,7 +243,12 @@ class Fetcher:
         """Return a replacement for a mixed model without any source, and its description."""
         # These models were published long ago or never will be, so there is nothing to wait for.
         no_wait = replace(self.timeouts, start_s=0.01, ceiling_s=0.01)
-        for earlier, holder in self.plan.holders_before(slot, round, _SLOT_REACH):
+        holders = self.plan.holders_before(slot, round, _SLOT_REACH)
+        if self.arrived:  # only the ServerApp knows in which rounds the slot was trained
+            if self.arrived.fallback is None:
+                return initial_arrays(self.link, self.timeouts), FROM_SCRATCH
+            holders = (self.arrived.fallback, *holders)
+        for earlier, holder in holders:
             answer = self.fetch(ModelId(round=earlier, slot=slot, node=holder), no_wait)
             if not isinstance(answer, Missing):
                 return answer, f"slot {slot} of round {earlier} from node {holder}"

@@ -59,7 +59,7 @@ class SharedMean:
         fetcher, context = self.fetcher, self.fetcher.link.context
         # Within a segment, such a codec sends differences, and each reader must decode them all.
         has_state = fetcher.validator.compressor.feeds_back and context.first < context.last
-        if has_state or fetcher.plan.robust or not fetcher.examples.is_weighted:
+        if has_state or fetcher.arrived or fetcher.plan.robust or not fetcher.examples.is_weighted:
             return False
         return fetcher.plan.is_complete and len(fetcher.plan.row(slot, round)) >= MIN_SLOTS
 

@@ -94,6 +94,11 @@ class InProcessPeer(BaseHost):
         self.mailbox.wake_all()
         self.mailbox.trainings.disk.close()
 
+    def pin(self, training: str, ids: Collection[ModelId]) -> None:
+        """Keep these models until the next call: a simulated network delivers old ones too."""
+        with self.mailbox.trainings.lock:
+            self.mailbox.trainings.state(training).pin(ids)
+
     def _stored(self, model: Model) -> SharedModel:
         return SharedModel.of(model)
 

@@ -18,7 +18,7 @@ from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from logging import WARNING
 from pathlib import Path
 from typing import Any, Self
@@ -62,6 +62,7 @@ class Training:
     name: str
     key: bytes
     initial: Any  # reference to the initial arrays in the object store
+    pinned: Collection[ModelId] = ()
 
 
 class ShardMailbox(Mailbox):
@@ -101,7 +102,7 @@ class ShardMailbox(Mailbox):
             return answer
         if (training, id) not in self._arrived:
             # Nobody knew that it would be read here. A node may have been away until now.
-            self.receive([self._ask(training, key, id, reader)])
+            self._add(self._ask(training, key, id, reader))
         if (training, id) not in self._arrived:
             return Absent("gone", "its shard does not have it")
         state = NotReady(started=True, round=id.round, known_missing={})
@@ -110,16 +111,19 @@ class ShardMailbox(Mailbox):
     def receive(self, exports: Iterable[Export]) -> None:
         """Add the models of other shards, and forget old ones and those of earlier trainings."""
         for export in exports:
-            for key, (arrays, metadata) in export.items():
-                model = ReadOnlyModel(arrays)
-                model.metadata = metadata
-                specs = signature(model)
-                self._arrived[key] = SharedModel(specs, encoded_bytes(specs), model)
+            self._add(export)
         rounds = {key: key[1].round for key in self._arrived if key[0] in self._states}
         newest = max(rounds.values(), default=0)
         for key in list(self._arrived):
             if rounds.get(key, 0) <= newest - KEPT_ROUNDS or key not in rounds:
                 del self._arrived[key]
+
+    def _add(self, export: Export) -> None:
+        for key, (arrays, metadata) in export.items():
+            model = ReadOnlyModel(arrays)
+            model.metadata = metadata
+            specs = signature(model)
+            self._arrived[key] = SharedModel(specs, encoded_bytes(specs), model)
 
 
 def exported(training: str, id: ModelId, model: ModelBuffer) -> Export:
@@ -180,6 +184,8 @@ class Shard:
             self._training = training.name
             self._peer.open(training.name, training.key)
             self._peer.put_initial(training.name, ray.get(training.initial))
+        if training:
+            self._peer.pin(training.name, training.pinned)
         exports = []
         for reference in arriving:
             with suppress(ray.exceptions.RayError):
@@ -440,6 +446,10 @@ class _Peer:
     def put_initial(self, training: str, model: Model) -> None:
         """Give all shards the initial arrays with their next messages."""
         self.training = Training(*self._opened, ray.put(dict(model)))
+
+    def pin(self, training: str, ids: Collection[ModelId]) -> None:
+        """Tell all shards with their next messages which old models to keep."""
+        self.training = self.training and replace(self.training, pinned=ids)
 
 
 def start_ray(app_folder: Path | None = None, **options: Any) -> None:

@@ -59,6 +59,8 @@ class Pace:
         waits = traits.evaluates and (is_partial or traits.keeps_state(evaluating=True))
         waits = waits or bool(arguments.evaluate_fn or arguments.should_stop) or not self.is_ahead
         training.scheduler.by_round = not self.is_ahead
+        if training.clock:
+            training.clock.by_round = bool(by_round)
         training.scheduler.pauses = waits and self.is_ahead
         training.evaluations.waits_for_metrics = waits
         if by_round:  # that code may also begin to evaluate in a later round

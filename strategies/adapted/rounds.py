@@ -273,7 +273,10 @@ class Rounds:
         roster, ids = self.training.roster, self.node_ids()
         sent = self._replies.pop((round, evaluating), {})
         replies: Replies = {ids[node]: RecordDict(dict(one.items())) for node, one in sent.items()}
-        for node_id in written.keys() - replies.keys():
+        silent = written.keys() - replies.keys()
+        if self.training.clock and not evaluating:  # an offline node is not asked, so cannot fail
+            silent -= {ids[node] for node in roster.live - self.training.messenger.reports.keys()}
+        for node_id in silent:
             replies[node_id] = roster.failures.get(roster.node_of(node_id), [_NO_REPLY])[-1]
         return replies
 

@@ -19,6 +19,7 @@ from flwr_gossip.server_free.errors import ModelError, PlanError, PlanMismatch, 
 from flwr_gossip.server_free.messages import (
     MAX_SECONDS,
     PROTOCOL,
+    Arrived,
     EvaluationRequest,
     ExchangeOptions,
     JoinReply,
@@ -72,6 +73,9 @@ NESTED: dict[str, Any] = {
     "Probed": Probed((1,), (Unreachable(0, 2, "a:1", "refused", "why"),)),
     "Measured": Measured(rounds_s=[0.5], links={1: (2, 0.5)}),
     "PrivacySpent | None": PrivacySpent({"Opacus": 1.0}, {"Opacus": 1e-5}, 3),
+    "Arrived | None": Arrived(3, {1: "lost"}, {2: 1}, (2, 0)),
+    "Seconds | None": 0.25,
+    "tuple[Count, Count]": (1, 2),
     "list[StaleModel]": [StaleModel(0, 2, 1, 1, 3)],
 }
 KINDS: list[type[Payload]] = [JoinRequest, JoinReply, SegmentRequest, EvaluationRequest, Report]
@@ -104,6 +108,7 @@ VALUES: dict[str, st.SearchStrategy[Any]] = {
 WRONG: dict[str, list[Any]] = {
     **{text: [1, "{}", [1]] for text in NESTED},
     "tuple[Count, ...]": [1, "{}", [-1]],
+    "Seconds | None": [-1.0, math.nan, "1.0"],
     "RunSetup": [b"", b"x", zlib.compress(b"\x80"), "text", [b"x"]],
     "Count": [-1, 1.0, "1", True, None],
     "Seconds": [-1.0, math.nan, math.inf, "1.0", True, None],

@@ -149,6 +149,7 @@ class TrainingState:
     used_at: float = field(default_factory=time.monotonic)  # when something last changed
     missing: MissingReports = field(default_factory=MissingReports)
     _rounds: dict[int, dict[ModelId, _Held]] = field(default_factory=dict)
+    _pinned: dict[ModelId, _Held] = field(default_factory=dict)
     _nodes: defaultdict[int, _Node] = field(default_factory=lambda: defaultdict(_Node))
     _asked: dict[int, int] = field(default_factory=dict)  # reader -> newest round requested
     _only_reading: set[int] = field(default_factory=set)  # attachments outside a segment
@@ -369,6 +370,10 @@ class TrainingState:
             self._discard(id)
         return dropped
 
+    def pin(self, ids: Iterable[ModelId]) -> None:
+        """Serve these models until the next call, even after they were dropped."""
+        self._pinned = {id: held for id in ids if (held := self._find(id))}
+
     def _discard(self, id: ModelId) -> None:
         of_round = self._rounds[id.round]
         self.nbytes -= of_round.pop(id).model.nbytes
@@ -380,7 +385,7 @@ class TrainingState:
         return sorted(id for held in self._rounds.values() for id in held)
 
     def _find(self, id: ModelId) -> _Held | None:
-        return self._rounds.get(id.round, {}).get(id)
+        return self._rounds.get(id.round, {}).get(id) or self._pinned.get(id)
 
     def _all(self) -> list[_Held]:
         return [held for of_round in self._rounds.values() for held in of_round.values()]

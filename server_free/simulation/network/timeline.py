@@ -20,7 +20,7 @@ round. So models depend only on those of earlier rounds, and can be computed in 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from math import ceil, inf, isnan, nan
@@ -36,6 +36,7 @@ from ...runs.devices import DeviceStates
 from ...topologies import Topology
 from ...validation import check_int
 from .clock import Clock
+from .distributions import Floats
 from .jobs import Job, Round, Transfer
 from .networks import Network
 from .recording import add_work
@@ -146,7 +147,7 @@ class Timeline:
         Size of what only the next holder of a slot fetches, beside its model.
     whole_bytes : int (default: 0)
         Size of a model without compression, if nodes average in parts where they can. By default
-        they send each other whole models.
+        they send each other whole models, and so they do with ``max_staleness``.
     local_steps : int (default: 1)
         Steps of local training in a round.
     timeout_s : float (default: 10.0)
@@ -209,7 +210,10 @@ class Timeline:
         network.check(plan.num_nodes)
         self.network, self.model_bytes, self.slot_bytes = network, model_bytes, slot_bytes
         self.max_staleness = check_int("max_staleness", max_staleness, least=0)
-        self._whole_bytes = check_int("whole_bytes", whole_bytes, least=0)
+        check_int("whole_bytes", whole_bytes, least=0)
+        # Nodes that do not wait for each other cannot share the work.
+        self._whole_bytes = 0 if max_staleness else whole_bytes
+        self._candidates: Sequence[int] = range(plan.num_nodes)
         self._local_steps = local_steps
         self._plan, self._lives = plan, list(plan.live)
         self._replans = replan_every is not None and network.availability is not None
@@ -287,7 +291,7 @@ class Timeline:
         before = self._rounds[first - 1]
         time_s = before.ended_at + self._segment_s
         self._clock.advance_to(self._replan(first, time_s) if self._replans else time_s)
-        self._last = first + self._length - 1
+        self._last = self._segment_end(first)
         if self._last >= self._plan.num_rounds:
             self._last = self._plan.num_rounds + 1  # the final exchange
         self._last_trained = min(self._last, self._plan.num_rounds)
@@ -296,20 +300,23 @@ class Timeline:
         for job in before.jobs.values():
             self._clock.publish(job)
 
+    def _segment_end(self, first: int) -> int:
+        return first + self._length - 1
+
     def _replan(self, first: int, time_s: float) -> float:
         """Plan from round ``first`` on with the nodes that are online.
 
         Returns the time at which the segment can begin: ``time_s``, or when the first node is back.
         """
         everyone = tuple(range(self._plan.num_nodes))
-        nodes = np.array(everyone)
+        nodes = np.array(self._candidates)
         online, until = self.network.online(nodes, time_s)
         while not online.any():
             time_s = float(until.min())
             if time_s == inf:
                 raise NoNodesLeft(f"from round {first} on every node is offline for good.")
             online, until = self.network.online(nodes, time_s)
-        live = tuple(np.flatnonzero(online).tolist())
+        live = tuple(nodes[online].tolist())
         if live != (self._lives[-1][1] if self._lives else everyone):
             if first > 1 and not self._lives:
                 self._lives.append((1, everyone))
@@ -326,10 +333,8 @@ class Timeline:
         is_final = number > self._plan.num_rounds
         active = enumerate(self._plan.active(number - is_final))
         held = {slot: node for slot, node in active if node != VACANT}
-        indices = list(held.values())
-        num_steps = 0 if is_final else self._local_steps
-        seconds = num_steps * self.network.compute(np.array(indices, dtype=np.int64), number)
-        nodes = dict(zip(held, self._clock.nodes.get(indices), strict=True))
+        seconds = np.zeros(len(held)) if is_final else self._seconds(held, number)
+        nodes = dict(zip(held, self._clock.nodes.get(list(held.values())), strict=True))
         exchange = Round(number - 1)
         for slot, node in nodes.items() if number > 1 and not is_final else ():
             if parts.group(self._plan, slot, number - 1, self._whole_bytes):
@@ -337,8 +342,7 @@ class Timeline:
         round.averaging = exchange.jobs
         for (slot, node), needed in zip(nodes.items(), seconds.tolist(), strict=True):
             round.add(slot, node, needed)
-        if number > 1:
-            self._add_transfers(round, self._rounds[number - 1])
+        self._add_inputs(round)
         for job in (*round.averaging.values(), *round.jobs.values()):
             if not job.pending:
                 self._clock.schedule(job)
@@ -346,19 +350,31 @@ class Timeline:
                 self._clock.at(self._clock.now, self._join, job)
         return round
 
-    def _add_transfers(self, round: Round, before: Round) -> None:
+    def _seconds(self, held: Mapping[int, int], round: int) -> Floats:
+        """Return the training times of a round; ``held`` is slot -> node."""
+        return self._local_steps * self.network.compute(np.array([*held.values()], np.int64), round)
+
+    def _sizes(self, round: int) -> tuple[Sequence[int], Sequence[int]]:
+        """Return the bytes of each slot's model of a round, and those only for its next holder."""
+        return [self.model_bytes] * self._plan.num_slots, [self.slot_bytes] * self._plan.num_slots
+
+    def _add_inputs(self, round: Round) -> None:
         """Add the models that the jobs of a round read, according to W of the round before."""
+        if round.number == 1:
+            return
+        before = self._rounds[round.number - 1]
+        models, kept = self._sizes(before.number)
+        # An algorithm with state would keep a codec's error, so its averages are exact.
+        averages = [self._whole_bytes] * len(models) if self._plan.algorithm.own else models
         topology, own_round = self._plan.topology_in(before.number)
         sources = self._sources(topology, topology.phase(own_round))
         for job in round.jobs.values():
-            reader, size = round.averaging.get(job.slot, job), self.model_bytes
+            reader, count = round.averaging.get(job.slot, job), 1
             if reader is not job:
                 group = self._plan.group(job.slot, before.number)
-                # An algorithm with state would keep a codec's error, so its averages are exact.
-                average = self._whole_bytes if self._plan.algorithm.own else size
-                self._connect(round.averaging, group, job, ceil(average / len(group)))
-                size = ceil(size / len(group))
-            self._connect(before.jobs, sources[job.slot], reader, size)
+                count = len(group)
+                self._connect(round.averaging, group, job, averages, count, kept[job.slot])
+            self._connect(before.jobs, sources[job.slot], reader, models, count, kept[job.slot])
         transfers = round.transfers
         remote = [one for one in transfers if one.sender is not one.receiver]
         senders = np.array([one.sender.node for one in remote], dtype=np.int64)
@@ -369,12 +385,19 @@ class Timeline:
             transfer.latency, transfer.fails = seconds, fails
 
     def _connect(
-        self, jobs: Mapping[int, Job], slots: Iterable[int], reader: Job, size: int
+        self,
+        jobs: Mapping[int, Job],
+        slots: Iterable[int],
+        reader: Job,
+        sizes: Sequence[int],
+        num_parts: int,
+        slot_bytes: int,
     ) -> None:
-        """Add the transfers of what ``reader`` gets from the jobs of these slots."""
+        """Add the transfers of the parts that ``reader`` gets from the jobs of these slots."""
         for slot in slots:
             if (source := jobs.get(slot)) is not None:
-                extra = self.network.overhead_bytes + self.slot_bytes * (slot == reader.slot)
+                size = ceil(sizes[slot] / num_parts)
+                extra = self.network.overhead_bytes + slot_bytes * (slot == reader.slot)
                 transfer = Transfer(source.node, reader.node, size + extra, reader, slot)
                 reader.inputs.append(transfer)
                 if not self.max_staleness:  # with it, readers ask for the newest model instead

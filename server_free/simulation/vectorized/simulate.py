@@ -263,6 +263,7 @@ def simulate(
     folder = options.folder if folder is None else folder
     timeline = None
     if isinstance(network, Network):
+        _check_network(network)
         new_timeline = partial(
             Timeline,
             network,
@@ -355,6 +356,16 @@ def simulate(
     if text := str(result.verdict):
         log(WARNING, "%s", text)
     return result
+
+
+def _check_network(network: Network) -> None:
+    """Raise ``PlanError`` for the fields of a network that describe the costs of a Flower app."""
+    for name in ("compute_per", "message_s", "server_bytes_per_s"):
+        if (value := getattr(network, name)) != getattr(Network(), name):
+            raise PlanError(
+                f"the network's {name} is {value!r}, but simulate() has no ClientApp and no "
+                "server: leave it out, or run the app on an InProcessGrid."
+            )
 
 
 def _verdict(training: Trainer, history: Sequence[Record]) -> Verdict:

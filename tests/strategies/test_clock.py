@@ -1,0 +1,327 @@
+"""Gossip and Teleportation with a ClientApp, on the clock of a simulated network."""
+
+from __future__ import annotations
+
+import logging
+import time
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
+from flwr.serverapp.strategy import FedAdam, FedAvg
+
+from common.apps import SIZE, Calls, initial, local_update, play, quadratic_app, to_vector
+from common.reference import dense, with_stale
+from flwr_gossip.clients import gossip_mod
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.plans import VACANT, Plan
+from flwr_gossip.server_free.runs.reader import read_run
+from flwr_gossip.server_free.simulation import (
+    LogNormal,
+    Network,
+    OnlineTrace,
+    OnOff,
+    Timeline,
+)
+from flwr_gossip.strategies import (
+    Gossip,
+    GossipResult,
+    Teleportation,
+    TeleportationSearch,
+    serverless,
+)
+
+BYTES = 8 * SIZE
+X0 = to_vector(initial("float64"))
+UNEVEN = Network(
+    compute_s=LogNormal(1.0, 0.6), latency_s=0.02, upload_bytes_per_s=LogNormal(200, 0.5)
+)
+ROUGH = replace(UNEVEN, availability=OnOff(8, 8), loss_probability=0.1)
+
+
+def run(
+    strategy: Any,
+    network: Network | None,
+    nodes: int = 6,
+    rounds: int = 8,
+    app: ClientApp | None = None,
+    arrays: ArrayRecord | None = None,
+    **grid: Any,
+) -> GossipResult:
+    options = {"network": network, **grid}
+    arrays = arrays or initial("float64")
+    return play(strategy, app or quadratic_app(), nodes, rounds, arrays, grid=options)
+
+
+def shifting_app(size: Any = lambda node, round: 0) -> ClientApp:
+    """Return an app for any model, with a travelling record of ``size(node, round)`` numbers."""
+    app = ClientApp(mods=[gossip_mod])
+
+    @app.train()
+    def train(msg: Message, ctxt: Context) -> Message:
+        node, round = int(ctxt.node_config["partition-id"]), msg.content["config"]["server-round"]
+        given = msg.content["arrays"].items()
+        moved = {k: Array(np.asarray(0.9 * v.numpy() + 0.1 * node)) for k, v in given}
+        metrics = MetricRecord({"num-examples": 1 + (node * round) % 5})
+        content = RecordDict({"arrays": ArrayRecord(moved), "metrics": metrics})
+        if count := size(node, round):
+            content["extra"] = ArrayRecord({"values": Array(np.ones(count))})
+        return Message(content, reply_to=msg)
+
+    return app
+
+
+def large(numbers: int) -> ArrayRecord:
+    return ArrayRecord({"w": Array(np.linspace(-1, 1, numbers))})
+
+
+def check_reference(result: GossipResult, calls: Calls) -> None:
+    """Recompute a run from its plan and its missing models."""
+    plan, newest = result.plan, {}
+
+    def train(z: Any, node: int, round: int) -> Any:
+        slot = plan.slot(node, round)
+        if (node, round) in calls.given:
+            np.testing.assert_allclose(calls.given[node, round], z, atol=1e-12)
+            if (round, slot) not in given_up:
+                newest[slot] = local_update(z, node, round)
+        return newest.get(slot, X0)
+
+    given_up = {(one.round, one.slot) for one in result.missing_models if "untrained" in one.reason}
+    missing = {(one.reader_slot, one.round, one.slot) for one in result.missing_models}
+    z = dense(plan, X0, train, plan.num_rounds, missing)
+    expected = z[list(result.served_slots)].mean(axis=0)
+    np.testing.assert_allclose(to_vector(result.arrays), expected, atol=1e-12)
+
+
+@pytest.mark.parametrize(
+    ("make", "nodes"),
+    [
+        (lambda: Gossip("ring", momentum=0.9, codec="bf16"), 5),
+        (lambda: Gossip("ring", codec="choco:bf16"), 4),
+        (lambda: Gossip("complete", robust=1), 4),
+        (lambda: Gossip("complete", weighting="examples"), 10),
+        (lambda: Teleportation(3), 7),
+        (lambda: serverless(FedAvg(fraction_train=0.5)), 6),
+        (lambda: serverless(FedAdam()), 4),
+    ],
+)
+def test_without_losses_no_model_changes(make: Any, nodes: int) -> None:
+    network = replace(UNEVEN, message_s=3.0, server_bytes_per_s=1e3, compute_per="example")
+    plain, timed = run(make(), None, nodes, 4), run(make(), network, nodes, 4)
+    assert timed.digest == plain.digest
+    assert timed.evaluate_metrics_clientapp == plain.evaluate_metrics_clientapp
+    assert plain.simulated_seconds is None
+    assert timed.simulated_seconds > 6
+
+
+def test_a_round_takes_the_training_and_the_transfers() -> None:
+    network = Network(compute_s=2.0, latency_s=0.25, upload_bytes_per_s=BYTES)
+    result = run(Gossip("ring"), network, 4, 3)
+    assert result.simulated_seconds == pytest.approx(3 * (2.0 + 0.5 + 2.0))
+    assert result.traffic.bytes_between_clients == 3 * 4 * 2 * BYTES
+    assert result.traffic.bytes_through_server == 0
+
+
+def test_the_server_sends_the_first_model_and_gets_the_last() -> None:
+    result = run(Gossip("ring"), Network(server_bytes_per_s=BYTES), 4, 3)
+    assert result.simulated_seconds == pytest.approx(4 + 3 + 1)
+    assert result.traffic.bytes_through_server == 5 * BYTES
+
+
+class Steering(FedAvg):
+    def configure_train(self, *arguments: Any, **more: Any) -> Any:
+        return super().configure_train(*arguments, **more)
+
+
+@pytest.mark.parametrize(
+    ("make", "messages"),
+    [
+        (lambda: Gossip("ring"), 3),  # two rounds, then a minute of them
+        (lambda: Gossip("ring", rounds_per_message=2), 5),
+        (lambda: serverless(FedAvg()), 3),
+        (lambda: serverless(Steering()), 10),
+    ],
+)
+def test_a_message_is_paid_once_per_segment(make: Any, messages: int) -> None:
+    result = run(make(), Network(compute_s=10.0, message_s=1.0), 3, 10)
+    assert result.simulated_seconds == pytest.approx(100 + messages)
+
+
+def test_an_evaluation_at_the_server_costs_nothing() -> None:
+    grid = {"network": replace(UNEVEN, message_s=1.0, server_bytes_per_s=100)}
+    plain = play(Gossip("ring"), quadratic_app(), 4, 5, grid=grid)
+    observed = play(Gossip("ring"), quadratic_app(), 4, 5, grid=grid, evaluate_fn=lambda *_: None)
+    assert (observed.simulated_seconds, observed.traffic) == (
+        plain.simulated_seconds,
+        plain.traffic,
+    )
+
+
+@pytest.mark.parametrize("message_s", [0.0, 1.0])
+@pytest.mark.parametrize("active", [None, 3])
+def test_losses_and_outages_give_the_numbers_of_the_reference(
+    active: int | None, message_s: float, caplog: pytest.LogCaptureFixture
+) -> None:
+    calls, options = Calls(), {"peer_timeout": 1.0, "weighting": "equal"}
+    strategy = Teleportation(active, **options) if active else Gossip(**options)
+    began = time.monotonic()
+    result = run(strategy, replace(ROUGH, message_s=message_s), 7, 14, quadratic_app(calls))
+    assert time.monotonic() - began < 30
+    assert {one.kind for one in result.missing_models} == {"lost", "offline"}
+    assert len(calls.trained) < 14 * (active or 7)
+    assert bool(result.plan.live) == bool(message_s)
+    assert not result.failures
+    check_reference(result, calls)
+    assert sum(one.levelno >= logging.WARNING for one in caplog.records) <= 3
+
+
+def test_a_node_continues_from_its_own_model_after_a_long_absence() -> None:
+    trace = OnlineTrace({0: [(0, 2.5), (60, np.inf)], 1: [(0, 50)]})
+    calls, network = Calls(), Network(compute_s=[1.0, 5.0], availability=trace)
+    result = run(Gossip("ring", weighting="equal"), network, 2, 16, quadratic_app(calls))
+    assert "slot 0 of round 1 from node 0" in {one.used for one in result.missing_models}
+    check_reference(result, calls)
+
+
+def test_stale_models_give_the_numbers_of_the_reference() -> None:
+    network = replace(UNEVEN, compute_s=[1, 1, 7, 1, 2, 1], upload_bytes_per_s=1e3)
+    calls = Calls()
+    result = run(Gossip("ring", max_staleness=4), network, 6, 16, quadratic_app(calls))
+    assert max(one.round - one.used for one in result.stale_models) > 2
+    assert len(calls.trained) < 6 * 16
+    z = with_stale(result.plan, X0, local_update, 16, result.stale_models)
+    np.testing.assert_allclose(to_vector(result.arrays), z.mean(axis=0), atol=1e-12)
+    assert result.simulated_seconds < run(Gossip("ring"), network, 6, 16).simulated_seconds / 2
+
+
+@pytest.mark.parametrize(
+    ("make", "network"),
+    [
+        (lambda: Gossip("ring"), ROUGH),
+        (lambda: Gossip("complete"), UNEVEN),
+        (lambda: Gossip("ring", max_staleness=2), ROUGH),
+        (lambda: Gossip("ring", momentum=0.5), replace(UNEVEN, loss_probability=0.1)),
+        (lambda: Gossip("ring", rounds_per_message=3), ROUGH),
+        (lambda: Teleportation(3), ROUGH),
+    ],
+)
+def test_the_vectorized_runtime_has_the_same_clock_and_numbers(make: Any, network: Network) -> None:
+    pytest.importorskip("torch")
+    from flwr_gossip.server_free.simulation import simulate
+    from points import Point, half_square
+
+    x0, strategy = np.linspace(-1, 1, 8192), make()
+    network = replace(network, upload_bytes_per_s=LogNormal(2e5, 0.5))
+    data = [(np.zeros((1, 1)), np.full((1, x0.size), float(node))) for node in range(4)]
+    every = strategy.settings.rounds_per_message
+    options = {"num_rounds": 10, "learning_rate": 0.1, "network": network, "replan_every": every}
+    matrix = simulate(Point(w=x0), half_square, data, strategy, **options)
+    result = run(make(), network, 4, 10, shifting_app(), large(x0.size))
+    assert result.simulated_seconds == matrix.history[-1]["seconds"]
+    assert result.traffic.bytes_between_clients == sum(one["bytes"] for one in matrix.history)
+    assert len(result.missing_models) == sum(one["missing"] for one in matrix.history)
+    mean = matrix.models.numpy()[list(result.served_slots)].mean(axis=0)
+    np.testing.assert_allclose(to_vector(result.arrays), mean, atol=1e-12)
+
+
+class Told(Timeline):
+    """A timeline that knows the examples and sizes of ``shifting_app`` in advance."""
+
+    def _seconds(self, held: Any, round: int) -> Any:
+        return super()._seconds(held, round) * [1 + (node * round) % 5 for node in held.values()]
+
+
+@pytest.mark.parametrize("every", [None, 3])
+@pytest.mark.parametrize("active", [None, 3])
+def test_times_per_example_are_exact(active: int | None, every: int | None, tmp_path: Path) -> None:
+    options = {"rounds_per_message": every, "folder": tmp_path / "run"}
+    strategy = Teleportation(active, **options) if active else Gossip("ring", **options)
+    network = replace(UNEVEN, compute_per="example", loss_probability=0.1)
+    result = run(strategy, network, 8, 9, shifting_app())
+    timeline = Told(network, result.plan, BYTES, replan_every=every)
+    steps = [*map(timeline.play, range(1, 10)), timeline.finish()]
+    assert result.simulated_seconds == steps[-1].mixed_s
+    stored = read_run(tmp_path / "run")
+    assert [row.round for row in stored.rounds] == list(range(1, 10))
+    times = [row.simulated_seconds for row in stored.rounds]
+    assert times[1:] == [step.mixed_s for step in steps[2:]]
+    assert stored.segments[-1].bytes_between_clients == sum(step.bytes for step in steps)
+    assert stored.config.network["compute_per"] == "example"
+    assert stored.devices.simulated_seconds == result.simulated_seconds
+    assert max(stored.devices.shares["training"]) > 0
+
+
+def test_measured_times_are_scaled() -> None:
+    app = quadratic_app(before_train=lambda node, round: time.sleep(0.01))
+    result = run(Gossip("ring"), Network(compute_s=1000, compute_per="measured"), 3, 3, app)
+    assert result.simulated_seconds >= 30
+
+
+def test_bytes_are_those_that_the_clients_publish() -> None:
+    app = shifting_app(lambda node, round: 10 * round)
+    result = run(Gossip("ring", travelling=["extra"]), Network(), 4, 6, app)
+    assert result.traffic.bytes_between_clients == 8 * sum(BYTES + 80 * t for t in range(1, 7))
+
+
+@pytest.mark.parametrize(("codec", "share"), [("bf16", 0.25), ("choco:bf16", 0.4)])
+def test_a_codec_saves_bytes(codec: str, share: float) -> None:
+    result = run(Gossip("ring", codec=codec), Network(), 4, 5, shifting_app(), large(1024))
+    assert result.traffic.bytes_between_clients == pytest.approx(share * 40 * 8192, rel=0.02)
+
+
+def test_auto_chooses_a_codec_on_slow_links() -> None:
+    slow = Network(upload_bytes_per_s=10_000)
+    runs = [(Gossip("ring", codec="auto"), slow), (Gossip("ring"), slow)]
+    runs.append((Gossip("ring", codec="auto"), Network.lan()))
+    auto, plain, fast = (run(*one, 4, 8, shifting_app(), large(2048)) for one in runs)
+    assert (auto.codecs, fast.codecs) == ({3: "bf16"}, {})
+    assert auto.simulated_seconds < 0.6 * plain.simulated_seconds
+
+
+@pytest.mark.parametrize("make", [lambda: Gossip("ring"), lambda: serverless(FedAvg())])
+def test_max_seconds_ends_with_the_last_round_that_fits(make: Any) -> None:
+    network = Network(compute_s=2.0, latency_s=0.5)
+    result = run(make(), network, 4, 50, max_seconds=14.0)
+    assert (result.served_round, result.simulated_seconds) == (4, 12.0)
+    assert result.digest == run(make(), None, 4, 4).digest
+    with pytest.raises(PlanError, match=r"max_seconds is 2\.5, but the first round takes 3 "):
+        run(make(), network, 4, 50, max_seconds=2.5)
+
+
+def test_a_failing_node_pauses_as_without_a_network() -> None:
+    def fail(node: int, round: int) -> None:
+        if node == 2 and round < 7:
+            raise ValueError("no data")
+
+    app, network = quadratic_app(before_train=fail), replace(UNEVEN, compute_per="example")
+    plain, timed = (run(Teleportation(4), one, 5, 14, app) for one in (None, network))
+    assert plain.plan.live
+    assert (timed.digest, timed.plan.live) == (plain.digest, plain.plan.live)
+    assert timed.simulated_seconds > 14
+
+
+def test_a_search_and_a_comparison_have_clocks_of_their_own() -> None:
+    compared = run(Gossip("ring", compare="alone"), Network(latency_s=0.5), 3, 4)
+    assert (compared.simulated_seconds, compared.alone.simulated_seconds) == (8.0, 4.0)
+    searched = run(TeleportationSearch(metric="first"), Network(), 4, 3)
+    assert searched.simulated_seconds == 3 * len(TeleportationSearch().search(4).passes(3))
+    with pytest.raises(PlanError, match="leave max_seconds out"):
+        run(TeleportationSearch(), Network(), 4, 3, max_seconds=9)
+
+
+def test_a_dense_topology_of_many_nodes_is_refused() -> None:
+    with pytest.raises(PlanError, match="a node mixes 300 models; with a network, allowed are 256"):
+        run(Gossip("complete"), Network(), 300, 1)
+
+
+def test_staleness_sends_whole_models() -> None:
+    plan: Plan = Gossip("complete").plan(4, 3)
+    timeline = Timeline(Network.lan(), plan, 10**6, whole_bytes=10**6, max_staleness=1)
+    steps = [timeline.play(round) for round in (1, 2, 3)]
+    assert VACANT not in steps[-1].active
+    assert steps[-1].bytes == 12 * 10**6
