@@ -27,7 +27,7 @@ import numpy as np
 from flwr.app import ArrayRecord, Message, MessageType
 from flwr.serverapp.strategy import Result, Strategy
 
-from ..errors import GossipError, PlanError
+from ..errors import GossipError, NoNodesLeft, PlanError
 from ..flower_internals import (
     OLD_LOOPS,
     content_bytes,
@@ -86,7 +86,7 @@ class ServerTiming:
         self._awaited: dict[str, tuple[Message, Message | None]] = {}
         self._ready: dict[str, Message] = {}
         self._batch: dict[int, Exchange] = {}  # of the old server's threads, by node
-        self._has_slept = self._is_finished = False
+        self._has_slept = self._has_sent = self._offers_all = self._is_finished = False
         self._warned: set[str] = set()
 
     def node_ids(self) -> list[int]:
@@ -94,7 +94,8 @@ class ServerTiming:
         if self._in_pool():  # the old API also polls in the background, at any real time
             return list(self._offered)
         self.settle()
-        if any(frame.f_code.co_name == "configure_evaluate" for frame in _callers(20)):
+        callers = (frame.f_code.co_name for frame in _callers(20))
+        if self._offers_all or "configure_evaluate" in callers:
             self._offered = list(self._node_ids)
         else:
             self.clock.await_nodes(1)
@@ -117,8 +118,13 @@ class ServerTiming:
             lost_down, lost_up = self.clock.lost(np.array(nodes, np.int64))
         unsent = {_id(one) for one, is_lost in zip(timed, lost_down, strict=True) if is_lost}
         replies = run([one for one in messages if _id(one) not in unsent])
+        contents = {id(one.content): one.content for one in timed}  # usually one for all
+        sizes = {key: content_bytes(content) for key, content in contents.items()}
         with self._lock:
-            exchanges = [self._exchange(one, replies.pop(_id(one), None)) for one in timed]
+            exchanges = [
+                self._exchange(one, sizes[id(one.content)], replies.pop(_id(one), None))
+                for one in timed
+            ]
             self._ready |= replies  # evaluations cost nothing
             if self._in_pool():
                 # Each thread needs its reply before the others have sent. See settle().
@@ -129,7 +135,8 @@ class ServerTiming:
                     self._ready[one.id] = reply
                     self._batch[one.node] = one
             elif exchanges:
-                self._has_slept = self._is_finished = False
+                self._has_slept = self._offers_all = self._is_finished = False
+                self._has_sent = True
                 self.clock.send(exchanges)
 
     def wait(self, ids: Iterable[str], timeout: float | None) -> None:
@@ -224,10 +231,9 @@ class ServerTiming:
             raise PlanError(f"a message goes to {node_id}, which is not in grid.get_node_ids().")
         return node_id - self._node_ids.start
 
-    def _exchange(self, message: Message, reply: Message | None) -> Exchange:
+    def _exchange(self, message: Message, size: int, reply: Message | None) -> Exchange:
         self._awaited[_id(message)] = message, reply
         trains = kind_of(message) == MessageType.TRAIN
-        size = content_bytes(message.content)
         exchange = Exchange(_id(message), self._node_of(message), size, trains)
         exchange.measured_s = getattr(reply, MEASURED, 0.0)
         if reply is not None and reply.has_content():
@@ -249,6 +255,17 @@ class ServerTiming:
                 reply = unavailable(message, exchange.failure)
             self._ready[exchange.id] = reply
 
+    def _await_more_nodes(self) -> None:
+        try:
+            self.clock.await_nodes(len(self._offered) + 1)
+        except (NoNodesLeft, OutOfTime):
+            if self.is_running or (self._has_sent and not self._is_finished):
+                raise
+            # Before its start, an app may wait until all nodes have connected.
+            log(WARNING, "The app waits for more nodes than come online at once; it is shown all.")
+            self.restart()
+            self._offers_all = True
+
     def _simulate_sleep(self) -> None:
         """If the caller now sleeps until it polls again, let simulated time pass instead."""
         self._sleep_patch.close()
@@ -262,7 +279,7 @@ class ServerTiming:
                 return real_sleep(seconds)
             self._sleep_patch.close()
             if self._has_slept and not self._awaited:  # it waits for nodes, and needs more
-                return self.clock.await_nodes(len(self._offered) + 1)
+                return self._await_more_nodes()
             self._has_slept = True
             return self.clock.run_until(self.clock.now + seconds)
 
@@ -291,8 +308,11 @@ _old_grid: ContextVar[Any] = ContextVar("old_grid", default=None)
 
 def timing_of(grid: object) -> ServerTiming | None:
     """Return the timing of a grid with a network, unless it is paused."""
-    timing = getattr(grid, "_timing", None)
-    return timing if isinstance(timing, ServerTiming) and not timing.is_paused else None
+    # The user's own grid may wrap ours.
+    for one in (grid,) if hasattr(grid, "_timing") else getattr(grid, "__dict__", {}).values():
+        if isinstance(timing := getattr(one, "_timing", None), ServerTiming):
+            return None if timing.is_paused else timing
+    return None
 
 
 @contextmanager

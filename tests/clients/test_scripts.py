@@ -13,7 +13,7 @@ from flwr.app import Context, RecordDict
 from flwr_gossip.clients import Scripts, gossip_mod
 from flwr_gossip.clients.scripts.process import Process
 from flwr_gossip.server_free.errors import GossipError
-from flwr_gossip.server_free.simulation import InProcessGrid
+from flwr_gossip.server_free.simulation import InProcessGrid, Network, OnlineTrace
 from flwr_gossip.strategies import serverless
 from script_projects import PAIR, SIMULATED, SIMULATION, by_hand, write
 
@@ -36,6 +36,14 @@ def test_each_client_of_a_pair_keeps_its_own_state(tmp_path, wrap, workers):
     np.testing.assert_allclose(found, by_hand(), rtol=1e-6)
     assert (tmp_path / "log2.txt").read_text().split() == ["fit", "fit", "fit", "done"]
     assert (os.getcwd(), sys.argv, sys.modules["__main__"]) == before
+
+
+def test_scripts_run_on_a_simulated_network(tmp_path, caplog):
+    caplog.set_level("INFO", "flwr")
+    network = Network(availability=OnlineTrace({node: [(100 * node, 999)] for node in range(3)}))
+    found = run(write(tmp_path, PAIR), COMMANDS, lambda strategy: strategy, network=network)
+    np.testing.assert_allclose(found, by_hand(), rtol=1e-6)
+    assert "Simulated time: 203.00 s" in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -19,13 +19,14 @@ from typing import Any
 
 import numpy as np
 import pytest
+from flwr.serverapp.strategy import FedAvg
 
 from code_blocks import blocks_of
 from common.apps import initial, local_update, play, quadratic_app, to_vector
 from common.reference import Train, Vector, dense
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.plans import Plan
-from flwr_gossip.server_free.simulation import InProcessGrid, ShardedGrid
+from flwr_gossip.server_free.simulation import InProcessGrid, Network, OnOff, ShardedGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
 from flwr_gossip.strategies.strategy import Decentralized
 from harness.machines import Machine, machines, why_not
@@ -93,6 +94,16 @@ class TestOneGrid:
             result = Gossip("ring").start(grid, initial("float64"), rounds)
             assert not result.missing_models
             check_reference(result, rounds)
+
+
+def test_a_server_takes_the_simulated_time_of_a_single_process() -> None:
+    network = Network.mobile(availability=OnOff(20, 10), loss_probability=0.1)
+    found = []
+    for kind in (InProcessGrid, ShardedGrid):
+        with kind(quadratic_app(), NODES, network=network, max_seconds=60) as grid:
+            found.append(FedAvg().start(grid, initial("float64"), 1000))
+    assert 45 < found[0].simulated_seconds == found[1].simulated_seconds <= 60
+    np.testing.assert_allclose(to_vector(found[0].arrays), to_vector(found[1].arrays))
 
 
 def test_a_shard_that_dies_is_started_again() -> None:

@@ -191,6 +191,21 @@ def test_nodes_that_never_come_are_an_error_or_end_the_time():
     assert value(fedavg(network, 2, max_seconds=100)) == pytest.approx(2)
 
 
+def test_an_app_may_wait_for_all_nodes_and_wrap_the_grid(caplog):
+    class Wrapper:
+        def __init__(self, grid):
+            self.grid = grid
+            self.get_node_ids = grid.get_node_ids
+            self.send_and_receive = grid.send_and_receive
+
+    network = Network(availability=trace(ALWAYS, ALWAYS, []))
+    with InProcessGrid(app, 3, network=network) as grid:
+        while len(grid.get_node_ids()) < 3:
+            time.sleep(1000)
+        assert FedAvg().start(Wrapper(grid), zeros()).simulated_seconds == 3
+    assert "it is shown all" in caplog.text
+
+
 def test_an_asynchronous_loop_gets_replies_as_they_arrive():
     seen = []
     with InProcessGrid(app, 2, network=Network(compute_s=[2, 5]), max_seconds=7) as grid:
