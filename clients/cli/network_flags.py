@@ -91,14 +91,14 @@ class NetworkFlags:
             loss_probability=self.loss_probability or 0.0,
         )
         unit = "times as long as measured" if per == "measured" else f"s per {per}"
-        outages = "at random times" if network.availability else "never"
+        outages = "offline at random times" if network.availability else "always online"
         log(
             INFO,
             "Simulated network %s: training takes %g %s%s, a Flower message %g s, the server has "
-            "%g Mbit/s, %g %% of the transfers are lost, and nodes are offline %s.",
+            "%g Mbit/s, %g %% of the transfers are lost, and nodes are %s.",
             *(self.network, factor, unit, "" if self.network in _PRESETS else " x compute_s"),
             *(network.message_s, mbits, 100 * network.loss_probability),
-            f"as in {self.availability}" if self.availability else outages,
+            f"online as in {self.availability}" if self.availability else outages,
         )
         return {"network": network, "max_seconds": self.max_seconds}
 
