@@ -18,6 +18,9 @@ from .server_link import ServerFlows
 TIMEOUT_S = 10.0
 """Seconds until a lost transfer or an absent node is given up: Gossip's ``peer_timeout``."""
 
+_NODE_POLL_S = 3.0
+"""The interval at which a SuperNode asks for messages."""
+
 _MAX_POLLS = 10_000
 """Bounds the search for a time with more nodes online, which random outages may never bring."""
 
@@ -107,9 +110,9 @@ class ServerClock(Clock):
             reader = Job(round, i, server, 0.0)
             down = Transfer(server, node, one.message_bytes + network.overhead_bytes, reader, i)
             up = Transfer(node, server, one.reply_bytes + network.overhead_bytes, reader, i)
-            # Nodes poll out of step: each spends another part of message_s before its download, and
-            # the rest after its upload. Meanwhile the server's link serves the others.
-            before_s = network.message_s * (i + 0.5) / len(exchanges)
+            # Nodes poll out of step, so their downloads begin within one interval. The rest of
+            # message_s comes after the upload.
+            before_s = min(network.message_s, _NODE_POLL_S) * (i + 0.5) / len(exchanges)
             one.after_s = network.message_s - before_s
             down.latency, down.fails = latency[i] + before_s, lost_down[i]
             up.latency, up.fails = latency[i], lost_up[i]

@@ -108,6 +108,11 @@ def test_both_apis_take_the_time_of_download_training_and_upload(network, round_
     assert old_fedavg(network)[0].simulated_seconds == expected
 
 
+def test_a_slow_message_does_not_hide_the_time_on_the_servers_link():
+    short, long = (fedavg(Network(server_bytes_per_s=SIZE / 5, message_s=s)) for s in (3, 33))
+    assert long.simulated_seconds == pytest.approx(short.simulated_seconds + 3 * 30)
+
+
 def test_training_time_per_example_and_measured():
     network = Network(compute_s=0.5, compute_per="example")
     assert fedavg(network).simulated_seconds == 3 * 0.5 * 4
