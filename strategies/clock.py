@@ -11,7 +11,9 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from math import inf, nan
+from operator import add
 from typing import Any
 
 import numpy as np
@@ -30,7 +32,7 @@ from ..server_free.runs.rows import CrossSiteRow, DevicesRow, MissingModelRow, R
 from ..server_free.simulation.network.app_timeline import AppTimeline, Cost, Costs, Played
 from ..server_free.simulation.network.networks import Network
 from ..server_free.weighting import EXAMPLES
-from .deliveries import Deliveries
+from .deliveries import Deliveries, is_online
 from .replies import Reported
 from .results import GossipResult
 from .segments import SegmentPlanner, SegmentScheduler
@@ -83,6 +85,7 @@ class Totals:
     result: GossipResult
     by_round: list[tuple[float, int, int]] = field(default_factory=lambda: [(0.0, 0, 0)])
     held: list[Row] = field(default_factory=list)
+    has_arrivals: bool = False
     _received: Counter[int] = field(default_factory=Counter)
     _sent: Counter[int] = field(default_factory=Counter)
     _server_bytes: int = 0  # for the round whose exchange is next
@@ -96,6 +99,7 @@ class Totals:
             # If nodes do not wait, the last one may begin a round later than others the next.
             seconds = max(seconds, step.mixed_s)
             self.by_round.append((seconds, between + step.bytes, through + server_bytes))
+            self.has_arrivals |= bool(step.received)
             self._received.update(step.received)
             self._sent.update(step.sent)
             self.enter(*self.by_round[-1])
@@ -157,6 +161,7 @@ class RunClock:
         self.totals.enter(0.0, 0, 0)
         self._deliveries: Deliveries | None = None
         self._plan, self._planner = plan, planner
+        self._allows_stale = planner.settings.max_staleness > 0
         self._max_seconds: float = getattr(planner.roster.grid, "max_seconds", None) or inf
         initial, quantizer = planner.initial, Codec(planner.compression.current).quantizer
         self._coded_bytes = coded_bytes(from_record(initial.shared), quantizer, initial.roles)
@@ -215,9 +220,12 @@ class RunClock:
             for slot, node in enumerate(self._play(round).step.active)
             if VACANT != node == asked[slot]
         }
-        played, staleness = self._play(round + 1), planner.settings.max_staleness
-        self._deliveries = Deliveries(plan, played.step, before | trained, before, staleness > 0)
-        planner.arrived, planner.is_online = self._deliveries.arrived, self._deliveries.is_online
+        played = self._play(round + 1)
+        self._deliveries = Deliveries(
+            plan, played.step, before | trained, before, self._allows_stale
+        )
+        planner.arrived = self._deliveries.arrived
+        planner.is_online = partial(is_online, played.step, self._allows_stale)
         host: Any = planner.runtime.host
         host.pin(planner.training, self._deliveries.old_models())
         self._ahead_s.append(max(self._ahead_s[-1], played.step.mixed_s))
@@ -243,15 +251,15 @@ class RunClock:
             return
         self._is_finished = True
         self._catch_up(to_the_end=True)
-        result, step = self.totals.result, self._deliveries.step
-        holders = self._deliveries.plan.active(self._trained)
-        if is_complete:
-            slots = result.served_slots or range(len(holders))
-            self._enter({slot: holders[slot] for slot in slots if holders[slot] != VACANT})
-        if is_complete and result.served_slots and self.network.server_bytes_per_s:
-            seconds, between, through = self.totals.by_round[-1]
-            size = self._planner.model_bytes + self.network.overhead_bytes
-            self.totals.enter(seconds + self._ahead.way_back_s(step), between, through + size)
+        if not is_complete:
+            return
+        served, holders = (
+            self.totals.result.served_slots,
+            self._deliveries.plan.active(self._trained),
+        )
+        self._enter({s: holders[s] for s in served or range(len(holders)) if holders[s] != VACANT})
+        way_back = self._ahead.way_back([holders[slot] for slot in served], self._trained)
+        self.totals.enter(*map(add, self.totals.by_round[-1], way_back))
 
     @property
     def states(self) -> DeviceStates | None:
@@ -261,7 +269,7 @@ class RunClock:
 
     @property
     def _depends_on_time(self) -> bool:
-        return self.network.availability is not None or self._planner.settings.max_staleness > 0
+        return self.network.availability is not None or self._allows_stale
 
     def _timeline(self, last_round: Callable[[int, float], int], replans: bool) -> AppTimeline:
         planner, settings = self._planner, self._planner.settings
@@ -328,12 +336,17 @@ class RunClock:
             if checked > self._plan.num_rounds:
                 return
             step = self._play(checked + 1).step
-            end_s = max(self._ahead_s[-1], step.mixed_s) + error_s + self._ahead.way_back_s(step)
+            holders = step.plan.active(checked)
+            held = (slot for slot, node in enumerate(holders) if node != VACANT)
+            served = self._planner.spread(held, partial(is_online, step, self._allows_stale))
+            back_s, _, _ = self._ahead.way_back([holders[slot] for slot in served], checked)
+            end_s = max(self._ahead_s[-1], step.mixed_s) + error_s + back_s
             self.is_out_of_time = end_s > self._max_seconds
             if self.is_out_of_time and checked == 1:
                 raise PlanError(
                     f"max_seconds is {self._max_seconds!r}, but the first round takes {end_s:.4g} "
-                    "simulated seconds; allowed is the time of a round or more."
+                    f"simulated seconds, {back_s:.4g} of them to collect the final model; allowed "
+                    "is that time or more."
                 )
 
     def _cost(self, round: int, node: int, report: Report, reply: Message) -> Cost:

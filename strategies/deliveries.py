@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from ..server_free.messages import FROM_SCRATCH, Arrived, MissingModel, StaleModel
-from ..server_free.peers.types import ModelId
+from ..server_free.peers.types import Kind, ModelId
 from ..server_free.plans import VACANT, Plan
 from ..server_free.simulation.network.timeline import Step
 from .results import GossipResult
@@ -61,17 +61,11 @@ class Deliveries:
         fallback = (own.round, own.node) if own else None
         return Arrived(round, missing, older, fallback) if missing or older or own else None
 
-    def is_online(self, slot: int) -> bool:
-        """Return whether a node takes part in the exchange for this slot."""
-        step = self.step
-        if step.active[slot] != VACANT or not self.allows_stale:
-            return step.active[slot] != VACANT
-        return slot not in step.offline and step.plan.active(step.round)[slot] != VACANT  # skips
-
     def old_models(self) -> frozenset[ModelId]:
         """Return the models of earlier rounds that this exchange, or a later one, may read."""
         readers = {reader for reader, _, _ in self.step.missing}
-        kept = (id for s, id in self.before.items() if s in readers or not self._is_trained(s))
+        kept = [id for s, id in self.before.items() if s in readers or not self._is_trained(s)]
+        kept += [replace(id, kind=Kind.PRIVATE) for id in kept]
         stale = (ModelId(used, slot, slot) for (_, _, slot), used in self.step.stale.items())
         return frozenset([*kept, *stale])
 
@@ -102,3 +96,11 @@ class Deliveries:
 
     def _is_trained(self, slot: int) -> bool:
         return slot in self.trained and self.trained[slot].round == self.step.round - 1
+
+
+def is_online(step: Step, allows_stale: bool, slot: int) -> bool:
+    """Return whether a node takes part for a slot in the exchange before ``step``."""
+    if step.active[slot] != VACANT or not allows_stale:
+        return step.active[slot] != VACANT
+    # It may only have skipped the round. With staleness, slots are nodes.
+    return slot not in step.offline and step.plan.active(step.round)[slot] != VACANT

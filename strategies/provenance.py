@@ -124,7 +124,9 @@ class Provenance:
             left_out &= {active[slot] for active in turns for slot in result.slots}
         initial = content_digest(from_record(training.planner.initial.shared))
         reports = training.messenger.reports
+        is_cut_off = training.clock is not None and not training.clock.totals.has_arrivals
         result.verdict = Verdict(
+            no_exchange=is_cut_off and any(m.holder != m.reader for m in result.missing_models),
             is_untrained=not reached or result.digest == initial,
             older_round=result.served_round if result.served_round < training.last else 0,
             left_out=tuple(sorted(left_out)),

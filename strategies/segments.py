@@ -289,10 +289,13 @@ class SegmentPlanner:
         }
         return self._messages(SegmentRequest, plan, first, config, own)
 
-    def spread(self, slots: Iterable[int]) -> list[int]:
-        """Return at most ``fetch_models`` of ``slots``, evenly spaced."""
+    def spread(
+        self, slots: Iterable[int], is_online: Callable[[int], bool] | None = None
+    ) -> list[int]:
+        """Return at most ``fetch_models`` of ``slots``, evenly spaced; if possible, online ones."""
         held = list(slots)
-        held = list(filter(self.is_online, held)) or held if self.is_online else held
+        if is_online := is_online or self.is_online:
+            held = list(filter(is_online, held)) or held
         default = _MAX_COLLECTED if self.settings.robust else len(held)
         wanted = min(len(held), self.settings.fetch_models or default)
         return [held[place * len(held) // wanted] for place in range(wanted)]

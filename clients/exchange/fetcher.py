@@ -202,12 +202,12 @@ class Fetcher:
             return {}
         return self.kept_by(slot, round, mixed)
 
-    def kept_by(self, slot: int, round: int, mixed: Model) -> Model:
+    def kept_by(self, slot: int, round: int, mixed: Model, holder: int | None = None) -> Model:
         """Return the private part of a slot's model, or an empty one if it is missing or invalid.
 
         Each of its arrays must be finite and look like the one of ``mixed`` that it belongs to.
         """
-        id = ModelId(round=round, slot=slot, node=self.plan.active(round)[slot])
+        id = ModelId(round, slot, self.plan.active(round)[slot] if holder is None else holder)
         if self.latest is not None and self.latest.id == id:
             return self.latest.private
         private = self.link.fetch([replace(id, kind=Kind.PRIVATE)], self.timeouts)[0]
@@ -247,7 +247,8 @@ class Fetcher:
         if self.arrived:  # only the ServerApp knows in which rounds the slot was trained
             if self.arrived.fallback is None:
                 return initial_arrays(self.link, self.timeouts), FROM_SCRATCH
-            holders = (self.arrived.fallback, *holders)
+            slot = slot if self.reader_slot is None else self.reader_slot
+            holders = (self.arrived.fallback,)
         for earlier, holder in holders:
             answer = self.fetch(ModelId(round=earlier, slot=slot, node=holder), no_wait)
             if not isinstance(answer, Missing):

@@ -50,6 +50,8 @@ class ServerStep:
             main, _ = split(mixed.model, ())
             weights = {name: one for name, one in main.items() if roles.is_trained(name, one)}
             state = self._state(slot, used, mixed, weights)
+            if not (state or mixed.is_average) and fetcher.arrived:
+                state = self._own_state(slot, mixed, weights, fetcher.arrived.fallback)
             if state or mixed.is_average:
                 break
         if not state:
@@ -100,6 +102,15 @@ class ServerStep:
             if all(state.get(name, {}).keys() == weights.keys() for name in names):
                 return state
         return {}
+
+    def _own_state(
+        self, slot: int, mixed: Mixed, weights: Model, latest: tuple[int, int] | None
+    ) -> Moments:
+        """Return the state of the slot's ``latest`` training, a round and its holder."""
+        if latest is None:
+            return self._state(slot, 1, mixed, weights)
+        private = self.fetcher.kept_by(slot, latest[0], mixed.model, holder=latest[1])
+        return split(private, self.optimizer.own)[1]
 
     def _stepped(self, round: int, weights: Model, state: Moments) -> Moments:
         """Return the state after the step towards the averaged ``weights``."""

@@ -106,6 +106,20 @@ def test_a_server_takes_the_simulated_time_of_a_single_process() -> None:
     np.testing.assert_allclose(to_vector(found[0].arrays), to_vector(found[1].arrays))
 
 
+def test_gossip_on_a_network_gives_the_numbers_of_a_single_process() -> None:
+    network = Network.mobile(availability=OnOff(8, 8), loss_probability=0.1)
+    with ShardedGrid(quadratic_app(), NODES, shards=2, network=network) as grid:
+        for staleness in (0, 2):
+            strategy = Gossip(max_staleness=staleness, peer_timeout=1.0)
+            sharded = strategy.start(grid, initial(), 14)
+            one = play(strategy, quadratic_app(), NODES, 14, grid={"network": network})
+            assert (sharded.digest, sharded.simulated_seconds) == (
+                one.digest,
+                one.simulated_seconds,
+            )
+            assert sharded.missing_models == one.missing_models != []
+
+
 def test_a_shard_that_dies_is_started_again() -> None:
     import ray
 

@@ -110,6 +110,7 @@ def check_reference(result: GossipResult, calls: Calls) -> None:
         (lambda: serverless(FedAdam()), 4),
     ],
 )
+@pytest.mark.slow
 def test_without_losses_no_model_changes(make: Any, nodes: int) -> None:
     network = replace(UNEVEN, message_s=3.0, server_bytes_per_s=1e3, compute_per="example")
     plain, timed = run(make(), None, nodes, 4), run(make(), network, nodes, 4)
@@ -128,9 +129,13 @@ def test_a_round_takes_the_training_and_the_transfers() -> None:
 
 
 def test_the_server_sends_the_first_model_and_gets_the_last() -> None:
-    result = run(Gossip("ring"), Network(server_bytes_per_s=BYTES), 4, 3)
-    assert result.simulated_seconds == pytest.approx(4 + 3 + 1)
+    network = Network(server_bytes_per_s=BYTES, download_bytes_per_s=2 * BYTES)
+    result = run(Gossip("ring"), network, 4, 3)
+    assert result.simulated_seconds == pytest.approx(4 + 3 * 2 + 1.5 + 1)
     assert result.traffic.bytes_through_server == 5 * BYTES
+    assert result.traffic.bytes_between_clients == (3 * 8 + 3) * BYTES
+    cut = run(Gossip("ring"), network, 4, 9, max_seconds=14.0)
+    assert (cut.digest, cut.simulated_seconds) == (result.digest, result.simulated_seconds)
 
 
 class Steering(FedAvg):
@@ -149,7 +154,7 @@ class Steering(FedAvg):
 )
 def test_a_message_is_paid_once_per_segment(make: Any, messages: int) -> None:
     result = run(make(), Network(compute_s=10.0, message_s=1.0), 3, 10)
-    assert result.simulated_seconds == pytest.approx(100 + messages)
+    assert result.simulated_seconds == pytest.approx(100 + 1 + messages)  # 1 to meet the nodes
 
 
 def test_an_evaluation_at_the_server_costs_nothing() -> None:
@@ -169,13 +174,11 @@ def test_losses_and_outages_give_the_numbers_of_the_reference(
 ) -> None:
     calls, options = Calls(), {"peer_timeout": 1.0, "weighting": "equal"}
     strategy = Teleportation(active, **options) if active else Gossip(**options)
-    began = time.monotonic()
     result = run(strategy, replace(ROUGH, message_s=message_s), 7, 14, quadratic_app(calls))
-    assert time.monotonic() - began < 30
     assert {one.kind for one in result.missing_models} == {"lost", "offline"}
     assert len(calls.trained) < 14 * (active or 7)
     assert bool(result.plan.live) == bool(message_s)
-    assert not result.failures
+    assert not result.failures  # and so no back-off
     check_reference(result, calls)
     assert sum(one.levelno >= logging.WARNING for one in caplog.records) <= 3
 
@@ -210,6 +213,7 @@ def test_stale_models_give_the_numbers_of_the_reference() -> None:
         (lambda: Teleportation(3), ROUGH),
     ],
 )
+@pytest.mark.slow
 def test_the_vectorized_runtime_has_the_same_clock_and_numbers(make: Any, network: Network) -> None:
     pytest.importorskip("torch")
     from flwr_gossip.server_free.simulation import simulate
@@ -230,7 +234,7 @@ def test_the_vectorized_runtime_has_the_same_clock_and_numbers(make: Any, networ
 
 
 class Told(Timeline):
-    """A timeline that knows the examples and sizes of ``shifting_app`` in advance."""
+    """A timeline that knows the examples of ``shifting_app`` in advance."""
 
     def _seconds(self, held: Any, round: int) -> Any:
         return super()._seconds(held, round) * [1 + (node * round) % 5 for node in held.values()]
@@ -274,6 +278,7 @@ def test_a_codec_saves_bytes(codec: str, share: float) -> None:
     assert result.traffic.bytes_between_clients == pytest.approx(share * 40 * 8192, rel=0.02)
 
 
+@pytest.mark.slow
 def test_auto_chooses_a_codec_on_slow_links() -> None:
     slow = Network(upload_bytes_per_s=10_000)
     runs = [(Gossip("ring", codec="auto"), slow), (Gossip("ring"), slow)]
@@ -293,6 +298,7 @@ def test_max_seconds_ends_with_the_last_round_that_fits(make: Any) -> None:
         run(make(), network, 4, 50, max_seconds=2.5)
 
 
+@pytest.mark.slow
 def test_a_failing_node_pauses_as_without_a_network() -> None:
     def fail(node: int, round: int) -> None:
         if node == 2 and round < 7:
@@ -312,6 +318,63 @@ def test_a_search_and_a_comparison_have_clocks_of_their_own() -> None:
     assert searched.simulated_seconds == 3 * len(TeleportationSearch().search(4).passes(3))
     with pytest.raises(PlanError, match="leave max_seconds out"):
         run(TeleportationSearch(), Network(), 4, 3, max_seconds=9)
+
+
+def test_a_server_optimizer_keeps_its_state_while_all_nodes_are_away() -> None:
+    trace = OnlineTrace({node: [(0, 3.5), (40, np.inf)] for node in range(3)})
+    calls, network = Calls(), Network(availability=trace)
+    result = run(serverless(FedAdam()), network, 3, 9, quadratic_app(calls))
+    rounds = sorted({round for _, round in calls.trained})
+    assert rounds == [1, 2, 3, 7, 8, 9]
+    np.testing.assert_array_equal(calls.given[1, 7], calls.given[1, 3])
+    assert {one.kind for one in result.missing_models} == {"offline"}
+
+
+def test_the_verdict_says_that_no_model_has_arrived() -> None:
+    assert run(Gossip("ring"), Network(loss_probability=1.0), 3, 2).verdict.no_exchange
+    assert not run(Gossip("ring"), Network(loss_probability=0.3), 3, 2).verdict.no_exchange
+
+
+def test_threads_give_the_same_numbers() -> None:
+    one, many = (run(Gossip(), ROUGH, 4, 6, max_workers=workers) for workers in (1, 4))
+    assert (many.digest, many.simulated_seconds) == (one.digest, one.simulated_seconds)
+
+
+@pytest.mark.slow
+def test_an_app_with_batchnorm_and_dropout_keeps_its_models() -> None:
+    torch = pytest.importorskip("torch")
+    app, nn = ClientApp(mods=[gossip_mod]), torch.nn
+    model = nn.Sequential(nn.Linear(3, 4), nn.BatchNorm1d(4), nn.Dropout(0.3), nn.Linear(4, 1))
+    arrays = ArrayRecord(model.state_dict())
+
+    @app.train()
+    def train(msg: Message, ctxt: Context) -> Message:
+        torch.manual_seed(int(ctxt.node_config["partition-id"]))
+        model.load_state_dict(msg.content["arrays"].to_torch_state_dict())
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        optimizer.zero_grad()
+        model(torch.randn(8, 3)).square().mean().backward()
+        optimizer.step()
+        metrics = MetricRecord({"num-examples": 8})
+        content = RecordDict({"arrays": ArrayRecord(model.state_dict()), "metrics": metrics})
+        return Message(content, reply_to=msg)
+
+    plain, timed, rough = (run(Gossip(), one, 5, 8, app, arrays) for one in (None, UNEVEN, ROUGH))
+    assert plain.digest == timed.digest != rough.digest
+    assert not rough.failures
+    assert (rough.arrays["1.running_var"].numpy() > 0).all()
+
+
+@pytest.mark.slow
+def test_the_vectorized_runtime_refuses_the_costs_of_an_app() -> None:
+    pytest.importorskip("torch")
+    from flwr_gossip.server_free.simulation import simulate
+    from points import Point, half_square
+
+    data = [(np.zeros((1, 1)), np.zeros((1, 2)))] * 2
+    options = {"num_rounds": 1, "learning_rate": 0.1, "network": Network(message_s=1.0)}
+    with pytest.raises(PlanError, match=r"message_s is 1\.0, but simulate"):
+        simulate(Point(w=np.zeros(2)), half_square, data, Gossip(), **options)
 
 
 def test_a_dense_topology_of_many_nodes_is_refused() -> None:

@@ -4,20 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from math import isnan
+from math import inf, isnan
 from statistics import fmean
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from ...plans import VACANT, Plan
-from .distributions import Floats, Ints
+from .distributions import Floats
 from .jobs import Job, Node, Round, Transfer
 from .networks import Network
-from .recording import add_work
+from .server_link import ServerFlows
 from .timeline import Step, Timeline
-
-_SERVER = -1
 
 
 class Cost(NamedTuple):
@@ -105,9 +103,9 @@ class AppTimeline(Timeline):
         self._candidates = plan.live_in(plan.num_rounds) or self._candidates
         self._costs, self._last_round = costs, last_round
         self._initial_bytes = initial_bytes + network.overhead_bytes
-        rate = network.server_bytes_per_s
-        self._server = None if rate is None else Node(_SERVER, rate, rate)
-        self._from_server: dict[int, list[Transfer]] = {}
+        self._server_bytes: dict[int, int] = {}
+        self._server_free_s = 0.0
+        self._rounds[0].ended_at = network.message_s  # the message that asks the nodes who they are
         self._model_bytes: dict[int, float] = {}  # round -> mean size, as it was played
 
     def begin_after(self, step: Step, earlier: AppTimeline) -> None:
@@ -129,9 +127,6 @@ class AppTimeline(Timeline):
         self._open_next()
         current = self._rounds[self._played + 1]
         step = self._play(current.number)
-        first_models = self._from_server.pop(current.number, [])
-        if self.states:
-            add_work(self.states, (), first_models)
         times = [
             (job.finish - job.start, _transfer_s(job) + _transfer_s(current.averaging.get(slot)))
             for slot, job in current.jobs.items()
@@ -139,7 +134,7 @@ class AppTimeline(Timeline):
         ]
         training_s, transfer_s = max(times, key=sum, default=(0.0, 0.0))
         s_per_byte = transfer_s / (self._model_bytes.pop(current.number - 1, 0.0) or 1.0)
-        return Played(step, sum(one.sent for one in first_models), training_s, s_per_byte)
+        return Played(step, self._server_bytes.pop(step.round, 0), training_s, s_per_byte)
 
     def next_without_estimates(self, known: int, plan: Plan, last: int) -> Played | None:
         """Play on until the next round is over, or until a node would need a round after ``known``.
@@ -157,14 +152,21 @@ class AppTimeline(Timeline):
             self._clock.advance()
         return self.next()
 
-    def way_back_s(self, step: Step) -> float:
-        """Return the time that the final model takes to the server, from the best placed node."""
-        nodes = np.array([node for node in step.active if node != VACANT], np.int64)
-        if self._server is None or not len(nodes):
-            return 0.0
-        rates = np.minimum(self.network.rates(nodes)[0], self._server.down)
-        latency = self._server_latency(nodes, step.round)
-        return float((latency + self._initial_bytes / rates).min())
+    def way_back(self, holders: Sequence[int], round: int) -> tuple[float, int, int]:
+        """Return the seconds, and the bytes between nodes and to the server, for the final model.
+
+        The first of the ``holders`` fetches the models of the others, and uploads their mean.
+        """
+        network, size = self.network, self._initial_bytes
+        if network.server_bytes_per_s is None or not holders:
+            return 0.0, 0, 0
+        nodes = np.array(holders, np.int64)
+        (up, down), others = network.rates(nodes), nodes[1:]
+        latency = network.latency(others, np.full_like(others, nodes[0]), round)
+        mean_s = (latency + _shared_link_s(down[0], up[1:], size)).max(initial=0.0)
+        upload_s = size / min(up[0], network.server_bytes_per_s)
+        seconds = mean_s + network.server_latency(nodes[:1], round)[0] + upload_s
+        return float(seconds), size * len(others), size
 
     def _open_next(self) -> None:
         if self._played >= self._last:
@@ -186,20 +188,34 @@ class AppTimeline(Timeline):
 
     def _add_inputs(self, round: Round) -> None:
         super()._add_inputs(round)
-        if self._server is None:
+        rate, size, clock = self.network.server_bytes_per_s, self._initial_bytes, self._clock
+        if rate is None:
             return
         new = [job for job in round.jobs.values() if job.node.node not in self.started]
         nodes = np.array([job.node.node for job in new], np.int64)
-        transfers = self._from_server[round.number] = []
-        for job, latency in zip(new, self._server_latency(nodes, round.number), strict=True):
+        began = max(clock.now, self._server_free_s)
+        ends = began + _shared_link_s(rate, self.network.rates(nodes)[1], size)
+        ends += self.network.server_latency(nodes, round.number)
+        self._server_free_s = began + len(new) * size / rate
+        self._server_bytes[round.number] = len(new) * size
+        for job, end in zip(new, ends.tolist(), strict=True):
             self.started[job.node.node] = round.number
-            size = self._initial_bytes
-            transfers.append(Transfer(self._server, job.node, size, job, _SERVER, float(latency)))
             job.pending += 1
-            self._clock.fetch(transfers[-1])
+            clock.at(end, clock.arrive, Transfer(job.node, job.node, size, job, job.slot))
+            if self.states:
+                self.states.add(job.node.node, "transfer", began, end)
 
-    def _server_latency(self, nodes: Ints, round: int) -> Floats:
-        return self.network.latency(nodes, nodes, round) / 2
+
+def _shared_link_s(rate: float, others: Floats, size: int) -> Floats:
+    """Return the times of simultaneous transfers between one link and each of the ``others``."""
+    hub = Node(-1, rate, rate)
+    flows, job = ServerFlows(hub), Job(Round(0), 0, hub, 0.0)
+    for place, other in enumerate(others.tolist()):
+        flows.start(Transfer(hub, Node(place, other, other), size, job, place), 0.0)
+    times, now = np.zeros(len(others)), 0.0
+    while (now := flows.next_end(now)) < inf:
+        times[[transfer.slot for transfer in flows.ended(now)]] = now
+    return times
 
 
 def _transfer_s(job: Job | None) -> float:
