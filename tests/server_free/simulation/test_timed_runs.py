@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import time
+from concurrent.futures import ThreadPoolExecutor
 from math import inf
 
 import numpy as np
@@ -11,7 +12,7 @@ import pytest
 from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.client import NumPyClient
 from flwr.clientapp import ClientApp
-from flwr.server import LegacyContext, ServerConfig
+from flwr.server import LegacyContext, Server, ServerConfig, SimpleClientManager
 from flwr.server import strategy as old
 from flwr.server.workflow import DefaultWorkflow
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedProx
@@ -226,6 +227,19 @@ def test_an_asynchronous_loop_gets_replies_as_they_arrive():
 def test_a_message_to_an_unknown_node_is_refused():
     with InProcessGrid(app, 2, network=Network()) as grid, pytest.raises(PlanError, match="to 7"):
         grid.push_messages([Message(RecordDict(), 7, "train")])
+
+
+def test_a_server_with_threads_of_its_own_is_timed_and_warned(caplog):
+    class Own(Server):
+        def fit_round(self, server_round, timeout):
+            asked = self.strategy.configure_fit(server_round, self.parameters, self._client_manager)
+            with ThreadPoolExecutor(2) as pool:
+                list(pool.map(lambda one: one[0].fit(one[1], timeout, server_round), asked))
+
+    server = Own(client_manager=SimpleClientManager())
+    with InProcessGrid(old_app, 5, network=Network(), max_seconds=99) as grid:
+        assert start_grid(grid=grid, server=server, config=ServerConfig(3)).simulated_seconds == 3
+    assert caplog.text.count("in threads of its own") == 1
 
 
 def test_threads_do_not_change_the_times():
