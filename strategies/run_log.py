@@ -13,11 +13,11 @@ from typing import Any
 import numpy as np
 from flwr.app import ArrayRecord
 
-from ..server_free.logs import brief, duration_text, log, size_text
+from ..server_free.logs import brief, log, size_text
 from ..server_free.models import short
 from ..server_free.plans import Plan
 from ..server_free.reachability import relayed_text
-from ..server_free.runs.display import clock_text, epsilon_text
+from ..server_free.runs.display import clock_text, epsilon_text, time_text
 from .results import GossipResult, SearchResult
 from .run import TrainingRun
 
@@ -127,11 +127,7 @@ class RunLog:
                 text += " after training together"
         log(INFO, "%s.", text)
         if result.simulated_seconds is not None:
-            log(
-                INFO,
-                "On the simulated network it took %s.",
-                duration_text(result.simulated_seconds),
-            )
+            log(INFO, "On the simulated network it took %s.", time_text(result.simulated_seconds))
         traffic = result.traffic
         between, through = traffic.bytes_between_clients, traffic.bytes_through_server
         text = "%s went between clients, %s through the server."

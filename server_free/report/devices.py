@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from statistics import fmean
 from typing import Any
 
+from ..runs.display import time_text
 from ..runs.rows import DevicesRow, State
 from .reading import Reading, is_finite, plain
 
@@ -98,6 +99,21 @@ def _assumption(reading: Reading, key: str) -> str:
         return plain(_KINDS[kind].format_map(texts), 200)
     except KeyError:  # such as a distribution of the user's own
         return plain(", ".join([kind, *(f"{name} {one}" for name, one in texts.items())]), 200)
+
+
+def late_start(reading: Reading) -> str:
+    """Return a remark if no device worked in the first tenth of a run, or else ""."""
+    row = reading.run.devices
+    busy = (
+        [*map(any, zip(*(row.shares.get(s, []) for s in _DRAWN[:2]), strict=False))] if row else []
+    )
+    idle = busy.index(True) / len(busy) if any(busy) else 0
+    if not row or idle < 0.1:
+        return ""
+    return (
+        f"{reading.name} began only after about {time_text(idle * row.simulated_seconds)}. If it "
+        "waited for absent devices, lower its minimum numbers of nodes."
+    )
 
 
 def mean_shares(row: DevicesRow) -> dict[State, str]:

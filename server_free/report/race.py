@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from ..errors import RunError
 from ..logs import listed
 from ..runs.display import time_text
-from .devices import differences
+from .devices import differences, late_start
 from .reading import Evaluation, Reading, common_metrics, is_loss
 from .verdicts import as_text
 
@@ -82,6 +82,7 @@ def race_of(readings: Sequence[Reading], wanted: str | None = None) -> Race | No
     if first.reached and not math.isclose(first.best, top.best, rel_tol=_SAME - 1):
         values = [as_text(metric, one.best) for one in (top, first)]
         answer += f" But {top.reading.name} gets further: to {values[0]}, against {values[1]}."
+    remarks += filter(None, map(late_start, entrants))
     if wanted is None:
         remarks.append("The target is close to the best of the weakest run. --target sets another.")
     return Race(metric, target, arrivals, answer, warnings, remarks)
@@ -138,10 +139,12 @@ def _parse(readings: Sequence[Reading], wanted: str) -> tuple[str, float]:
 def _arrival(reading: Reading, metric: str, target: float) -> Arrival:
     gains = _gains(reading, metric)
     best = _sign(metric) * max(gain for _, gain in gains)
+    ends = {row.round: row.simulated_seconds for row in reading.run.rounds}
     round, seconds = 0, 0.0
     for one, gain in gains:
         if gain >= _sign(metric) * target:
-            return Arrival(reading, one, seconds if one.round > round + 1 else one.seconds, best)
+            earliest = (ends.get(round + 1) or seconds) if one.round > round + 1 else one.seconds
+            return Arrival(reading, one, min(earliest, one.seconds), best)
         round, seconds = one.round, one.seconds
     return Arrival(reading, None, seconds, best)
 

@@ -28,6 +28,7 @@ _SOURCE = re.compile(
     r"^(node \d+'s peer at \S+ |is known to be missing: |says about [^:]+: |round \d+: "
     "|RuntimeError: )+"
 )
+_SIMULATED = re.compile("^simulated: |(the node is offline|was lost)$")
 
 
 class Failure(NamedTuple):
@@ -48,11 +49,23 @@ def axes_of(readings: Sequence[Reading]) -> dict[str, str]:
 
 
 def failures(reading: Reading) -> list[Failure]:
-    """Return the failures of nodes, the most frequent ones first."""
-    reasons = [(one.holder, one.reason, one.round) for one in reading.run.missing_models]
+    """Return the failures of nodes, the most frequent ones first.
+
+    The absences and lost models of a simulated network are assumptions, and no failures.
+    """
+
+    def is_real(reason: str) -> bool:
+        return not (reading.is_simulated and _SIMULATED.search(reason))
+
+    missing = [one for one in reading.run.missing_models if is_real(one.reason)]
+    reasons = [(one.holder, one.reason, one.round) for one in missing]
     known = {node for node, *_ in reasons}
     for segment in reading.run.segments:  # nobody may have needed the model of a failed node
-        reasons += [(n, why, segment.first) for n, why in segment.missing.items() if n not in known]
+        reasons += [
+            (n, why, segment.first)
+            for n, why in segment.missing.items()
+            if n not in known and is_real(why)
+        ]
     found: dict[tuple[int, str], set[int]] = {}
     for node, reason, round in reasons:
         cause = plain(_SOURCE.sub("", reason[:1000]), 160)

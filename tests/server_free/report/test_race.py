@@ -15,7 +15,15 @@ from flwr_gossip.server_free.errors import RunError
 from flwr_gossip.server_free.report import read_all
 from flwr_gossip.server_free.report.devices import assumptions
 from flwr_gossip.server_free.report.race import Race, race_of
-from flwr_gossip.server_free.runs.rows import EndRow, EvaluationRow
+from flwr_gossip.server_free.report.verdicts import failures
+from flwr_gossip.server_free.runs.rows import (
+    DevicesRow,
+    EndRow,
+    EvaluationRow,
+    RoundRow,
+    SegmentRow,
+    to_line,
+)
 from report_pages import parsed, rows_of, write_fedavg, write_on_network
 from run_samples import sample_config, write_sample
 
@@ -52,6 +60,23 @@ def test_the_answer(
 def test_a_run_that_does_not_learn_wins_only_with_a_caveat(tmp_path: Path) -> None:
     found = race(tmp_path, {"round_s": 1, "values": [0.1] * 4})
     assert found.answer.endswith("But FedAvg gets further: to 90.0 %, against 10.0 %.")
+
+
+def test_a_run_that_waited_for_absent_devices(tmp_path: Path) -> None:
+    fedavg = write_on_network(tmp_path / "fedavg", "FedAvg", 50, values=[0.9], every=2)
+    reasons = {1: "the node is offline", 2: "simulated: untrained", 3: "out of memory"}
+    rows = [
+        RoundRow(1, 0.0, {}, 90.0),
+        SegmentRow(2, 2, 0.0, 8, missing=reasons),
+        DevicesRow(100.0, 8, {"training": [0, 0, 0, 0, 1], "transfer": [0] * 5}),
+    ]
+    with (fedavg / "metrics.jsonl").open("a") as file:
+        file.writelines(map(to_line, rows))
+    readings = read_all([fedavg, write_on_network(tmp_path / "gossip", "Gossip")])
+    found = race_of(readings)
+    assert found and found.answer.startswith("Faster without a server")
+    assert found.remarks[0].startswith("FedAvg began only after about 0:01:20.")
+    assert [failure.node for failure in failures(readings[0])] == [3]
 
 
 def test_losses_fall_to_a_default_target_that_all_runs_reach(tmp_path: Path) -> None:
