@@ -191,6 +191,7 @@ def test_a_node_continues_from_its_own_model_after_a_long_absence() -> None:
     check_reference(result, calls)
 
 
+@pytest.mark.slow
 def test_stale_models_give_the_numbers_of_the_reference() -> None:
     network = replace(UNEVEN, compute_s=[1, 1, 7, 1, 2, 1], upload_bytes_per_s=1e3)
     calls = Calls()
@@ -242,6 +243,7 @@ class Told(Timeline):
 
 @pytest.mark.parametrize("every", [None, 3])
 @pytest.mark.parametrize("active", [None, 3])
+@pytest.mark.slow
 def test_times_per_example_are_exact(active: int | None, every: int | None, tmp_path: Path) -> None:
     options = {"rounds_per_message": every, "folder": tmp_path / "run"}
     strategy = Teleportation(active, **options) if active else Gossip("ring", **options)
@@ -273,6 +275,7 @@ def test_bytes_are_those_that_the_clients_publish() -> None:
 
 
 @pytest.mark.parametrize(("codec", "share"), [("bf16", 0.25), ("choco:bf16", 0.4)])
+@pytest.mark.slow
 def test_a_codec_saves_bytes(codec: str, share: float) -> None:
     result = run(Gossip("ring", codec=codec), Network(), 4, 5, shifting_app(), large(1024))
     assert result.traffic.bytes_between_clients == pytest.approx(share * 40 * 8192, rel=0.02)
@@ -311,6 +314,7 @@ def test_a_failing_node_pauses_as_without_a_network() -> None:
     assert timed.simulated_seconds > 14
 
 
+@pytest.mark.slow
 def test_a_search_and_a_comparison_have_clocks_of_their_own() -> None:
     compared = run(Gossip("ring", compare="alone"), Network(latency_s=0.5), 3, 4)
     assert (compared.simulated_seconds, compared.alone.simulated_seconds) == (8.0, 4.0)
@@ -320,6 +324,7 @@ def test_a_search_and_a_comparison_have_clocks_of_their_own() -> None:
         run(TeleportationSearch(), Network(), 4, 3, max_seconds=9)
 
 
+@pytest.mark.slow
 def test_a_server_optimizer_keeps_its_state_while_all_nodes_are_away() -> None:
     trace = OnlineTrace({node: [(0, 3.5), (40, np.inf)] for node in range(3)})
     calls, network = Calls(), Network(availability=trace)
@@ -335,6 +340,7 @@ def test_the_verdict_says_that_no_model_has_arrived() -> None:
     assert not run(Gossip("ring"), Network(loss_probability=0.3), 3, 2).verdict.no_exchange
 
 
+@pytest.mark.slow
 def test_threads_give_the_same_numbers() -> None:
     one, many = (run(Gossip(), ROUGH, 4, 6, max_workers=workers) for workers in (1, 4))
     assert (many.digest, many.simulated_seconds) == (one.digest, one.simulated_seconds)
@@ -377,6 +383,7 @@ def test_the_vectorized_runtime_refuses_the_costs_of_an_app() -> None:
         simulate(Point(w=np.zeros(2)), half_square, data, Gossip(), **options)
 
 
+@pytest.mark.slow
 def test_a_dense_topology_of_many_nodes_is_refused() -> None:
     with pytest.raises(PlanError, match="a node mixes 300 models; with a network, allowed are 256"):
         run(Gossip("complete"), Network(), 300, 1)
