@@ -78,6 +78,7 @@ nav:
       - Which options work together: options.md
       - Roles of arrays: arrays.md
       - Topologies: topologies.md
+      - Input files and limits: files.md
       - FAQ: faq.md
       - Python API: reference/api.md
       - Command line: reference/command-line.md

@@ -11,6 +11,7 @@ import shutil
 import tempfile
 import time
 import zlib
+from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -61,19 +62,41 @@ def read_text(path: str | os.PathLike[str], most: int = 1 << 26) -> str:
     Raises ``PlanError``, which names the file and the reason.
     """
     try:
-        with Path(path).open("rb") as file:
-            content = file.read(most + 1)
-    except (OSError, ValueError) as error:  # a path with a zero byte is a ValueError
-        reason = getattr(error, "strerror", None) or error
-        raise PlanError(f"{Path(path)} cannot be read: {reason}.") from error
-    if len(content) > most:
-        raise PlanError(f"{path} is too large, allowed are {most} bytes.")
-    try:
-        return content.decode("utf-8-sig")  # spreadsheets write a byte order mark
+        return _read_bytes(path, most).decode("utf-8-sig")  # editors may write a byte order mark
     except UnicodeDecodeError as error:
         raise PlanError(
             f"{path} is not text: {error.reason} at byte {error.start}; save it in UTF-8."
         ) from error
+
+
+def read_saved_text(path: str | os.PathLike[str], most: int) -> str:
+    """Return the text of a file as spreadsheets and Windows save it; raises as ``read_text``.
+
+    Without a byte order mark, bytes that are not UTF-8 become escapes such as ``\\xfc``. Their
+    encoding is unknown, but they are never part of a number.
+    """
+    content = _read_bytes(path, most)
+    encoding = "utf-16" if content.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) else "utf-8-sig"
+    text = content.decode(encoding, "backslashreplace")
+    if "\0" in text:
+        raise PlanError(
+            f"{path} is not text: it has a zero byte. If it is a workbook, an archive or a pickle, "
+            "save its content as CSV in UTF-8."
+        )
+    return text
+
+
+def _read_bytes(path: str | os.PathLike[str], most: int) -> bytes:
+    try:
+        with Path(path).open("rb") as file:
+            size = os.fstat(file.fileno()).st_size  # 0 for a pipe
+            content = b"" if size > most else file.read(-1 if size else most + 1)
+    except (OSError, ValueError) as error:  # a path with a zero byte is a ValueError
+        reason = getattr(error, "strerror", None) or error
+        raise PlanError(f"{Path(path)} cannot be read: {reason}.") from error
+    if max(size, len(content)) > most:
+        raise PlanError(f"{path} is too large, allowed are {most:,} bytes.")
+    return content
 
 
 def write_whole(

@@ -1,7 +1,8 @@
-"""Validation of numbers that users pass."""
+"""Validation of values that users pass."""
 
 from __future__ import annotations
 
+import re
 from math import inf, nan
 from numbers import Real
 from operator import index
@@ -10,6 +11,12 @@ from typing import Any
 import numpy as np
 
 from .errors import PlanError
+
+MAX_NODES = 10_000_000
+"""The most nodes for anything that needs memory for each. Formulas, such as a ring, need none."""
+
+CONFIG_PAIR = re.compile(r"(\S+?)=(\'[^\']*\'|\"[^\"]*\"|\S+)")
+"""Flower's own syntax: key=value pairs; a value that contains spaces is in quotes."""
 
 
 def as_int(value: Any) -> int | None:
@@ -38,6 +45,13 @@ def check_int(
         allowed = f"a whole number from {least}" if most is None else f"{least}..{most}"
         raise PlanError(f"{name} is {value!r}, allowed is {allowed}{advice}.")
     return count
+
+
+def check_size(name: str, value: int, most: int = MAX_NODES, advice: str = "") -> int:
+    """Return ``value``, or raise ``PlanError`` if it is more than memory is likely to hold."""
+    if value > most:
+        raise PlanError(f"{name} is {value:,}, above the limit of {most:,}{advice}.")
+    return value
 
 
 def check_number(

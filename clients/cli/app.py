@@ -130,6 +130,9 @@ def _add_command(name: str, command: Callable[..., int | None]) -> None:
         except (GossipError, ValueError, OSError) as error:
             _print_error(f"flwr-gossip {name}: error: {error}")
             code = MISUSE
+        except MemoryError:  # below the stated limits, on a small machine
+            _print_error(f"flwr-gossip {name}: error: out of memory; use fewer nodes or less data.")
+            code = MISUSE
         raise typer.Exit(code or 0)
 
     options = [groups.get(key, {key: one}).values() for key, one in parameters.items()]

@@ -26,12 +26,11 @@ from ...server_free.files import TemporaryFolder
 from ...server_free.logs import LOGGER
 from ...server_free.peers.server.host import PeerHost
 from ...server_free.peers.server.limits import allow_more_files
+from ...server_free.validation import CONFIG_PAIR
 from .flags import PeerOptions
 
 OPTION = "--node-config"
 FIELD = "gossip-peer"
-# Flower's own syntax: key=value pairs; a value that contains spaces is in quotes.
-PAIR = re.compile(r"(\S+?)=(\'[^\']*\'|\"[^\"]*\"|\S+)")
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
@@ -71,9 +70,9 @@ def add_to_node_config(options: Sequence[str], address: str, folder: Path) -> li
     parser.add_argument(OPTION, default="", dest="config")
     given, others = parser.parse_known_args(options)
     merged = f'{given.config} {FIELD}="{address}"'.strip()
-    known = [key for key, _ in PAIR.findall(given.config)]
+    known = [key for key, _ in CONFIG_PAIR.findall(given.config)]
     if given.config.endswith(".toml"):
-        text = Path(given.config).expanduser().read_text("utf-8")
+        text = Path(given.config).expanduser().read_text("utf-8-sig")
         known, merged = [*tomllib.loads(text)], str(folder / "node-config.toml")
         Path(merged).write_text(f'{FIELD}="{address}"\n{text}', "utf-8")
     if FIELD in known:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import csv
 import json
 import re
 from collections.abc import Callable, Iterable, Sequence
@@ -19,9 +18,10 @@ from rich.measure import Measurement
 from rich.table import Table
 from rich.text import Text
 
+from ...server_free import tables
 from ...server_free.algorithms import ALGORITHMS
 from ...server_free.errors import PlanError
-from ...server_free.files import read_text
+from ...server_free.files import read_saved_text
 from ...server_free.logs import counted, duration_text, size_text
 from ...server_free.theory.advice import Recommendation
 from ...server_free.theory.candidates import Candidate
@@ -47,7 +47,7 @@ def read_losses(path: Path, num_nodes: int) -> tuple[dict[int, float], dict[str,
     Returns the losses of complete graphs by their size, and those of other topologies by their
     name. Raises ``PlanError`` naming the file and the entry.
     """
-    text = read_text(path, MOST_BYTES)
+    text = read_saved_text(path, MOST_BYTES)
     rows = _json_rows(path, text) if text.lstrip().startswith("{") else _csv_rows(path, text)
     runs: dict[tuple[str, int], list[float]] = {}
     for where, name, nodes, loss in rows:
@@ -88,14 +88,19 @@ def _json_rows(path: Path, text: str) -> _Rows:
 
 
 def _csv_rows(path: Path, text: str) -> _Rows:
-    lines = csv.DictReader(text.splitlines(), skipinitialspace=True)
-    if lines.fieldnames is None or not set(_HEADER) <= set(lines.fieldnames):
+    table = tables.Table(path, text, _HEADER)
+    if not table.header:
         raise PlanError(
             f"{path} must be JSON such as {EXAMPLE} or CSV with the header {','.join(_HEADER)}"
         )
-    for row in lines:
-        where = f"{path} line {lines.line_num}"
-        yield where, (row["topology"] or "").strip(), row["num_nodes"] or "", row["loss"]
+    for row in table.rows():
+        name = row.text("topology")
+        if not name or tables.ERROR_CELL.fullmatch(name):
+            raise row.error("topology", "the name of a topology")
+        name = re.sub("^[^:]*", lambda form: form[0].lower(), name)  # not the name of a file
+        nodes = str(row.whole("num_nodes") or row.text("num_nodes"))
+        loss = row.number("loss")
+        yield f"{path}, line {row.line}", name, nodes, loss if isfinite(loss) else row.text("loss")
 
 
 T = TypeVar("T")

@@ -16,6 +16,7 @@ from ...server_free.theory.advice import DEFAULT_GAMMA, recommend
 from ...server_free.theory.plots import check_drawable, draw_curves, draw_topology
 from ...server_free.topologies import from_spec
 from ...server_free.topologies.specs import maker_of
+from ...server_free.validation import check_size
 from .flags import TopologyOptions, parse_size
 from .tables import advice_facts, facts, print_advice, print_topology, read_losses
 
@@ -74,7 +75,7 @@ def _show(options: TopologyOptions, spec: str, console: Console) -> Callable[[],
             nodes = 32
         else:
             raise PlanError(f"say how many nodes {spec!r} has: --nodes N.")
-    topology = make(nodes)
+    topology = make(check_size("the number of nodes", nodes))
     if options.plot is not None:
         check_drawable(topology)
     gamma = DEFAULT_GAMMA if options.gamma is None else options.gamma

@@ -50,6 +50,9 @@ STOP = "stop"
 REMOVED = "removed"
 """A file in which ``flwr-gossip remove`` names the nodes that must leave the run, one on a line."""
 
+MAX_BYTES = 1 << 30
+"""The most of ``metrics.jsonl`` that is read at once: several million rows."""
+
 
 @dataclass(frozen=True, slots=True)
 class RunConfig:
@@ -198,6 +201,8 @@ class Tail:
         """Return the rows since the last call; none if the file does not exist yet."""
         try:
             with self.path.open("rb") as file:
+                if self.path.stat().st_size - self.offset > MAX_BYTES:
+                    raise RunError(f"{self.path} is too large, allowed are {MAX_BYTES:,} bytes.")
                 file.seek(self.offset)
                 content = file.read()
         except FileNotFoundError:

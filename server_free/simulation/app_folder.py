@@ -15,7 +15,9 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp import ServerApp
 
 from ..errors import PlanError
+from ..files import read_saved_text
 from ..flower_internals import flatten_dict, fuse_dicts, parse_config_args
+from ..validation import CONFIG_PAIR
 from .in_process import InProcessGrid
 from .server_runs import RecordingGrid, recorded_starts
 
@@ -104,11 +106,23 @@ def _load_object(components: Mapping[str, Any], name: str, kind: type[Any], fold
 def _run_config(config: dict[str, Any], overrides: Sequence[str]) -> UserConfig:
     """Return the app's flattened config with the overrides applied."""
     given = flatten_dict(config)
+    is_file = len(overrides) == 1 and overrides[0].endswith(".toml")
     try:
-        changed = parse_config_args(list(overrides))
-    except Exception as error:  # click's own exception class, and OSError for a TOML file
+        if is_file:
+            # Flower's parser stumbles over a byte order mark, without saying so.
+            text = read_saved_text(Path(overrides[0]).expanduser(), 1 << 26)
+            changed = flatten_dict(tomllib.loads(text))
+        else:
+            changed = parse_config_args(list(overrides))
+    except Exception as error:  # click has its own exception class
         raise PlanError(f"--run-config {' '.join(overrides)!r}: {error}") from error
     # Flower silently skips text that is not a key=value pair; here that is an error.
+    for text in () if is_file else overrides:
+        if skipped := CONFIG_PAIR.sub("", text).strip(" \t\r\n,;"):
+            raise PlanError(
+                f"--run-config {text!r} has no pair in {skipped!r}: write key=value, without "
+                "spaces around the = and with text in quotes."
+            )
     if not changed and any(text.strip() for text in overrides):
         raise PlanError(f"--run-config {' '.join(overrides)!r} has no pair: write 'key=1'.")
     unknown = sorted(set(changed) - set(given))

@@ -20,7 +20,7 @@ from ..errors import PlanError
 from ..flower_internals import ErrorCode, Run, set_message_id, set_task_identity
 from ..logs import WaitLog, log
 from ..tracebacks import short_traceback
-from ..validation import check_int, check_number
+from ..validation import check_int, check_number, check_size
 from .network.networks import Network
 from .network.server_clock import OutOfTime
 from .timed_runs import MEASURED, ServerTiming, timing_of, wrap_flowers_start, wrap_loops
@@ -84,7 +84,7 @@ class InProcessGrid(Grid):
         max_seconds: float | None = None,
     ) -> None:
         self.client_app = client_app
-        self.num_nodes = check_int("num_nodes", num_nodes)
+        self.num_nodes = check_size("num_nodes", check_int("num_nodes", num_nodes))
         self.max_workers = check_int("max_workers", max_workers)
         self.progress = progress
         _check_network(network, max_seconds, self.num_nodes)

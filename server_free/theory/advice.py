@@ -18,7 +18,7 @@ from ..algorithms import ExactDiffusion
 from ..errors import PlanError
 from ..logs import counted, duration_text
 from ..topologies import from_spec
-from ..validation import check_int
+from ..validation import check_int, check_size
 from .calibration import fit_gamma
 from .candidates import Candidate, Excluded, Scenario, possible, predicted
 
@@ -153,7 +153,7 @@ def recommend(
     PlanError
         If an argument is invalid, or no candidate within the budget reaches the target.
     """
-    num_nodes = check_int("num_nodes", num_nodes)
+    num_nodes = check_size("num_nodes", check_int("num_nodes", num_nodes))
     budget = max_degree, max_bytes, model_bytes
     scenario = Scenario(num_nodes, heterogeneity, target, *budget, train_s, latency_s, bytes_per_s)
     if isinstance(candidates, str) or not all(isinstance(one, str) for one in candidates or ()):

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from ..compat.members import OldModes
 from ..errors import PlanError
-from ..validation import check_int
+from ..validation import check_int, check_size
 
 if TYPE_CHECKING:
     from scipy.sparse import csr_array
@@ -27,6 +27,12 @@ Weights = dict[int, float]
 Shift = tuple[int, ...]
 
 _TOLERANCE = 1e-9
+
+MAX_DENSE_NODES = 32_768
+"""The most nodes for a dense W, which then has 8 GiB."""
+
+MAX_WEIGHTS = 250_000_000
+"""The most entries of a sparse W or a random graph: 500,000 nodes with 500 neighbours each."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,6 +138,8 @@ class Topology:
 
     def matrix(self, round: int) -> NDArray[np.float64]:
         """Return W of this round, (n, n) float64. Its rows and columns sum to 1."""
+        name = f"{self.spec}: the number of nodes of a dense matrix"
+        check_size(name, self.num_nodes, MAX_DENSE_NODES, "; use sparse() or weights()")
         dense: NDArray[np.float64] = self.sparse(round).toarray()
         return dense
 
@@ -139,6 +147,10 @@ class Topology:
         """Return W of this round as an (n, n) float64 CSR array, in O(n * degree) memory."""
         from scipy.sparse import csr_array
 
+        check_graph_size(self.spec, self.num_nodes, 0)
+        # The smaller of two rows, since one may be a star's centre.
+        degree = min(self.degree(node, round) for node in (0, self.num_nodes - 1))
+        check_graph_size(self.spec, self.num_nodes, degree)
         rows = [self.weights(node, round) for node in range(self.num_nodes)]
         starts = np.cumsum([0, *(len(row) for row in rows)])
         senders = np.fromiter((sender for row in rows for sender in row), np.int64, starts[-1])
@@ -147,6 +159,7 @@ class Topology:
 
     def modes(self, round: int) -> Modes | None:
         """Return the spectrum of W in this round, or None if no closed form is known."""
+        check_graph_size(self.spec, self.num_nodes, 0)
         return None if self.modes_of is None else self.modes_of(self.phase(round))
 
     def _checked(self, node: int) -> int:
@@ -267,6 +280,12 @@ def _wrapped(shifts: Mapping[Shift, float], sides: Sequence[int]) -> dict[Shift,
 def check_num_nodes(spec: str, num_nodes: int) -> int:
     """Return the number of nodes; raises ``PlanError`` unless it is a positive integer."""
     return check_int(f"{spec}: num_nodes", num_nodes)
+
+
+def check_graph_size(spec: str, num_nodes: int, degree: float) -> None:
+    """Raise ``PlanError`` if a graph with this mean degree is too large to be held in memory."""
+    check_size(f"{spec}: num_nodes", num_nodes)
+    check_size(f"{spec}: nodes times neighbours", round(num_nodes * degree), MAX_WEIGHTS)
 
 
 def check_doubly_stochastic(matrix: NDArray[np.float64], name: str) -> None:

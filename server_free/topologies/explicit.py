@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 from collections.abc import Collection, Sequence
 from functools import cache
 from typing import TYPE_CHECKING, Any, Literal
@@ -16,9 +15,10 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from ..errors import PlanError
-from ..files import read_text
 from ..migrations.formats import TOPOLOGY
+from ..validation import check_size
 from .base import Topology, Weights, check_num_nodes, check_sums, undirected
+from .graph_files import in_order, read_graph
 
 if TYPE_CHECKING:
     import networkx as nx
@@ -34,7 +34,8 @@ def from_networkx(graph: nx.Graph[Any]) -> Topology:
     one way only, the weights are those of :func:`balanced`.
 
     Node i of the topology is the i-th node of the graph in sorted order, or in insertion order if
-    the names cannot be sorted. Self loops, parallel edges and edge attributes are ignored. Raises
+    the names cannot be sorted. If all names are numbers as text, such as "0" to "11", they are
+    sorted as numbers. Self loops, parallel edges and edge attributes are ignored. Raises
     ``PlanError`` if the graph is empty or not (strongly) connected.
     """
     import networkx
@@ -43,32 +44,33 @@ def from_networkx(graph: nx.Graph[Any]) -> Topology:
         raise PlanError(
             f"from_networkx: graph is of type {type(graph).__name__}, allowed is a networkx.Graph."
         )
-    try:
-        names = sorted(graph)
-    except TypeError:
-        names = list(graph)
+    return _from_graph("<networkx>", graph, in_order(graph, prefix=""))
+
+
+def _from_graph(spec: str, graph: nx.Graph[Any], names: list[Any]) -> Topology:
+    import networkx
+
     index = {name: i for i, name in enumerate(names)}
     neighbors = [{index[other] for other in graph[name]} for name in names]
     if isinstance(graph, networkx.DiGraph):
         senders = [{index[other] for other in graph.pred[name]} for name in names]
         if senders != neighbors:
             rows = [dict.fromkeys(sorted({i, *row}), 1.0) for i, row in enumerate(senders)]
-            return balanced("<networkx>", rows, names)
-    return from_neighbors("<networkx>", neighbors, names)
+            return balanced(spec, rows, names)
+    return from_neighbors(spec, neighbors, names)
 
 
 def from_edge_file(path: str | os.PathLike[str], num_nodes: int) -> Topology:
-    """Return the Metropolis-Hastings topology of the undirected edges in a text file.
+    """Return the topology of an edge list, or of a GraphML, GML or Matrix Market file.
 
-    Each line has an edge: two nodes, 0..n-1, separated by spaces, a tab or a comma, such as
-    ``0 1``. A CSV file without a header works too. ``#`` starts a comment. Empty lines, duplicate
-    edges (in either direction) and self loops are ignored. The edges travel with the topology, in
-    ``payload``, so no other machine needs the file.
+    An edge list has an undirected edge in each line: two nodes, 0..n-1 or 1..n, such as ``0 1``.
+    The weights are those of :func:`from_networkx`; weights in the file are ignored, with a warning.
+    The edges travel with the topology, in ``payload``, so no other machine needs the file.
 
     Parameters
     ----------
     path : str or path
-        UTF-8 text of at most 64 MiB, which is about five million edges.
+        Text of at most 256 MiB, which is about 20 million edges. Its content shows its format.
     num_nodes : int
         Number of nodes n; the edges must connect them all.
 
@@ -81,32 +83,9 @@ def from_edge_file(path: str | os.PathLike[str], num_nodes: int) -> Topology:
         raise PlanError(f"edges: path is {path!r}, allowed is the path of a text file.")
     name = os.fsdecode(path)
     spec = f"edges:{name}"
-    num_nodes = check_num_nodes(spec, num_nodes)
-    neighbors: list[set[int]] = [set() for _ in range(num_nodes)]
-    text = read_text(name)
-    if "\0" in text:
-        raise PlanError(f"{name} is not text: it has a zero byte.")
-    for number, line in enumerate(re.split("\r\n|\r|\n", text), start=1):
-        where, content = f"{name} line {number}", line.partition("#")[0].strip()
-        if not content:
-            continue
-        ends = content.replace(",", " ", 1).split()
-        if len(ends) != 2:
-            raise PlanError(
-                f"{where}: {content[:80]!r} is not an edge; allowed are two nodes of "
-                f"0..{num_nodes - 1}, separated by a space or a comma."
-            )
-        for end in ends:
-            if not (end.isascii() and end.isdigit() and len(end) <= 18 and int(end) < num_nodes):
-                raise PlanError(
-                    f"{where}: node {end[:80]!r} is unknown, allowed are 0..{num_nodes - 1}."
-                )
-        one, other = map(int, ends)
-        neighbors[one].add(other)
-        neighbors[other].add(one)
-    if num_nodes > 1 and not any(neighbors):
-        raise PlanError(f"{name} has no edges; write one per line, as two nodes such as '0 1'.")
-    return from_neighbors(spec, neighbors)
+    num_nodes = check_size(f"{spec}: num_nodes", check_num_nodes(spec, num_nodes))
+    graph = read_graph(name, num_nodes)
+    return _from_graph(spec, graph, in_order(graph))
 
 
 @cache

@@ -26,7 +26,7 @@ from numpy.typing import NDArray
 from ..errors import PlanError
 from ..rng import Words, check_seed, iter_words, randbelow, random_words, shuffled, uniforms
 from ..validation import as_int, check_int
-from .base import Modes, Topology, Weights, undirected
+from .base import Modes, Topology, Weights, check_graph_size, undirected
 from .explicit import connected_parts
 
 Ints = NDArray[np.int64]
@@ -65,6 +65,7 @@ def random_regular(num_nodes: int, degree: int, seed: int = 0) -> Topology:
             f"{spec}: degree is {degree} for {num_nodes} nodes, allowed are even degrees if "
             "the number of nodes is odd, since each edge has two ends."
         )
+    check_graph_size(spec, num_nodes, degree)
     neighbors = _rounds(num_nodes, degree, seed)
     weight = 1.0 / (degree + 1)
 
@@ -97,6 +98,7 @@ def erdos_renyi(num_nodes: int, probability: float, seed: int = 0) -> Topology:
             f"{spec}: probability is {probability!r}, allowed is a number above 0 and up to 1; "
             "for no edges use 'alone'."
         )
+    check_graph_size(spec, num_nodes, probability * (num_nodes - 1))
     advice = (
         f"for n = {num_nodes} nodes that is likely only for p above ln(n) / n = "
         f"{log(num_nodes) / num_nodes:.3g}, but p is {probability!r}; use a larger p."
@@ -126,6 +128,7 @@ def small_world(num_nodes: int, neighbors: int, probability: float, seed: int = 
         )
     if not _is_probability(probability):
         raise PlanError(f"{spec}: probability is {probability!r}, allowed is a number from 0 to 1.")
+    check_graph_size(spec, num_nodes, given)
     advice = (
         f"n = {num_nodes} nodes with {neighbors} neighbours each are often not connected if edges "
         f"are rewired with p = {probability!r}; use more neighbours or a smaller p."

@@ -175,6 +175,12 @@ def test_gamma_is_fitted_to_a_file_of_losses(tmp_path: Path) -> None:
         assert "is fitted" in found["notes"][0]
 
 
+def test_losses_are_read_as_a_spreadsheet_saves_them(tmp_path: Path) -> None:
+    text = "Losses\nLoss;Topology;Num Nodes\n0,5;Complete;2,0\n0,25;small-world:4,0.1;\n"
+    (tmp_path / "a").write_text(text, "utf-16")
+    assert read_losses(tmp_path / "a", 8) == ({2: 0.5}, {"small-world:4,0.1": 0.25})
+
+
 def test_the_example_of_a_file_can_be_read(tmp_path: Path) -> None:
     (tmp_path / "a").write_text(EXAMPLE)
     complete, others = read_losses(tmp_path / "a", 8)
@@ -199,8 +205,10 @@ def test_the_example_of_a_file_can_be_read(tmp_path: Path) -> None:
         ("topology,num_nodes,loss\ncomplete,,1\n", "line 2: the number of nodes is ''"),
         ("topology,num_nodes,loss\nring,8,\n", "line 2: the loss is ''"),
         ("topology,num_nodes,loss\nring,16,1\n", "line 2: ring has 16 nodes, allowed are all 8"),
-        ("topology,num_nodes,loss\nring\n", "line 2: the loss is None"),
-        (b"\xff\xfe", "is not text"),
+        ("topology,num_nodes,loss\nring\n", "line 2: 1 values, allowed are 3"),
+        ("topology,num_nodes,loss\nring,8,1,4\n", "line 2: 4 values, allowed are 3"),
+        ("topology,num_nodes,loss\n#N/A,8,1\n", "line 2, column topology: '#N/A'"),
+        (b"PK\0", "is not text"),
     ],
 )
 def test_files_of_losses_that_are_none(tmp_path: Path, content: str | bytes, says: str) -> None:

@@ -9,6 +9,7 @@ from typing import Any
 import networkx as nx
 import numpy as np
 import pytest
+from scipy.io import mmwrite
 
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.errors import PlanError
@@ -16,6 +17,8 @@ from flwr_gossip.server_free.files import read_text
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.schedules import AllActive
 from flwr_gossip.server_free.topologies import Topology, davis_southern_women, from_edge_file
+
+MATRIX = "%%MatrixMarket matrix coordinate pattern symmetric\n"
 
 
 @pytest.fixture
@@ -57,9 +60,25 @@ def edges(topology: Topology) -> set[tuple[int, int]]:
         "0 0\n0 1\n1 2\n2 2\n2 3\n",
         "00 01\n1 2\n2 003\n",
         "# n\u0153uds\n0 1\n1 2\n2 3\n",
+        "# source target\n#1,3\n  #1 3\n## 2 parts\n#TODO! more\n0,1#a\n1 2\n2\t3\n",
+        "0;1\n1;2\n;\n2;3\n",
+        "0,1,\n1,2,\n2,3,\n",
+        '"0","1"\n"1","2"\n"2","3"\n',
+        "0.000 1.000\n1e0 2.0\n2.000e+00 3.000e+00\n",
+        "1 2\n2 3\n3 4\n",
+        "4\n0 1\n1 2\n2 3\n",
+        "% undirected\n% 3 4 4\n1 2 1 1700\n2 3 1 1800\n3 4 1 1900\n",
+        "Links from Bern to Lyon\n\n0 1\n1 2\n2 3\n",
+        "left,right\n0,1\n1,2\n2,3\n",
+        ",Source,Target,km\n0,1,0,7\n1,2,3,8\n2,1,2,9\n",
+        "cost;to;from\n0,5;0;1\n1,5;1;2\n2;2;3\n",
+        "0 1 {}\n1 2 {'a': 1, 'b': 'x y'}\n2 3 {}\n",
+        "n10 n9\nn10 n11\nn9 n8\n",
+        "source,target\nBern,Graz\nGraz,Lyon\nLyon,New York\n",
+        "0 1\n1 2\n2 3\n".encode("utf-16"),
     ],
 )
-def test_all_formats_of_edges_are_read(written: Any, content: str) -> None:
+def test_all_formats_of_edges_are_read(written: Any, content: str | bytes) -> None:
     topology = from_edge_file(written(content), 4)
     assert edges(topology) == {(0, 1), (1, 2), (2, 3)}
     np.testing.assert_allclose(
@@ -78,6 +97,45 @@ def test_edge_lists_of_networkx_give_the_same_graph(
         nx.write_edgelist(graph, "edges.txt", delimiter=delimiter, data=False)
         expected = topologies.from_networkx(graph)
         np.testing.assert_array_equal(from_edge_file("edges.txt", n).matrix(1), expected.matrix(1))
+
+
+def write_matrix_market(graph: nx.Graph[int], path: str) -> None:
+    with Path(path).open("wb") as file:
+        mmwrite(file, nx.to_scipy_sparse_array(graph, sorted(graph)))
+
+
+@pytest.mark.parametrize(
+    "write", [nx.write_edgelist, nx.write_graphml, nx.write_gml, write_matrix_market]
+)
+def test_graph_formats_keep_the_numbers_and_warn_of_weights(
+    written: Any, write: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    chain = nx.Graph([(i, i + 1) for i in (7, 10, 2, 0, 9, 4, 1, 3, 8, 6, 5)])
+    write(chain, path := written(""))
+    assert edges(from_edge_file(path, 12)) == {(i, i + 1) for i in range(11)}
+    assert not caplog.records
+    chain[3][4]["weight"] = 0.25
+    write(chain, path)
+    assert edges(from_edge_file(path, 12)) == {(i, i + 1) for i in range(11)}
+    assert "edges.txt: weights are ignored" in caplog.text
+
+
+@pytest.mark.parametrize("write", [nx.write_graphml, nx.write_gml, write_matrix_market])
+def test_graph_formats_keep_the_direction(written: Any, write: Any) -> None:
+    write(nx.DiGraph([(0, 1), (1, 2), (2, 0)]), path := written(""))
+    assert from_edge_file(path, 3).weights(1, 1) == {0: 0.5, 1: 0.5}
+
+
+def test_gml_may_repeat_labels_and_edges(written: Any) -> None:
+    nodes = "".join(f'node [ id {i} label "{name}" ]\n' for i, name in enumerate("ZAA"))
+    links = "".join(f"edge [ source {a} target {b} ]\n" for a, b in ((0, 1), (0, 1), (1, 2)))
+    path = written(f'Creator "me"\ngraph [\n{nodes}{links}]')
+    assert edges(from_edge_file(path, 3)) == {(0, 1), (1, 2)}
+
+
+def test_numbers_as_text_are_sorted_as_numbers() -> None:
+    chain = nx.relabel_nodes(nx.path_graph(12), str)
+    assert edges(topologies.from_networkx(chain)) == {(i, i + 1) for i in range(11)}
 
 
 def test_one_node_needs_no_edge(written: Any) -> None:
@@ -107,23 +165,34 @@ def test_a_path_object_names_the_same_file(written: Any) -> None:
 @pytest.mark.parametrize(
     ("content", "says"),
     [
-        ("0 1\n\n1 x7\n", r"edges\.txt line 3: node 'x7' is unknown, allowed are 0\.\.9"),
-        ("source,target\n0,1\n", r"line 1: node 'source' is unknown, allowed are 0\.\.9"),
-        ("0 10\n", r"line 1: node '10' is unknown, allowed are 0\.\.9"),
-        ("-1 2\n", r"line 1: node '-1' is unknown"),
-        ("0 1.0\n", r"line 1: node '1\.0' is unknown"),
-        ("0 1e0\n", "line 1: node '1e0' is unknown"),
-        ("0 \u0661\n", "line 1: node '\u0661' is unknown"),
-        ("0 " + "9" * 5000 + "\n", "line 1: node '9{80}' is unknown"),
-        ("0 1\n2\n", r"line 2: '2' is not an edge; allowed are two nodes of 0\.\.9, separated by"),
-        ("0 1 0.5\n", r"line 1: '0 1 0\.5' is not an edge"),
-        ("0,1,\n", r"line 1: node '1,' is unknown"),
-        ("0;1\n", "line 1: '0;1' is not an edge"),
-        (",\n", "line 1: ',' is not an edge"),
+        ("0 1\n\n1 x7\n", r"edges\.txt, line 3, column target: 'x7', allowed: the nodes 0\.\.9"),
+        ("0 10\n", r"line 1, column target: '10', allowed: the nodes 0\.\.9, or 1\.\.10 through"),
+        ("-1 2\n", r"line 1, column source: '-1'"),
+        ("0 1.5\n", r"line 1, column target: '1\.5'"),
+        ("0 1000000000000\n", "line 1, column target: '1000000000000'"),
+        ("0 " + "9" * 5000 + "\n", "line 1, column target: '9{40}'"),
+        ("0 1\n2\n", r"line 2: '2' is not an edge; write two nodes"),
+        ("7\n0 1\n", "line 1: 7 is neither an edge nor the number of nodes, 10"),
+        ("x 1\n1 2\n", "line 1, column source: 'x'"),
+        ("#N/A 1\n1 2\n", r"line 1, column source: '#N/A' \(a spreadsheet's error\)"),
+        ('0,1\n"#REF!","2"\n', "line 2, column source: '#REF!'"),
+        ("0,1\n #N/A,#N/A\n", "line 2, column source: '#N/A'"),
+        ("a,b\n#N/A,c\n", "line 2, column source: '#N/A'"),
+        ("0 1 2\n1 2\n", "line 2: the numbers after the first two may be weights or nodes"),
+        ("0,4,5\n1,5,6\n", "line 1: the numbers after the first two may be weights or nodes"),
+        ("id,x,y\n7,4,5\n", "line 1: it is unclear which columns have the nodes"),
+        ("a b c\nb c\n", "line 1: 'c' may be a third node"),
+        ("10 2\n1 2\n2 3\n", "line 1: this may be an edge, or the numbers of nodes and edges"),
+        ("0 1\n", r"edges\.txt has 2 nodes, but num_nodes is 10"),
+        ("<graphml><graph>", "cannot be read as GraphML: no element found: line 1"),
+        ("graph [ node [ id 0 ] edge [ source 0 target 5 ] ]", "as GML: .*undefined target 5"),
+        (f"{MATRIX}10 10 {10**12}\n2 1\n", "10 x 10 nodes and 1,000,000,000,000 entries"),
+        (f"{MATRIX}{10**12} {10**12} 1\n2 1\n", "its header has 1,000,000,000,000 x"),
+        (f"{MATRIX}10 10 2\n2 1\n", "cannot be read as Matrix Market"),
+        (",\n", "has no edges"),
         ("", r"edges\.txt has no edges; write one per line, as two nodes such as '0 1'"),
         ("# nothing\n\n", r"edges\.txt has no edges"),
-        (b"0 1\n\xff\xfe\n", r"edges\.txt is not text: .* at byte 4"),
-        ("0 1\n".encode("utf-16"), r"edges\.txt is not text"),
+        (b"0 1\n\xff\xfe\n", "line 2: .* is not an edge"),
         (b"0 1\n\0\0\0\n", r"edges\.txt is not text: it has a zero byte"),
     ],
 )

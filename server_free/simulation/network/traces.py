@@ -13,20 +13,20 @@ start of the run. ``from_s`` is included, ``to_s`` is not; ``inf`` means until t
     0,0,600
     0,660,inf
 
-Columns may be in any order. Empty lines and lines that begin with # are skipped.
+Both may have any form that :mod:`flwr_gossip.server_free.tables` reads.
 """
 
 from __future__ import annotations
 
-import csv
-from collections.abc import Iterator
-from dataclasses import dataclass
-from math import inf, nan
+from itertools import pairwise
+from math import inf
 from os import PathLike
 from typing import Any
 
 from ...errors import PlanError
-from ...files import read_text
+from ...files import read_saved_text
+from ...tables import Row, Table
+from ...validation import MAX_NODES
 from .availability import OnlineTrace
 from .networks import QUANTITIES, RATES, Network
 
@@ -35,6 +35,9 @@ NETWORK_COLUMNS = ("node", *QUANTITIES)
 
 AVAILABILITY_COLUMNS = ("node", "from_s", "to_s")
 """The columns of an availability trace."""
+
+MAX_BYTES = 1 << 30
+"""Enough for about 40 million intervals."""
 
 
 def read_network(path: str | PathLike[str], **settings: Any) -> Network:
@@ -53,11 +56,11 @@ def read_network(path: str | PathLike[str], **settings: Any) -> Network:
         If the file is invalid. The message names the line, the column and the allowed values.
     """
     nodes: dict[int, dict[str, float]] = {}
-    for line in _lines(path, NETWORK_COLUMNS):
-        node = line.node()
+    for row in _table(path, NETWORK_COLUMNS).rows():
+        node = _node(row)
         if node in nodes:
-            raise line.error("node", "each node once; there is an earlier line for it")
-        nodes[node] = {column: line.number(column) for column in QUANTITIES}
+            raise row.error("node", "each node once; there is an earlier line for it")
+        nodes[node] = {column: _number(row, column) for column in QUANTITIES}
     for node in range(len(nodes)):
         if node not in nodes:
             raise PlanError(
@@ -74,68 +77,37 @@ def read_availability(path: str | PathLike[str]) -> OnlineTrace:
     Raises ``PlanError`` as :func:`read_network` does.
     """
     intervals: dict[int, list[tuple[float, float]]] = {}
-    for line in _lines(path, AVAILABILITY_COLUMNS):
-        start, end = line.number("from_s"), line.number("to_s", infinite=True)
+    table = _table(path, AVAILABILITY_COLUMNS)
+    for row in table.rows():
+        start, end = _number(row, "from_s"), _number(row, "to_s", infinite=True)
         if end < start:
-            raise line.error("to_s", f"seconds from from_s, {start:g}, on")
-        known = intervals.setdefault(line.node(), [])
-        if any(start < other_end and other < end for other, other_end in known):
-            raise line.error("from_s", "times that do not overlap those of the node's other lines")
-        known.append((start, end))
-    return OnlineTrace(intervals)
+            raise row.error("to_s", f"seconds from from_s, {start:g}, on")
+        intervals.setdefault(_node(row), []).append((start, end))
+    try:
+        return OnlineTrace(intervals)
+    except PlanError:  # only overlaps are left; looking for their line now saves memory above
+        pairs = ((node, *pair) for node in intervals for pair in pairwise(sorted(intervals[node])))
+        node, _, later = next(one for one in pairs if one[2][0] < one[1][1])
+    *_, row = (r for r in table if _node(r) == node and r.number("from_s") == later[0])
+    raise row.error("from_s", "times that do not overlap those of the node's other lines")
 
 
-@dataclass(frozen=True, slots=True)
-class _Line:
-    """One line of a file: its number, and its values by column."""
-
-    path: str | PathLike[str]
-    number_in_file: int
-    values: dict[str, str]
-
-    def node(self) -> int:
-        text = self.values["node"]
-        if not (text.isascii() and text.isdigit()):
-            raise self.error("node", "a whole number from 0")
-        return int(text)
-
-    def number(self, column: str, *, infinite: bool = False) -> float:
-        try:
-            value = float(self.values[column])
-        except ValueError:
-            value = nan
-        rate = column in RATES
-        allowed = value > 0 if rate else value >= 0 and (infinite or value < inf)
-        if not allowed:
-            unit = "bytes per second above 0" if rate else "seconds from 0"
-            raise self.error(column, unit if rate or infinite else f"finite {unit}")
-        return value
-
-    def error(self, column: str, allowed: str) -> PlanError:
-        return PlanError(
-            f"{self.path}, line {self.number_in_file}, column {column}: "
-            f"{self.values[column]!r}, allowed: {allowed}."
-        )
+def _table(path: str | PathLike[str], columns: tuple[str, ...]) -> Table:
+    return Table(path, read_saved_text(path, MAX_BYTES), columns)
 
 
-def _lines(path: str | PathLike[str], columns: tuple[str, ...]) -> Iterator[_Line]:
-    """Yield the lines of a CSV file that has exactly these columns; raise if there are none."""
-    reader = csv.reader(read_text(path).splitlines())
-    rows = ((reader.line_num, [value.strip() for value in row]) for row in reader)
-    kept = ((n, row) for n, row in rows if any(row) and not row[0].startswith("#"))
-    place, header = next(kept, (1, []))
-    if sorted(header) != sorted(columns):
-        raise PlanError(
-            f"{path}, line {place}: the columns are {','.join(header) or '(none)'}; allowed are "
-            f"exactly {','.join(columns)}."
-        )
-    number = None
-    for number, row in kept:
-        if len(row) != len(header):
-            raise PlanError(
-                f"{path}, line {number}: {len(row)} values, allowed are {len(header)}, "
-                f"one for each of {','.join(header)}."
-            )
-        yield _Line(path, number, dict(zip(header, row, strict=True)))
-    if number is None:
-        raise PlanError(f"{path} has no lines below its header; give one line for each node.")
+def _node(row: Row) -> int:
+    node = row.whole("node")
+    if node is None or node >= MAX_NODES:
+        raise row.error("node", f"a whole number from 0, below {MAX_NODES:,}")
+    return node
+
+
+def _number(row: Row, column: str, *, infinite: bool = False) -> float:
+    value = row.number(column)
+    rate = column in RATES
+    allowed = value > 0 if rate else value >= 0 and (infinite or value < inf)
+    if not allowed:
+        unit = "bytes per second above 0" if rate else "seconds from 0"
+        raise row.error(column, unit if rate or infinite else f"finite {unit}")
+    return value

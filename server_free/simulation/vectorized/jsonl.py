@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from ...errors import PlanError
-from ...files import FOR_ALL, write_whole
+from ...files import FOR_ALL, read_text, write_whole
 from ...migrations.formats import HISTORY
 
 Record = dict[str, float]
@@ -41,11 +41,7 @@ def read_jsonl(path: str | os.PathLike[str]) -> list[Record]:
     PlanError
         If the file cannot be read or a line is not a record; the message names the line.
     """
-    try:
-        lines = Path(path).read_text(encoding="utf-8-sig").splitlines()
-    except (OSError, UnicodeDecodeError) as error:
-        reason = error.strerror if isinstance(error, OSError) else "it is not UTF-8 text"
-        raise PlanError(f"{os.fspath(path)} cannot be read: {reason}.") from error
+    lines = read_text(path, 1 << 30).splitlines()
     history = []
     for number, line in enumerate(lines, start=1):
         if not line.strip():

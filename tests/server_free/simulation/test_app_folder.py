@@ -95,9 +95,12 @@ def test_an_unchanged_app_runs_with_the_config_given(folder: Path) -> None:
 
 def test_overrides_can_come_from_a_file(folder: Path) -> None:
     file, overrides = folder / "out.json", folder / "config.toml"
-    overrides.write_text(f'rate = 0.125\nfile = "{file}"\n')
+    overrides.write_text(f'rate = 0.125\nfile = "{file}"\n', "utf-8-sig")
     run_flower_app(folder, 2, [str(overrides)])
     assert json.loads(file.read_text())["rate"] == 0.125
+    overrides.write_text("")
+    with pytest.raises(PlanError, match="has no pair"):
+        run_flower_app(folder, 2, [str(overrides)])
 
 
 @pytest.mark.parametrize(
@@ -105,6 +108,8 @@ def test_overrides_can_come_from_a_file(folder: Path) -> None:
     [
         (["rates=0.1"], r"has 'rates', which is not in .*allowed are deep\.er, file, rate"),
         (["rate=wide"], "--run-config 'rate=wide'"),
+        (["deep.er=3 rate = 0.1"], "has no pair in 'rate = 0.1'"),
+        (["deep.er=3", "rate:0.1"], "has no pair in 'rate:0.1'"),
         (["missing.toml"], r"--run-config 'missing\.toml'"),
     ],
 )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import cProfile
 from math import inf
 from pathlib import Path
 
@@ -65,10 +66,10 @@ def test_a_trace_gives_every_node_its_times(path: Path) -> None:
         ("0,1,inf,5,5", "line 2, column latency_s: 'inf', allowed: finite seconds from 0"),
         ("0,1,,5,5", "line 2, column latency_s: ''"),
         ("0,1,0,5,5\n-1,1,0,5,5", "line 3, column node: '-1', allowed: a whole number from 0"),
-        ("1.0,1,0,5,5", "line 2, column node: '1.0'"),
+        ("1.5,1,0,5,5", "line 2, column node: '1.5'"),
         ("0,1,0,5,5\n\n0,1,0,5,5", "line 4, column node: '0', allowed: each node once"),
         ("0,1,0,5,5\n2,1,0,5,5", "has no line for node 1; allowed are nodes 0 to n - 1"),
-        ("4000000000,1,0,5,5", "has no line for node 0"),
+        ("4000000000,1,0,5,5", "'4000000000', allowed: a whole number from 0, below 10,000,000"),
         ("0,1,0,5", "line 2: 4 values, allowed are 5, one for each of node,compute_s"),
         ("", "has no lines below its header"),
     ],
@@ -103,13 +104,25 @@ def test_an_error_in_a_trace_names_its_place(path: Path, lines: str, named: str)
 @pytest.mark.parametrize(
     ("content", "named"),
     [
-        (b"", r"line 1: the columns are \(none\); allowed are exactly node,from_s,to_s"),
-        (b"node,from,to\n0,0,1\n", "line 1: the columns are node,from,to; allowed are exactly"),
-        (b"node,from_s,to_s,more\n0,0,1,2\n", "the columns are node,from_s,to_s,more"),
-        ("node,from_s,to_s\n".encode("utf-16"), "is not text: .*; save it in UTF-8"),
+        (b"", r"line 1: the columns are \(none\); needed is a header with node,from_s,to_s"),
+        (b"node,from,to\n0,0,1\n", "line 1: the columns are node,from,to; needed is a header"),
+        (b"My trace\nnode;from_s\n", "line 2: the columns are node;from_s; needed"),
+        (b"PK\x03\x04\x14\0", "is not text: .* save its content as CSV"),
     ],
 )
 def test_another_file_is_refused(path: Path, content: bytes, named: str) -> None:
     path.write_bytes(content)
     with pytest.raises(PlanError, match=named):
         read_availability(path)
+
+
+def test_reading_a_trace_is_linear_in_the_intervals_of_a_node(path: Path) -> None:
+    def calls(intervals: int) -> int:
+        lines = (f"0,{2 * i}.125,{2 * i + 1}.5\n" for i in reversed(range(intervals)))
+        path.write_text("node,from_s,to_s\n" + "".join(lines))
+        with cProfile.Profile() as profile:
+            read_availability(path)
+        return sum(entry.callcount for entry in profile.getstats())
+
+    calls(1)  # compiles the regular expressions
+    assert calls(4_000) < 2.1 * calls(2_000)

@@ -1,0 +1,178 @@
+"""Graphs from files: edge lists, GraphML, GML and Matrix Market."""
+
+from __future__ import annotations
+
+import io
+import logging
+import re
+from collections.abc import Collection
+from typing import TYPE_CHECKING, Any
+
+from ..errors import PlanError
+from ..files import read_saved_text
+from ..logs import brief, log
+from ..tables import ERROR_CELL, Row, Table, is_number, parse_number
+
+if TYPE_CHECKING:
+    import networkx as nx
+
+MAX_BYTES = 1 << 28
+
+_GML = re.compile(r"(?m)^[ \t]*graph\s*\[")
+_ENDS = ("source", "target")
+_OTHER_NAMES = [("from", "to"), ("src", "dst"), ("u", "v"), ("i", "j"), ("node1", "node2")]
+_ADVICE = "add a header such as source,target,weight"
+
+
+def read_graph(path: str, num_nodes: int) -> nx.Graph[Any]:
+    """Return the graph in a file; raise ``PlanError`` unless it has ``num_nodes`` nodes."""
+    import networkx
+
+    graph: nx.Graph[Any]
+    text = read_saved_text(path, MAX_BYTES).rstrip()
+    try:
+        if re.match(r"\s*%%MatrixMarket", text):
+            kind = "Matrix Market"
+            graph = _matrix_market(path, text.lstrip(), num_nodes)
+        elif re.match(r"\s*<", text):
+            kind = "GraphML"
+            graph = networkx.parse_graphml(text.lstrip())
+        elif _GML.search(text):
+            kind = "GML"
+            graph = _gml(text)
+        else:
+            kind = "an edge list"
+            graph = _edge_list(path, text, num_nodes)
+    except (PlanError, MemoryError):
+        raise
+    except Exception as error:  # the libraries raise KeyError, TypeError and many others
+        raise PlanError(f"{path} cannot be read as {kind}: {brief(str(error), 200)}") from error
+    if len(graph) != num_nodes:
+        raise PlanError(f"{path} has {len(graph):,} nodes, but num_nodes is {num_nodes:,}.")
+    if any(weight != 1 for *_, weight in graph.edges(data="weight", default=1)):
+        log(logging.WARNING, "%s: weights are ignored; to set them, use from_matrix.", path)
+    return graph
+
+
+def in_order(names: Collection[Any], prefix: str = r"\D*") -> list[Any]:
+    """Return the names sorted, by number if all are a number after one match of ``prefix``."""
+    if numbers := _numbers(names, prefix):
+        return sorted(names, key=lambda name: (numbers[name], name))
+    try:
+        return sorted(names)
+    except TypeError:
+        return list(names)
+
+
+def _numbers(names: Collection[Any], prefix: str = r"\D*") -> dict[str, float]:
+    """Return the number in each name, if all names are texts that differ in nothing else."""
+    pattern = re.compile(rf"({prefix})(\d+(?:\.0+)?)")
+    found = [
+        match for name in names if isinstance(name, str) and (match := pattern.fullmatch(name))
+    ]
+    if len(found) < len(names) or len({match[1] for match in found}) > 1:
+        return {}
+    return {match[0]: float(match[2]) for match in found}
+
+
+def _gml(text: str) -> nx.Graph[Any]:
+    import networkx
+
+    # Public files, such as those of the Topology Zoo, repeat edges and labels.
+    text = _GML.sub(r"\g<0> multigraph 1 ", text, count=1)
+    graph: nx.Graph[Any] = networkx.parse_gml(text, label="id")
+    # networkx writes the number of a node as its label; its id only tells when it was added.
+    labels = {node: str(label) for node, label in graph.nodes(data="label")}
+    if len(_numbers(labels.values())) == len(graph):
+        return networkx.relabel_nodes(graph, labels)
+    return graph
+
+
+def _matrix_market(path: str, text: str, num_nodes: int) -> nx.Graph[Any]:
+    import networkx
+    from scipy.io import mminfo, mmread
+    from scipy.sparse import coo_array
+
+    content = ("\n".join(filter(str.strip, text.splitlines())) + "\n").encode()
+    rows, columns, entries, *_ = mminfo(io.BytesIO(content))
+    # scipy and networkx allocate what the header announces.
+    if not rows == columns == num_nodes or max(rows, entries) > len(content):
+        raise PlanError(
+            f"{path}: its header has {rows:,} x {columns:,} nodes and {entries:,} entries; allowed "
+            f"are {num_nodes:,} x {num_nodes:,} nodes, all connected by the entries below it."
+        )
+    matrix = coo_array(mmread(io.BytesIO(content)))
+    matrix.eliminate_zeros()
+    return networkx.from_scipy_sparse_array(matrix, create_using=networkx.DiGraph)
+
+
+def _edge_list(path: str, text: str, num_nodes: int) -> nx.Graph[Any]:
+    import networkx
+
+    table = Table(path, text, _ENDS, _OTHER_NAMES)
+    rows = list(table) if table.header else _without_title(list(table), num_nodes)
+    if num_nodes > 1 and not rows:
+        raise PlanError(f"{path} has no edges; write one per line, as two nodes such as '0 1'.")
+    for row in rows:
+        if len(row.cells) < 2:
+            raise table.error(row.line, f"{row.cells[0][:40]!r} is not an edge; write two nodes")
+    named = bool(rows) and not any(is_number(row.text(end)) for row in rows for end in _ENDS)
+    nodes = [_name(row, end) if named else row.whole(end) for row in rows for end in _ENDS]
+    if not named:
+        first = int(0 not in nodes and num_nodes in nodes)
+        for place, node in enumerate(nodes):
+            if not isinstance(node, int) or not first <= node < first + num_nodes:
+                allowed = f"the nodes 0..{num_nodes - 1}, or 1..{num_nodes} throughout"
+                raise rows[place // 2].error(_ENDS[place % 2], allowed)
+        if first and not table.header and nodes[:2] == [num_nodes, len(rows) - 1]:
+            cause = "this may be an edge, or the numbers of nodes and edges"
+            raise table.error(rows[0].line, f"{cause}; remove it, or {_ADVICE}")
+    graph: nx.Graph[Any] = networkx.empty_graph(0 if rows else 1)
+    graph.add_weighted_edges_from(zip(nodes[::2], nodes[1::2], _weights(table, rows), strict=True))
+    return graph
+
+
+def _name(row: Row, end: str) -> str:
+    more = "".join(row.cells[2:3])
+    if more and not (row.table.header or is_number(more) or more.startswith("{")):
+        raise row.table.error(row.line, f"{more[:40]!r} may be a third node; {_ADVICE}")
+    if not row.text(end) or ERROR_CELL.fullmatch(row.text(end)):
+        raise row.error(end, "the name or the number of a node")
+    return row.text(end)
+
+
+def _without_title(rows: list[Row], num_nodes: int) -> list[Row]:
+    """Return the rows from the first edge on. Above it may be text and the number of nodes."""
+    for place, row in enumerate(rows):
+        cells = row.cells
+        if any(cells[1:]) and any(is_number(c) or ERROR_CELL.fullmatch(c) for c in cells[:2]):
+            if place and len(rows[place - 1].cells) == len(cells) and any(cells[2:]):
+                cause = "it is unclear which columns have the nodes; name them source and target"
+                raise row.table.error(rows[place - 1].line, cause)
+            return rows[place:]
+        if is_number(cells[0]) and parse_number(cells[0])[0] != num_nodes:
+            cause = f"{cells[0][:40]} is neither an edge nor the number of nodes, {num_nodes}"
+            raise row.table.error(row.line, cause)
+    return [row for row in rows if not is_number(row.cells[0])]  # the nodes have names
+
+
+def _weights(table: Table, rows: list[Row]) -> list[float]:
+    """Return the weight of each edge; refuse further numbers that may be nodes."""
+    names = [name.casefold() for name in table.header]
+    place = names.index("weight") if "weight" in names else None if names else 2
+    cells = [row.cells[place] if place and len(row.cells) > place else "" for row in rows]
+    if not table.header and any(map(is_number, cells)):
+        # The lines of an adjacency list have different lengths, or count up as an index does.
+        widths = [sum(map(is_number, row.cells)) for row in rows]
+        odd = [row for row, width in zip(rows, widths, strict=True) if width != widths[0]]
+        counted = all(
+            row.cells[0] == str(i) for i, row in enumerate(rows, int(rows[0].cells[0] == "1"))
+        )
+        if odd or (counted and all(map(str.isdigit, cells)) and set(cells) != {"1"}):
+            cause = "the numbers after the first two may be weights or nodes"
+            raise table.error(
+                (odd or rows)[0].line, f"{cause}; write one edge per line, and {_ADVICE}"
+            )
+    attributes = [re.search(r"'?weight'?: *([^ ,}]+)", " ".join(row.cells[2:])) for row in rows]
+    cells = [found[1] if found else cell for found, cell in zip(attributes, cells, strict=True)]
+    return [parse_number(cell)[0] if is_number(cell) else 1.0 for cell in cells]
