@@ -55,6 +55,7 @@ nav:
       - Convert a project: convert.md
       - Keep your own server code: server-code.md
       - Simulate: simulate.md
+      - Simulate edge devices: edge.md
       - Gossip on a simulated clock: clock.md
       - See the results: results.md
       - Upgrade: upgrade.md

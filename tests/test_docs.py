@@ -38,7 +38,6 @@ SHOWN = {"text", "diff", "toml"}
 """Languages of blocks that are never run: output, diffs and settings."""
 
 SCRIPTS = {
-    "python examples/edge_simulation/edge.py": "tests/examples/test_edge_simulation.py",
     "python examples/topologies/six.py": "tests/examples/test_six_topologies.py",
 }
 """Scripts that their own tests run at a small size."""

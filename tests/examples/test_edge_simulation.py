@@ -1,68 +1,42 @@
-"""Test the simulated fleet of the example, its candidates and its output, at a small size."""
+"""Run the three commands of the example of edge devices."""
 
 from __future__ import annotations
 
-import sys
+import shlex
+from pathlib import Path
 
-import numpy as np
 import pytest
 
-from edge_simulation.edge import (
-    FLAKY,
-    HEADINGS,
-    IMAGES,
-    OTHERS,
-    candidates,
-    main,
-    make_fleet,
-    row,
-    train,
-)
-from flwr_gossip.strategies import Gossip, Teleportation
+from code_blocks import blocks_of
+from simulated_apps import run_app_in_process, run_command
 from source_tree import ROOT
 
-README = (ROOT / "examples" / "edge_simulation" / "README.md").read_text()
-
-
-def test_the_fleet_has_slow_and_flaky_devices_with_two_digits_each() -> None:
-    fleet = make_fleet(200)
-    nodes = np.arange(200)
-    assert set(np.asarray(fleet.network.compute_s)) == {0.5, 2.5}
-    _, until = fleet.network.online(nodes, 0.0)
-    assert 0 < np.isfinite(until).sum() < 2 * FLAKY * 200
-    later = [fleet.network.online(nodes, time)[0].mean() for time in (500.0, 1000.0, 2000.0)]
-    assert all(0.8 < share < 1.0 for share in later)
-    for node in (0, 199):
-        _, labels = fleet.data.batch(np.array([node]), np.arange(IMAGES)[None, :])
-        assert len(set(labels.ravel().tolist())) == 2
+APP = ROOT / "examples" / "edge_simulation"
 
 
 @pytest.mark.slow
-def test_the_candidates_are_those_of_the_readme() -> None:
-    found = candidates(1000)
-    assert len(found) == 1 + len(OTHERS)
-    assert all(label in README for label in found)
-
-
-def test_a_small_fleet_trains_on_simulated_time() -> None:
-    fleet = make_fleet(24)
-    for strategy in (Teleportation(4), Gossip("ring")):
-        run = train(fleet, strategy, num_rounds=6)
-        assert run.history[-1]["seconds"] > 6 * 1.0
-        assert len(row("x", run)) == len(HEADINGS)
-
-
-@pytest.mark.slow
-def test_the_script_prints_every_candidate(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+def test_the_commands_give_the_answer_that_the_readme_shows(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sys, "argv", ["edge.py", "--nodes", "64", "--rounds", "3"])
-    main()
-    printed = capsys.readouterr().out
-    assert "64 devices, 3 rounds" in printed
-    assert all(label in printed for label in candidates(64))
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("FLWR_GOSSIP_RUNS", str(tmp_path / "runs"))
+    (tmp_path / "examples").symlink_to(APP.parent)
+    commands, shown = blocks_of(APP / "README.md")[:2]
+    *simulations, report = (shlex.split(command)[1:] for command in commands.commands)
+    for arguments in simulations:
+        run_command(arguments)
+    runs = sorted(map(str, tmp_path.glob(report[1])))
+    assert len(runs) == 2
+    printed = run_command(["report", *runs, *report[2:]])
+    assert shown.code.partition(" in ")[0] in " ".join(printed.split())
 
 
-def test_no_number_before_the_goal_is_reached() -> None:
-    run = train(make_fleet(8), Teleportation(2), num_rounds=1)
-    assert row("x", run)[:4] == ["x", "never", "-", "-"]
+@pytest.mark.slow
+@pytest.mark.parametrize("strategy", ["gossip", "teleportation"])
+def test_the_other_strategies_learn(
+    strategy: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("FLWR_GOSSIP_RUNS", str(tmp_path))
+    config = f"strategy='{strategy}' num-active=4 num-server-rounds=6 width=128"
+    printed = run_app_in_process(APP, 8, config)
+    assert float(printed.partition("accuracy after round 6:")[2].split()[0]) > 0.6

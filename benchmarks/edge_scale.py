@@ -1,0 +1,108 @@
+"""Measure what the simulated clock costs with 1,000 and 10,000 devices.
+
+The app is ``examples/edge_simulation``, in PyTorch with BatchNorm and Dropout. It runs as with
+``flwr-gossip simulate``, once without a network and once on mobile networks. Its model is small and
+takes one step in a round, so that little training hides the cost of the clock. All devices train
+in each round, or a tenth of them in Teleportation. The devices stay online, since absent ones would
+save the run with a network their training.
+
+Each run has a new process. Its CPU time and the growth of its peak memory are counted after the
+imports and a run with a few devices.
+
+    python benchmarks/edge_scale.py [--nodes 1000] [--rounds 2] [--strategies gossip fedavg]
+"""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import os
+import sys
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from unittest.mock import patch
+
+from rich.console import Console
+from rich.table import Table
+
+from common.workers import Took, Worker
+from flwr_gossip.server_free.simulation import Network
+from flwr_gossip.server_free.simulation.app_folder import run_flower_app
+
+APP = Path(__file__).parents[1] / "examples" / "edge_simulation"
+STRATEGIES = ("gossip", "teleportation", "fedavg")
+NETWORK = Network.mobile(availability=None, server_bytes_per_s=125e6)
+WIDTH = 32
+MOST_OVERHEAD, MOST_GROWTH = 0.2, 12.0
+
+
+class Simulator:
+    """Runs the app with one strategy, in a worker."""
+
+    def __init__(self, strategy: str, rounds: int, network: Network | None) -> None:
+        self.strategy = strategy
+        self.rounds = rounds
+        self.network = network
+        logging.getLogger("flwr").setLevel(logging.ERROR)
+        self.run(20)
+
+    def run(self, nodes: int) -> None:
+        """Run the app, and write its run folder."""
+        active = nodes // 10 if self.strategy == "teleportation" else nodes
+        config = (
+            f"strategy='{self.strategy}' num-active={active} num-server-rounds={self.rounds} "
+            f"width={WIDTH} local-steps=1"
+        )
+        with TemporaryDirectory() as runs, patch.dict(os.environ, FLWR_GOSSIP_RUNS=runs):
+            run_flower_app(APP, nodes, [config], network=self.network)
+
+
+def measure(strategy: str, nodes: int, rounds: int) -> tuple[Took, Took]:
+    """Return the cost without and with a network.
+
+    Both run at the same time, so that other programs slow them alike.
+    """
+    with (
+        Worker(Simulator, strategy, rounds, None) as plain,
+        Worker(Simulator, strategy, rounds, NETWORK) as timed,
+    ):
+        plain.start("run", nodes)
+        timed.start("run", nodes)
+        return plain.wait(), timed.wait()
+
+
+def main() -> None:
+    """Print the costs, and fail if one is above its limit."""
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("--nodes", type=int, default=1000, help="and ten times as many")
+    parser.add_argument("--rounds", type=int, default=2)
+    parser.add_argument("--strategies", nargs="+", choices=STRATEGIES, default=STRATEGIES)
+    options = parser.parse_args()
+    table = Table("strategy", "devices", "CPU s", "with clock", "added", "MB", "with clock")
+    passed = True
+    for strategy in options.strategies:
+        costs = []
+        for nodes in (options.nodes, 10 * options.nodes):
+            plain, timed = measure(strategy, nodes, options.rounds)
+            print(strategy, nodes, plain, timed, flush=True)  # the whole table takes long
+            costs.append(timed)
+            added = timed.cpu_s / plain.cpu_s - 1
+            passed &= added <= MOST_OVERHEAD
+            seconds = (f"{one.cpu_s:.1f}" for one in (plain, timed))
+            memory = (f"{one.extra_bytes / 1e6:.0f}" for one in (plain, timed))
+            table.add_row(strategy, f"{nodes:,}", *seconds, f"{added:+.0%}", *memory)
+        few, many = costs
+        growth = many.cpu_s / few.cpu_s, many.extra_bytes / max(1, few.extra_bytes)
+        passed &= max(growth) <= MOST_GROWTH
+        table.add_row("", "growth", "", f"{growth[0]:.1f} x", "", "", f"{growth[1]:.1f} x")
+    Console().print(table)
+    print("load average:", ", ".join(f"{value:.1f}" for value in os.getloadavg()))
+    if not passed:
+        sys.exit(
+            f"The clock adds over {MOST_OVERHEAD:.0%}, or a cost grows over {MOST_GROWTH:g} x."
+        )
+
+
+if __name__ == "__main__":
+    os.environ.setdefault("OMP_NUM_THREADS", "1")  # idle threads of torch would count as CPU time
+    main()

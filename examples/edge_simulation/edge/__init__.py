@@ -1,0 +1,1 @@
+"""edge: a Flower app with PyTorch, for many small devices."""

@@ -1,0 +1,53 @@
+"""Small versions of ``benchmarks/edge_clock.py``, ``edge_crossover.py`` and ``edge_scale.py``."""
+
+from __future__ import annotations
+
+import pytest
+
+import edge_clock
+import edge_crossover
+import edge_scale
+
+
+@pytest.fixture(autouse=True)
+def _runs(tmp_path, monkeypatch):
+    monkeypatch.setenv("FLWR_GOSSIP_RUNS", str(tmp_path))
+
+
+def test_the_simulated_times_are_near_those_of_real_supernodes():
+    """The real times were measured with the default setting; a message took 10.6 s."""
+    real = {"FedAvg": 318.3, "Gossip": 102.5, "Teleportation": 114.6}
+    # A tenth of the model on a tenth of the rates takes the same time.
+    setting = edge_clock.Setting(parameters=150_000, rate=1.6, server_rate=1.2)
+    simulated = edge_clock.simulate(setting, message_s=10.6)
+    assert simulated == pytest.approx(real, rel=edge_clock.TOLERANCE)
+
+
+def test_times_agree_only_if_they_are_near_and_in_the_same_order():
+    real = {"a": 100.0, "b": 110.0}
+    assert edge_clock.agree(real, {"a": 90.0, "b": 125.0})
+    assert not edge_clock.agree(real, {"a": 84.0, "b": 110.0})
+    assert not edge_clock.agree(real, {"a": 106.0, "b": 105.0})
+    assert not edge_clock.agree(real, {"a": 105.0, "b": 105.0})
+
+
+@pytest.mark.slow
+def test_fedavg_wins_with_a_fast_server_and_loses_with_a_slow_one(monkeypatch):
+    monkeypatch.setattr(edge_crossover, "LEARNING_RATES", (0.1,))
+    networks = [edge_crossover.links(rate, message_s=0.0) for rate in (1000.0, 10.0)]
+    (rounds, fedavg), (same_rounds, serverless) = (
+        edge_crossover.seconds_to(0.9, edge_crossover.settings(method, 4, seed=0), 4, networks)
+        for method in ("FedAvg", "serverless(FedAvg)")
+    )
+    assert 1 < rounds == same_rounds < edge_crossover.MOST_ROUNDS
+    assert fedavg[0] < serverless[0] < serverless[1] < fedavg[1]
+
+
+@pytest.mark.slow
+def test_the_scale_benchmark_runs_the_app_on_the_clock(caplog):
+    caplog.set_level("INFO", logger="flwr")  # restores the level, which a Simulator changes
+    simulator = edge_scale.Simulator("fedavg", rounds=1, network=edge_scale.NETWORK)
+    caplog.set_level("INFO", logger="flwr")
+    simulator.run(10)
+    assert "Sampled 10 nodes" in caplog.text
+    assert "Simulated time" in caplog.text
