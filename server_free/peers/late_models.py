@@ -21,7 +21,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
-from logging import getLogger
+from logging import INFO, WARNING
 from pathlib import Path
 from secrets import SystemRandom
 from threading import Event, Thread
@@ -32,7 +32,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from ..errors import PeerError, one_line
 from ..files import to_json, write_whole
-from ..logs import printable
+from ..logs import log, printable
 from ..migrations.formats import AWAITED_MODEL
 from ..models import Model, content_digest, metadata_of, short
 from ..runs.saved_models import ModelInfo, save_model
@@ -53,8 +53,6 @@ MAX_ASKED = 8
 NO_WAIT = FetchTimeouts(silence_s=5.0, start_s=0.01, ceiling_s=0.01, transfer_s=3600.0)
 """A node either has the final model or is not waited for."""
 STOP_S = 10.0
-
-log = getLogger("flwr")
 
 
 def signed_text(strategy: str, round: int, digest: str) -> bytes:
@@ -158,9 +156,7 @@ class LateModels:
                 except FileNotFoundError:  # the client has just saved the model
                     continue
                 except Exception as error:  # a full disk, for instance; there is another attempt
-                    log.warning(
-                        "gossip peer: no final model for %s: %s", path, printable(one_line(error))
-                    )
+                    log(WARNING, "gossip peer: no final model for %s: %s", path, one_line(error))
 
     def _look_after(self, path: Path) -> None:
         """Ask for a model if it is time to, or delete the file if it is too old."""
@@ -175,7 +171,7 @@ class LateModels:
             self._attempts[path] = math.inf, pause_s  # warn once; another release may read it
             raise
         if age_s > MAX_AGE_S:
-            log.warning("gossip peer: gave up on a final model that no node had: %s", path)
+            log(WARNING, "gossip peer: gave up on a final model that no node had: %s", path)
             path.unlink()
             return
         last_used = max(self._last_used(awaited.context.training), now - age_s)
@@ -190,7 +186,7 @@ class LateModels:
         elif pause_s == IDLE_S:  # the first attempt
             until = time.strftime("%Y-%m-%d", time.localtime(time.time() + MAX_AGE_S - age_s))
             text = "gossip peer: no final model %s yet; asking other peers for it until %s"
-            log.info(text, whose, until)
+            log(INFO, text, whose, until)
 
     def _get(self, awaited: AwaitedModel, path: Path, whose: str) -> bool:
         """Ask some nodes for a model and save it; return whether it is saved."""
@@ -208,11 +204,12 @@ class LateModels:
                 try:
                     info = awaited.info_of(model)
                 except PeerError as error:
-                    log.warning(
+                    log(
+                        WARNING,
                         "gossip peer: refused a model %s from node %d: %s",
                         whose,
                         node,
-                        printable(error),
+                        printable(error),  # also its line breaks
                     )
                     continue
                 if path.exists():  # else the client has saved it meanwhile
@@ -228,4 +225,4 @@ class LateModels:
         path = save_model(self._folder, node, shared, info)
         without = ", without its private layers" if len(shared) < len(model) else ""
         text = "gossip peer: saved the final model %s%s, digest %s: %s"
-        log.info(text, whose, without, short(info.digest), path)
+        log(INFO, text, whose, without, short(info.digest), path)

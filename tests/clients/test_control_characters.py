@@ -13,6 +13,7 @@ from typer.testing import CliRunner
 
 from flwr_gossip.clients.cli.app import app
 from flwr_gossip.server_free.logs import log, printable
+from flwr_gossip.server_free.peers.server.store import _read_or_skip
 from flwr_gossip.server_free.runs.display import run_display
 from flwr_gossip.server_free.runs.rows import EndRow, EvaluationRow, RoundRow, SegmentRow
 from flwr_gossip.server_free.runs.saved_models import ModelInfo, write_model
@@ -65,3 +66,11 @@ def test_errors(tmp_path: Path) -> None:
 def test_the_log_keeps_only_the_lines_of_a_traceback(caplog: pytest.LogCaptureFixture) -> None:
     log(logging.WARNING, "node %d: %s", 1, f"{SENT}\n\t100 %s")
     assert caplog.messages == [f"node 1: {SHOWN}\n\t100 %s"]
+
+
+def test_the_store_of_a_peer(caplog: pytest.LogCaptureFixture) -> None:
+    def read(path: Path) -> None:
+        raise ValueError(SENT)
+
+    _read_or_skip(read, Path("model"))
+    assert caplog.messages == [f"store: model is skipped: {SHOWN}"]

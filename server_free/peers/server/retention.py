@@ -8,9 +8,10 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from logging import getLogger
+from logging import INFO, WARNING
 
 from ...errors import MailboxFull
+from ...logs import log
 from ...membership import NO_MEMBERS, Membership
 from ..auth import fingerprint
 from ..types import Kind, ModelId, StaleRun, Unregistered
@@ -23,8 +24,6 @@ of a run its peers are idle for some seconds, but up to ten minutes while its Su
 segment of another run."""
 MAX_AGE_S = 7 * 24 * 3600.0
 """A training without a checkpoint, which nobody can resume, leaves a store after this idle time."""
-
-log = getLogger("flwr")
 
 
 @dataclass(slots=True)
@@ -169,7 +168,7 @@ class Trainings:
                         state.is_loaded = False
                         self.load(restored.name, make_room=False)
                         text = "store: loaded %d models from %s, last used %.0f days ago"
-                        log.info(text, len(state.ids()), restored.folder, restored.age_s / 86400)
+                        log(INFO, text, len(state.ids()), restored.folder, restored.age_s / 86400)
                 self.close_outdated()
                 self.disk.flush()
             except BaseException:
@@ -200,7 +199,7 @@ class Trainings:
                         self._make_room(training, one.model.nbytes, 0)
                     if not self._fits(one.model.nbytes):
                         text = "store: %s was not loaded: the memory limit is reached. %s"
-                        log.warning(text, one.id, self.limit_hint)
+                        log(WARNING, text, one.id, self.limit_hint)
                         return
                     state.put(one.id, one.model, one.readers, one.keep, one.segment_no)
             is_complete = True
@@ -214,7 +213,7 @@ class Trainings:
             oldest = time.monotonic() - MAX_AGE_S
             for name, state in list(self.states.items()):
                 if state.used_at < oldest and not (state.attached or state.checkpointed):
-                    log.info("store: deleted training %s, which has no checkpoint", name)
+                    log(INFO, "store: deleted training %s, which has no checkpoint", name)
                     self.close(name)
 
     # ----- memory
@@ -295,7 +294,7 @@ class Trainings:
                 "gossip peer: dropped the models of training %s to free memory, so its checkpoint "
                 "cannot be resumed with them. To keep such models, start the peer with --store DIR."
             )
-            log.warning(text, training)
+            log(WARNING, text, training)
         self.disk.remove(training, dropped)
         if not state.ids():
             self.close(training)

@@ -21,7 +21,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass, replace
-from logging import getLogger
+from logging import WARNING
 from pathlib import Path
 from typing import Annotated, TypeVar
 
@@ -36,7 +36,7 @@ from ...files import (
     to_json,
     write_whole,
 )
-from ...logs import RateLimitedLog
+from ...logs import RateLimitedLog, log
 from ...membership import NO_MEMBERS, Membership
 from ...migrations.formats import STORE
 from ...migrations.stores import with_kind
@@ -49,7 +49,6 @@ RECORD = "training.json"
 MODEL = ".model"
 
 T = TypeVar("T")
-log = getLogger("flwr")
 
 
 class StoredTraining(msgspec.Struct, frozen=True):
@@ -292,7 +291,7 @@ class Store:
                 if about.st_uid == os.geteuid() and not stat.S_IMODE(about.st_mode) & 0o022:
                     found.append(Path(entry.path))
                 else:
-                    log.warning("store: %s is skipped: other users can write in it", entry.path)
+                    log(WARNING, "store: %s is skipped: other users can write in it", entry.path)
         return found
 
 
@@ -320,7 +319,7 @@ def _read_or_skip(read: Callable[[Path], T], path: Path) -> T | None:
     try:
         return read(path)
     except (WireError, OSError, ValueError, msgspec.MsgspecError) as error:
-        log.warning("store: %s is skipped: %s", path, error)
+        log(WARNING, "store: %s is skipped: %s", path, error)
         return None
 
 
