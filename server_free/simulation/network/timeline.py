@@ -117,9 +117,15 @@ class Step(OldStep):
 
         ``missing`` of round t + 1 contains them too, but only for slots that are trained then.
         """
-        untrained = [slot for slot, node in enumerate(self.active) if node == VACANT]
-        readers = range(len(self.active))
-        return frozenset((reader, self.round, slot) for slot in untrained for reader in readers)
+        if VACANT not in self.active:
+            return frozenset()
+        topology, own_round = self.plan.topology_in(min(self.round, self.plan.num_rounds))
+        return frozenset(
+            (reader, self.round, slot)
+            for reader, slots in enumerate(_sources(topology, topology.phase(own_round)))
+            for slot in slots
+            if self.active[slot] == VACANT
+        )
 
 
 @dataclass(slots=True)

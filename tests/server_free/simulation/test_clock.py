@@ -382,3 +382,8 @@ def test_the_live_are_those_that_are_online_when_the_server_asks() -> None:
             assert step.plan.live_in(round) == tuple(np.flatnonzero(online))
         seconds = step.seconds
     assert len(clock.plan.live) == 6
+
+
+def test_absent_edges_are_only_those_of_the_topology() -> None:
+    [step] = played(timeline(gossip(topologies.ring(6), 1), [], *[ALWAYS] * 5), 1)
+    assert step.absent_edges == {(5, 1, 0), (0, 1, 0), (1, 1, 0)}
