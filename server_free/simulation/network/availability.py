@@ -8,6 +8,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from functools import lru_cache
 from math import inf
 from typing import Protocol
 
@@ -19,6 +20,7 @@ from .distributions import Bools, Floats, Ints, uniforms
 
 _EVENTS_PER_CELL = 4.0
 _BATCH_NODES = 8192  # bounds the memory
+_BLOCK_NODES = 64
 _COUNT = 0xFFFFFFFF  # no event has this index; its random number gives the number of events
 
 
@@ -85,7 +87,12 @@ class OnOff:
         length = _EVENTS_PER_CELL / self._rate
         cell = int(time_s // length)
         first = max(0, cell - 1)
-        times, states = self._events(nodes, first, cell + 2, seed)
+        if len(nodes) == 1:  # as a clock asks, and the events of many nodes cost little more
+            block, row = divmod(int(nodes[0]), _BLOCK_NODES)
+            times, states = _block(self, block, first, cell + 2, seed)
+            times, states = times[row, None], states[row, None]
+        else:
+            times, states = self._events(nodes, first, cell + 2, seed)
         state = _state_at(times, states, time_s)
         unknown = np.flatnonzero(state < 0)
         while unknown.size and first > 0:  # no event in these cells, so search earlier ones
@@ -119,6 +126,14 @@ class OnOff:
         states[inside.reshape(shape)] = state < self.share
         order = np.argsort(times, axis=1)
         return np.take_along_axis(times, order, 1), np.take_along_axis(states, order, 1)
+
+
+@lru_cache(maxsize=1024)
+def _block(
+    model: OnOff, block: int, first: int, last: int, seed: int
+) -> tuple[Floats, NDArray[np.int8]]:
+    """Return the events of a block of consecutive nodes."""
+    return model._events(block * _BLOCK_NODES + np.arange(_BLOCK_NODES), first, last, seed)
 
 
 class OnlineTrace:

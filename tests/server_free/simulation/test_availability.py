@@ -155,3 +155,10 @@ def test_a_node_without_intervals_never_comes_and_an_unknown_one_is_an_error() -
 def test_impossible_intervals_are_refused(intervals: list[tuple[float, float]], named: str) -> None:
     with pytest.raises(PlanError, match=named):
         OnlineTrace({7: intervals})
+
+
+def test_a_node_asked_alone_is_as_among_others() -> None:
+    nodes = np.arange(60, 70)
+    for time_s in (0.0, 95.0, 1e6):
+        alone = [CHURN.online(node, time_s, 3) for node in nodes[:, None]]
+        assert np.array_equal(np.hstack(alone), CHURN.online(nodes, time_s, 3))
