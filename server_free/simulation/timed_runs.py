@@ -218,6 +218,13 @@ class ServerTiming:
             log(INFO if self.seconds else WARNING, text, self._max_seconds)
         if self.seconds:
             log(INFO, "Simulated time: %s s", f"{self.seconds:,.2f}")
+        if self.clock.waited_s:
+            text = (
+                "The server waited %s simulated seconds for more nodes to come online, while "
+                "Gossip goes on with those that are. To compare them, lower the strategy's minimum "
+                "numbers of nodes, such as min_available_nodes and min_train_nodes."
+            )
+            log(WARNING, text, f"{self.clock.waited_s:,.0f}")
 
     def _in_pool(self) -> bool:
         return self.old_thread not in (None, get_ident())
@@ -309,10 +316,18 @@ _old_grid: ContextVar[Any] = ContextVar("old_grid", default=None)
 def timing_of(grid: object) -> ServerTiming | None:
     """Return the timing of a grid with a network, unless it is paused."""
     # The user's own grid may wrap ours.
-    for one in (grid,) if hasattr(grid, "_timing") else getattr(grid, "__dict__", {}).values():
-        if isinstance(timing := getattr(one, "_timing", None), ServerTiming):
+    is_ours = _attribute(grid, "_timing", False) is not False
+    for one in (grid,) if is_ours else _attribute(grid, "__dict__", {}).values():
+        if isinstance(timing := _attribute(one, "_timing"), ServerTiming):
             return None if timing.is_paused else timing
     return None
+
+
+def _attribute(owner: object, name: str, default: Any = None) -> Any:
+    try:
+        return getattr(owner, name)
+    except Exception:  # the __getattr__ of a user's object may raise anything, such as KeyError
+        return default
 
 
 @contextmanager

@@ -76,6 +76,7 @@ class ServerClock(Clock):
         self._server = Node(-1, rate, rate)
         self.flows = ServerFlows(self._server)
         self.is_out_of_time = False
+        self.waited_s = 0.0  # for more nodes, while some were online
         self._network = network
         self._max_seconds = max_seconds
         self._on_end = on_end
@@ -176,7 +177,9 @@ class ServerClock(Clock):
             if time == inf:
                 break
             if self.online(time).sum() >= wanted:
+                began = self.now
                 self.run_until(time)
+                self.waited_s += (time - began) * (wanted > 1)
                 return
             time = max(time + 1.0, float(self._until.min()))  # Flower looks once a second
         how_long = "again" if time == inf else f"in the next {time - self.now:,.0f} s"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import re
 import time
 from concurrent.futures import ThreadPoolExecutor
 from math import inf
@@ -178,10 +179,11 @@ def test_the_timeout_counts_simulated_seconds(caplog):
     assert (history.simulated_seconds, counts) == (15, [(3, 1)] * 3)
 
 
-def test_waiting_for_nodes_takes_no_real_time():
+def test_waiting_for_nodes_takes_no_real_time(caplog):
     network = Network(availability=trace(ALWAYS, [(5e4, inf)], [(9e4, inf)]))
     assert fedavg(network, 3, strategy=FedAvg(min_available_nodes=3)).simulated_seconds == 9e4 + 3
     assert old_fedavg(network, 3, min_available_clients=3)[0].simulated_seconds == 9e4 + 3
+    assert len(re.findall("waited (89,999|90,000) simulated seconds", caplog.text)) == 2
     sleep = time.sleep
     with InProcessGrid(app, 3, network=network) as grid:
         while len(grid.get_node_ids()) < 3:
@@ -267,3 +269,14 @@ def test_the_folder_has_the_rounds_that_fit(is_old, tmp_path, monkeypatch):
     assert (run.end.round, run.end.status, run.end.simulated_seconds) == (3, "finished", 12.5)
     assert np.mean(run.devices.shares["training"]) == pytest.approx(7 / 37.5, abs=0.02)
     assert run.config.network["compute_s"] == 1
+
+
+def test_the_search_for_the_grid_does_not_disturb_other_arguments():
+    class Settings(dict):
+        __getattr__ = dict.__getitem__
+
+    def evaluate_fn(round, arrays):
+        return None
+
+    evaluate_fn.settings = Settings()
+    assert value(fedavg(None, evaluate_fn=evaluate_fn)) == pytest.approx(3)
