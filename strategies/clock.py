@@ -259,7 +259,10 @@ class RunClock:
         )
         self._enter({s: holders[s] for s in served or range(len(holders)) if holders[s] != VACANT})
         way_back = self._ahead.way_back([holders[slot] for slot in served], self._trained)
-        self.totals.enter(*map(add, self.totals.by_round[-1], way_back))
+        by_round = self.totals.by_round
+        seconds, between, through = map(add, by_round[-1], way_back)
+        self.totals.enter(seconds, between, through)
+        by_round[-1] = by_round[-1][0], between, through  # the last row has the run's traffic
 
     @property
     def states(self) -> DeviceStates | None:

@@ -262,6 +262,13 @@ def test_times_per_example_are_exact(active: int | None, every: int | None, tmp_
     assert max(stored.devices.shares["training"]) > 0
 
 
+def test_the_folder_has_the_traffic_of_the_result(tmp_path: Path) -> None:
+    result = run(Gossip("ring", folder=tmp_path / "run"), Network(server_bytes_per_s=1e4), 4, 2)
+    last = read_run(tmp_path / "run").segments[-1]
+    assert last.bytes_through_server == result.traffic.bytes_through_server == 5 * BYTES
+    assert last.bytes_between_clients == result.traffic.bytes_between_clients
+
+
 def test_measured_times_are_scaled() -> None:
     app = quadratic_app(before_train=lambda node, round: time.sleep(0.01))
     result = run(Gossip("ring"), Network(compute_s=1000, compute_per="measured"), 3, 3, app)
