@@ -24,6 +24,7 @@ from ..server_free.compression import Codec, coded_bytes
 from ..server_free.compression.choco import WHOLE_EVERY
 from ..server_free.errors import PlanError
 from ..server_free.flower_internals import from_record
+from ..server_free.logs import warn_once
 from ..server_free.messages import Measured, Report
 from ..server_free.peers.types import ModelId
 from ..server_free.plans import VACANT, Plan
@@ -177,6 +178,7 @@ class RunClock:
         self._ahead_s = [0.0]  # the time of each round on the timeline ahead
         self._given: tuple[Collection[int], bool] = ((), by_round)
         self._trained = 0
+        self._warned: set[str] = set()
         self._is_finished = False
 
     def live(self, plan: Plan, first: int, nodes: Collection[int]) -> Collection[int]:
@@ -192,6 +194,12 @@ class RunClock:
         active = enumerate(self._play(round).step.active)
         readers = {slot: node for slot, node in active if node != VACANT}
         self._enter(readers)
+        if not readers:
+            text = (
+                "Nobody trains in round %d: its nodes are all offline. Such rounds count, and each "
+                "takes peer_timeout. With rounds_per_message=1, a round waits for nodes instead."
+            )
+            warn_once(self._warned, "offline", text, round)
         return set(readers.values())
 
     def add_round(

@@ -269,6 +269,16 @@ def test_the_folder_has_the_traffic_of_the_result(tmp_path: Path) -> None:
     assert last.bytes_between_clients == result.traffic.bytes_between_clients
 
 
+@pytest.mark.parametrize(("every", "trained", "warnings"), [(None, 1, 1), (1, 3, 0)])
+def test_rounds_without_any_node_are_warned_of(
+    every: int | None, trained: int, warnings: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    network = Network(availability=OnlineTrace({n: [(0, 1), (500, 600)] for n in range(3)}))
+    result = run(Gossip("ring", rounds_per_message=every), network, 3, 3)
+    assert len(result.train_metrics_clientapp) == trained
+    assert caplog.text.count("Nobody trains in round") == warnings
+
+
 def test_measured_times_are_scaled() -> None:
     app = quadratic_app(before_train=lambda node, round: time.sleep(0.01))
     result = run(Gossip("ring"), Network(compute_s=1000, compute_per="measured"), 3, 3, app)
