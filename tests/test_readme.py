@@ -21,6 +21,7 @@ from common.apps import initial, quadratic_app
 from flwr_gossip.clients.cli.app import app
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.reachability import Unreachable, pairs_table
+from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Settings, Teleportation
 
 ROOT = Path(__file__).parent.parent
@@ -76,14 +77,20 @@ def run_block(word: str, given: dict[str, object]) -> dict[str, object]:
 
 def test_every_python_block_is_run_below() -> None:
     assert not blocks("python")
-    assert len(blocks("python", "docs/simulate.md")) == 2
+    assert len(blocks("python", "docs/simulate.md")) == 3
 
 
 def test_the_grid_runs() -> None:
     given = {"client_app": quadratic_app(), "initial_arrays": initial()}
-    result: Any = run_block("InProcessGrid", given)["result"]
+    result: Any = run_block("import InProcessGrid", given)["result"]
     assert result.served_round == 3
     assert not result.failures
+
+
+def test_the_grid_with_a_network_runs() -> None:
+    given = {"client_app": quadratic_app(), "initial_arrays": initial()}
+    result: Any = run_block("FedAvg()", given | {"InProcessGrid": InProcessGrid})["result"]
+    assert 3 * 5 < result.simulated_seconds < 60
 
 
 def test_the_vectorized_runtime_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
