@@ -11,7 +11,7 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import lru_cache
 from importlib import import_module
@@ -22,7 +22,6 @@ from pathlib import Path
 from traceback import walk_stack
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import patch
 
 import numpy as np
 from flwr import common, server
@@ -229,28 +228,9 @@ def after_fit(server: Any, function: Callable[[], None]) -> None:
     server.disconnect_all_clients = disconnect
 
 
-@contextmanager
-def observed_old_runs(observe: Callable[..., AbstractContextManager[Any]]) -> Iterator[None]:
-    """Until the end of the block, run each old strategy inside ``with observe(...)``.
-
-    Its arguments are the strategy, the number of rounds, and a function that returns the server's
-    current tensors. Flower has no hook for this, so its two loops are replaced.
-    """
-    run_fl, run_workflow = vars(_old_app)["run_fl"], DefaultWorkflow.__call__
-
-    def serve(server: Any, config: Any) -> Any:
-        with observe(server.strategy, config.num_rounds, lambda: server.parameters.tensors):
-            return run_fl(server=server, config=config)
-
-    def work(workflow: Any, grid: Grid, context: Any) -> None:
-        def tensors() -> list[bytes]:
-            return [array.data for array in context.state.get(MAIN_PARAMS_RECORD, {}).values()]
-
-        with observe(context.strategy, context.config.num_rounds, tensors):
-            run_workflow(workflow, grid, context)
-
-    with patch.object(_old_app, "run_fl", serve), patch.object(DefaultWorkflow, "__call__", work):
-        yield
+def workflow_tensors(context: Any) -> list[bytes]:
+    """Return the server's current tensors in the context of a ``DefaultWorkflow``."""
+    return [array.data for array in context.state.get(MAIN_PARAMS_RECORD, {}).values()]
 
 
 def old_metrics_of(content: RecordDict) -> dict[str, Any] | str:

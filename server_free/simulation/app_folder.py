@@ -19,7 +19,7 @@ from ..files import read_saved_text
 from ..flower_internals import flatten_dict, fuse_dicts, parse_config_args
 from ..validation import CONFIG_PAIR
 from .in_process import InProcessGrid
-from .server_runs import RecordingGrid, recorded_starts
+from .server_runs import recorded_starts
 
 
 def run_flower_app(
@@ -50,12 +50,7 @@ def run_flower_app(
     context = Context(
         run_id=1, node_id=1, node_config={}, state=RecordDict(), run_config=dict(config)
     )
-    # The recording of a run needs a grid that it can look into.
-    recording = type(f"Recording{kind.__name__}", (RecordingGrid, kind), {})
-    with (
-        recording(client_app, num_nodes, run_config=config, **options) as grid,
-        recorded_starts(grid),
-    ):
+    with kind(client_app, num_nodes, run_config=config, **options) as grid, recorded_starts(grid):
         server_app(grid=grid, context=context)
 
 

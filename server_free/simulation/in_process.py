@@ -23,7 +23,8 @@ from ..tracebacks import short_traceback
 from ..validation import check_int, check_number, check_size
 from .network.networks import Network
 from .network.server_clock import OutOfTime
-from .timed_runs import MEASURED, ServerTiming, timing_of, wrap_flowers_start, wrap_loops
+from .server_runs import ServerRunRecorder, wrap_loops
+from .timed_runs import MEASURED, ServerTiming, timing_of
 
 _SERVER_NODE_ID = 1
 FIRST_NODE_ID = 1000
@@ -59,7 +60,8 @@ class InProcessGrid(Grid):
         stderr is a terminal. Flower's own strategies log their rounds instead.
     network : Network, optional
         The devices and their links. With it, strategies run on a simulated clock, and
-        ``result.simulated_seconds`` is the time at the end. Each ``start`` begins at time 0.
+        ``result.simulated_seconds`` is the time at the end. Each ``start`` begins at time 0, and
+        writes a run folder, also that of a strategy with a server.
     max_seconds : float, optional
         Simulated time after which a run ends, with the model of the last round that fits. It needs
         a ``network``.
@@ -91,7 +93,8 @@ class InProcessGrid(Grid):
         self.network = network
         self.max_seconds = max_seconds
         self._node_ids = range(FIRST_NODE_ID, FIRST_NODE_ID + self.num_nodes)
-        self._timing = network and ServerTiming(network, self._node_ids, max_seconds)
+        self._timing = network and ServerTiming(self, self._node_ids)
+        self._recorder: ServerRunRecorder | None = None  # set by server_runs.py during a run
         if network:
             wrap_loops()
         self._run_config: UserConfig = dict(run_config or {})
@@ -172,6 +175,9 @@ class InProcessGrid(Grid):
     def _numbered(self, messages: Iterable[Message]) -> Iterator[Message]:
         for message in messages:
             set_message_id(message, str(next(self._message_ids)))
+            if recorder := self._recorder:
+                with recorder.lock:
+                    recorder.sent(message)
             yield message
 
     def _answer(self, messages: list[Message]) -> dict[str, Message]:
@@ -208,7 +214,12 @@ class InProcessGrid(Grid):
             raise TypeError("reply_to_message_ids and message_ids mean the same: give only one.")
         wanted = reply_to_message_ids if message_ids is None else message_ids
         timing = timing_of(self)
-        return (timing.pull if timing else self._pull)(None if wanted is None else list(wanted))
+        replies = (timing.pull if timing else self._pull)(None if wanted is None else list(wanted))
+        if recorder := self._recorder:
+            with recorder.lock:
+                for reply in replies:
+                    recorder.received(reply)
+        return replies
 
     def _pull(self, wanted: list[str] | None) -> list[Message]:
         if wanted is None:
@@ -361,6 +372,3 @@ class _ProcessState:
 
 
 _process_state = _ProcessState()
-
-# In FedAvg().start(InProcessGrid(...)), Python looks up the method before the grid exists.
-wrap_flowers_start()

@@ -1,21 +1,21 @@
 """Run folders of strategies with a server, such as Flower's FedAvg.
 
-The strategies of this package write a run folder themselves. For all others, ``flwr-gossip
-simulate`` does so: :func:`recorded_starts` notices when a strategy starts and ends, and a
-:class:`RecordingGrid` sees every message in between.
+The strategies of this package write a run folder themselves. All others get one on a grid with a
+network, and in ``flwr-gossip simulate``. Flower has no hook for the start and the end of a run, so
+its loops are wrapped, to record and to time them. On other grids the wrappers pass the call on.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial, wraps
-from inspect import getattr_static, signature
+from inspect import getattr_static, isfunction, signature
 from io import BytesIO
 from logging import INFO
-from threading import RLock
+from threading import Event, RLock
 from typing import Any
 from unittest.mock import patch
 
@@ -26,12 +26,15 @@ from flwr.serverapp.strategy import Result, Strategy
 from ..aggregation import aggregate
 from ..errors import one_line
 from ..flower_internals import (
+    OLD_LOOPS,
     content_bytes,
     from_record,
     metrics_of,
-    observed_old_runs,
+    old,
     old_evaluation,
     old_metrics_of,
+    running_server,
+    workflow_tensors,
 )
 from ..logs import log
 from ..models import Model
@@ -49,16 +52,18 @@ from ..runs.rows import (
 )
 from ..runs.writer import RunWriter, claim, default_folder, now, recorded_settings
 from ..versions import plugin_version
-from .in_process import FIRST_NODE_ID, InProcessGrid
 from .network.recording import described
 from .network.server_clock import OutOfTime
-from .timed_runs import ServerTiming, kind_of, timing_of
+from .timed_runs import ServerTiming, kind_of, take_result, timed, timed_old, timing_of
 
 EvaluateFn = Callable[[int, ArrayRecord], MetricRecord | None]
 
 _START = signature(Strategy.start).parameters
 
 _OLD_RECORDS = ("fitins.", "fitres.", "evaluateins.", "evaluateres.")
+
+_always_recorded: list[Any] = []
+"""The grid of ``flwr-gossip simulate``, while its app runs."""
 
 RUN_FOLDER = "_run_folder"
 """Attribute of a ``Result`` that was recorded: the path of its run folder."""
@@ -105,6 +110,7 @@ class ServerRunRecorder:
         timing: ServerTiming | None = None,
     ) -> None:
         self.writer = writer
+        self.lock = RLock()  # for sent and received: an old server calls them from several threads
         self._timing = timing
         self._nodes = {node_id: node for node, node_id in enumerate(nodes)}
         self._weighted_by_key = weighted_by_key
@@ -248,50 +254,6 @@ def _is_old(message: Message) -> bool:
     return any(name.startswith(_OLD_RECORDS) for name in message.content)
 
 
-class RecordingGrid(InProcessGrid):
-    """An in-process grid that shows all messages to its ``recorder``, if there is one."""
-
-    recorder: ServerRunRecorder | None = None
-    # An old server sends from several threads, which a recorder does not expect.
-    _lock = RLock()
-
-    def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
-        """Hand the messages to the clients."""
-        messages = list(messages)
-        with self._lock:
-            if self.recorder:
-                for message in messages:
-                    self.recorder.sent(message)
-        return super().push_messages(messages)
-
-    def pull_messages(self, *args: Any, **kwargs: Any) -> Iterable[Message]:
-        """Return the replies that are ready; each is returned only once."""
-        with self._lock:
-            replies = list(super().pull_messages(*args, **kwargs))
-            if self.recorder:
-                for reply in replies:
-                    self.recorder.received(reply)
-        return replies
-
-
-@contextmanager
-def recorded_starts(grid: RecordingGrid) -> Iterator[None]:
-    """Write a run folder for each run of a strategy, of either API, until the end of the block.
-
-    Flower has no hook for this, so ``start`` is replaced in each class that defines it: strategies
-    of users may have a ``start`` of their own. Those of this package write their folder themselves.
-    """
-    classes: list[type[Any]] = [Strategy]
-    for one in classes:  # grows meanwhile
-        classes += [sub for sub in one.__subclasses__() if sub not in classes]
-    with observed_old_runs(partial(_old_run, grid)), ExitStack() as stack:
-        for one in classes:
-            if "start" in vars(one) and not getattr(one, "records_itself", False):
-                stack.callback(setattr, one, "start", one.start)
-                one.start = _recorded(one.start, grid)
-        yield
-
-
 def server_run_config(
     strategy: Strategy | str, arrays: object, settings: Mapping[str, Any], **known: Any
 ) -> RunConfig:
@@ -326,12 +288,14 @@ def server_run_config(
 
 @contextmanager
 def _recording(
-    grid: RecordingGrid, strategy: Any, num_rounds: int, arrays: object = None, config: Any = None
+    grid: Any, strategy: Any, num_rounds: int, arrays: object = None, config: Any = None
 ) -> Iterator[ServerRunRecorder | None]:
-    """Record the messages of the block in a new run folder, unless they have one already."""
+    """Record the messages of the block in a new run folder, if they need one and have none yet."""
+    timing = timing_of(grid)
+    grid = timing.grid if timing else next(reversed(_always_recorded), None)
     # If there is a recorder, the start of a subclass has called that of its base class.
-    is_recorded = grid.recorder or getattr(strategy, "records_itself", False)
-    folder = None if is_recorded else claim(default_folder(type(strategy).__name__))
+    needs_none = grid is None or grid._recorder or getattr(strategy, "records_itself", False)
+    folder = None if needs_none else claim(default_folder(type(strategy).__name__))
     if folder is None:
         yield None
         return
@@ -348,8 +312,8 @@ def _recording(
     key = getattr(strategy, "weighted_by_key", "num-examples")
     if timing := timing_of(grid):
         timing.states = DeviceStates(grid.num_nodes, timing.network.online)
-    nodes = range(FIRST_NODE_ID, FIRST_NODE_ID + grid.num_nodes)
-    grid.recorder = run = ServerRunRecorder(RunWriter(folder.path, about), nodes, key, timing)
+    run = ServerRunRecorder(RunWriter(folder.path, about), grid._node_ids, key, timing)
+    grid._recorder = run
     failure = None
     try:
         yield run
@@ -357,36 +321,85 @@ def _recording(
         failure = None if isinstance(error, OutOfTime) else one_line(error)
         raise
     finally:
-        grid.recorder = None
+        grid._recorder = None
         run.end(failure)
         folder.release()
 
 
-def _recorded(start: Callable[..., Result], grid: RecordingGrid) -> Callable[..., Result]:
-    """Return a strategy's ``start`` that also writes a run folder."""
+@contextmanager
+def recorded_starts(grid: Any) -> Iterator[None]:
+    """Write a run folder for each run on an in-process grid in the block, also without a network."""
+    wrap_loops()
+    _always_recorded.append(grid)
+    try:
+        yield
+    finally:
+        _always_recorded.pop()
 
-    @wraps(start)
-    def recorded(strategy: Strategy, *args: Any, **kwargs: Any) -> Result:
-        given = dict(zip([*_START][1:], args, strict=False)) | kwargs
-        num_rounds = given.get("num_rounds", _START["num_rounds"].default)
-        arrays, config = given.get("initial_arrays"), given.get("train_config")
-        with _recording(grid, strategy, num_rounds, arrays, config) as run:
-            if run and (evaluate_fn := given.get("evaluate_fn")):
-                own = run.recorded(evaluate_fn)
-                args = tuple(own if value is evaluate_fn else value for value in args)
-                kwargs = {k: own if value is evaluate_fn else value for k, value in kwargs.items()}
-            result = start(strategy, *args, **kwargs)
-            if run and isinstance(result, Result):
-                vars(result)[RUN_FOLDER] = run.writer.folder
-                run.writer.model(lambda: from_record(result.arrays), run.last_round(num_rounds))
-            return result
 
-    return recorded
+def wrap_loops() -> None:
+    """Wrap the loops of the old API, and ``start`` of each strategy class that exists by now."""
+    classes: list[type[Any]] = [Strategy]
+    for one in classes:  # grows meanwhile
+        classes += [sub for sub in one.__subclasses__() if sub not in classes]
+        if not getattr(one, "records_itself", False):
+            _wrap(one, "start", _start)
+    wrappers: list[Callable[..., Any]] = [_serve, _work, take_result]
+    for (owner, name), wrapper in zip(OLD_LOOPS, wrappers, strict=True):
+        _wrap(owner, name, wrapper)
+
+
+def _wrap(owner: object, name: str, wrapper: Callable[..., Any]) -> None:
+    inner = vars(owner).get(name)
+    if isfunction(inner) and not hasattr(inner, "is_wrapped"):
+        outer = wraps(inner)(lambda *args, **kwargs: wrapper(inner, *args, **kwargs))
+        vars(outer)["is_wrapped"] = True
+        setattr(owner, name, outer)
+
+
+def _start(start: Callable[..., Any], strategy: Any, *args: Any, **kwargs: Any) -> Any:
+    grid = next(filter(timing_of, (*args, *kwargs.values())), None)
+    given = dict(zip([*_START][1:], args, strict=False)) | kwargs
+    num_rounds = given.get("num_rounds", _START["num_rounds"].default)
+    arrays, config = given.get("initial_arrays"), given.get("train_config")
+    with _recording(grid, strategy, num_rounds, arrays, config) as run:
+        if run and (evaluate_fn := given.get("evaluate_fn")):
+            own = run.recorded(evaluate_fn)
+            args = tuple(own if value is evaluate_fn else value for value in args)
+            kwargs = {k: own if value is evaluate_fn else value for k, value in kwargs.items()}
+        loop = partial(start, strategy, *args, **kwargs)
+        if timing := timing_of(grid):
+            key = getattr(strategy, "weighted_by_key", "num-examples")
+            result = timed(timing, loop, Result, examples_key=key)
+        else:
+            result = loop()
+        if run and isinstance(result, Result):
+            vars(result)[RUN_FOLDER] = run.writer.folder
+            run.writer.model(lambda: from_record(result.arrays), run.last_round(num_rounds))
+        return result
+
+
+def _serve(run_fl: Callable[..., Any], server: Any, config: Any) -> Any:
+    grid = (running_server() or [None])[-1]
+    loop = partial(run_fl, server=server, config=config)
+    strategy = server.strategy
+    with _recording_old(grid, strategy, config.num_rounds, lambda: server.parameters.tensors):
+        return timed_old(grid, strategy, server.client_manager(), loop, old.History)
+
+
+def _work(call: Callable[..., None], workflow: Any, grid: Any, context: Any) -> None:
+    loop = partial(call, workflow, grid, context)
+    if not hasattr(context, "strategy"):  # Flower refuses it
+        loop()
+        return
+    tensors = partial(workflow_tensors, context)
+    with _recording_old(grid, context.strategy, context.config.num_rounds, tensors):
+        timed_old(grid, context.strategy, context.client_manager, loop, Event)
 
 
 @contextmanager
-def _old_run(
-    grid: RecordingGrid, strategy: Any, num_rounds: int, tensors: Callable[[], list[bytes]]
+def _recording_old(
+    grid: Any, strategy: Any, num_rounds: int, tensors: Callable[[], list[bytes]]
 ) -> Iterator[None]:
     """Write a run folder for the block, in which a strategy of the old API runs."""
     with _recording(grid, strategy, num_rounds) as run:
@@ -416,3 +429,7 @@ def _size_of(model: Model) -> dict[str, Any]:
         "parameters": sum(array.size for array in model.values()),
         "model_bytes": sum(array.nbytes for array in model.values()),
     }
+
+
+# Already now: in FedAvg().start(InProcessGrid(...)), Python looks up start before the grid exists.
+_wrap(Strategy, "start", _start)

@@ -1,19 +1,18 @@
 """Strategies with a server, such as Flower's FedAvg, on the clock of a simulated network.
 
 A grid with a network passes its messages through a :class:`ServerTiming`. The clients run at once,
-and their replies are held back until they arrive on the clock. Flower has no hook for the start and
-the end of a run, so its loops are wrapped. The wrappers do nothing on other grids.
+and their replies are held back until they arrive on the clock. server_runs.py tells it when a run
+starts and ends.
 """
 
 from __future__ import annotations
 
 import sys
 import time
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import ContextVar
-from functools import partial, wraps
-from inspect import isfunction
 from itertools import islice
 from logging import INFO, WARNING
 from math import inf, nan
@@ -25,15 +24,13 @@ from unittest.mock import patch
 
 import numpy as np
 from flwr.app import ArrayRecord, Message, MessageType
-from flwr.serverapp.strategy import Result, Strategy
+from flwr.serverapp.strategy import Result
 
 from ..errors import GossipError, NoNodesLeft, PlanError
 from ..flower_internals import (
-    OLD_LOOPS,
     content_bytes,
     metrics_of,
     old,
-    running_server,
     unavailable,
 )
 from ..logs import log, warn_once
@@ -55,6 +52,8 @@ class ServerTiming:
     ----------
     seconds, moved_bytes
         The simulated time and the traffic when the server last got replies, or gave up on them.
+    grid : InProcessGrid
+        A weak proxy, since a grid that is no longer used must be finalized at once.
     is_paused : bool
         Whether a strategy of this package is running, which keeps the time itself.
     states : DeviceStates or None
@@ -63,13 +62,14 @@ class ServerTiming:
         Node id -> its message whose reply a thread of the old API has, but which never arrives.
     """
 
-    def __init__(self, network: Network, node_ids: range, max_seconds: float | None) -> None:
-        self.network = network
+    def __init__(self, grid: Any, node_ids: range) -> None:
+        self.grid = weakref.proxy(grid)
+        self.network: Network = grid.network
         self.is_paused = False
         self.is_running = False
         self.states: DeviceStates | None = None
         self._node_ids = node_ids
-        self._max_seconds = max_seconds or inf
+        self._max_seconds = grid.max_seconds or inf
         self._lock = RLock()
         self._sleep_patch = ExitStack()
         self.restart()
@@ -340,32 +340,7 @@ def paused_timing(grid: object) -> Iterator[None]:
         yield
 
 
-def wrap_flowers_start() -> None:
-    """Wrap the ``start`` that Flower's strategies inherit."""
-    _wrap(Strategy, "start", _start)
-
-
-def wrap_loops() -> None:
-    """Wrap the loops of the old API, and ``start`` of each strategy class that exists by now."""
-    classes: list[type[Any]] = [Strategy]
-    for one in classes:  # grows meanwhile
-        classes += [sub for sub in one.__subclasses__() if sub not in classes]
-        if not getattr(one, "records_itself", False):
-            _wrap(one, "start", _start)
-    wrappers: list[Callable[..., Any]] = [_serve, _work, _take_result]
-    for (owner, name), wrapper in zip(OLD_LOOPS, wrappers, strict=True):
-        _wrap(owner, name, wrapper)
-
-
-def _wrap(owner: object, name: str, wrapper: Callable[..., Any]) -> None:
-    inner = vars(owner).get(name)
-    if isfunction(inner) and not hasattr(inner, "is_timed"):
-        outer = wraps(inner)(lambda *args, **kwargs: wrapper(inner, *args, **kwargs))
-        vars(outer)["is_timed"] = True
-        setattr(owner, name, outer)
-
-
-def _timed(timing: ServerTiming, loop: Callable[[], Any], kind: type, **settings: Any) -> Any:
+def timed(timing: ServerTiming, loop: Callable[[], Any], kind: type, **settings: Any) -> Any:
     """Return the result of a server's loop, of this ``kind``, also if the time runs out."""
     is_outermost = not timing.is_running  # else the start of a subclass has called this one
     if is_outermost:
@@ -394,30 +369,8 @@ def _timed(timing: ServerTiming, loop: Callable[[], Any], kind: type, **settings
     return result
 
 
-def _start(start: Callable[..., Any], strategy: Any, *args: Any, **kwargs: Any) -> Any:
-    timing = next(filter(None, map(timing_of, (*args, *kwargs.values()))), None)
-    loop = partial(start, strategy, *args, **kwargs)
-    if timing is None:
-        return loop()
-    key = getattr(strategy, "weighted_by_key", "num-examples")
-    return _timed(timing, loop, Result, examples_key=key)
-
-
-def _serve(run_fl: Callable[..., Any], server: Any, config: Any) -> Any:
-    grid = (running_server() or [None])[-1]
-    loop = partial(run_fl, server=server, config=config)
-    return _old_run(grid, server.strategy, server.client_manager(), loop, old.History)
-
-
-def _work(call: Callable[..., None], workflow: Any, grid: Any, context: Any) -> None:
-    loop = partial(call, workflow, grid, context)
-    if timing_of(grid) is None or not hasattr(context, "strategy"):
-        loop()
-    else:
-        _old_run(grid, context.strategy, context.client_manager, loop, Event)
-
-
-def _old_run(grid: Any, strategy: Any, manager: Any, loop: Callable[[], Any], kind: type) -> Any:
+def timed_old(grid: Any, strategy: Any, manager: Any, loop: Callable[[], Any], kind: type) -> Any:
+    """Return the result of a loop of the old API, which runs on the grid's clock if it has one."""
     timing = timing_of(grid)
     if timing is None or getattr(strategy, "records_itself", False):
         with paused_timing(grid):
@@ -431,13 +384,13 @@ def _old_run(grid: Any, strategy: Any, manager: Any, loop: Callable[[], Any], ki
     token = _old_grid.set(grid)
     try:
         with patch.object(manager, "wait_for", wait_for):
-            return _timed(timing, loop, kind, old_thread=get_ident())
+            return timed(timing, loop, kind, old_thread=get_ident())
     finally:
         _old_grid.reset(token)
         timing.old_thread = None
 
 
-def _take_result(take: Callable[..., None], future: Any, results: Any, failures: Any) -> None:
+def take_result(take: Callable[..., None], future: Any, results: Any, failures: Any) -> None:
     """Sort a client's result, which Flower does when all threads of a round have ended."""
     grid = _old_grid.get()
     if timing := timing_of(grid):

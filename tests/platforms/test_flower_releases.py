@@ -14,7 +14,6 @@ from flwr.superlink.grid.http_grid import HttpGrid
 from common.apps import play, quadratic_app
 from flwr_gossip.server_free.flower_internals import announced_replies
 from flwr_gossip.server_free.simulation import InProcessGrid
-from flwr_gossip.server_free.simulation.server_runs import RecordingGrid
 from flwr_gossip.strategies import Gossip
 from flwr_gossip.strategies.joining import join_request
 from message_fields import fields_of
@@ -24,9 +23,8 @@ def answered(replies: Iterable[Message]) -> list[str]:
     return [reply.metadata.reply_to_message_id for reply in replies]
 
 
-@pytest.mark.parametrize("kind", [InProcessGrid, RecordingGrid])
-def test_pull_messages_takes_the_arguments_of_both(kind: type[InProcessGrid]) -> None:
-    with kind(quadratic_app(), 5) as grid:
+def test_pull_messages_takes_the_arguments_of_both() -> None:
+    with InProcessGrid(quadratic_app(), 5) as grid:
         first, second, third, *rest = grid.push_messages(map(join_request, grid.get_node_ids()))
         assert answered(grid.pull_messages([])) == []
         assert answered(grid.pull_messages(message_ids=[])) == []

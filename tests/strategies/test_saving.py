@@ -18,7 +18,7 @@ from common.apps import initial, play, quadratic_app, to_vector
 from flwr_gossip.server_free.report import read_all
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import InProcessGrid
-from flwr_gossip.server_free.simulation.server_runs import RecordingGrid, recorded_starts
+from flwr_gossip.server_free.simulation.server_runs import recorded_starts
 from flwr_gossip.strategies import Gossip, save_result
 
 NODES = 5
@@ -95,7 +95,7 @@ def test_what_a_server_app_has_at_hand_tells_the_rest(grid: Grid) -> None:
 
 
 def test_a_run_that_is_recorded_anyway_is_not_saved_twice(runs: Path) -> None:
-    with RecordingGrid(quadratic_app(), NODES) as grid, recorded_starts(grid):
+    with InProcessGrid(quadratic_app(), NODES) as grid, recorded_starts(grid):
         folder = save_result(train(FedAvg(), grid))
     assert [folder] == list(runs.iterdir())
     assert save_result(play(Gossip("ring", folder=""), quadratic_app(), NODES, 1)) is None

@@ -20,7 +20,7 @@ from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.report import read_all
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import InProcessGrid
-from flwr_gossip.server_free.simulation.server_runs import RecordingGrid, recorded_starts
+from flwr_gossip.server_free.simulation.server_runs import recorded_starts
 from flwr_gossip.strategies import serverless
 
 NODES = 4
@@ -67,7 +67,7 @@ def work(grid, strategy):
 
 
 def simulated(strategy, run=serve, kind=Node):
-    with RecordingGrid(client_app(kind), NODES) as grid, recorded_starts(grid):
+    with InProcessGrid(client_app(kind), NODES) as grid, recorded_starts(grid):
         run(grid, strategy)
 
 

@@ -26,7 +26,8 @@ from safetensors.numpy import load_file
 from common.apps import initial, quadratic_app, to_vector
 from flwr_gossip.server_free.runs import Run, read_run
 from flwr_gossip.server_free.runs.writer import is_held
-from flwr_gossip.server_free.simulation.server_runs import RecordingGrid, recorded_starts
+from flwr_gossip.server_free.simulation import InProcessGrid
+from flwr_gossip.server_free.simulation.server_runs import recorded_starts
 from flwr_gossip.strategies import Gossip
 from simulated_apps import run_app_in_process
 from source_tree import ROOT
@@ -47,7 +48,7 @@ def simulated(
     """Call ``main`` as ``flwr-gossip simulate`` calls a ServerApp."""
     config = {"batch-size": 8, "api-key": "abc"}
     app = quadratic_app() if app is None else app
-    with RecordingGrid(app, num_nodes, run_config=config) as grid, recorded_starts(grid):
+    with InProcessGrid(app, num_nodes, run_config=config) as grid, recorded_starts(grid):
         return main(grid)
 
 

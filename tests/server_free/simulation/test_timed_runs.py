@@ -22,7 +22,6 @@ from flwr_gossip.server_free.errors import NoNodesLeft, PlanError
 from flwr_gossip.server_free.flower_internals import start_grid
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import InProcessGrid, Network, OnlineTrace, OnOff
-from flwr_gossip.server_free.simulation.server_runs import RecordingGrid, recorded_starts
 
 SIZE = 100_000  # bytes of a model
 ALWAYS = [(0, inf)]
@@ -255,8 +254,8 @@ def test_threads_do_not_change_the_times():
 def test_the_folder_has_the_rounds_that_fit(is_old, tmp_path, monkeypatch):
     monkeypatch.setenv("FLWR_GOSSIP_RUNS", str(tmp_path))
     network = Network(availability=trace(ALWAYS, ALWAYS, [(0, 1.5)]))
-    grid = RecordingGrid(old_app if is_old else app, 3, network=network, max_seconds=13)
-    with grid, recorded_starts(grid):
+    grid = InProcessGrid(old_app if is_old else app, 3, network=network, max_seconds=13)
+    with grid:
         if is_old:
             start_grid(grid=grid, strategy=old.FedAvg(), config=ServerConfig(9))
         else:
@@ -269,6 +268,18 @@ def test_the_folder_has_the_rounds_that_fit(is_old, tmp_path, monkeypatch):
     assert (run.end.round, run.end.status, run.end.simulated_seconds) == (3, "finished", 12.5)
     assert np.mean(run.devices.shares["training"]) == pytest.approx(7 / 37.5, abs=0.02)
     assert run.config.network["compute_s"] == 1
+
+
+def test_only_a_network_makes_a_server_write_a_folder(tmp_path, monkeypatch):
+    monkeypatch.setenv("FLWR_GOSSIP_RUNS", str(tmp_path))
+    fedavg(None)
+    with InProcessGrid(old_app, 2) as grid:
+        start_grid(grid=grid, strategy=old.FedAvg(), config=ServerConfig(1))
+    assert not any(tmp_path.iterdir())
+    with InProcessGrid(app, 2, network=Network()) as grid:
+        FedAvg().start(grid, zeros(), 3)
+        FedAvg().start(grid, zeros(), 2)
+    assert sorted(read_run(one).end.simulated_seconds for one in tmp_path.iterdir()) == [2, 3]
 
 
 def test_the_search_for_the_grid_does_not_disturb_other_arguments():
