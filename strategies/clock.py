@@ -32,6 +32,7 @@ from ..server_free.runs.devices import DeviceStates
 from ..server_free.runs.rows import CrossSiteRow, DevicesRow, MissingModelRow, Row, SegmentRow
 from ..server_free.simulation.network.app_timeline import AppTimeline, Cost, Costs, Played
 from ..server_free.simulation.network.networks import Network
+from ..server_free.simulation.warm_up import WarmUp, call_of
 from ..server_free.weighting import EXAMPLES
 from .deliveries import Deliveries, is_online
 from .replies import Reported
@@ -170,6 +171,7 @@ class RunClock:
         guess = Cost(float(network.compute_per == "call"), self._coded_bytes, 0)
         self._unit = Network(compute_per=network.compute_per)  # its times are the costs' amounts
         self._costs = Costs(plan.num_nodes, guess)
+        self._warm_up = WarmUp()
         self._segments = Segments(planner, plan.num_rounds, network.message_s)
         self._ahead: AppTimeline | None = None
         self._behind: AppTimeline | None = None
@@ -209,8 +211,17 @@ class RunClock:
         planner, holders = self._planner, plan.active(round)
         slots = {node: slot for slot, node in enumerate(holders)}
         by_node = {planner.roster.node_of(one.metadata.src_node_id): one for one in replies}
+        seconds = self._warm_up.discounted(
+            {
+                node: call_of(by_node[node])._replace(seconds=one.report.call_s)
+                for node, one in reports.items()
+                if one.report.call_s is not None and self.network.compute_per == "measured"
+            }
+        )
         found = {
-            slots[node]: self._cost(round, node, reported.report, by_node[node])
+            slots[node]: self._cost(
+                round, node, reported.report, by_node[node], seconds.get(node, 0)
+            )
             for node, reported in reports.items()
         }
         asked = self._played[round].step.active
@@ -360,16 +371,14 @@ class RunClock:
                     "is that time or more."
                 )
 
-    def _cost(self, round: int, node: int, report: Report, reply: Message) -> Cost:
+    def _cost(self, round: int, node: int, report: Report, reply: Message, call_s: float) -> Cost:
         """Return the cost of the training that a node reports."""
         planner, amount = self._planner, 0.0
         if report.call_s is not None:
             metrics = reply.content.metric_records.get("metrics", MetricRecord())
             # A training that has failed reports no examples.
             examples = metrics.get(planner.settings.weighted_by_key, nan) if report.rounds else 0
-            amount = self._unit.training_seconds(
-                np.array([node]), round, examples, report.call_s
-            ).item()
+            amount = self._unit.training_seconds(np.array([node]), round, examples, call_s).item()
         model_bytes, slot_bytes = report.published
         # With one round per message, clients never send differences. In a deployment they do.
         may_differ = planner.compression.feeds_back and round % WHOLE_EVERY

@@ -9,8 +9,9 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from itertools import count
 from logging import ERROR
-from threading import Event, RLock, Thread
+from threading import Event, RLock, Thread, get_ident
 from typing import Any, Self
+from uuid import uuid4
 
 from flwr.app import ArrayRecord, Context, Error, Message, RecordDict, UserConfig
 from flwr.clientapp import ClientApp
@@ -24,7 +25,8 @@ from ..validation import check_int, check_number, check_size
 from .network.networks import Network
 from .network.server_clock import OutOfTime
 from .server_runs import ServerRunRecorder, wrap_loops
-from .timed_runs import MEASURED, ServerTiming, timing_of
+from .timed_runs import ServerTiming, timing_of
+from .warm_up import CALL, Call
 
 _SERVER_NODE_ID = 1
 FIRST_NODE_ID = 1000
@@ -73,6 +75,8 @@ class InProcessGrid(Grid):
     identity is restored.
     """
 
+    _recorder: ServerRunRecorder | None = None  # set by server_runs.py during a run
+
     def __init__(
         self,
         client_app: ClientApp,
@@ -94,12 +98,12 @@ class InProcessGrid(Grid):
         self.max_seconds = max_seconds
         self._node_ids = range(FIRST_NODE_ID, FIRST_NODE_ID + self.num_nodes)
         self._timing = network and ServerTiming(self, self._node_ids)
-        self._recorder: ServerRunRecorder | None = None  # set by server_runs.py during a run
         if network:
             wrap_loops()
         self._run_config: UserConfig = dict(run_config or {})
         self._node_config = node_config or (lambda _: {})
         self._contexts: dict[int, Context] = {}  # only of nodes that hold state
+        self._name = uuid4().hex  # tells the shards of a cluster apart
         self._message_ids = count(1)
         self._pending: dict[str, Future[Message]] = {}
         self._pool = ThreadPoolExecutor(self.max_workers, thread_name_prefix="client")
@@ -261,7 +265,8 @@ class InProcessGrid(Grid):
             reply = Message(failure, reply_to=message)
         finally:
             self._running.pop(node_id - FIRST_NODE_ID, None)
-        vars(reply)[MEASURED] = time.perf_counter() - began
+        worker = self._name, get_ident() if self.max_workers > 1 else 0
+        vars(reply)[CALL] = Call(worker, began, time.perf_counter() - began)
         if content is not None:
             message.content = content  # frees what a mod added to the copy, such as a model
         kept = self._contexts.get(node_id)

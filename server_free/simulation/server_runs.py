@@ -328,7 +328,7 @@ def _recording(
 
 @contextmanager
 def recorded_starts(grid: Any) -> Iterator[None]:
-    """Write a run folder for each run on an in-process grid in the block, also without a network."""
+    """Write a run folder for each run on this grid in the block, also without a network."""
     wrap_loops()
     _always_recorded.append(grid)
     try:

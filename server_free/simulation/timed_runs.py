@@ -38,9 +38,7 @@ from ..runs.devices import DeviceStates
 from .network.networks import Network
 from .network.recording import add_work
 from .network.server_clock import Exchange, OutOfTime, ServerClock
-
-MEASURED = "_measured_s"
-"""Attribute of a reply: the seconds that the ClientApp took on this machine."""
+from .warm_up import WarmUp, call_of
 
 _TIMED = (MessageType.TRAIN, MessageType.QUERY)
 
@@ -88,6 +86,7 @@ class ServerTiming:
         self._batch: dict[int, Exchange] = {}  # of the old server's threads, by node
         self._has_slept = self._has_sent = self._offers_all = self._is_finished = False
         self._warned: set[str] = set()
+        self._warm_up = WarmUp()
 
     def node_ids(self) -> list[int]:
         """Return the nodes that are online, at least one. An evaluation may use all."""
@@ -137,7 +136,7 @@ class ServerTiming:
             elif exchanges:
                 self._has_slept = self._offers_all = self._is_finished = False
                 self._has_sent = True
-                self.clock.send(exchanges)
+                self._send(exchanges)
 
     def wait(self, ids: Iterable[str], timeout: float | None) -> None:
         """Let time pass until these messages have replies, or drop them after ``timeout``."""
@@ -181,7 +180,7 @@ class ServerTiming:
             )
             warn_once(self._warned, "threads", text)
         sent = {one.id: self._awaited[one.id][0] for one in batch}
-        self.clock.send(batch)
+        self._send(batch)
         old_thread, self.old_thread = self.old_thread, get_ident()  # any thread may get here
         try:
             self.wait(sent, None)
@@ -242,7 +241,6 @@ class ServerTiming:
         self._awaited[_id(message)] = message, reply
         trains = kind_of(message) == MessageType.TRAIN
         exchange = Exchange(_id(message), self._node_of(message), size, trains)
-        exchange.measured_s = getattr(reply, MEASURED, 0.0)
         if reply is not None and reply.has_content():
             exchange.reply_bytes = content_bytes(reply.content)
             metrics = metrics_of(reply.content)
@@ -251,6 +249,14 @@ class ServerTiming:
                 examples if isinstance(examples, int | float) else nan if trains else 0
             )
         return exchange
+
+    def _send(self, exchanges: list[Exchange]) -> None:
+        if self.network.compute_per == "measured":
+            calls = {one.id: call_of(self._awaited[one.id][1]) for one in exchanges if one.trains}
+            seconds = self._warm_up.discounted(calls)
+            for one in exchanges:
+                one.measured_s = seconds.get(one.id, 0.0)
+        self.clock.send(exchanges)
 
     def _ended(self, exchange: Exchange) -> None:
         self._moved_bytes += sum(transfer.sent for transfer in exchange.transfers)
