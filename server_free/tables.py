@@ -17,14 +17,29 @@ from math import isnan, nan
 from os import PathLike
 
 from .errors import PlanError
-from .logs import brief
+from .logs import brief, warn_once
 
 SEPARATORS = (",", ";", "\t", "|", " ")
 MAX_TITLE_LINES = 1_000
 MAX_HEADER_LENGTH = 100_000
 
-# Spreadsheets translate their errors (#NV, #¡REF!), and show ### if a column is too narrow.
-ERROR_CELL = re.compile(r"#(N/[ABD]|NV|[¡¿]?[^\W\da-z][^\sa-z,;|]*[!?])|##+(?=\"?[,;\t|]\"?\d)")
+# Spreadsheets translate their errors, and show ### if a column is too narrow. Any other word after
+# a # begins a comment.
+_ERRORS = (
+    r"REF|DIV/0|VALUE|NAME|NUM|NULL|SPILL|CALC|ERROR|FIELD|BLOCKED|CONNECT|BUSY|UNKNOWN"
+    r"|BEZUG|WERT|ZAHL|ÜBERLAUF|KALK|VALEUR|NOM|NOMBRE|NUL|PROPAGATION|EPARS"
+    r"|VALOR|NÚM|NULO|DESBORDAMIENTO|NOME|RIF|VALORE|NULLO|VERW|DEEL/0|WAARDE|NAAM|GETAL|LEEG"
+    r"|ADR|DZIEL/0|ARG|NAZWA|LICZBA|ZERO|REFERENS|DIVISION/0|VÄRDEFEL|NAMN|OGILTIGT|SKÄRNING"
+    r"|REFERENCE|VÆRDI|VERDI|NAVN|VIITTAUS|JAKO/0|ARVO|NIMI|LUKU|ODKAZ|HODNOTA|NÁZEV|ČÍSLO"
+    r"|DĚLENÍ_NULOU|HIV|ÉRTÉK|NÉV|SZÁM|ZÉRÓOSZTÓ|BAŞV|SAYI/0|DEĞER|AD|SAYI"
+    r"|ССЫЛКА|ДЕЛ/0|ЗНАЧ|ИМЯ|ЧИСЛО|ПУСТО"
+)
+_NOT_AVAILABLE = r"N/[ABD]|N\.D\.|NV|I/T|SAKNAS|PUUTTUU|HIÁNYZIK|NENÍ_K_DISPOZICI|YOK|\u041d/Д"
+# In a file that is not UTF-8, each accented letter and ¡ is an escape; see read_saved_text.
+_WORDS = re.sub(
+    r"[¡-ž]", r"(?:\g<0>|\\\\x..)", rf"(?:¡|¿)?(?:{_ERRORS})[!?]|(?:{_NOT_AVAILABLE})!?"
+)
+ERROR_CELL = re.compile(rf'#(?:{_WORDS})|##+(?="?[,;\t|]"?\d)')
 _COMMENT = re.compile(rf'\s*"?(?!(?:{ERROR_CELL.pattern})"?(\s*[,;\t|]|\s+[\d#]))#')
 _NOTE = re.compile(r'(?<=[^,;|#"])#.*|^%.*')  # a comment in a table without a header
 _REST = re.compile(r"[-+.]?\d|inf|seed=")  # how a cell begins that a comma has cut off or moved
@@ -84,6 +99,8 @@ class Table:
         The columns to read. Without a header, they are the first cells of each row.
     synonyms : sequence of sequences of str
         For tables that need no header: other names that one may have for the columns.
+    tolerant : bool
+        Whether to read short rows, and doubtful ones with a warning, as files of losses may have.
 
     Attributes
     ----------
@@ -97,7 +114,11 @@ class Table:
         text: str,
         columns: Sequence[str],
         synonyms: Sequence[Sequence[str]] = (),
+        *,
+        tolerant: bool = False,
     ) -> None:
+        self._tolerant = tolerant
+        self._warned: set[str] = set()
         self.path = path
         self._text = text
         self.header: list[str] = []
@@ -110,11 +131,13 @@ class Table:
         """Yield the rows below the header, or all rows as they are if there is none."""
         lines = self._lines()
         for number, line in lines:
-            if number <= self._header_line or ("#" in line and _COMMENT.match(line)):
-                self._check_skipped(number, line)
+            is_skipped = number <= self._header_line or ("#" in line and _COMMENT.match(line))
+            if is_skipped and not self._is_row(number, line):
                 continue
             cells = self._cells(number, line, lines) if self.header else _bare_cells(line)
             if any(cells) and cells != self.header:  # joined files repeat their header
+                if self._tolerant and self.separator == "," and len(cells) > 1:
+                    cells += [""] * (len(self.header) - len(cells))
                 self._check_width(number, cells)
                 yield Row(self, number, cells)
 
@@ -179,7 +202,12 @@ class Table:
                 if len(places) < len(names) or is_title:
                     continue
                 if twice := [cells[place] for place in places if keys.count(keys[place]) > 1]:
-                    raise self.error(number, f"there are two columns {twice[0]!r}; rename one")
+                    exact = {cell: place for place, cell in enumerate(cells)}
+                    cause = f"there are two columns {twice[0]!r}; rename one"
+                    if not exact.keys() >= set(columns):
+                        raise self.error(number, cause)
+                    self._doubt(number, cause, "The last one with the exact name is read.")
+                    places = [exact[column] for column in columns]
                 self.header = cells
                 self.separator = separator
                 self.places = dict(zip(columns, places, strict=True))
@@ -198,18 +226,28 @@ class Table:
         except csv.Error:
             raise self.error(number, "a quotation mark is not closed") from None
 
-    def _check_skipped(self, number: int, line: str) -> None:
-        """Refuse a title or a comment that may be a row."""
+    def _doubt(self, number: int, cause: str, reading: str) -> None:
+        """Refuse a line, or warn how it is read if the table is tolerant."""
+        if not self._tolerant:
+            raise self.error(number, cause)
+        warn_once(self._warned, cause, "%s %s", self.error(number, cause), reading)
+
+    def _is_row(self, number: int, line: str) -> bool:
+        """Return whether what looks like a title or a comment is read as a row, or refuse it."""
         if not self.header or number == self._header_line:
-            return
+            return False
         cells = _split(line, self.separator)
         read = [cells[place] for place in self.places.values() if place < len(cells)]
-        if len(read) < len(self.places) or sum(map(is_number, read)) < 2:
-            return
+        least = 1 if self._tolerant else 2  # a row of losses needs no number of nodes
+        if len(read) < len(self.places) or sum(map(is_number, read)) < least:
+            return False
         if not _COMMENT.match(line):
             raise self.error(number, "this row is above the header; move it below")
-        if 0 not in self.places.values() and len(cells) == len(self.header):
-            raise self.error(number, "this may be a comment or a row; remove the # or the line")
+        if 0 in self.places.values() or len(cells) != len(self.header):
+            return False
+        cause = "this may be a comment or a row; remove the # or the line"
+        self._doubt(number, cause, "Such lines are read as rows.")
+        return True
 
     def _check_width(self, number: int, cells: list[str]) -> None:
         """Refuse a row whose cells may have moved to other columns."""
@@ -219,6 +257,8 @@ class Table:
         width = len(self.header)
         unnamed = self.separator == "," and not any(self.header[needed : needed + 1])
         moved = (len(cells) > width or unnamed) and _REST.match("".join(cells[needed : needed + 1]))
+        if moved and self._tolerant and "." in cells[needed - 1] and is_number(cells[needed - 1]):
+            moved = self.separator != "," and moved  # with a point, the number is complete
         if moved or len(cells) < (width if self.separator == " " else needed):
             cause = f"{len(cells)} values, allowed are {sum(map(bool, self.header))}, one for each"
             cause += f" of {brief(','.join(self.header), 200)}"

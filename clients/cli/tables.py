@@ -88,7 +88,7 @@ def _json_rows(path: Path, text: str) -> _Rows:
 
 
 def _csv_rows(path: Path, text: str) -> _Rows:
-    table = tables.Table(path, text, _HEADER)
+    table = tables.Table(path, text, _HEADER, tolerant=True)
     if not table.header:
         raise PlanError(
             f"{path} must be JSON such as {EXAMPLE} or CSV with the header {','.join(_HEADER)}"

@@ -20,7 +20,8 @@ MAX_BYTES = 1 << 28
 
 _GML = re.compile(r"(?m)^[ \t]*graph\s*\[")
 _ENDS = ("source", "target")
-_OTHER_NAMES = [("from", "to"), ("src", "dst"), ("u", "v"), ("i", "j"), ("node1", "node2")]
+_OTHER_NAMES = [("from", "to"), ("src", "dst"), ("node1", "node2")]
+_LETTERS = [("u", "v"), ("i", "j")]
 _ADVICE = "add a header such as source,target,weight"
 
 
@@ -109,7 +110,9 @@ def _matrix_market(path: str, text: str, num_nodes: int) -> nx.Graph[Any]:
 def _edge_list(path: str, text: str, num_nodes: int) -> nx.Graph[Any]:
     import networkx
 
-    table = Table(path, text, _ENDS, _OTHER_NAMES)
+    # Among nodes that are named by letters, "i j" is an edge and no header.
+    lettered = set(re.findall(r"(?im)^[ \"']*[a-z][ \t\"',;|]+[a-z]\b", text))
+    table = Table(path, text, _ENDS, _OTHER_NAMES + ([] if len(lettered) > 1 else _LETTERS))
     rows = list(table) if table.header else _without_title(list(table), num_nodes)
     if num_nodes > 1 and not rows:
         raise PlanError(f"{path} has no edges; write one per line, as two nodes such as '0 1'.")
@@ -160,7 +163,7 @@ def _weights(table: Table, rows: list[Row]) -> list[float]:
     """Return the weight of each edge; refuse further numbers that may be nodes."""
     names = [name.casefold() for name in table.header]
     place = names.index("weight") if "weight" in names else None if names else 2
-    cells = [row.cells[place] if place and len(row.cells) > place else "" for row in rows]
+    cells = ["" if place is None else "".join(row.cells[place : place + 1]) for row in rows]
     if not table.header and any(map(is_number, cells)):
         # The lines of an adjacency list have different lengths, or count up as an index does.
         widths = [sum(map(is_number, row.cells)) for row in rows]

@@ -181,6 +181,24 @@ def test_losses_are_read_as_a_spreadsheet_saves_them(tmp_path: Path) -> None:
     assert read_losses(tmp_path / "a", 8) == ({2: 0.5}, {"small-world:4,0.1": 0.25})
 
 
+@pytest.mark.parametrize(
+    ("text", "warns"),
+    [
+        ("topology,num_nodes,loss\nring,8,0.5,7\n", False),
+        ("topology,loss,num_nodes\nring,0.5\n", False),
+        ("run,topology,num_nodes,loss\n#1,ring,,0.25\n#2,ring,8,0.75\n", True),
+        ("topology,num_nodes,loss,Loss\nring,8,0.5,9\n", True),
+        ("topology,num_nodes,loss,loss\nring,8,9,0.5\n", True),
+    ],
+)
+def test_losses_that_releases_read_stay_readable(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, text: str, warns: bool
+) -> None:
+    (tmp_path / "a").write_text(text)
+    assert read_losses(tmp_path / "a", 8) == ({}, {"ring": 0.5})
+    assert len(caplog.records) == warns
+
+
 def test_the_example_of_a_file_can_be_read(tmp_path: Path) -> None:
     (tmp_path / "a").write_text(EXAMPLE)
     complete, others = read_losses(tmp_path / "a", 8)

@@ -31,7 +31,7 @@ def read(text: str) -> list[tuple[int | None, float]]:
         "node | to_s\n0 | 1.5\n1 | 1'200\n",
         "  node   to_s\n  0      1.5\n  1   1.2E+03\n",
         "# node to_s\n0.0e+00 1.5\n1.0e+00 1200\n",
-        "# to_s node\nnode,to_s\n#5,7\n#### old\n0,1.5\n1,1200\n",
+        "# to_s node\nnode,to_s\n#5,7\n#WHY? 3 nodes\n#### old\n0,1.5\n1,1200\n",
         '"node","to_s"\n"0" ,"1,5"\n"1","1 200"\n',
         'My "trace,\nof 2 nodes, 2024\n,,\nnode,to_s,\n0,1.5,\n,,\n\n1,1200,a note\n',
         ",to_s,site,node\n0,1.5,#N/A,0\n#REF!,1200,,1\n",
@@ -82,9 +82,10 @@ def test_ambiguous_tables_are_refused(text: str, says: str) -> None:
         read(text)
 
 
-@pytest.mark.parametrize("cell", ["#N/A", "#DIV/0!", "#NAME?", "#NV", "#¡VALOR!", "####"])
-def test_an_error_cell_is_no_comment(tmp_path: Path, cell: str) -> None:
-    (path := tmp_path / "t.csv").write_text(f"node,from_s,to_s\n0,0,5\n{cell},7,9\n", "utf-8")
+@pytest.mark.parametrize("encoding", ["utf-8", "cp1252"])
+@pytest.mark.parametrize("cell", ["#N/A", "#DIV/0!", "#NAME?", "#NV", "#¡VALOR!", "#NÚM!", "####"])
+def test_an_error_cell_is_no_comment(tmp_path: Path, cell: str, encoding: str) -> None:
+    (path := tmp_path / "t.csv").write_text(f"node,from_s,to_s\n0,0,5\n{cell},7,9\n", encoding)
     with pytest.raises(PlanError, match="line 3, column node: '#"):
         read_availability(path)
 
