@@ -10,7 +10,7 @@ from ..errors import RunError
 from ..logs import listed
 from ..runs.display import time_text
 from .devices import differences, late_start
-from .reading import Evaluation, Reading, common_metrics, is_loss
+from .reading import SERVED, Evaluation, Reading, common_metrics, is_loss
 from .verdicts import as_text
 
 _SAME = 1.05  # times within this factor count as equal
@@ -75,7 +75,9 @@ def race_of(readings: Sequence[Reading], wanted: str | None = None) -> Race | No
         )
     if lacking := [one.name for one in readings if one.is_simulated and not one.last(metric)]:
         warnings.append(f"Left out for lack of the metric {metric}: {listed(lacking)}.")
-    goal = f"{metric} {as_text(metric, target)}"
+    name, value = metric.removesuffix(SERVED), as_text(metric, target)
+    goal = f"{value} {name}" if value.endswith("%") else f"{name} {value}"
+    goal += "" if name == metric else " (mean model)"
     answer, remarks = _answer(arrivals, goal, is_fair=not unequal)
     # A run that hardly learns makes the default target easy, and may even be the first there.
     first, top = arrivals[0], max(arrivals, key=lambda one: _sign(metric) * one.best)
@@ -163,7 +165,7 @@ def _answer(arrivals: Sequence[Arrival], goal: str, is_fair: bool) -> tuple[str,
     if rival is None:
         other = "FedAvg" if is_serverless else "Gossip or Teleportation"
         advice = f"To see if the app is faster without a server, add a run of {other}."
-        return f"{facts}{', the first of these runs' if others else ''}.", [advice]
+        return f"{facts}{', and no other run does so earlier' if others else ''}.", [advice]
     if rival.reached:
         facts += f", {rival.reading.name} in {time_text(rival.seconds)}."
     else:

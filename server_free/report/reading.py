@@ -28,7 +28,7 @@ MAX_SETTINGS = 100
 _LOSS = re.compile("loss|error|perplexity|ms[el]|mae|nll|entropy", re.IGNORECASE)
 _GAIN = re.compile("acc|f1|auc|precision|recall|score|r2|iou|dice|bleu", re.IGNORECASE)
 _FOLDERS = re.compile(r"(?<![\w/.:])/(?:[^\s/'\"]+/)+")
-_SERVED = " of the mean model"
+SERVED = " of the mean model"
 
 
 class Spread(NamedTuple):
@@ -164,7 +164,7 @@ class Reading:
 
     def at_nodes(self, metric: str) -> str:
         """Return the nodes' own form of a metric of the mean model, if it is as recent."""
-        last, own = self.last(metric), metric.removesuffix(_SERVED)
+        last, own = self.last(metric), metric.removesuffix(SERVED)
         return own if last and own in last.metrics else metric
 
     def node(self, index: int) -> str:
@@ -265,11 +265,11 @@ def _reading(run: Run, weighted: bool) -> Reading:
         plan = None  # damaged, or of another version; the metrics are shown all the same
     rows: list[tuple[int, float, Mapping[str, Any], Mapping[int, Any], str]] = [
         *((e.round, _seconds(run, e), e.metrics, e.nodes, "") for e in run.evaluations),
-        *((e.round, _seconds(run, e), e.metrics, {}, _SERVED) for e in run.server_evaluations),
+        *((e.round, _seconds(run, e), e.metrics, {}, SERVED) for e in run.server_evaluations),
     ]
     for record in run.simulated:
         models = "nodes_" if "nodes_loss" in record else "test_"  # of all nodes, or of the slots
-        for prefix, suffix in ((models, ""), ("served_", _SERVED)):
+        for prefix, suffix in ((models, ""), ("served_", SERVED)):
             own = {k.removeprefix(prefix): v for k, v in record.items() if k.startswith(prefix)}
             own = {re.sub("_(min|max)$", r"-\1", name): value for name, value in own.items()}
             rows.append((int(record["round"]), record.get("seconds", math.nan), own, {}, suffix))

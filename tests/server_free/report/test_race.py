@@ -41,13 +41,13 @@ def race(root: Path, gossip: dict[str, Any], target: str | None = None, **fedavg
 @pytest.mark.parametrize(
     ("gossip", "target", "answer"),
     [
-        ({"round_s": 5}, None, "Faster without a server: Gossip reaches accuracy 88.0 % in 20 s"),
-        ({"round_s": 20}, "70%", "Faster with a server: FedAvg reaches accuracy 70.0 % in 20 s"),
+        ({"round_s": 5}, None, "Faster without a server: Gossip reaches 88.0 % accuracy in 20 s"),
+        ({"round_s": 20}, "70%", "Faster with a server: FedAvg reaches 70.0 % accuracy in 20 s"),
         ({"round_s": 10.2}, "0.8", "As fast without a server as with one"),
         ({"round_s": 1.2, "every": 10}, "0.9", "Too close to call"),
         ({"values": [0.6] * 5}, "0.9", "Faster with a server"),
         ({"values": [0.6] * 2}, "0.9", "Not clear yet"),
-        ({}, "accuracy=95 %", "No run reaches accuracy 95.0 %."),
+        ({}, "accuracy=95 %", "No run reaches 95.0 % accuracy."),
         ({"round_s": 5, "message_s": 1.0}, None, "These runs cannot tell"),
     ],
 )
@@ -55,6 +55,13 @@ def test_the_answer(
     tmp_path: Path, gossip: dict[str, Any], target: str | None, answer: str
 ) -> None:
     assert race(tmp_path, gossip, target).answer.startswith(answer)
+
+
+def test_the_answer_without_a_server_to_compare_with(tmp_path: Path) -> None:
+    runs = [write_on_network(tmp_path / str(s), "Gossip", round_s=s) for s in (5, 20)]
+    found = race_of(read_all(runs), "0.7")
+    assert found
+    assert found.answer.endswith("of simulated time, and no other run does so earlier.")
 
 
 def test_a_run_that_does_not_learn_wins_only_with_a_caveat(tmp_path: Path) -> None:
@@ -122,7 +129,7 @@ def test_the_page_has_the_answer_the_costs_the_devices_and_the_network(tmp_path:
     printed = CliRunner().invoke(app, arguments).stdout
     page = parsed(out.read_text("utf-8"))
     answer = (
-        "Faster without a server: Gossip reaches accuracy 70.0 % in 0.2 s of simulated time; "
+        "Faster without a server: Gossip reaches 70.0 % accuracy in 0.2 s of simulated time; "
         "FedAvg does not in 0.4 s."
     )
     assert page.all("h1")[0].words().replace("\N{NO-BREAK SPACE}", " ") == answer
