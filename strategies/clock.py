@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
+from dataclasses import replace as replace_fields
 from functools import partial
 from math import inf, nan
 from operator import add
@@ -22,7 +23,7 @@ from msgspec.structs import replace
 
 from ..server_free.compression import Codec, coded_bytes
 from ..server_free.compression.choco import WHOLE_EVERY
-from ..server_free.errors import PlanError
+from ..server_free.errors import NoNodesLeft, PlanError
 from ..server_free.flower_internals import from_record
 from ..server_free.logs import warn_once
 from ..server_free.messages import Measured, Report
@@ -32,6 +33,7 @@ from ..server_free.runs.devices import DeviceStates
 from ..server_free.runs.rows import CrossSiteRow, DevicesRow, MissingModelRow, Row, SegmentRow
 from ..server_free.simulation.network.app_timeline import AppTimeline, Cost, Costs, Played
 from ..server_free.simulation.network.networks import Network
+from ..server_free.simulation.network.timeline import Step
 from ..server_free.simulation.warm_up import WarmUp, call_of
 from ..server_free.weighting import EXAMPLES
 from .deliveries import Deliveries, is_online
@@ -46,21 +48,22 @@ MAX_NEIGHBOURS = 256
 class Segments:
     """The segments that a deployment would have, from their simulated times.
 
-    If messages cost nothing and nobody asks for segments, the whole run is one. ``ends`` is the
-    first round of each segment -> its last one.
+    If the network says nothing of the server and nobody asks for segments, the whole run is one.
+    ``ends`` is the first round of each segment -> its last one.
     """
 
-    def __init__(self, planner: SegmentPlanner, num_rounds: int, message_s: float) -> None:
+    def __init__(self, planner: SegmentPlanner, num_rounds: int, network: Network) -> None:
         fixed = planner.settings.rounds_per_message
         self.scheduler = SegmentScheduler(num_rounds, None, fixed, planner.timeout_s)
         self.ends: dict[int, int] = {}
-        self._message_s = message_s
+        self._message_s = network.message_s
+        self._has_server = bool(network.message_s or network.server_bytes_per_s)
         self._began = (1, 0.0)
 
     @property
     def exist(self) -> bool:
         """False if the whole run is one segment."""
-        return bool(self._message_s or self.scheduler.fixed or self.scheduler.by_round)
+        return bool(self._has_server or self.scheduler.fixed or self.scheduler.by_round)
 
     def last_round(self, first: int, now_s: float) -> int:
         """Begin a segment, which cuts the one before it short, and return its last round."""
@@ -91,6 +94,7 @@ class Totals:
     _received: Counter[int] = field(default_factory=Counter)
     _sent: Counter[int] = field(default_factory=Counter)
     _server_bytes: int = 0  # for the round whose exchange is next
+    _newest: Step | None = None
 
     def add(self, played: Played) -> None:
         """Add the exchange before a round, unless another timeline has done so."""
@@ -101,10 +105,18 @@ class Totals:
             # If nodes do not wait, the last one may begin a round later than others the next.
             seconds = max(seconds, step.mixed_s)
             self.by_round.append((seconds, between + step.bytes, through + server_bytes))
+            self._newest = step
             self.has_arrivals |= bool(step.received)
             self._received.update(step.received)
             self._sent.update(step.sent)
             self.enter(*self.by_round[-1])
+
+    def withdraw(self, round: int) -> None:
+        """Take back the exchange after a round, if it was added."""
+        if self._newest and self._newest.round > round:
+            self.by_round.pop()
+            self._received -= Counter(self._newest.received)
+            self._sent -= Counter(self._newest.sent)
 
     def enter(self, seconds: float, between: int, through: int) -> None:
         """Set the totals of the result."""
@@ -172,7 +184,7 @@ class RunClock:
         self._unit = Network(compute_per=network.compute_per)  # its times are the costs' amounts
         self._costs = Costs(plan.num_nodes, guess)
         self._warm_up = WarmUp()
-        self._segments = Segments(planner, plan.num_rounds, network.message_s)
+        self._segments = Segments(planner, plan.num_rounds, network)
         self._ahead: AppTimeline | None = None
         self._behind: AppTimeline | None = None
         self._behind_first = 0
@@ -199,7 +211,8 @@ class RunClock:
         if not readers:
             text = (
                 "Nobody trains in round %d: its nodes are all offline. Such rounds count, and each "
-                "takes peer_timeout. With rounds_per_message=1, a round waits for nodes instead."
+                "takes peer_timeout. If the network has server_bytes_per_s, a run waits for nodes "
+                "instead, unless they never stay online for a whole round."
             )
             warn_once(self._warned, "offline", text, round)
         return set(readers.values())
@@ -229,7 +242,7 @@ class RunClock:
         self._trained = round
         if round == 1:
             if not was_right:
-                self._restart(1)
+                self._restart(1).keep_first(plan)
             self.totals.add(self._play(1))
         elif not (was_right or self._behind or self._depends_on_time):
             self._follow_behind()
@@ -239,7 +252,9 @@ class RunClock:
             for slot, node in enumerate(self._play(round).step.active)
             if VACANT != node == asked[slot]
         }
-        played = self._play(round + 1)
+        self._catch_up()
+        self._check_time(round)
+        played = self._end() if self.is_out_of_time else self._play(round + 1)
         self._deliveries = Deliveries(
             plan, played.step, before | trained, before, self._allows_stale
         )
@@ -249,11 +264,8 @@ class RunClock:
         host.pin(planner.training, self._deliveries.old_models())
         self._ahead_s.append(max(self._ahead_s[-1], played.step.mixed_s))
         self._played.pop(round - 1, None)
-        if self._behind:
-            self._catch_up()
-        else:
+        if not self._behind:
             self.totals.add(played)
-        self._check_time(round)
 
     def measured(self) -> list[Measured]:
         """Return the times of the slowest node at the end of a segment, to choose a codec."""
@@ -269,6 +281,9 @@ class RunClock:
         if self._is_finished or not (self._deliveries and self._ahead):
             return
         self._is_finished = True
+        if is_complete and self._trained < self._plan.num_rounds and not self._depends_on_time:
+            self.totals.withdraw(self._trained)  # should_stop or the user has ended the run
+            self._end()
         self._catch_up(to_the_end=True)
         if not is_complete:
             return
@@ -310,22 +325,41 @@ class RunClock:
             timeline.states = DeviceStates(self._plan.num_nodes, self.network.online)
         return timeline
 
-    def _restart(self, first: int) -> None:
+    def _restart(self, first: int) -> AppTimeline:
         """Play the timeline ahead anew from round ``first`` on."""
         if first == 1:
-            self._segments = Segments(self._planner, self._plan.num_rounds, self.network.message_s)
+            self._segments = Segments(self._planner, self._plan.num_rounds, self.network)
         self._segments.scheduler.by_round = self.by_round
         earlier = self._ahead
         self._ahead = self._timeline(self._segments.last_round, self._segments.exist)
         self._played = {t: one for t, one in self._played.items() if t < first}
         if earlier and first > 1:
             self._ahead.begin_after(self._played[first - 1].step, earlier)
+        return self._ahead
 
     def _play(self, round: int) -> Played:
         while round not in self._played and self._ahead:
             played = self._ahead.next()
             self._played[played.step.round] = played
         return self._played[round]
+
+    def _ending(self, round: int) -> Played:
+        """Return the exchange after a round, if that is the last one."""
+        step, ahead = self._play(round).step, self._ahead
+        if ahead is None or round == self._plan.num_rounds:
+            return self._play(round + 1)
+        if not self._allows_stale:
+            return ahead.ending(step)
+        played = self._play(round + 1)  # slow nodes have skipped the round, so older models count
+        return replace_fields(played, step=ahead.collectable(played.step))
+
+    def _end(self) -> Played:
+        """Make the latest round the last one, and return the exchange after it."""
+        played = self._ending(self._trained)
+        self._plan = replace_fields(self._plan, num_rounds=self._trained)
+        if not self._depends_on_time:
+            self._follow_behind()
+        return played
 
     def _follow_behind(self) -> None:
         def last_round(first: int, _: float) -> int:
@@ -357,7 +391,13 @@ class RunClock:
         for checked in (1, 2) if round == 1 else (round + 1,):
             if checked > self._plan.num_rounds:
                 return
-            step = self._play(checked + 1).step
+            try:
+                step = self._ending(checked).step
+            except NoNodesLeft:
+                if checked == 1:
+                    raise
+                self.is_out_of_time = True
+                return
             holders = step.plan.active(checked)
             held = (slot for slot, node in enumerate(holders) if node != VACANT)
             served = self._planner.spread(held, partial(is_online, step, self._allows_stale))

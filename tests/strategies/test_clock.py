@@ -17,7 +17,7 @@ from flwr.serverapp.strategy import FedAdam, FedAvg
 from common.apps import SIZE, Calls, initial, local_update, play, quadratic_app, to_vector
 from common.reference import dense, with_stale
 from flwr_gossip.clients import gossip_mod
-from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.errors import NoNodesLeft, PlanError
 from flwr_gossip.server_free.plans import VACANT, Plan
 from flwr_gossip.server_free.runs.reader import read_run
 from flwr_gossip.server_free.simulation import (
@@ -277,6 +277,75 @@ def test_rounds_without_any_node_are_warned_of(
     result = run(Gossip("ring", rounds_per_message=every), network, 3, 3)
     assert len(result.train_metrics_clientapp) == trained
     assert caplog.text.count("Nobody trains in round") == warnings
+
+
+def nights(*intervals: tuple[float, float], **options: Any) -> Network:
+    trace = OnlineTrace(dict.fromkeys(range(4), intervals))
+    return Network(availability=trace, latency_s=0.1, server_bytes_per_s=1e9, **options)
+
+
+@pytest.mark.parametrize("active", [None, 2])
+@pytest.mark.parametrize(
+    ("network", "least_s"),
+    [
+        (nights((100, np.inf)), 105),
+        (nights((0, 4), (200, np.inf)), 202),
+        (nights((0, 0.5), (200, np.inf), compute_per="example"), 205),  # in round 1
+        (nights((0, 5.55), (200, np.inf)), 200),  # in the last exchange
+    ],
+)
+def test_a_run_waits_while_all_nodes_are_offline(
+    active: int | None, network: Network, least_s: float
+) -> None:
+    def make() -> Any:
+        return Teleportation(active) if active else Gossip("ring")
+
+    result = run(make(), network, 4, 5)
+    assert result.digest == run(make(), None, 4, 5).digest
+    assert least_s < result.simulated_seconds < 300
+
+
+def test_a_run_ends_before_a_night_that_does_not_fit() -> None:
+    for network in (nights((0, 4), (200, np.inf)), nights((0, 4))):
+        result = run(Gossip("ring"), network, 4, 9, max_seconds=100)
+        assert result.served_round == 3
+        assert result.simulated_seconds == pytest.approx(3 * 1.2 + 0.4)
+    with pytest.raises(NoNodesLeft, match="every node that has a final model is offline for good"):
+        run(Gossip("ring"), nights((0, 1.15)), 4, 1)
+
+
+def test_with_the_link_of_the_server_offline_nodes_are_left_out() -> None:
+    trace = OnlineTrace({0: [(0, np.inf)], 1: [(0, np.inf)], 2: [(0, 3.5)], 3: []})
+    network = Network(compute_s=[1, 3, 1, 1], availability=trace, server_bytes_per_s=1e9)
+    result = run(Gossip("complete"), network, 4, 1)
+    assert (result.plan.live_in(1), result.served_slots) == ((0, 1, 2), (0, 1, 2))
+    assert result.simulated_seconds == pytest.approx(3)
+    # Node 2 mixes its final model, and leaves while node 0 still fetches.
+    slow = replace(network, download_bytes_per_s=[10 * BYTES, 1e9, 1e9, 1e9], compute_s=3.3)
+    assert run(Gossip("complete"), slow, 4, 1).served_slots == (0, 1)
+
+
+@pytest.mark.parametrize("make", [lambda: Gossip("complete"), lambda: Teleportation(2)])
+@pytest.mark.parametrize("message_s", [0.0, 1.0])
+@pytest.mark.slow
+def test_a_run_that_is_cut_off_ends_like_a_planned_one(make: Any, message_s: float) -> None:
+    network = replace(UNEVEN, upload_bytes_per_s=1e5, message_s=message_s, server_bytes_per_s=1e6)
+    app, arrays = shifting_app(), large(8192)
+    planned = run(make(), network, 4, 2, app, arrays)
+    cut = run(make(), network, 4, 9, app, arrays, max_seconds=planned.simulated_seconds + 1e-6)
+    grid = {"network": network}
+    stopped = play(make(), app, 4, 9, arrays, grid=grid, should_stop=lambda round, _: round == 2)
+    for one in (cut, stopped):
+        assert (one.digest, one.traffic) == (planned.digest, planned.traffic)
+        assert one.simulated_seconds == planned.simulated_seconds
+
+
+def test_the_first_model_comes_with_the_first_message_of_a_segment() -> None:
+    network = Network(compute_s=1.0, server_bytes_per_s=BYTES)
+    result = run(Teleportation(2, rounds_per_message=3), network, 12, 3)
+    nodes = len({node for round in (1, 2, 3) for node in result.plan.active(round)})
+    assert nodes > 2
+    assert result.simulated_seconds == pytest.approx(nodes + 3 + 1)
 
 
 def test_measured_times_are_scaled() -> None:

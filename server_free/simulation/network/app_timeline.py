@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from copy import copy
+from dataclasses import dataclass, replace
+from functools import partial
 from math import inf, isnan
 from statistics import fmean
 from typing import Any, NamedTuple
@@ -11,11 +14,15 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ...plans import VACANT, Plan
+from .clock import Clock
 from .distributions import Floats
 from .jobs import Job, Node, Round, Transfer
 from .networks import Network
 from .server_link import ServerFlows
 from .timeline import Step, Timeline
+
+_MAX_TRIES = 100
+"""Limit of the attempts at one round, since nodes may never be online for a whole training."""
 
 
 class Cost(NamedTuple):
@@ -66,7 +73,7 @@ class Played:
     Attributes
     ----------
     server_bytes : int
-        The bytes of the initial model that went to the nodes which were new in this round.
+        The bytes of the initial model that went to new nodes, if a segment began with this round.
     training_s, s_per_byte : float
         The slowest node's training time, and the time that a byte of a model took to reach it.
     """
@@ -82,8 +89,11 @@ class AppTimeline(Timeline):
 
     ``last_round(first, seconds)`` returns the end of the segment that begins at this time. If it
     ``replans``, a segment leaves out the nodes that are offline at its start. The ``options`` are
-    those of the base class. If the server's link is given, a node gets ``initial_bytes`` from the
-    server before its first training, unless it is in ``started``.
+    those of the base class. If the server's link is given, a node gets ``initial_bytes`` at the
+    start of the first segment in which it is active.
+
+    If the link or ``message_s`` is given, a round that nobody trains ends its segment. It is played
+    again when a node is back.
     """
 
     def __init__(
@@ -98,35 +108,44 @@ class AppTimeline(Timeline):
         **options: Any,
     ) -> None:
         super().__init__(network, plan, 0, segment_s=network.message_s, **options)
-        self.started: dict[int, int] = {}  # node -> the round for which it gets the initial model
+        self._started: dict[int, int] = {}  # node -> the round in which it gets the initial model
+        self._arrives: dict[int, float] = {}  # node -> the time of that, until it has a job
+        self._before: Step | None = None
+        self._kept = 0  # a round whose nodes must not be planned anew
         self._replans = replans and network.availability is not None
+        self._waits = self._replans and bool(network.server_bytes_per_s or network.message_s)
         self._candidates = plan.live_in(plan.num_rounds) or self._candidates
         self._costs, self._last_round = costs, last_round
         self._initial_bytes = initial_bytes + network.overhead_bytes
-        self._server_bytes: dict[int, int] = {}
-        self._server_free_s = 0.0
+        self._server_bytes = 0
         self._rounds[0].ended_at = network.message_s  # the message that asks the nodes who they are
         self._model_bytes: dict[int, float] = {}  # round -> mean size, as it was played
 
     def begin_after(self, step: Step, earlier: AppTimeline) -> None:
         """Continue another timeline, whose plan has changed, with a new segment after ``step``."""
-        self._rounds.clear()
-        self._rounds[step.round] = round = Round(step.round, ended_at=step.seconds)
-        self._clock.now = step.seconds
-        self._played = self._last = step.round
-        held = {s: node for s, node in enumerate(self._plan.active(step.round)) if node != VACANT}
-        for slot, node in zip(held, self._clock.nodes.get(list(held.values())), strict=True):
-            trained = step.active[slot] != VACANT
-            node.newest = step.round * trained
-            round.jobs[slot] = Job(round, slot, node, 0.0, trained=trained, newest=node.newest)
-        self.started = {node: t for node, t in earlier.started.items() if t <= step.round}
+        self._reset(step, step.seconds)
+        self._started = {node: t for node, t in earlier._started.items() if t <= step.round}
         self.states = earlier.states
+
+    def keep_first(self, plan: Plan) -> None:
+        """Play round 1 with the nodes of this plan, because they have trained it already."""
+        self._plan, self._lives, self._kept = plan, list(plan.live), 1
 
     def next(self) -> Played:
         """Play the next round, or the exchange after the last one."""
-        self._open_next()
-        current = self._rounds[self._played + 1]
-        step = self._play(current.number)
+        sent, received = Counter[int](), Counter[int]()
+        for tries in range(1, _MAX_TRIES + 1):
+            self._open_next()
+            current = self._rounds[self._played + 1]
+            step = self._play(current.number)
+            sent.update(step.sent)
+            received.update(step.received)
+            if current.number > self._plan.num_rounds:
+                step = self.collectable(step)
+            if not self._waits or set(step.active) != {VACANT} or tries == _MAX_TRIES:
+                break
+            self._reset(self._before, step.seconds)
+        self._before = step = replace(step, sent=sent, received=received)
         times = [
             (job.finish - job.start, _transfer_s(job) + _transfer_s(current.averaging.get(slot)))
             for slot, job in current.jobs.items()
@@ -134,7 +153,31 @@ class AppTimeline(Timeline):
         ]
         training_s, transfer_s = max(times, key=sum, default=(0.0, 0.0))
         s_per_byte = transfer_s / (self._model_bytes.pop(current.number - 1, 0.0) or 1.0)
-        return Played(step, self._server_bytes.pop(step.round, 0), training_s, s_per_byte)
+        server_bytes, self._server_bytes = self._server_bytes, 0
+        return Played(step, server_bytes, training_s, s_per_byte)
+
+    def ending(self, step: Step) -> Played:
+        """Return the exchange that would follow if ``step`` were the last round."""
+        other = copy(self)
+        other._plan = replace(step.plan, num_rounds=step.round)
+        other.states, other._model_bytes, other._arrives, other._server_bytes = None, {}, {}, 0
+        ends = np.nan_to_num(step.finish, nan=step.seconds).tolist()
+        other._reset(step, min(ends))
+        other._last += 1
+        round, clock = other._rounds[step.round], other._clock
+        for slot, job in list(round.jobs.items()):  # as if they were still training
+            round.add(slot, job.node, 0.0)
+            clock.at(ends[slot], partial(clock.end_job, trained=job.trained), round.jobs[slot])
+        return other.next()
+
+    def collectable(self, step: Step) -> Step:
+        """Return the last exchange without the nodes that have gone offline by its end."""
+        if not self._waits:
+            return step
+        nodes = np.array([node for node in step.active if node != VACANT], np.int64)
+        gone = set(nodes[~self.network.online(nodes, step.mixed_s)[0]].tolist())
+        active = tuple(VACANT if node in gone else node for node in step.active)
+        return replace(step, active=active, offline=step.offline | gone)
 
     def next_without_estimates(self, known: int, plan: Plan, last: int) -> Played | None:
         """Play on until the next round is over, or until a node would need a round after ``known``.
@@ -173,8 +216,55 @@ class AppTimeline(Timeline):
             self._begin_segment(self._played + 1)
         self._round(self._played + 1)
 
+    def _reset(self, step: Step | None, time_s: float) -> None:
+        """Drop all work after ``step``, and let the next segment begin at this time."""
+        self._clock = clock = Clock(self.network, self._clock.nodes.timeout_s, self._on_job_end)
+        self._rounds, self._stale, self._before = clock.rounds, {}, step
+        self._played = self._last = number = step.round if step else 0
+        self._rounds[number] = round = Round(number, ended_at=time_s)
+        clock.now = time_s
+        if step is None:
+            return
+        held = {s: node for s, node in enumerate(self._plan.active(number)) if node != VACANT}
+        for slot, node in zip(held, clock.nodes.get(list(held.values())), strict=True):
+            trained = step.active[slot] != VACANT
+            node.newest = number * trained
+            round.jobs[slot] = Job(round, slot, node, 0.0, trained=trained, newest=node.newest)
+
+    def _replan(self, first: int, time_s: float) -> float:
+        if self._kept < first <= self._plan.num_rounds:
+            return super()._replan(first, time_s)
+        # Only those that have trained the last round have a final model.
+        trained = set(self._before.active if self._before else ()) - {VACANT}
+        holders = trained or set(self._plan.active(min(first, self._plan.num_rounds))) - {VACANT}
+        return self._await_any(sorted(holders), first, time_s)[0]
+
     def _segment_end(self, first: int) -> int:
-        return self._last_round(first, self._rounds[first - 1].ended_at)
+        if first > self._plan.num_rounds:
+            return first
+        last = self._last_round(first, self._rounds[first - 1].ended_at)
+        if rate := self.network.server_bytes_per_s:
+            self._send_initial(first, last, rate)
+        return last
+
+    def _send_initial(self, first: int, last: int, rate: float) -> None:
+        """Send the initial model to the nodes of a segment that do not have it."""
+        new: list[int] = []
+        for round in range(first, last + 1):
+            if len(self._started) == self._plan.num_nodes:
+                break
+            active = self._plan.active(round)
+            found = [node for node in active if node != VACANT and node not in self._started]
+            self._started |= dict.fromkeys(found, first)
+            new += found
+        nodes, size, began = np.array(new, np.int64), self._initial_bytes, self._clock.now
+        ends = began + _shared_link_s(rate, self.network.rates(nodes)[1], size)
+        ends += self.network.server_latency(nodes, first)
+        self._server_bytes += len(new) * size
+        for node, end in zip(new, ends.tolist(), strict=True):
+            self._arrives[node] = end
+            if self.states:
+                self.states.add(node, "transfer", began, end)
 
     def _seconds(self, held: Mapping[int, int], round: int) -> Floats:
         amounts = self._costs.of(round, self._plan.active(round))[list(held), 0]
@@ -188,22 +278,11 @@ class AppTimeline(Timeline):
 
     def _add_inputs(self, round: Round) -> None:
         super()._add_inputs(round)
-        rate, size, clock = self.network.server_bytes_per_s, self._initial_bytes, self._clock
-        if rate is None:
-            return
-        new = [job for job in round.jobs.values() if job.node.node not in self.started]
-        nodes = np.array([job.node.node for job in new], np.int64)
-        began = max(clock.now, self._server_free_s)
-        ends = began + _shared_link_s(rate, self.network.rates(nodes)[1], size)
-        ends += self.network.server_latency(nodes, round.number)
-        self._server_free_s = began + len(new) * size / rate
-        self._server_bytes[round.number] = len(new) * size
-        for job, end in zip(new, ends.tolist(), strict=True):
-            self.started[job.node.node] = round.number
-            job.pending += 1
-            clock.at(end, clock.arrive, Transfer(job.node, job.node, size, job, job.slot))
-            if self.states:
-                self.states.add(job.node.node, "transfer", began, end)
+        clock = self._clock
+        for job in round.jobs.values():
+            if (end := self._arrives.pop(job.node.node, 0.0)) > clock.now:
+                job.pending += 1
+                clock.at(end, clock.arrive, Transfer(job.node, job.node, 0, job, job.slot))
 
 
 def _shared_link_s(rate: float, others: Floats, size: int) -> Floats:

@@ -315,14 +315,7 @@ class Timeline:
         Returns the time at which the segment can begin: ``time_s``, or when the first node is back.
         """
         everyone = tuple(range(self._plan.num_nodes))
-        nodes = np.array(self._candidates)
-        online, until = self.network.online(nodes, time_s)
-        while not online.any():
-            time_s = float(until.min())
-            if time_s == inf:
-                raise NoNodesLeft(f"from round {first} on every node is offline for good.")
-            online, until = self.network.online(nodes, time_s)
-        live = tuple(nodes[online].tolist())
+        time_s, live = self._await_any(self._candidates, first, time_s)
         if live != (self._lives[-1][1] if self._lives else everyone):
             if first > 1 and not self._lives:
                 self._lives.append((1, everyone))
@@ -330,6 +323,21 @@ class Timeline:
             # The first round of the segment mixes the models of the round before.
             self._plan = self._plan.recent(first - 1).with_live(first, live)
         return time_s
+
+    def _await_any(
+        self, candidates: Sequence[int], first: int, time_s: float
+    ) -> tuple[float, tuple[int, ...]]:
+        """Return the first time from ``time_s`` on at which nodes are online, and these nodes."""
+        nodes = np.array(candidates)
+        online, until = self.network.online(nodes, time_s)
+        while not online.any():
+            time_s = float(until.min())
+            if time_s == inf:
+                if first > self._plan.num_rounds:
+                    raise NoNodesLeft("every node that has a final model is offline for good.")
+                raise NoNodesLeft(f"from round {first} on every node is offline for good.")
+            online, until = self.network.online(nodes, time_s)
+        return time_s, tuple(nodes[online].tolist())
 
     def _round(self, number: int) -> Round:
         """Return a round; create it with its jobs and transfers on first use."""
