@@ -206,13 +206,18 @@ class ServerTiming:
             self.settle()
         return self.seconds
 
-    def finish(self) -> None:
-        """Log the simulated time, unless that was done."""
+    def finish(self, needs_round: bool = False) -> None:
+        """Log the simulated time, unless that was done; raise if a needed round did not fit."""
         self._sleep_patch.close()
         if self._is_finished:
             return
         self._is_finished = True
         if self.clock.is_out_of_time:
+            if needs_round and not self.seconds:
+                raise PlanError(
+                    f"max_seconds is {self._max_seconds!r}, but the first round takes longer; "
+                    "allowed is at least the time of one round."
+                )
             text = "The next round does not fit into %g simulated seconds, so the run ends here."
             log(INFO if self.seconds else WARNING, text, self._max_seconds)
         if self.seconds:
@@ -371,7 +376,7 @@ def timed(timing: ServerTiming, loop: Callable[[], Any], kind: type, **settings:
     if isinstance(result, Result | old.History):
         vars(result)["simulated_seconds"] = seconds
     if is_outermost:
-        timing.finish()
+        timing.finish(needs_round=True)
     return result
 
 

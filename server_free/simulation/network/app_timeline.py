@@ -167,7 +167,8 @@ class AppTimeline(Timeline):
         round, clock = other._rounds[step.round], other._clock
         for slot, job in list(round.jobs.items()):  # as if they were still training
             round.add(slot, job.node, 0.0)
-            clock.at(ends[slot], partial(clock.end_job, trained=job.trained), round.jobs[slot])
+            end = partial(clock.end_job, trained=bool(job.trained))
+            clock.at(ends[slot], end, round.jobs[slot])
         return other.next()
 
     def collectable(self, step: Step) -> Step:

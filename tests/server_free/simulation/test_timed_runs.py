@@ -138,13 +138,19 @@ def test_each_start_begins_at_zero_also_with_a_grid_in_the_call():
         assert [FedAvg().start(grid, zeros(), n).simulated_seconds for n in (2, 1)] == [2, 1]
 
 
-@pytest.mark.parametrize(("limit", "rounds"), [(0.5, 0), (2, 2), (2.9, 2)])
+@pytest.mark.parametrize(("limit", "rounds"), [(2, 2), (2.9, 2)])
 def test_max_seconds_ends_with_the_last_round_that_fits(limit, rounds):
     result = fedavg(Network(), rounds=10**9, max_seconds=limit)
     assert value(result) == pytest.approx(rounds)
     assert result.simulated_seconds == len(result.evaluate_metrics_clientapp) == rounds
     history, counts = old_fedavg(Network(), max_seconds=limit)
     assert history.simulated_seconds == len(counts) == len(history.losses_distributed) == rounds
+
+
+@pytest.mark.parametrize("run", [fedavg, old_fedavg])
+def test_max_seconds_must_allow_one_round(run):
+    with pytest.raises(PlanError, match=r"max_seconds is 0\.5, but the first round takes longer"):
+        run(Network(), max_seconds=0.5)
 
 
 def test_max_seconds_ends_a_workflow():
