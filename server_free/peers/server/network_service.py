@@ -113,6 +113,8 @@ def _covered(names: Iterable[bytes], address: str) -> bool:
 MOST_CHUNKS = 4
 FAST_S, SLOW_S = 0.05, 0.5
 """A message that took less than the first lets the next one grow; more than the second, shrink."""
+SOCKET_CHUNKS = 16
+"""Chunks that a socket's buffer may take at once, however slow the line behind it is."""
 
 
 @dataclass(slots=True)
@@ -124,10 +126,16 @@ class ChunkBatcher:
     """
 
     chunks: int = 1
+    _sent: int = 0
+    _seconds: float = 0.0
 
     def took(self, seconds: float) -> None:
         """Adapt to a message that took so many seconds to send."""
-        if seconds > SLOW_S:
+        self._sent += self.chunks
+        self._seconds += seconds
+        # A full buffer takes data in bursts, so only the rate of the whole transfer shows the line.
+        delivered = self._sent - SOCKET_CHUNKS
+        if seconds > SLOW_S or self._seconds * MOST_CHUNKS >= delivered * SLOW_S:
             self.chunks = 1
         elif seconds < FAST_S:
             self.chunks = min(2 * self.chunks, MOST_CHUNKS)

@@ -1,0 +1,23 @@
+"""The size of the messages in which a peer sends a model."""
+
+from itertools import cycle, islice
+
+from flwr_gossip.server_free.peers.server.network_service import MOST_CHUNKS, ChunkBatcher
+
+
+def sizes(times):
+    batcher, found = ChunkBatcher(), []
+    for seconds in times:
+        batcher.took(seconds)
+        found.append(batcher.chunks)
+    return found
+
+
+def test_a_slow_line_behind_a_large_buffer_gets_single_chunks():
+    # The socket takes 4 MiB at once, and then 1 MiB every ten seconds.
+    times = [0.001] * 16 + list(islice(cycle([10.0, 0.001, 0.001, 0.001]), 100))
+    assert set(sizes(times)) == {1}
+
+
+def test_a_fast_line_gets_large_messages_until_one_is_slow():
+    assert sizes([0.001] * 20 + [0.6])[-2:] == [MOST_CHUNKS, 1]
