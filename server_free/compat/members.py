@@ -107,7 +107,10 @@ def _as_dataclass(names: tuple[str, ...]) -> Any:
 
 class _DataclassFields:
     def __get__(self, row: object, kind: Any) -> Any:
-        return _as_dataclass(kind.__struct_fields__).__dataclass_fields__
+        names = kind.__struct_fields__
+        if getattr(row, "simulated_seconds", 0) is None:  # the row then is as in the releases
+            names = tuple(name for name in names if name != "simulated_seconds")
+        return _as_dataclass(names).__dataclass_fields__
 
 
 class OldRow:

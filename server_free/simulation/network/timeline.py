@@ -117,15 +117,22 @@ class Step(OldStep):
 
         ``missing`` of round t + 1 contains them too, but only for slots that are trained then.
         """
-        if VACANT not in self.active:
-            return frozenset()
-        topology, own_round = self.plan.topology_in(min(self.round, self.plan.num_rounds))
-        return frozenset(
-            (reader, self.round, slot)
-            for reader, slots in enumerate(_sources(topology, topology.phase(own_round)))
-            for slot in slots
-            if self.active[slot] == VACANT
-        )
+        untrained = [slot for slot, node in enumerate(self.active) if node == VACANT]
+        readers = range(len(self.active))
+        return frozenset((reader, self.round, slot) for slot in untrained for reader in readers)
+
+
+def absent_in_topology(step: Step) -> frozenset[MissingEdge]:
+    """Return those of a step's ``absent_edges`` that the topology has, in less than quadratic time."""
+    if VACANT not in step.active:
+        return frozenset()
+    topology, own_round = step.plan.topology_in(min(step.round, step.plan.num_rounds))
+    return frozenset(
+        (reader, step.round, slot)
+        for reader, slots in enumerate(_sources(topology, topology.phase(own_round)))
+        for slot in slots
+        if step.active[slot] == VACANT
+    )
 
 
 @dataclass(slots=True)

@@ -18,7 +18,7 @@ from ...plans import VACANT, Plan
 from ...schedules import check_seed
 from ...validation import check_int
 from ..network.distributions import Floats, Ints, Words
-from ..network.timeline import MissingEdge, NodeUsage, Step, Timeline
+from ..network.timeline import MissingEdge, NodeUsage, Step, Timeline, absent_in_topology
 from .batched import BatchedModel
 from .jsonl import Record
 from .mixer import Compression, Mixer
@@ -208,7 +208,7 @@ class Trainer:
         step = self.timeline.finish() if is_last else self.timeline.play(round + 1)
         self._step, self.mixer.plan = step, step.plan
         # With max_staleness, older models replace those that were not trained.
-        untrained = frozenset() if self.timeline.max_staleness else before.absent_edges
+        untrained = frozenset() if self.timeline.max_staleness else absent_in_topology(before)
         missing = untrained | step.missing.keys()
         self._mix(round, missing)
         if step.stale:

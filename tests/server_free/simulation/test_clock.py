@@ -384,6 +384,7 @@ def test_the_live_are_those_that_are_online_when_the_server_asks() -> None:
     assert len(clock.plan.live) == 6
 
 
-def test_absent_edges_are_only_those_of_the_topology() -> None:
+def test_only_some_absent_edges_are_in_the_topology() -> None:
     [step] = played(timeline(gossip(topologies.ring(6), 1), [], *[ALWAYS] * 5), 1)
-    assert step.absent_edges == {(5, 1, 0), (0, 1, 0), (1, 1, 0)}
+    assert len(step.absent_edges) == 6
+    assert absent_in_topology(step) == {(5, 1, 0), (0, 1, 0), (1, 1, 0)}
