@@ -123,7 +123,7 @@ class Step(OldStep):
 
 
 def absent_in_topology(step: Step) -> frozenset[MissingEdge]:
-    """Return those of a step's ``absent_edges`` that the topology has, in less than quadratic time."""
+    """Return those of a step's ``absent_edges`` that the topology has, which are far fewer."""
     if VACANT not in step.active:
         return frozenset()
     topology, own_round = step.plan.topology_in(min(step.round, step.plan.num_rounds))

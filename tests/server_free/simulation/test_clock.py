@@ -19,7 +19,7 @@ from flwr_gossip.server_free.schedules import AllActive, Schedule, Teleport
 from flwr_gossip.server_free.simulation.network.availability import OnlineTrace, OnOff
 from flwr_gossip.server_free.simulation.network.distributions import LogNormal
 from flwr_gossip.server_free.simulation.network.networks import Network
-from flwr_gossip.server_free.simulation.network.timeline import Step, Timeline
+from flwr_gossip.server_free.simulation.network.timeline import Step, Timeline, absent_in_topology
 from flwr_gossip.server_free.topologies import Topology
 
 SIZE = 100
