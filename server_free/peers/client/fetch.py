@@ -11,6 +11,7 @@ import asyncio
 import time
 from collections import Counter
 from dataclasses import dataclass, field
+from math import inf
 from typing import Any
 
 import grpc
@@ -72,6 +73,8 @@ class FetchState:
         The end of the latest wait in ``waited_s``.
     tls : TlsFiles | None
         The files of the own peer.
+    running : dict[int, dict[asyncio.Timeout, Fetch]]
+        Node -> the fetches of its models that have a request under way, by their timers.
     """
 
     context: RunContext
@@ -87,6 +90,7 @@ class FetchState:
     waited_s: float = 0.0
     waited_until: float = 0.0
     tls: TlsFiles | None = None
+    running: dict[int, dict[asyncio.Timeout, Fetch]] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -120,6 +124,7 @@ class Fetch:
     _challenges: int = 0
     _transfers: int = 0
     _max_transfer_s: float = 0.0  # for the latest transfer
+    _ends: float = inf  # the loop's time at which the current request's transfer is given up
     _waits_from: float = 0.0  # when the peer first said that it has no model yet
     _ready_at: float = 0.0  # when the peer first had the model
     _problem: str = ""  # the latest connection error, if the peer has not answered since
@@ -128,6 +133,7 @@ class Fetch:
         """Return the model, or why it did not arrive in time."""
         deadline, missing, retry_s = self.deadline, self.shared.missing, FIRST_RETRY_S
         id, silence_s, was_damaged = deadline.id, deadline.timeouts.silence_s, False
+        running = self.shared.running.setdefault(id.node, {})
         while True:
             limit_s = max(0.01, deadline.last_heard + silence_s - time.monotonic())
             if (reason := missing.reason(id)) is not None:
@@ -140,9 +146,11 @@ class Fetch:
                 # for each message would slow large transfers down.
                 async with asyncio.timeout(limit_s) as timer:
                     missing.waiting[id.node].add(timer)
+                    running[timer], self._ends = self, inf
                     try:
                         answer = await self._request(timer)
                     finally:
+                        del running[timer]
                         missing.waiting[id.node].discard(timer)
                 if answer is not None:
                     return answer
@@ -280,7 +288,7 @@ class Fetch:
         decoder = Decoder(header.tensors, header.nbytes, shared.buffers.allocate)
         checksums, silence_s = iter(header.checksums), deadline.timeouts.silence_s
         self._max_transfer_s = deadline.max_transfer_s(header.nbytes)
-        ends = clock() + self._max_transfer_s
+        self._ends = ends = clock() + self._max_transfer_s
         timer.reschedule(min(clock() + silence_s, ends))
         try:
             message = await call.read() if data is None else data
@@ -289,6 +297,7 @@ class Fetch:
                 deadline.last_heard = time.monotonic()
                 for chunk in chunks_of(message, header.chunk_bytes, checksums):
                     decoder.feed(chunk)
+                self._postpone_others(clock())
                 message = await call.read() if data is None else grpc.aio.EOF
         except grpc.aio.AioRpcError as error:
             raise WireError(f"the stream broke: {_detail(error)}") from None
@@ -304,6 +313,20 @@ class Fetch:
             if is_tunnelled or shared.context.relay_to(deadline.id.node) is not None:
                 shared.relayed[deadline.id.node] += header.nbytes
         return model
+
+    def _postpone_others(self, now: float) -> None:
+        """Count a chunk as a sign of life for all fetches from its holder.
+
+        They share one connection, so on a slow line their answers queue up behind this one's.
+        """
+        silence_s, missing = self.deadline.timeouts.silence_s, self.shared.missing
+        for timer, other in self.shared.running[self.deadline.id.node].items():
+            when = timer.when()
+            if when is None or when > now + 0.9 * silence_s or timer.expired():
+                continue
+            if other._ends < inf or missing.reason(other.deadline.id) is None:
+                other.deadline.last_heard = self.deadline.last_heard
+                timer.reschedule(min(now + silence_s, other._ends))
 
     def _timed_out(self, timer: asyncio.Timeout) -> Missing | None:
         """Return why to give up after a timeout, None to try again."""
