@@ -278,6 +278,20 @@ def test_a_transfer_may_take_longer_than_a_silence(
     np.testing.assert_array_equal(answer["w"], model["w"])
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("count", "numbers", "rate"), [(12, 60_000, 8e5), (1, 400_000, 3e5)])
+def test_a_slow_line_is_no_silence(host, own, publish, open_link, count, numbers, rate) -> None:
+    """Parts queue up in one connection, and a socket's buffer hides that a line is slow."""
+    model = {"w": np.random.default_rng(0).random(numbers)}
+    ids = [ModelId(1, slot, 0) for slot in range(count)]
+    for id in ids:
+        publish(id, model)
+    with closing(Proxy(host.address, rate=rate)) as proxy:
+        link = open_link(own, member(1, proxy.address, own.address))
+        answers = link.fetch(ids, FetchTimeouts(3, 60, 60, transfer_s=60))
+    assert [one for one in answers if isinstance(one, Missing)] == []
+
+
 def test_a_transfer_goes_on_if_its_node_is_reported_missing(
     own: PeerHost,
     open_link: Callable[..., PeerClient],
