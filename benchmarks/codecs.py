@@ -5,22 +5,32 @@ variance 1. This is the setting of ``reproduce_teleportation.py quadratics``, bu
 at 0, where small numbers would be rounded without error. The second part has no noise and equal
 nodes, so that exact models reach the optimum: the remaining error is the error floor of the codec.
 Models are float32, compressed by the package's own code, and mixed densely.
+
+``--updates`` prints another table instead: the accuracy and the traffic of a ClientApp that trains
+a network on MNIST-1D, without a codec and with those that send updates.
 """
 
 from __future__ import annotations
 
 import argparse
+import logging
 import os
 import sys
 import time
 from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import dataclass
 
 import numpy as np
+from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
 from numpy.typing import NDArray
 from rich.console import Console
 from rich.table import Table
 
+from common.apps import over_grpc, peers, play
+from common.learning_data import Dataset, by_dirichlet, load
+from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free import theory
 from flwr_gossip.server_free.compression import (
     Codec,
@@ -31,11 +41,13 @@ from flwr_gossip.server_free.compression import (
     get_quantizer,
 )
 from flwr_gossip.server_free.compression.choco import Choco
+from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.server_free.models import Model, num_bytes
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.rng import random_words
 from flwr_gossip.server_free.schedules import AllActive, Teleport
 from flwr_gossip.server_free.topologies import from_spec
+from flwr_gossip.strategies import Gossip
 
 NODES, ACTIVE, DIMENSION = 25, 8, 1024
 TARGET, START = 1e-2, 10.0
@@ -53,6 +65,7 @@ METHODS = {
     ),
     f"Teleportation, k={ACTIVE}": PLAIN,
 }
+LEARNERS, HIDDEN, STEPS, BATCH, RATE = 8, 1024, 10, 32, 0.2
 
 Matrix = NDArray[np.float32]
 
@@ -191,7 +204,7 @@ def speed_table(quick: bool) -> Table:
         table.add_column(name, justify="right")
     copy = f"{gb / cpu_seconds(values.copy, repeats):.1f}"
     table.add_row("none (a copy)", "4", copy, copy, copy)
-    for text in ("fp16", "bf16", "block-int8"):
+    for text in ("fp16", "bf16", "block-int8", "block-int4"):
         how: Quantizer = get_quantizer(text)
         ready = how.encode(values, None)
         bits = random_words(0, 1, "benchmark")
@@ -206,14 +219,94 @@ def speed_table(quick: bool) -> Table:
     return table
 
 
+def forward(model: Model, x: Matrix) -> tuple[Matrix, Matrix]:
+    """Return the hidden layer and the logits of a network with two layers."""
+    hidden = np.maximum(x @ model["w1"] + model["b1"], 0)
+    return hidden, hidden @ model["w2"] + model["b2"]
+
+
+def learner(data: Dataset, seed: int) -> ClientApp:
+    """Return an app that makes steps of SGD on its part of the data, split by Dirichlet(1)."""
+    app, shares = ClientApp(mods=[gossip_mod]), by_dirichlet(data.train[1], LEARNERS, 1.0, seed)
+
+    @app.train()
+    def train(msg: Message, ctxt: Context) -> Message:
+        node, round = int(ctxt.node_config["partition-id"]), msg.content["config"]["server-round"]
+        model = {name: one.copy() for name, one in from_record(msg.content["arrays"]).items()}
+        rng = np.random.default_rng([seed, node, round])
+        for batch in rng.choice(shares[node], (STEPS, BATCH)):
+            x, y = data.train[0][batch], data.train[1][batch]
+            hidden, logits = forward(model, x)
+            error = np.exp(logits - logits.max(axis=1, keepdims=True))
+            error /= error.sum(axis=1, keepdims=True)
+            error[np.arange(BATCH), y] -= 1
+            back = (error @ model["w2"].T) * (hidden > 0)
+            for layer, inputs, delta in (("1", x, back), ("2", hidden, error)):
+                model[f"w{layer}"] -= RATE / BATCH * (inputs.T @ delta)
+                model[f"b{layer}"] -= RATE / BATCH * delta.sum(axis=0)
+        arrays = ArrayRecord({name: Array(one) for name, one in model.items()})
+        metrics = MetricRecord({"num-examples": len(shares[node])})
+        return Message(RecordDict({"arrays": arrays, "metrics": metrics}), reply_to=msg)
+
+    return app
+
+
+def learn(codec: str, rounds: int, seed: int, in_parts: bool) -> tuple[float, int]:
+    """Return the test accuracy in percent, and all bytes between the clients."""
+    data, rng = load("mnist1d"), np.random.default_rng(seed)
+    first = {}
+    for layer, shape in (("1", (data.num_features, HIDDEN)), ("2", (HIDDEN, 10))):
+        first[f"w{layer}"] = rng.normal(size=shape) / np.sqrt(shape[0])
+        first[f"b{layer}"] = np.zeros(shape[1])
+    arrays = ArrayRecord({name: Array(one.astype(np.float32)) for name, one in first.items()})
+    options = {"weighting": "examples", "fraction_evaluate": 0.0, "peer_timeout": 60.0}
+    strategy = Gossip(codec=codec, seed=seed, **options)
+    with ExitStack() as stack:
+        grid = over_grpc(stack.enter_context(peers(LEARNERS))) if in_parts else {}
+        result = play(strategy, learner(data, seed), LEARNERS, rounds, arrays, grid=grid)
+    _, logits = forward(from_record(result.arrays), data.test[0])
+    accuracy = 100 * float(np.mean(logits.argmax(axis=1) == data.test[1]))
+    return accuracy, result.traffic.bytes_between_clients
+
+
+def updates_table(quick: bool) -> Table:
+    """Return the accuracy and the traffic of whole runs, with their uncompressed final mean."""
+    rounds, seeds = (20, 1) if quick else (100, 3)
+    table = Table(title=f"MNIST-1D, {LEARNERS} nodes, weighted exact average, {rounds} rounds")
+    for name in ("exchange", "codec", "accuracy by seed", "mean", "MB", "times fewer bytes"):
+        table.add_column(name, justify="right")
+    logging.getLogger("flwr").setLevel(logging.ERROR)
+    # Real peers take much longer, so they get one seed.
+    for exchange, in_parts, count in (("whole models", False, seeds), ("in parts, gRPC", True, 1)):
+        sizes = {}
+        for codec in ("none", "update:int8", "update:int4"):
+            runs = (learn(codec, rounds, seed, in_parts) for seed in range(count))
+            accuracies, traffic = zip(*runs, strict=True)
+            sizes[codec] = np.mean(traffic)
+            table.add_row(
+                exchange,
+                codec,
+                ", ".join(f"{one:.1f}" for one in accuracies),
+                f"{np.mean(accuracies):.1f}",
+                f"{sizes[codec] / 1e6:.1f}",
+                f"{sizes['none'] / sizes[codec]:.2f}",
+            )
+        table.add_section()
+    return table
+
+
 def main() -> None:
     """Measure, and print two tables."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
     parser.add_argument("--quick", action="store_true", help="fewer rounds and numbers")
+    parser.add_argument("--updates", action="store_true", help="train with update:int4 and int8")
     options = parser.parse_args()
     console = Console(width=None if sys.stdout.isatty() else 160)
-    load = ", ".join(f"{value:.1f}" for value in os.getloadavg())
-    console.print(f"{os.cpu_count()} cores, load average before: {load}", highlight=False)
+    busy = ", ".join(f"{value:.1f}" for value in os.getloadavg())
+    console.print(f"{os.cpu_count()} cores, load average before: {busy}", highlight=False)
+    if options.updates:
+        console.print(updates_table(options.quick))
+        return
     console.print(errors_table(options.quick))
     console.print(speed_table(options.quick))
 

@@ -155,6 +155,7 @@ _SHARED_PEER = (Place.SIMULATION, Place.SHARDED, Place.IN_PROCESS)
 
 _AUTO = Option("codec", '"auto"', lambda chosen: chosen["codec"] == AUTO)
 _CHOCO = Option("codec", '"choco:..."', lambda chosen: Codec(chosen["codec"]).feeds_back)
+_UPDATE = Option("codec", '"update:..."', lambda chosen: Codec(chosen["codec"]).sends_updates)
 _DIRECT = Option("codec", "without choco", lambda c: c["codec"] != AUTO and not _CHOCO.test(c))
 _CORRECTING = Option("algorithm", "with corrections", _corrects)
 _SERVER_STEP = Option("algorithm", "of a server optimizer", _is_server_step)
@@ -162,6 +163,7 @@ _CROSS_SITE = Option("compare", '"cross-site"', lambda chosen: chosen["compare"]
 
 _ONE_OUT = "leave one of them out."
 _EXACT = "a server optimizer needs the same exact average at all nodes"
+_SAME_BASE = "updates need the same exact average at all nodes"
 _USE_GRID = "Leave it out, or run the app on an InProcessGrid."
 _USE_FIXED = (
     "Differences need readers that never change: use Gossip over a fixed topology, or "
@@ -289,6 +291,29 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
             _CHOCO,
         ),
         Refused(_SIMULATE, "has no error feedback. Use another codec or an InProcessGrid.", _CHOCO),
+        Refused(
+            Option("topology", 'other than "complete"', lambda c: _is_sparse(c, "topology")),
+            f"{_SAME_BASE}: use topology='complete', or codec='bf16'.",
+            _UPDATE,
+        ),
+        Refused(
+            Option("Teleportation's topology", 'other than "complete"', _is_sparse),
+            f"{_SAME_BASE}: use topology='complete', or codec='bf16'.",
+            _UPDATE,
+        ),
+        Refused(Option("robust"), f"{_SAME_BASE}: {_ONE_OUT}", _UPDATE),
+        Refused(Option("max_staleness"), f"{_SAME_BASE}: {_ONE_OUT}", _UPDATE),
+        Refused(_CORRECTING, f"{_SAME_BASE}: {_ONE_OUT}", _UPDATE),
+        Refused(
+            (Place.SEARCH, Place.SIMULATE),
+            "sends no updates. Use codec='bf16', or Gossip on an InProcessGrid.",
+            _UPDATE,
+        ),
+        Limited(
+            _TELEPORTATION,
+            "saves less with it: a node that was idle fetches the last average uncompressed.",
+            _UPDATE,
+        ),
         Refused((Place.NETWORK,), f"cannot choose: name one of {', '.join(CHOICE)}.", _AUTO),
         Ignored(
             (*_SHARED_PEER, Place.NO_NETWORK),

@@ -53,9 +53,10 @@ def examples_in(metrics: Mapping[str, Any], key: str) -> float:
 
 @dataclass(slots=True)
 class WeightedMixture:
-    """A :class:`.Mixture` by the rules above. The model of the slot ``own`` must be added first.
+    """A :class:`.Mixture` by the rules above.
 
-    ``examples`` returns q of a slot whose model has arrived.
+    Unless it ``is_exact``, the model of the slot ``own`` must be added first. ``examples`` returns
+    q of a slot whose model has arrived.
     """
 
     own: int

@@ -8,10 +8,11 @@ from statistics import median
 
 from ..server_free.algorithms.registry import keeps_noise
 from ..server_free.compression import Codec, choose_codec, coded_sizes
-from ..server_free.compression.codec import AUTO, CHOICE, NONE
+from ..server_free.compression.codec import AUTO, CHOICE, EXACT_CHOICE, NONE
 from ..server_free.flower_internals import from_record
 from ..server_free.logs import duration_text, log
 from ..server_free.messages import Measured
+from ..server_free.plans import Plan
 from .initial import InitialModel
 from .runtimes import Runtime
 from .settings import Settings
@@ -28,20 +29,29 @@ class CodecChoice:
         The codec of the next segment.
     sizes : dict of str to int
         Codec -> bytes of a model.
+    safe : tuple of str
+        The codecs that "auto" may choose, from the most exact one on.
     """
 
     def __init__(
-        self, settings: Settings, runtime: Runtime, initial: InitialModel, chosen: dict[int, str]
+        self,
+        settings: Settings,
+        runtime: Runtime,
+        initial: InitialModel,
+        plan: Plan,
+        chosen: dict[int, str],
     ) -> None:
         self._is_auto = settings.codec == AUTO
         self._chosen = chosen
         self.current = NONE if self._is_auto else settings.codec
         has_transfers = runtime.deployed or runtime.network is not None
         self._is_open = has_transfers and not settings.rehearsal and self.current == NONE
-        self._safe = _safe_codecs(settings)
+        self.safe = _safe_codecs(settings, plan)
         if chosen:
-            self.current = min(chosen[max(chosen)], self._safe[-1], key=CHOICE.index)
-        self.sizes = coded_sizes(from_record(initial.shared), initial.roles)
+            latest = chosen[max(chosen)]
+            place = (CHOICE if latest in CHOICE else EXACT_CHOICE).index(latest)
+            self.current = self.safe[min(place, len(self.safe) - 1)]
+        self.sizes = coded_sizes(from_record(initial.shared), initial.roles, CHOICE + EXACT_CHOICE)
 
     @property
     def feeds_back(self) -> bool:
@@ -57,7 +67,7 @@ class CodecChoice:
         if not self._is_open or not times:
             return
         training_s, transfer_s = max(times, key=sum)
-        sizes = {codec: self.sizes[codec] for codec in self._safe}
+        sizes = {codec: self.sizes[codec] for codec in self.safe}
         codec = choose_codec(self.current, sizes, training_s, transfer_s)
         if codec == self.current:
             return
@@ -71,13 +81,17 @@ class CodecChoice:
         log(INFO, text, duration_text(training_s), duration_text(transfer_s), outcome)
 
 
-def _safe_codecs(settings: Settings) -> tuple[str, ...]:
+def _safe_codecs(settings: Settings, plan: Plan) -> tuple[str, ...]:
     """Return the codecs that "auto" may choose for a run, from the most exact one on."""
     algorithm = settings.method
     if keeps_noise(algorithm):
         return CHOICE[:1]
     # Momentum amplifies the noise of 8 bits, and corrections exist to remove smaller errors.
-    return CHOICE[:2] if algorithm.own or algorithm.mixed else CHOICE
+    if algorithm.own or algorithm.mixed:
+        return CHOICE[:2]
+    # A node that was idle lacks the last average, and would have to fetch it.
+    may_differ = plan.has_idle_nodes or settings.robust or settings.max_staleness
+    return EXACT_CHOICE if plan.is_complete and not may_differ else CHOICE
 
 
 def _usual_times(measured: Measured) -> tuple[float, float]:

@@ -65,7 +65,7 @@ class Deliveries:
         """Return the models of earlier rounds that this exchange, or a later one, may read."""
         readers = {reader for reader, _, _ in self.step.missing}
         kept = [id for s, id in self.before.items() if s in readers or not self._is_trained(s)]
-        kept += [replace(id, kind=Kind.PRIVATE) for id in kept]
+        kept += [replace(id, kind=kind) for id in kept for kind in (Kind.PRIVATE, Kind.BASE)]
         stale = (ModelId(used, slot, slot) for (_, _, slot), used in self.step.stale.items())
         return frozenset([*kept, *stale])
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from statistics import median
 
 from ..server_free import parts
-from ..server_free.compression.codec import NONE
+from ..server_free.compression.codec import NONE, UPDATES
 from ..server_free.errors import PlanError
 from ..server_free.forecast import (
     WORTHWHILE,
@@ -262,11 +262,13 @@ class Rehearsal:
         settings, found = planner.settings, dict[str, tuple[Plan, MeasuredSpeed, int | None]]()
         compression = planner.compression
         if compression.current == NONE:
-            share = compression.sizes["bf16"] / max(1, compression.sizes[NONE])
-            found['codec="bf16"'] = plan, speed.scaled(1.0, share), every
+            for codec in ("bf16", *(one for one in compression.safe[-1:] if one in UPDATES)):
+                share = compression.sizes[codec] / max(1, compression.sizes[NONE])
+                found[f'codec="{codec}"'] = plan, speed.scaled(1.0, share), every
         # Nodes that average in parts receive less than two models, so this would save little.
         in_parts = planner.in_parts and parts.group(plan, 0, 1, planner.model_bytes)
-        if not (settings.needs_fixed_neighbours or settings.robust or in_parts):
+        needs_it = settings.needs_fixed_neighbours or settings.robust or settings.codec in UPDATES
+        if not (needs_it or in_parts):
             topology = from_spec("one-peer-exponential", plan.num_slots)
             found[f'topology="{topology.spec}"'] = replace(plan, topology=topology), speed, every
         if every and every < plan.num_rounds:

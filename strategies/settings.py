@@ -70,7 +70,8 @@ ONE_PEER = DefaultSpec("one-peer-exponential")
 def topology_of_slots(topology: T, settings: Settings) -> T | str:
     """Return the topology for Teleportation; raise ``PlanError`` if the options refuse it."""
     if isinstance(topology, DefaultSpec):
-        return "complete" if settings.weighting == EXAMPLES else str(topology)
+        is_exact = settings.weighting == EXAMPLES or Codec(settings.codec).sends_updates
+        return "complete" if is_exact else str(topology)
     refuse({**settings.changed(), "Teleportation's topology": topology})
     return topology
 
@@ -202,8 +203,10 @@ class Settings:
         "bf16" use two bytes per number, and "block-int8:lossy" uses one. The last one leaves an
         error that further rounds do not reduce, hence the name. "choco:fp16", "choco:bf16" and
         "choco:block-int8" send compressed differences with error feedback, which avoids that
-        error. They work only with :class:`Gossip` over a fixed topology. "auto" compresses only
-        when transfers take longer than the training: to "bf16", or "block-int8:lossy" if needed.
+        error. They work only with :class:`Gossip` over a fixed topology. "update:int8" and
+        "update:int4" send a byte or half a byte for each number of a training's update, and need
+        the topology "complete". "auto" compresses only when transfers take longer than the
+        training: to "bf16", or further if needed.
     unreachable : str (default: "report")
         What to do about pairs of nodes whose peers cannot connect. The nodes test this before
         their first round. ``"report"`` lists the pairs in the log and in ``result.unreachable``,

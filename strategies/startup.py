@@ -129,7 +129,7 @@ def open_run(
             roster=roster,
             runtime=runtime,
             initial=initial,
-            compression=CodecChoice(settings, runtime, initial, result.codecs),
+            compression=CodecChoice(settings, runtime, initial, plan, result.codecs),
             training=training_id,
             key=key,
             evaluate_config=arguments.evaluate,

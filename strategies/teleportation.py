@@ -37,7 +37,8 @@ class Teleportation(Decentralized):
         same topology and options: it trains for up to twice ``num_rounds`` and returns the models
         of the best candidate.
     topology : str or Topology (default: "one-peer-exponential")
-        The topology over the k slots. With ``weighting="examples"`` it is "complete".
+        The topology over the k slots. With ``weighting="examples"`` or a codec "update:..." it is
+        "complete".
     **options
         See :class:`flwr_gossip.strategies.Settings`; ``seed`` determines the active nodes.
 

@@ -55,6 +55,7 @@ CASES: list[tuple[str, Any]] = [
     ("max_staleness", 2),
     ("codec", "bf16"),
     ("codec", "choco:bf16"),
+    ("codec", "update:int4"),
     ("codec", "auto"),
     ("unreachable", "refuse"),
     ("relay", "127.0.0.1:9500"),

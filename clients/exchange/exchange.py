@@ -26,6 +26,7 @@ from .fetcher import ROUND, SIMULATED, Fetcher, Latest, initial_arrays
 from .mean import MeanExchange
 from .server_step import ServerStep
 from .shared_mean import SharedMean
+from .updates import Updates
 from .validator import UNTRAINED, ModelValidator, with_note
 from .whole_models import WholeModels
 
@@ -69,6 +70,9 @@ class Exchange:
         self._fetcher = Fetcher(
             plan, link.context.node, link, self.timeouts, self.validator, options, log_context
         )
+        self._updates = Updates(self._fetcher, compressor)
+        if not compressor.feeds_back:
+            self.validator.compressor = self._updates
         self._whole = WholeModels(self._fetcher)
         self._in_parts = AllReduce(self._fetcher, self._whole)
         self._step = None
@@ -103,12 +107,15 @@ class Exchange:
         """
         fetcher = self._fetcher
         if round == 0:
-            return Mixed(dict(initial_arrays(self.link, fetcher.timeouts)), next_round=1)
+            initial = dict(initial_arrays(self.link, fetcher.timeouts))
+            self._updates.begin(initial if trains else {})
+            return Mixed(initial, next_round=1)
         known = len(self.missing)
         average = partial(self._average, slot, trains)
         mixed = self._step.after(slot, round, average, trains) if self._step else average(round)
         if trains:
             fetcher.latest = None  # it is part of the mixed model, and the training needs memory
+            self._updates.begin(mixed.model)
         # Not those that this node has noted in its previous model: each note would repeat all.
         found = self.missing[known:]
         missing = [one for one in found if (one.reader, one.round) == (fetcher.node, round)]
@@ -152,6 +159,8 @@ class Exchange:
         frozen = self.validator.frozen
         if isinstance(fetcher.plan.algorithm, Momentum):  # corrections must still sum to zero
             h = {**h, **frozen.arrays}
+        first = self.link.traffic.bytes_published
+        self._updates.publish_base(slot, round, h)
         publications, seen = self._averaging(slot, round).encode(slot, round, h)
         fetcher.examples.by_slot[slot] = examples
         frozen.by_slot[slot], frozen.arrays = list(frozen.arrays), {}
@@ -174,7 +183,12 @@ class Exchange:
         # Also an empty part, as of a model without weights: the next holder waits for it.
         if (private or fetcher.plan.algorithm.own) and (next_holders or last or self._step):
             self.link.publish(replace(own, kind=Kind.PRIVATE), private, next_holders, keep=last)
-        self.published = public - before, self.link.traffic.bytes_published - public
+        # For the simulated clock, a base counts like the private arrays, which a new holder of the
+        # slot fetches. Any further bases that this node has fetched are spread over its readers.
+        further = self._updates.bytes_fetched - (before - first) * fetcher.plan.has_idle_nodes
+        share = max(0, further) // max(1, len(fetcher.plan.row(slot, round)) - 1) if further else 0
+        kept = self.link.traffic.bytes_published - public + before - first
+        self.published = public - before + share, kept
 
     def _after_rounding(self, private: Model, h: Model, seen: Model) -> Model:
         """Return the algorithm's own arrays, given that the readers of ``h`` get ``seen``."""

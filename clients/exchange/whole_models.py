@@ -14,10 +14,10 @@ from __future__ import annotations
 import time
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
-from itertools import chain
 
 import numpy as np
 
+from ...server_free.compression import Codec
 from ...server_free.compression.choco import with_residual
 from ...server_free.messages import StaleModel
 from ...server_free.mixing import Mixture, RobustMixture
@@ -66,15 +66,15 @@ class WholeModels:
         """
         fetcher = self.fetcher
         plan = fetcher.plan
-        sources = in_turn(plan.row(slot, round), slot)
+        sources: Sequence[Source] = plan.row(slot, round)
+        # The base of the next updates must have the same bits at all nodes, so they add alike.
+        if not Codec(fetcher.options.codec).sends_updates:
+            sources = in_turn(sources, slot)
         wanted = [ModelId(round, source.slot, source.node) for source in sources]
         rounds: dict[int, int] = {}  # slot -> round of its model, if it is another one
         may_be_stale = fetcher.allows_stale and round < fetcher.link.context.last
         answers = fetcher.fetch_each(wanted, rounds=rounds if may_be_stale else None)
         own: Model | Missing = {}
-        if sources and sources[0].slot == slot:
-            own = next(answers)
-            answers = chain([own], answers)
         expected = Shapes()
         absent = NotArrived()
         is_exact = fetcher.examples.is_weighted and bool(plan.group(slot, round, least=1))
@@ -82,9 +82,11 @@ class WholeModels:
         if plan.robust:
             mixture = RobustMixture(slot, plan.robust, fetcher.options.roles)
         for source in sources:
-            # Bind no name to the answer: it would keep a model in memory while the next one is
-            # received, and the models may be large. Only robust mixing keeps them all.
-            problem = add_model(mixture, source, round, next(answers), expected)
+            answer = next(answers)
+            own = answer if source.slot == slot else own
+            problem = add_model(mixture, source, round, answer, expected)
+            # Before the next one arrives: models may be large. Only robust mixing keeps them all.
+            del answer
             if problem is not None:
                 absent.append((source, problem))
                 rounds.pop(source.slot, None)

@@ -5,7 +5,7 @@ The number formats themselves are in :mod:`.quantizers`, where new ones are adde
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from ..compat.members import OldCodec
@@ -17,16 +17,23 @@ from .quantizers import NAMES, Quantizer, get_quantizer
 
 NONE, AUTO = "none", "auto"
 FEEDBACK, ACCEPTED = "choco:", ":lossy"
+UPDATES = {"update:int8": "block-int8", "update:int4": "block-int4"}
+"""The codecs that send updates, with their quantizers."""
+
 CODECS = (
     NONE,
     *(name if not get_quantizer(name).has_error_floor else f"{name}{ACCEPTED}" for name in NAMES),
     *(f"{FEEDBACK}{name}" for name in NAMES),
+    *UPDATES,
     AUTO,
 )
 """All allowed values of the argument."""
 
 CHOICE = (NONE, "bf16", f"block-int8{ACCEPTED}")
 """The codecs that "auto" may choose, from the most exact one to the smallest."""
+
+EXACT_CHOICE = (NONE, "bf16", *UPDATES)
+"""The same for nodes that all compute the same exact average."""
 
 _SHORT_S, _FAST = 0.1, 200e6
 """Transfers that take less than this many seconds, or are faster than this many bytes per second,
@@ -46,7 +53,9 @@ class Codec(OldCodec):
           ends at an error floor.
         - "choco:fp16", "choco:bf16", "choco:block-int8": compressed differences with error
           feedback, for Gossip over a fixed topology. There is no error floor.
-        - "auto": the ServerApp chooses one of ``CHOICE`` for each segment; see
+        - "update:int8", "update:int4": a byte or half a byte for each number of the change that a
+          training has made, for nodes that average exactly.
+        - "auto": the ServerApp chooses a codec for each segment; see
           :func:`choose_codec`. Until then, there is no compression.
 
     Raises
@@ -75,16 +84,24 @@ class Codec(OldCodec):
         return self.text.startswith(FEEDBACK)
 
     @property
+    def sends_updates(self) -> bool:
+        """True if only the change that a training has made is sent."""
+        return self.text in UPDATES
+
+    @property
     def quantizer(self) -> Quantizer | None:
         """The quantizer, or None without compression."""
         if self.text in (NONE, AUTO):
             return None
-        return get_quantizer(self.text.removeprefix(FEEDBACK).removesuffix(ACCEPTED))
+        name = self.text.removeprefix(FEEDBACK).removesuffix(ACCEPTED)
+        return get_quantizer(UPDATES.get(name, name))
 
 
-def coded_sizes(model: Model, roles: Roles = BY_NAME) -> dict[str, int]:
-    """Return the bytes of a model with each codec of ``CHOICE``."""
-    return {codec: coded_bytes(model, Codec(codec).quantizer, roles) for codec in CHOICE}
+def coded_sizes(
+    model: Model, roles: Roles = BY_NAME, codecs: Iterable[str] = CHOICE
+) -> dict[str, int]:
+    """Return the bytes of a model with each of the codecs."""
+    return {codec: coded_bytes(model, Codec(codec).quantizer, roles) for codec in codecs}
 
 
 def choose_codec(used: str, sizes: Mapping[str, int], training_s: float, transfer_s: float) -> str:
@@ -100,13 +117,14 @@ def choose_codec(used: str, sizes: Mapping[str, int], training_s: float, transfe
         Seconds of the training between two exchanges, and of the transfer of a model.
     """
     limit_s = max(training_s, _SHORT_S, sizes[NONE] / _FAST)
+    order = list(sizes)
     smallest = min(sizes, key=lambda codec: sizes[codec])
 
     def first_within(limit_s: float) -> int:
         fits = (codec for codec in sizes if transfer_s * sizes[codec] <= limit_s * sizes[used])
-        return CHOICE.index(next(fits, smallest))
+        return order.index(next(fits, smallest))
 
     # Go back to larger models only if their transfer takes at most half of the limit. Otherwise,
     # small changes of the measured times would make the run switch back and forth.
-    now, least, most = CHOICE.index(used), first_within(limit_s), first_within(limit_s / 2)
-    return CHOICE[min(max(now, least), most)]
+    now, least, most = order.index(used), first_within(limit_s), first_within(limit_s / 2)
+    return order[min(max(now, least), most)]

@@ -87,7 +87,8 @@ def compress(
         If given, a tensor is replaced by its difference to the tensor of ``base`` with the same
         name, shape and dtype, if there is one.
     handling : Handling, optional
-        The tensors that must not be rounded like weights.
+        The tensors that must not be rounded like weights. With ``bits``, tied tensors must be equal
+        in ``base`` too.
 
     Raises
     ------
@@ -99,7 +100,7 @@ def compress(
     for name, array in model.items():
         if name in handling.exact or not _would_shrink(array, quantizer):
             continue
-        if name in handling.tied and base is None:  # other random bits would untie it
+        if name in handling.tied and (base is None or bits):  # other random bits would untie it
             first = handling.tied[name]
             tensors[name], entries[name] = tensors[first], entries[first]
             continue

@@ -8,7 +8,7 @@ import numpy as np
 
 from ..errors import WireError
 from ..rng import Words
-from .block_int8 import BlockInt8
+from .block_int8 import BlockInt4, BlockInt8
 from .half import Array, BFloat16, Float16
 
 
@@ -52,8 +52,11 @@ class Quantizer(Protocol):
         """Return the (count,) numbers in a floating ``dtype``. No input raises an error."""
 
 
-_ALL: dict[str, Quantizer] = {one.name: one for one in (Float16(), BFloat16(), BlockInt8())}
-NAMES = tuple(_ALL)
+_ALL: dict[str, Quantizer] = {
+    one.name: one for one in (Float16(), BFloat16(), BlockInt8(), BlockInt4())
+}
+NAMES = tuple(name for name in _ALL if name != BlockInt4.name)
+"""The quantizers that are precise enough for whole models."""
 
 
 def get_quantizer(name: str) -> Quantizer:

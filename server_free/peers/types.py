@@ -39,6 +39,8 @@ class Kind(StrEnum):
     PRIVATE = "private"
     """The arrays that only the slot's next holder needs: those that its algorithm hands on without
     mixing and, if compression errors are fed back, the model before its compression."""
+    BASE = "base"
+    """The weights from which a training began, or a part of them, for the readers of an update."""
     PART = "part"
     """The part of the node's half-step model that the next holder of the slot averages."""
     AVERAGE = "average"

@@ -43,6 +43,7 @@ def forecast_of(strategy: Decentralized, *app: Any, **options: Any) -> Forecast:
         (Gossip, {}, {}),
         (Gossip, {"topology": "ring", "codec": "bf16", "evaluate_every": 7}, {}),
         (Gossip, {"topology": "ring", "algorithm": "gradient-tracking"}, {}),
+        (Gossip, {"codec": "update:int4"}, {}),
         (Gossip, {"robust": 1, "fraction_evaluate": 0.5}, {}),
         (Gossip, {"final_average": False}, {"evaluate_fn": first_of}),
         (Gossip, {"fetch_models": 2}, {"should_stop": lambda round, result: False}),
