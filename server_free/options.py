@@ -309,11 +309,6 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
             "sends no updates. Use codec='bf16', or Gossip on an InProcessGrid.",
             _UPDATE,
         ),
-        Limited(
-            _TELEPORTATION,
-            "saves less with it: a node that was idle fetches the last average uncompressed.",
-            _UPDATE,
-        ),
         Refused((Place.NETWORK,), f"cannot choose: name one of {', '.join(CHOICE)}.", _AUTO),
         Ignored(
             (*_SHARED_PEER, Place.NO_NETWORK),
@@ -325,6 +320,11 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
             Option("algorithm", "without after_rounding", lambda c: keeps_noise(_algorithm(c))),
             "rounding errors may add up in its state: give it that method, or use 'choco:bf16'.",
             _DIRECT,
+        ),
+        Limited(
+            _TELEPORTATION,
+            "saves less with it: a node that was idle fetches the last average uncompressed.",
+            _UPDATE,
         ),
     ),
     "unreachable": (

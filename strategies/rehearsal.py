@@ -279,10 +279,11 @@ class Rehearsal:
         """Return the memory of a node's peer, which holds at most seven of its models.
 
         These are the initial one, those of the last two rounds and of the previous segment, and
-        three more in the end. With error feedback there are two more.
+        three more in the end. With error feedback there are two more, and with updates one.
         """
         planner, algorithm = self.training.planner, self.plan.algorithm
-        number = 9 if planner.compression.feeds_back else 7
+        codecs = planner.compression
+        number = 9 if codecs.feeds_back else 8 if codecs.current in UPDATES else 7
         arrays = 1 + len(algorithm.mixed) + len(algorithm.own)
         process = _PEER_BYTES if planner.runtime.deployed else 0
         return process + number * arrays * planner.model_bytes

@@ -89,6 +89,18 @@ def assert_dense(result, grid, lost=None):
     np.testing.assert_allclose(to_vector(result.arrays), z[held].mean(axis=0), atol=1e-12)
 
 
+@pytest.mark.slow
+def test_newcomers_get_the_base_of_the_updates():
+    with sites(5, {3: 2, 4: 6}) as grid:
+        result = Gossip(codec="update:int8", **ADMIT).start(grid, X0, 12, timeout=60)
+    assert result.plan.joined == (5, 9)
+    assert not result.missing_models
+    z = reference.dense(result.plan, to_vector(X0), local_update, 12)
+    np.testing.assert_allclose(to_vector(result.arrays), z.mean(axis=0), atol=0.01)
+    for (_, round), given in grid.calls.given.items():
+        np.testing.assert_array_equal(given, grid.calls.given[0, round])
+
+
 @pytest.mark.parametrize("spec", ["one-peer-exponential", "ring", "base-graph:2", "complete"])
 def test_newcomers_change_no_earlier_round(spec):
     plan = Gossip(spec).plan(5, 30).with_live(3, [0, 1, 3]).with_live(6, range(5))

@@ -19,7 +19,7 @@ from flwr_gossip.server_free.models import with_metadata
 from flwr_gossip.server_free.peers import in_process_peer
 from flwr_gossip.server_free.peers.types import Kind, Missing, ModelId
 from flwr_gossip.server_free.simulation import Network, OnOff
-from flwr_gossip.strategies import Gossip, Teleportation, TeleportationSearch
+from flwr_gossip.strategies import Gossip, Teleportation, TeleportationSearch, serverless
 
 INT4, INT8 = "update:int4", "update:int8"
 NODES, ROUNDS = 4, 6
@@ -101,6 +101,17 @@ def test_a_node_that_was_idle_fetches_the_base_once():
     assert not result.missing_models
     plain, _ = run(Teleportation(3, "complete", **QUIET), nodes=7)
     assert traffic(result) < 0.5 * traffic(plain)
+
+
+@pytest.mark.parametrize("fraction_train", [1.0, 0.5])
+def test_serverless_takes_the_codec(fraction_train):
+    def trained(codec):
+        strategy = FedAvg(fraction_train=fraction_train, fraction_evaluate=0.0)
+        return run(serverless(strategy, codec=codec), nodes=6)[0]
+
+    coded, plain = trained(INT8), trained("none")
+    np.testing.assert_allclose(final(coded), final(plain), rtol=0, atol=0.03)
+    assert traffic(coded) < 0.6 * traffic(plain)
 
 
 def fetching(monkeypatch, change):
