@@ -122,13 +122,15 @@ class Updates:
         if (base := self._to_encode.get((round, slot))) is None:
             return h, h  # the average of parts that were published with another codec
         old = base.arrays
-        exact = h.keys() - old.keys()
+        exact = (h.keys() - old.keys()) | handling.exact
         for name, first in handling.tied.items():
             # One update keeps them equal only if they were equal before.
             if name in exact or first in exact or not same_bits(old[name], old[first]):
                 exact |= {first, *(n for n, other in handling.tied.items() if other == first)}
+        if exact >= h.keys():
+            return h, h  # so that no reader fetches the base in vain
         bits = coding_words(self.fetcher.options.seed, round, slot)
-        message = compress(h, quantizer, bits, old, replace(handling, exact=handling.exact | exact))
+        message = compress(h, quantizer, bits, old, replace(handling, exact=frozenset(exact)))
         note = f"{base.id.slot},{base.id.node},{base.digest}"
         return with_metadata(message, **{BASE: note}), decompress(message, old)
 

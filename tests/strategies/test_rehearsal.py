@@ -145,3 +145,12 @@ def test_combinations_that_make_no_sense_are_refused() -> None:
             search(**options, compare="alone")
     with pytest.raises(PlanError, match="num_rounds is 0, which leaves nothing to rehearse"):
         play(Gossip(rehearsal=True), quadratic_app(), NODES, 0)
+
+
+@pytest.mark.parametrize(("topology", "is_advised"), [("complete", True), ("ring", False)])
+def test_updates_are_advised_only_for_an_exact_average(
+    topology: str, is_advised: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rehearsal, "WORTHWHILE", -1.0)  # transfers in one process take no time
+    forecast = forecast_of(Gossip(topology, rehearsal=True), quadratic_app(), 4, ROUNDS)
+    assert ('codec="update:int4"' in forecast.savings) == is_advised
