@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
@@ -72,7 +73,8 @@ class Exchange:
         )
         self._updates = Updates(self._fetcher, compressor)
         if not compressor.feeds_back:
-            self.validator.compressor = self._updates
+            # A reference cycle would keep the models in memory after the message.
+            self.validator.compressor = weakref.proxy(self._updates)
         self._whole = WholeModels(self._fetcher)
         self._in_parts = AllReduce(self._fetcher, self._whole)
         self._step = None

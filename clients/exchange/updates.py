@@ -58,7 +58,7 @@ class _Base:
     digest: str
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, weakref_slot=True)
 class Updates:
     """A :class:`.Compressor` for updates, which leaves all other messages to ``plain``.
 
@@ -97,7 +97,8 @@ class Updates:
             if roles.is_trained(name, h[name]) and not roles.is_unchanged(name, h[name])
             if h[name].shape == self._start[name].shape
         }
-        pieces = {} if (group := fetcher.parts.group(slot, round)) else {slot: (slot, weights)}
+        group = fetcher.parts.group(slot, round)
+        pieces = {} if group else {slot: (slot, weights)}  # with the numbers of their messages
         for part_slot in group:
             part = fetcher.parts.part(round, part_slot, owner=slot)
             cut = {n: weights[n].reshape(-1)[place] for n, place in part.slices() if n in weights}
