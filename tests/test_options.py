@@ -83,6 +83,7 @@ BESIDE: dict[str, dict[str, Any]] = {
     "min_available_nodes": {"join_timeout": 0.01},
     "join_timeout": {"min_available_nodes": NODES + 1, "join_timeout": 0.01},
     "robust": {"topology": "complete"},
+    "codec=update:int4": {"topology": "complete"},
     "tensorboard": {"folder": "mine"},
 }
 """Further options without which one of ``CASES`` would make no difference."""
@@ -235,7 +236,7 @@ def test_a_runtime_does_what_the_table_says(
 ) -> None:
     if name == "tensorboard":
         pytest.importorskip("tensorboardX")
-    places, beside = RUNTIMES[runtime], BESIDE.get(name, {})
+    places, beside = RUNTIMES[runtime], BESIDE.get(f"{name}={value}", BESIDE.get(name, {}))
     rules = [r for r in rules_in(name, places) if not r.only or r.only.is_in({name: value})]
     if any(isinstance(rule, Refused) for rule in rules):
         with pytest.raises(PlanError, match=f"^{name} is "):

@@ -66,7 +66,7 @@ class WholeModels:
         """
         fetcher = self.fetcher
         plan = fetcher.plan
-        sources: Sequence[Source] = plan.row(slot, round)
+        sources = plan.row(slot, round)
         # The base of the next updates must have the same bits at all nodes, so they add alike.
         if not Codec(fetcher.options.codec).sends_updates:
             sources = in_turn(sources, slot)
