@@ -296,9 +296,10 @@ def test_only_the_infinities_of_the_initial_arrays_are_valid() -> None:
 
 
 def test_auto_chooses_only_safe_codecs(caplog: pytest.LogCaptureFixture) -> None:
-    assert _safe_codecs(Gossip().settings) == ("none", "bf16", "block-int8:lossy")
-    assert _safe_codecs(Gossip(momentum=0.9).settings) == ("none", "bf16")
-    assert _safe_codecs(Gossip(algorithm=Decaying()).settings) == ("none",)
+    plan = Gossip().plan(4, 1)
+    assert _safe_codecs(Gossip().settings, plan) == ("none", "bf16", "block-int8:lossy")
+    assert _safe_codecs(Gossip(momentum=0.9).settings, plan) == ("none", "bf16")
+    assert _safe_codecs(Gossip(algorithm=Decaying()).settings, plan) == ("none",)
     final(Gossip(algorithm=Decaying(), codec="bf16", **QUIET), lambda m, *_: m, {"w": ZEROS}, 1)
     assert caplog.text.count("rounding errors may add up in its state") == 1
 
