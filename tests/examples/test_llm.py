@@ -1,8 +1,10 @@
-"""Test that nodes that exchange adapters learn what a node alone cannot; needs peft."""
+"""Test the example that trains adapters of distilgpt2. The first run downloads the model."""
 
 from __future__ import annotations
 
+import math
 import re
+import runpy
 from pathlib import Path
 
 import pytest
@@ -10,20 +12,51 @@ import pytest
 from simulated_apps import run_app_in_process
 from source_tree import ROOT
 
-pytest.importorskip("peft")
-pytest.importorskip("transformers")
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+APP = ROOT / "examples" / "llm"
+MODEL = "distilbert/distilgpt2"
+MATRICES_B_MB = 6 * (2304 + 768 + 3072 + 768) * 16 * 4 / 1e6  # layers, outputs, rank, bytes
 
 
-def test_only_adapters_travel_and_all_nodes_learn_from_them(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    import torch
+@pytest.fixture(autouse=True)
+def _in_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    # Not at the top, which would slow down `make test`. Not by the app either: the library's logger
+    # would keep the captured stderr of the command, which is closed afterwards.
+    import transformers  # noqa: F401
 
     monkeypatch.chdir(tmp_path)
-    config = "num-server-rounds=6 learning-rate=0.015"
-    output = run_app_in_process(ROOT / "examples" / "llm", 4, config)
-    before, alone, together = map(float, re.findall(r"perplexity.*? (\d+\.\d+)", output))
-    assert together < before < alone
-    final = torch.load(tmp_path / "final_model.pt")
-    assert all("lora_" in name for name in final)
-    assert any(values.any() for name, values in final.items() if "lora_B" in name)
+
+
+def perplexities(output: str) -> list[float]:
+    return [float(one) for one in re.findall(r"perplexity (\d+\.\d+)", output)]
+
+
+def test_only_adapters_travel_and_the_result_loads_with_from_pretrained() -> None:
+    import torch
+    from transformers import AutoModelForCausalLM, AutoTokenizer
+
+    output = run_app_in_process(APP, 4, "num-server-rounds=2 local-steps=2")
+    before, alone, together, saved = perplexities(output)
+    assert together < alone < before
+    sent_alone, sent = map(float, re.findall(r"best node [\d.]+, ([\d.]+) MB", output))
+    # Each node fetches from two neighbours in two rounds, and two copies for the final average.
+    assert sent_alone < sent <= (2 * 2 + 2) * 4 * MATRICES_B_MB
+
+    model = AutoModelForCausalLM.from_pretrained("final_model")
+    blocks = runpy.run_path(str(APP / "lora" / "task.py"))["load_common_test_data"](MODEL)
+    with torch.no_grad():
+        loss = model(input_ids=blocks, labels=blocks).loss.item()
+    assert math.exp(loss) == pytest.approx(saved, abs=0.02)
+    assert saved < alone
+    assert AutoTokenizer.from_pretrained("final_model").decode(blocks[0]).startswith(" Ada from")
+
+
+def test_a_model_in_bfloat16_trains_adapters_in_float32() -> None:
+    from safetensors.numpy import load_file
+
+    config = "dtype='bfloat16' topologies='complete' num-server-rounds=1 local-steps=1"
+    before, together, _ = perplexities(run_app_in_process(APP, 2, config))
+    assert together < before
+    adapters = load_file("final_model/adapter_model.safetensors")
+    assert {values.dtype.name for values in adapters.values()} == {"float32"}

@@ -4,10 +4,10 @@ import math
 
 from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
-from peft import get_peft_model_state_dict, set_peft_model_state_dict
+from peft import set_peft_model_state_dict
 
 from flwr_gossip.clients import gossip_mod
-from lora.task import load_common_test_data, load_data, load_model
+from lora.task import get_adapters, load_common_test_data, load_data, load_model
 from lora.task import test as test_fn
 from lora.task import train as train_fn
 
@@ -22,7 +22,7 @@ def train(msg: Message, context: Context):
     blocks = load_data(settings["model"], node["partition-id"], node["num-partitions"])
     seed = 1000 * settings["seed"] + config["server-round"]
     loss = train_fn(model, blocks, settings["local-steps"], config["lr"], seed)
-    adapters = ArrayRecord(get_peft_model_state_dict(model))
+    adapters = ArrayRecord(get_adapters(model))
     metrics = MetricRecord({"train_loss": loss, "num-examples": len(blocks)})
     return Message(RecordDict({"arrays": adapters, "metrics": metrics}), reply_to=msg)
 
@@ -38,6 +38,6 @@ def evaluate(msg: Message, context: Context):
 
 def load_model_with_adapters(msg, settings):
     """Return the model with the adapters that came with the message."""
-    model = load_model(settings["model"], settings["lora-rank"], settings["freeze-a"])
+    model = load_model(settings)
     set_peft_model_state_dict(model, msg.content["arrays"].to_torch_state_dict())
     return model

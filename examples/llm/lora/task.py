@@ -5,18 +5,9 @@ import random
 from functools import lru_cache
 
 import torch
-from peft import LoraConfig, get_peft_model
-from tokenizers import Tokenizer
-from tokenizers.models import WordLevel
-from tokenizers.pre_tokenizers import Whitespace
+from peft import LoraConfig, get_peft_model, get_peft_model_state_dict
 from torch.nn.functional import cross_entropy
-from transformers import (
-    AutoModelForCausalLM,
-    AutoTokenizer,
-    GPT2Config,
-    GPT2LMHeadModel,
-    PreTrainedTokenizerFast,
-)
+from transformers import AutoModelForCausalLM, AutoTokenizer
 
 NAMES, TOWNS, VERBS, ANIMALS = (
     words.split()
@@ -31,7 +22,8 @@ NAMES, TOWNS, VERBS, ANIMALS = (
         "birds sheep mice bees snails wolves lions horses",
     )
 )
-BLOCK = 32  # tokens in an example
+BLOCK = 16  # tokens in an example
+BATCH = 4  # examples in a step
 
 
 def invent_facts(rng):
@@ -46,57 +38,47 @@ FACTS = invent_facts(random.Random(0))
 
 
 @lru_cache(maxsize=1)
-def load_base(name):
-    """Return the tokenizer and the model without adapters.
-
-    ``name`` is a folder or a name on the Hugging Face Hub. If it is empty, a small model is trained
-    here for a few seconds. It learns how sentences are built, but none of the ``FACTS``.
-    """
-    if name:
-        return AutoTokenizer.from_pretrained(name), AutoModelForCausalLM.from_pretrained(name)
-    words = [".", "from", *NAMES, *TOWNS, *VERBS, *ANIMALS]
-    splitter = Tokenizer(WordLevel({word: i for i, word in enumerate(words)}, unk_token="."))
-    splitter.pre_tokenizer = Whitespace()
-    tokenizer = PreTrainedTokenizerFast(tokenizer_object=splitter)
-    config = GPT2Config(
-        vocab_size=len(words),
-        n_positions=BLOCK,
-        n_embd=64,
-        n_layer=2,
-        n_head=4,
-        resid_pdrop=0.0,
-        embd_pdrop=0.0,
-        attn_pdrop=0.0,
-        initializer_range=0.1,
-        bos_token_id=None,
-        eos_token_id=None,
-    )
-    rng = random.Random(1)
-    text = [fact for _ in range(500) for fact in rng.choices(invent_facts(rng), k=8)]
-    with torch.random.fork_rng():
-        torch.manual_seed(0)  # all nodes need the same model
-        model = GPT2LMHeadModel(config)
-    train(model, to_blocks(tokenizer, text), steps=200, lr=0.003, seed=0)
-    return tokenizer, model
+def load_tokenizer(name):
+    """Return the tokenizer. ``name`` is a name on the Hugging Face Hub or a folder."""
+    return AutoTokenizer.from_pretrained(name)
 
 
-def load_model(name, rank, freeze_a):
+@lru_cache(maxsize=1)
+def load_base(name, dtype):
+    """Return the pretrained model, without adapters."""
+    return AutoModelForCausalLM.from_pretrained(name, dtype=dtype)
+
+
+def load_model(settings):
     """Return the model with new adapters. Only these are trained, or only their matrices B."""
-    base = copy.deepcopy(load_base(name)[1])
-    transposed = base.config.model_type == "gpt2"  # its layers store their weights transposed
+    base = load_base(settings["model"], settings["dtype"])
+    # The pretrained weights never change, so all nodes in this process share them.
+    base = copy.deepcopy(base, {id(values): values for values in base.parameters()})
     config = LoraConfig(
-        r=rank, lora_alpha=2 * rank, target_modules="all-linear", fan_in_fan_out=transposed
+        task_type="CAUSAL_LM",
+        r=settings["lora-rank"],
+        lora_alpha=2 * settings["lora-rank"],
+        target_modules="all-linear",
+        fan_in_fan_out=base.config.model_type == "gpt2",  # it stores its weights transposed
     )
+    # The adapters are float32 even if the model is bfloat16, which an ArrayRecord would refuse.
     model = get_peft_model(base, config)
     for parameter, values in model.named_parameters():
-        if freeze_a and "lora_A" in parameter:
+        if settings["freeze-a"] and "lora_A" in parameter:
             values.requires_grad = False
     return model
 
 
-def to_blocks(tokenizer, text):
+def get_adapters(model):
+    """Return the state dict of the adapters."""
+    # By default, peft would ask the Hub each time whether the vocabulary has changed.
+    return get_peft_model_state_dict(model, save_embedding_layers=False)
+
+
+def to_blocks(name, text):
     """Return the tokens of the sentences as a tensor of shape (examples, BLOCK)."""
-    tokens = torch.tensor([token for ids in tokenizer(text)["input_ids"] for token in ids])
+    sentences = load_tokenizer(name)(text, add_special_tokens=False)["input_ids"]
+    tokens = torch.tensor([token for ids in sentences for token in ids])
     return tokens[: len(tokens) // BLOCK * BLOCK].view(-1, BLOCK)
 
 
@@ -104,13 +86,14 @@ def to_blocks(tokenizer, text):
 def load_data(name, partition_id, num_partitions):
     """Return the node's text, which has only a few of the facts."""
     own = FACTS[partition_id % len(FACTS) :: num_partitions]
-    return to_blocks(load_base(name)[0], random.Random(partition_id).choices(own, k=500))
+    return to_blocks(name, random.Random(partition_id).choices(own, k=500))
 
 
 @lru_cache(maxsize=1)
 def load_common_test_data(name):
     """Return a text with all facts."""
-    return to_blocks(load_base(name)[0], random.Random(-1).choices(FACTS, k=250))
+    # The first facts come again, so that the incomplete last block cuts off none.
+    return to_blocks(name, FACTS + FACTS[:3])
 
 
 def train(model, blocks, steps, lr, seed):
@@ -118,10 +101,10 @@ def train(model, blocks, steps, lr, seed):
     trained = [values for values in model.parameters() if values.requires_grad]
     optimizer = torch.optim.AdamW(trained, lr=lr)
     generator = torch.Generator().manual_seed(seed)
-    model.train()
+    model.eval()  # without dropout, the seed alone decides the result
     total = 0.0
     for _ in range(steps):
-        batch = blocks[torch.randint(len(blocks), (16,), generator=generator)]
+        batch = blocks[torch.randint(len(blocks), (BATCH,), generator=generator)]
         loss = next_token_loss(model, batch)
         optimizer.zero_grad()
         loss.backward()
@@ -134,10 +117,11 @@ def train(model, blocks, steps, lr, seed):
 def test(model, blocks):
     """Return the mean loss. Its exponential is the perplexity."""
     model.eval()
-    return next_token_loss(model, blocks).item()
+    total = sum(len(batch) * next_token_loss(model, batch).item() for batch in blocks.split(16))
+    return total / len(blocks)
 
 
 def next_token_loss(model, blocks):
     """Return the mean cross-entropy of each token, given those before it."""
-    logits = model(input_ids=blocks).logits[:, :-1]
+    logits = model(input_ids=blocks[:, :-1]).logits.float()
     return cross_entropy(logits.flatten(0, 1), blocks[:, 1:].flatten())
