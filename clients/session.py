@@ -130,6 +130,7 @@ def open_session(
             if isinstance(request, SegmentRequest):
                 report.bytes_published = traffic.bytes_published
                 report.published = exchange.published
+                report.omitted = exchange.omitted
             report.missing_models = missing_to_table(exchange.missing)
 
 

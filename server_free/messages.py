@@ -588,6 +588,8 @@ class Report(Payload, frozen=False, kw_only=True):  # type: ignore[misc]
         Wall time of the last call of the train function; None if there was none.
     published : (int, int)
         The bytes of the last trained model as it was published, and of the slot's private arrays.
+    omitted : list of str
+        The arrays that this model has left out, in a simulation whose codec sends differences.
     """
 
     KIND: ClassVar[str] = "report"
@@ -622,6 +624,7 @@ class Report(Payload, frozen=False, kw_only=True):  # type: ignore[misc]
     travelled: list[str] = []
     call_s: Seconds | None = None
     published: tuple[Count, Count] = (0, 0)
+    omitted: list[str] = []
 
     def _fields(self) -> dict[str, Any]:
         return {"fields": _encoded(self)}

@@ -18,7 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from .errors import ModelError
-from .models import Model, same_bits
+from .models import MIN_SHARED_BYTES, Model, same_bits
 from .roles import BY_NAME, Role, Roles
 
 Array = NDArray[np.generic]
@@ -55,7 +55,8 @@ def mix(
     -------
     dict of str to ndarray
         The mixed model, with unchanged shapes and dtypes. Tensors in float16 are added up in
-        float32, and means of integer weights are rounded. Constants keep their bits.
+        float32, and means of integer weights are rounded. Constants keep their bits, and large
+        read-only ones are not copied.
     """
     if not models or models.keys() != weights.keys():
         raise ModelError(
@@ -151,7 +152,7 @@ class _Sum:
         """Add ``weight * array``, in float32 or wider."""
         self.weight += weight
         if self.common is not None:
-            if array is self.common or same_bits(array, self.common):
+            if same_bits(array, self.common):
                 self.postponed.append(weight)
                 return
             for earlier in self.postponed:
@@ -162,7 +163,9 @@ class _Sum:
     def result(self, divisor: float) -> Array:
         """Return the sum, divided by ``divisor``, in the dtype of the tensor."""
         if self.common is not None:
-            return self.common.copy()
+            # A small array may have travelled, and would keep its whole message in memory.
+            is_shared = not self.common.flags.writeable and self.common.nbytes >= MIN_SHARED_BYTES
+            return self.common if is_shared else self.common.copy()
         if self.total is None:
             raise ModelError("no model with a positive weight was added to the mixture.")
         if divisor != 1.0:

@@ -21,6 +21,9 @@ Model = Mapping[str, NDArray[np.generic]]
 SEPARATOR = "\x1f"
 """Stands between the names of a further record and of its array; no ordinary name contains it."""
 
+MIN_SHARED_BYTES = 64
+"""Smaller arrays are sent and copied even if they are unchanged: a note would save nothing."""
+
 _FIRST = 16
 """Most arrays that differ do so in this many numbers."""
 
@@ -42,12 +45,18 @@ class ReadOnlyModel(dict[str, NDArray[np.generic]]):
         The decompressed model, if this one is compressed and was decompressed before.
     content_digest : str
         The result of :func:`content_digest`, or "" before it was computed.
+    restored : ReadOnlyModel or None
+        The model with all its arrays, if this one omits some and was read before.
+    sent_bytes : int or None
+        The size of the message from which this model was restored, if it was.
     """
 
     metadata: Mapping[str, str] = MappingProxyType({})
     valid_signature: Signature | None = None
     decoded: ReadOnlyModel | None = None
     content_digest: str = ""
+    restored: ReadOnlyModel | None = None
+    sent_bytes: int | None = None
 
 
 def with_metadata(model: Model, **metadata: str) -> ReadOnlyModel:
@@ -113,6 +122,8 @@ def short(digest: str) -> str:
 
 def same_bits(one: NDArray[Any], other: NDArray[Any]) -> bool:
     """Return whether two arrays have the same shape, dtype and bytes."""
+    if one is other:
+        return True
     if (one.shape, one.dtype) != (other.shape, other.dtype):
         return False
     if one.flat[:_FIRST].tobytes() != other.flat[:_FIRST].tobytes():

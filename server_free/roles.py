@@ -86,12 +86,16 @@ class Handling:
         Those that are compressed only if each of their numbers keeps its sign and about its size.
     tied : mapping of str to str
         Name -> an earlier array with the same bits, from which it must not come to differ.
+    initial : frozenset of str
+        Those of ``unchanged`` that seem to have their initial bits. They are not compressed, so
+        that the message can omit them.
     """
 
     exact: frozenset[str] = frozenset()
     unchanged: frozenset[str] = frozenset()
     fragile: frozenset[str] = frozenset()
     tied: Mapping[str, str] = field(default_factory=dict)
+    initial: frozenset[str] = frozenset()
 
 
 class Roles(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -154,6 +158,7 @@ class Roles(msgspec.Struct, frozen=True, omit_defaults=True):
         ``frozen`` are arrays that the last training has not changed, although an earlier one has.
         """
         exact, unchanged, fragile = set[str](), set[str](), set[str]()
+        initial: set[str] = set()
         tied: dict[str, str] = {}
         first: dict[object, str] = {}
         for name, array in model.items():
@@ -163,6 +168,7 @@ class Roles(msgspec.Struct, frozen=True, omit_defaults=True):
                 continue
             if self.is_unchanged(name, array):
                 unchanged.add(name)
+                initial.add(name)
                 continue
             if name in frozen:
                 unchanged.add(name)
@@ -174,7 +180,9 @@ class Roles(msgspec.Struct, frozen=True, omit_defaults=True):
                 other = first.setdefault((record, self.checksums[plain], _sampled(array)), name)
                 if other != name and same_bits(array, model[other]):
                     tied[name] = other
-        return Handling(frozenset(exact), frozenset(unchanged), frozenset(fragile), tied)
+        return Handling(
+            frozenset(exact), frozenset(unchanged), frozenset(fragile), tied, frozenset(initial)
+        )
 
     def is_positive(self, name: str, array: Array) -> bool:
         """Return whether an array may be a variance, although its role is not that of one."""

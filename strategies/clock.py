@@ -27,6 +27,7 @@ from ..server_free.errors import NoNodesLeft, PlanError
 from ..server_free.flower_internals import from_record
 from ..server_free.logs import warn_once
 from ..server_free.messages import Measured, Report
+from ..server_free.models import num_bytes
 from ..server_free.peers.types import ModelId
 from ..server_free.plans import VACANT, Plan
 from ..server_free.runs.devices import DeviceStates
@@ -177,10 +178,11 @@ class RunClock:
         self._plan, self._planner = plan, planner
         self._allows_stale = planner.settings.max_staleness > 0
         self._max_seconds: float = getattr(planner.roster.grid, "max_seconds", None) or inf
-        initial, quantizer = planner.initial, Codec(planner.compression.current).quantizer
-        self._coded_bytes = coded_bytes(from_record(initial.shared), quantizer, initial.roles)
+        self._initial = from_record(planner.initial.shared)
+        self._quantizer = Codec(planner.compression.current).quantizer
+        coded = coded_bytes(self._initial, self._quantizer, planner.initial.roles)
         # With no time for the first training, all nodes that can finish it are asked to.
-        guess = Cost(float(network.compute_per == "call"), self._coded_bytes, 0)
+        guess = Cost(float(network.compute_per == "call"), coded, 0)
         self._unit = Network(compute_per=network.compute_per)  # its times are the costs' amounts
         self._costs = Costs(plan.num_nodes, guess)
         self._warm_up = WarmUp()
@@ -292,7 +294,8 @@ class RunClock:
             self._deliveries.plan.active(self._trained),
         )
         self._enter({s: holders[s] for s in served or range(len(holders)) if holders[s] != VACANT})
-        way_back = self._ahead.way_back([holders[slot] for slot in served], self._trained)
+        serving = [holders[slot] for slot in served]
+        way_back = self._ahead.way_back(serving, self._trained, self._planner.mean_bytes)
         by_round = self.totals.by_round
         seconds, between, through = map(add, by_round[-1], way_back)
         self.totals.enter(seconds, between, through)
@@ -423,7 +426,10 @@ class RunClock:
         # With one round per message, clients never send differences. In a deployment they do.
         may_differ = planner.compression.feeds_back and round % WHOLE_EVERY
         if may_differ and round not in self._segments.ends.values():
-            model_bytes = model_bytes * self._coded_bytes // planner.model_bytes
+            omitted = set(report.omitted)
+            sent = {name: one for name, one in self._initial.items() if name not in omitted}
+            coded = coded_bytes(sent, self._quantizer, planner.initial.roles)
+            model_bytes = model_bytes * coded // max(1, num_bytes(sent))
         return Cost(amount, model_bytes, slot_bytes)
 
     def _enter(self, readers: Mapping[int, int]) -> None:

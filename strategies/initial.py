@@ -14,6 +14,7 @@ from ..server_free.compression.codec import NONE
 from ..server_free.errors import PlanError
 from ..server_free.flower_internals import from_record, to_record
 from ..server_free.logs import counted, listed, log
+from ..server_free.models import MIN_SHARED_BYTES, Model, same_bits
 from ..server_free.roles import Role, Roles, find_roles, matching
 from .settings import Settings
 
@@ -71,6 +72,15 @@ class InitialModel:
     def fits_parts(self) -> bool:
         """True if models can be averaged in parts, which are fixed slices of the floats."""
         return not (self.integer_weights or self.roles.growing)
+
+    def sent_bytes(self, model: Model) -> int:
+        """Return the size of a model between nodes, without its unchanged and tied arrays."""
+        initial, tied = from_record(self.shared), self.roles.handling(model).tied
+        return sum(
+            one.nbytes
+            for name, one in model.items()
+            if one.nbytes < MIN_SHARED_BYTES or not (name in tied or same_bits(one, initial[name]))
+        )
 
     def log_roles(self, settings: Settings) -> None:
         """State the roles that were found, and warn of arrays that may come to harm."""

@@ -140,6 +140,7 @@ class MeanModel:
             result.served_round = round
             mean = self._mean(plan)
             result.digest = content_digest(mean)
+            self.planner.mean_bytes = self.planner.initial.sent_bytes(mean)
             result.arrays = self.planner.initial.completed(to_record(mean))
 
     def arrays(self, plan: Plan) -> ArrayRecord:

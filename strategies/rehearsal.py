@@ -36,7 +36,7 @@ from .loop import evaluate_at_server, run_segments
 from .results import GossipResult
 from .roster import Roster
 from .run import TrainingRun
-from .segments import SegmentScheduler, mean_sources
+from .segments import SegmentScheduler
 from .startup import StartArguments, open_run
 
 MOST_ROUNDS = 15
@@ -298,6 +298,7 @@ class Rehearsal:
         fetched = sum(one.bytes_fetched for one in reports)
         half_step = fetched / max(1, sum(one.fetches for one in reports))  # maybe compressed
         whole = encoded_bytes(planner.signature)
+        mean = whole - planner.model_bytes + planner.mean_bytes
         received: Counter[int] = Counter()
         sent: Counter[int] = Counter()
 
@@ -314,17 +315,19 @@ class Rehearsal:
             if arguments.evaluate_fn or arguments.should_stop:
                 add(fetches(plan, t, holders(plan, t)), share * half_step)
             if arguments.evaluate_fn:
-                add(self._averaged(t)[1], share * whole)
+                add(self._averaged(t)[1], share * mean)
             if arguments.should_stop:
                 add(fetches(plan, t, planner.evaluators(plan, t)), share * half_step)
         add(fetches(plan, last, holders(plan, last)), half_step)
         mean_holder, averaged = self._averaged(last)
-        add(averaged, whole)
+        add(averaged, mean)
         evaluators = planner.evaluators(plan, last) if self.training.evaluations.enabled else {}
         if self.training.shares_mean and not plan.robust:
             nodes = dict.fromkeys([*evaluators, *self.training.roster.saving])
-            sources = mean_sources(nodes, mean_holder, planner.runtime.deployed)
-            add(Counter(pair for pair in sources.items() if pair[0] != pair[1]), whole)
+            sources = planner.mean_sources(nodes, mean_holder)
+            for node in sources.keys() - {mean_holder}:
+                source = sources[node]
+                add(Counter([(node, source)]), mean if source == mean_holder else whole)
         else:
             add(fetches(plan, last, evaluators), half_step)
         return received, sent

@@ -79,15 +79,6 @@ _LOOK_BACK = 70
 """Rounds of the plan before a segment that a client gets, to find its own last model."""
 
 
-def mean_sources(nodes: Iterable[int], mean_holder: int, deployed: bool) -> dict[int, int]:
-    """Return node -> the node from which it gets the mean model: a binary tree in a deployment."""
-    order = [mean_holder, *(node for node in nodes if node != mean_holder)]
-    return {
-        node: order[max(0, place - 1) // 2] if deployed else mean_holder
-        for place, node in enumerate(order)
-    }
-
-
 @dataclass(slots=True)
 class SegmentScheduler:
     """Divides the rounds of a run into segments.
@@ -240,12 +231,13 @@ class SegmentPlanner:
     started: set[int] = field(default_factory=set)  # nodes that have got a message of this run
     signature: Signature = ()
     model_bytes: int = 0
+    mean_bytes: int = 0  # of the latest mean model, as it travels between nodes
     num_segments: int = 0
     num_setups: int = 0
 
     def __post_init__(self) -> None:
         self.signature = signature(from_record(self.initial.shared))
-        self.model_bytes = self.compression.sizes[NONE]
+        self.model_bytes = self.mean_bytes = self.compression.sizes[NONE]
 
     @property
     def in_parts(self) -> bool:
@@ -365,11 +357,25 @@ class SegmentPlanner:
                 fields |= {"holders": [mean_holder], "digest": digest}
         elif mean_holder is not None:
             signature = self.signing_key.sign(signed_text(save_as, round, digest))
-            for node, source in mean_sources(own, mean_holder, self.runtime.deployed).items():
+            for node, source in self.mean_sources(own, mean_holder).items():
                 if node in own:
                     own[node]["holders"] = list(dict.fromkeys([source, mean_holder]))
                     own[node] |= {"digest": digest, "final_signature": signature}
         return self._messages(EvaluationRequest, plan, round, config, own)
+
+    def mean_sources(self, nodes: Iterable[int], mean_holder: int) -> dict[int, int]:
+        """Return node -> the node from which it gets the final model.
+
+        In a deployment they form a binary tree, in which a node passes on two whole models. It is
+        not needed if the holder sends less than that to all, as it omits unchanged arrays.
+        """
+        order = [mean_holder, *(node for node in nodes if node != mean_holder)]
+        is_small = (len(order) - 1) * self.mean_bytes <= 2 * self.model_bytes
+        is_tree = self.runtime.deployed and not is_small
+        return {
+            node: order[max(0, place - 1) // 2] if is_tree else mean_holder
+            for place, node in enumerate(order)
+        }
 
     def _setup(self, plan: Plan) -> RunSetup:
         """Return the part of the requests that is the same for all nodes."""

@@ -25,6 +25,7 @@ from .all_reduce import AllReduce
 from .averaging import Averaging, Mixed
 from .fetcher import ROUND, SIMULATED, Fetcher, Latest, initial_arrays
 from .mean import MeanExchange
+from .omissions import OmittingLink
 from .server_step import ServerStep
 from .shared_mean import SharedMean
 from .updates import Updates
@@ -68,6 +69,11 @@ class Exchange:
             compressor = Choco(codec.quantizer, partial(initial_arrays, link, self.timeouts))
         self.validator = ModelValidator(signature, compressor, options.roles)
         self.algorithm = for_clients(plan.algorithm, options.roles)
+        # The own peer has had them since the first message, so there is nothing to wait for.
+        initial = partial(initial_arrays, link, replace(self.timeouts, start_s=0.01))
+        link = self._omitting = OmittingLink(
+            link, self.validator, plan.algorithm, initial, lambda id: self._fetcher.parts.slices(id)
+        )
         self._fetcher = Fetcher(
             plan, link.context.node, link, self.timeouts, self.validator, options, log_context
         )
@@ -84,6 +90,7 @@ class Exchange:
         self.link = link
         self.mean = MeanExchange(self._fetcher)
         self.published = (0, 0)  # bytes of the latest half-step model, and of its private arrays
+        self.omitted: list[str] = []  # its arrays that did not travel, if a clock needs them
 
     def follow(self, arrived: Arrived | None) -> None:
         """Mix the models that a simulated network has delivered."""
@@ -161,6 +168,8 @@ class Exchange:
         frozen = self.validator.frozen
         if isinstance(fetcher.plan.algorithm, Momentum):  # corrections must still sum to zero
             h = {**h, **frozen.arrays}
+        # In a simulation, all nodes share the buffer of the initial arrays.
+        h = self._omitting.shared(h) if self._shared else self._omitting.hold_only(h)
         first = self.link.traffic.bytes_published
         self._updates.publish_base(slot, round, h)
         publications, seen = self._averaging(slot, round).encode(slot, round, h)
@@ -174,6 +183,8 @@ class Exchange:
             noted = with_note(message, missing) if missing else message
             self.link.publish(id, noted, readers, keep=last)
         public = self.link.traffic.bytes_published
+        if self._shared and self.validator.compressor.feeds_back:
+            self.omitted = self._omitting.omitted
         next_holders = {fetcher.plan.next_holder(slot, round)} - {fetcher.node, VACANT}
         # The private arrays are never compressed: an algorithm would keep the errors.
         if self.validator.compressor.feeds_back:

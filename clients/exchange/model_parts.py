@@ -62,6 +62,15 @@ class ModelParts:
         place, has_rest = group.index(part_slot), part_slot == owner
         return Part(self.validator.signature, len(group), place, has_rest)
 
+    def slices(self, id: ModelId) -> dict[str, slice]:
+        """Return the slices of the arrays that the message ``id`` has, if it is a part."""
+        round, slot = id.round, id.slot if id.kind == Kind.PART else None
+        if id.kind == Kind.AVERAGE:  # its id has the round that its holder trains next
+            round, slot = id.round - 1, self.plan.slot(id.node, id.round)
+        if slot is None or not self.group(slot, round):
+            return {}
+        return dict(self.part(round, slot).slices())
+
     def ids(self, id: ModelId) -> list[ModelId]:
         """Return the ids of the parts in which the model ``id`` was published, or itself."""
         is_half_step = id.round > 0 and id.kind == Kind.HALF_STEP

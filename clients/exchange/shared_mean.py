@@ -12,12 +12,12 @@ from dataclasses import dataclass, field, replace
 
 from ...server_free.messages import FOR_ALL_NODES
 from ...server_free.mixing import Mixture
-from ...server_free.models import Model, signature
+from ...server_free.models import Model
 from ...server_free.peers.types import FAILED, Missing, ModelId, Traffic
 from ...server_free.plans import VACANT, Source
-from ...server_free.serialization import encoded_bytes
 from .averaging import Mixed
 from .fetcher import Fetcher, NotArrived
+from .omissions import sent_bytes
 from .whole_models import Shapes, WholeModels, add_model
 
 MIN_SLOTS = 9
@@ -111,7 +111,7 @@ class SharedMean:
         answers = fetcher.link.fetch_each(wanted, fetcher.timeouts)
         for source, id, answer in zip(sources, wanted, answers, strict=True):
             if not isinstance(answer, Missing):
-                mean.sizes[id.node] = encoded_bytes(signature(answer))
+                mean.sizes[id.node] = sent_bytes(answer)
             term = replace(source, weight=1.0 / len(sources))
             if problem := add_model(mixture, term, round, fetcher.accept(id, answer), expected):
                 absent.append((source, problem))

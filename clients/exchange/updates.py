@@ -31,7 +31,6 @@ from ...server_free.models import (
     ReadOnlyModel,
     content_digest,
     metadata_of,
-    num_bytes,
     same_bits,
     with_metadata,
 )
@@ -39,6 +38,7 @@ from ...server_free.peers.types import Kind, Missing, ModelId
 from ...server_free.plans import VACANT
 from ...server_free.roles import ALL_WEIGHTS, Handling
 from .fetcher import Fetcher
+from .omissions import sent_bytes
 
 BASE = "base"
 """Name of the metadata with the slot, the node and the digest of an update's base."""
@@ -195,5 +195,5 @@ class Updates:
             return None
         if id.node != fetcher.node:
             fetcher.parts.surplus[id.node] += 1
-            self.bytes_fetched += num_bytes(arrays)
+            self.bytes_fetched += sent_bytes(arrays)
         return _Base(id, arrays, content_digest(arrays))

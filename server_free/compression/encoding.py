@@ -111,6 +111,8 @@ def compress(
                 coded = quantizer.encode(values, bits)
             except OverflowError:
                 continue
+            if name in handling.initial:  # only now, so that the others keep their random bits
+                continue
             entry = _Entry(quantizer, old is not None, array.dtype, array.shape)
             seen = _decompress_tensor(name, coded, entry, base)
             if not (same_bits if name in handling.unchanged else _is_close)(seen, array):

@@ -196,21 +196,25 @@ class AppTimeline(Timeline):
             self._clock.advance()
         return self.next()
 
-    def way_back(self, holders: Sequence[int], round: int) -> tuple[float, int, int]:
+    def way_back(
+        self, holders: Sequence[int], round: int, sent: int | None = None
+    ) -> tuple[float, int, int]:
         """Return the seconds, and the bytes between nodes and to the server, for the final model.
 
         The first of the ``holders`` fetches the models of the others, and uploads their mean.
+        Between nodes, a model has ``sent`` bytes if these are known.
         """
         network, size = self.network, self._initial_bytes
+        sent = size if sent is None else sent
         if network.server_bytes_per_s is None or not holders:
             return 0.0, 0, 0
         nodes = np.array(holders, np.int64)
         (up, down), others = network.rates(nodes), nodes[1:]
         latency = network.latency(others, np.full_like(others, nodes[0]), round)
-        mean_s = (latency + _shared_link_s(down[0], up[1:], size)).max(initial=0.0)
+        mean_s = (latency + _shared_link_s(down[0], up[1:], sent)).max(initial=0.0)
         upload_s = size / min(up[0], network.server_bytes_per_s)
         seconds = mean_s + network.server_latency(nodes[:1], round)[0] + upload_s
-        return float(seconds), size * len(others), size
+        return float(seconds), sent * len(others), size
 
     def _open_next(self) -> None:
         if self._played >= self._last:
