@@ -84,7 +84,8 @@ class AllReduce:
                 number, round, content, whole=True, handling=handling
             )
             if decoded is not content:
-                seen = parts.empty(fetcher.validator.signature) if seen is h else seen
+                if seen is h:  # a copy, since the codec may leave other parts as they are
+                    seen = {one.name: h[one.name].copy() for one in fetcher.validator.signature}
                 part.write(decoded, seen)
             message = with_metadata(message, **note) if note else message
             readers = {fetcher.plan.next_holder(part_slot, round)} - {fetcher.node, VACANT}

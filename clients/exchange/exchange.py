@@ -71,15 +71,15 @@ class Exchange:
         self.algorithm = for_clients(plan.algorithm, options.roles)
         # The own peer has had them since the first message, so there is nothing to wait for.
         initial = partial(initial_arrays, link, replace(self.timeouts, start_s=0.01))
+        this = weakref.proxy(self)  # a cycle would keep the models in memory after the message
         link = self._omitting = OmittingLink(
-            link, self.validator, plan.algorithm, initial, lambda id: self._fetcher.parts.slices(id)
+            link, self.validator, plan.algorithm, initial, lambda id: this._fetcher.parts.slices(id)
         )
         self._fetcher = Fetcher(
             plan, link.context.node, link, self.timeouts, self.validator, options, log_context
         )
         self._updates = Updates(self._fetcher, compressor)
         if not compressor.feeds_back:
-            # A reference cycle would keep the models in memory after the message.
             self.validator.compressor = weakref.proxy(self._updates)
         self._whole = WholeModels(self._fetcher)
         self._in_parts = AllReduce(self._fetcher, self._whole)

@@ -89,6 +89,7 @@ SETTINGS = [
     pytest.param({"topology": "ring"}, marks=slow),
     pytest.param({"num_active": 2, "momentum": 0.9}, marks=slow),
     pytest.param(EXACT, marks=slow),
+    pytest.param({**EXACT, "codec": "update:int4"}, marks=slow),
     pytest.param({"make": lambda: serverless(FedAdam(fraction_train=0.75))}, marks=slow, id="adam"),
     pytest.param({"topology": "ring", "codec": "fp16"}, marks=slow),
     pytest.param({"topology": "ring", "codec": "choco:block-int8"}, marks=slow),
