@@ -71,16 +71,17 @@ class Exchange:
         self.algorithm = for_clients(plan.algorithm, options.roles)
         # The own peer has had them since the first message, so there is nothing to wait for.
         initial = partial(initial_arrays, link, replace(self.timeouts, start_s=0.01))
-        this = weakref.proxy(self)  # a cycle would keep the models in memory after the message
         link = self._omitting = OmittingLink(
-            link, self.validator, plan.algorithm, initial, lambda id: this._fetcher.parts.slices(id)
+            link, self.validator, plan.algorithm, initial, lambda id: weak.parts.slices(id)
         )
         self._fetcher = Fetcher(
             plan, link.context.node, link, self.timeouts, self.validator, options, log_context
         )
-        self._updates = Updates(self._fetcher, compressor)
+        # A reference cycle would keep the models in memory after the message.
+        weak: Fetcher = weakref.proxy(self._fetcher)
+        self._updates = Updates(weak, compressor)
         if not compressor.feeds_back:
-            self.validator.compressor = weakref.proxy(self._updates)
+            self.validator.compressor = self._updates
         self._whole = WholeModels(self._fetcher)
         self._in_parts = AllReduce(self._fetcher, self._whole)
         self._step = None

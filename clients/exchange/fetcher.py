@@ -83,7 +83,7 @@ class Latest:
     examples: float
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, weakref_slot=True)
 class Fetcher:
     """Fetches models for one node during one message; see :class:`.Exchange` for the arguments.
 

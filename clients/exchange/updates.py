@@ -58,7 +58,7 @@ class _Base:
     digest: str
 
 
-@dataclass(slots=True, weakref_slot=True)
+@dataclass(slots=True)
 class Updates:
     """A :class:`.Compressor` for updates, which leaves all other messages to ``plain``.
 

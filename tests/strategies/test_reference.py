@@ -349,8 +349,8 @@ def test_no_weights_go_through_the_server_before_the_last_round() -> None:
         @app.train()
         def grow(msg: Message, ctxt: Context) -> Message:
             metrics = MetricRecord({"loss": 0.0, "num-examples": 1})
-            content = RecordDict({"arrays": msg.content["arrays"], "metrics": metrics})
-            return Message(content, reply_to=msg)
+            grown = ArrayRecord([msg.content["arrays"].to_numpy_ndarrays()[0] + 1])
+            return Message(RecordDict({"arrays": grown, "metrics": metrics}), reply_to=msg)
 
         arrays = ArrayRecord([np.zeros(size, np.float32)])
         strategy = Gossip("ring", fraction_evaluate=0.0, fetch_models=1)

@@ -243,6 +243,9 @@ class Fetch:
 
     async def _awaits_members(self, error: grpc.aio.AioRpcError) -> bool:
         """Return whether the peer that was called is alive, but does not know this node yet."""
+        is_relayed = self.shared.context.relay_to(self.deadline.id.node) is not None
+        if is_relayed and error.code() == grpc.StatusCode.ABORTED:  # the relaying member says so
+            return True
         return self.target is not None and await awaits_members(error, self.target, self.shared.tls)
 
     def _not_started(self) -> Missing | None:

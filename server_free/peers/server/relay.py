@@ -120,7 +120,7 @@ class _RelayedFetch(Admission):
         except grpc.aio.AioRpcError as error:
             reason = f"{prefix} from {address}: {error.details()}"
             if await awaits_members(error, target, self._service.tls):  # the reader waits then
-                raise Refusal(grpc.StatusCode.RESOURCE_EXHAUSTED, reason) from None
+                raise Refusal(grpc.StatusCode.ABORTED, reason) from None
             raise Refusal(error.code(), reason) from None
         finally:
             call.cancel()  # if the reader has gone, the holder's peer must not go on sending
