@@ -184,7 +184,8 @@ def test_a_report_without_a_folder_is_about_the_newest_run(
     opened: list[str] = []
     monkeypatch.setattr("webbrowser.open", lambda page: opened.append(page) or True)
     done = CliRunner().invoke(app, ["report", "--open"])
-    assert (done.exit_code, done.output) == (0, f"report: {newer / 'report.html'}\n")
+    answer = "Teleportation reaches 85.0 % accuracy in 3.6 s of simulated time."
+    assert (done.exit_code, done.output) == (0, f"{answer}\nreport: {newer / 'report.html'}\n")
     assert opened == [(newer / "report.html").as_uri()]
     monkeypatch.setenv("FLWR_GOSSIP_RUNS", str(tmp_path / "none"))
     done = CliRunner().invoke(app, ["report"])

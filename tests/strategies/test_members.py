@@ -264,7 +264,8 @@ def test_the_final_model_does_not_come_from_a_removed_site(rounds, evaluates, tm
 
     def before_train(node, round):
         remove(node, round)
-        (tmp_path / "run" / "stop").touch()
+        if round == 4:  # earlier, it would shorten the segment
+            (tmp_path / "run" / "stop").touch()
 
     options = {"evaluate_every": 4, "rounds_per_message": 4, "folder": tmp_path / "run"}
     evaluate_fn = (lambda round, arrays: None) if evaluates else None
