@@ -26,7 +26,7 @@ from .network.networks import Network
 from .network.server_clock import OutOfTime
 from .server_runs import ServerRunRecorder, wrap_loops
 from .timed_runs import ServerTiming, timing_of
-from .warm_up import CALL, Call
+from .warm_up import CALL, TimedCall
 
 _SERVER_NODE_ID = 1
 FIRST_NODE_ID = 1000
@@ -266,7 +266,7 @@ class InProcessGrid(Grid):
         finally:
             self._running.pop(node_id - FIRST_NODE_ID, None)
         worker = self._name, get_ident() if self.max_workers > 1 else 0
-        vars(reply)[CALL] = Call(worker, began, time.perf_counter() - began)
+        vars(reply)[CALL] = TimedCall(worker, began, time.perf_counter() - began)
         if content is not None:
             message.content = content  # frees what a mod added to the copy, such as a model
         kept = self._contexts.get(node_id)

@@ -37,7 +37,7 @@ from ..logs import log, warn_once
 from ..runs.devices import DeviceStates
 from .network.networks import Network
 from .network.recording import add_work
-from .network.server_clock import Exchange, OutOfTime, ServerClock
+from .network.server_clock import OutOfTime, RoundTrip, ServerClock
 from .warm_up import WarmUp, call_of
 
 _TIMED = (MessageType.TRAIN, MessageType.QUERY)
@@ -83,7 +83,7 @@ class ServerTiming:
         self._offered = list(self._node_ids)
         self._awaited: dict[str, tuple[Message, Message | None]] = {}
         self._ready: dict[str, Message] = {}
-        self._batch: dict[int, Exchange] = {}  # of the old server's threads, by node
+        self._batch: dict[int, RoundTrip] = {}  # of the old server's threads, by node
         self._has_slept = self._has_sent = self._offers_all = self._is_finished = False
         self._warned: set[str] = set()
         self._warm_up = WarmUp()
@@ -242,10 +242,10 @@ class ServerTiming:
             raise PlanError(f"a message goes to {node_id}, which is not in grid.get_node_ids().")
         return node_id - self._node_ids.start
 
-    def _exchange(self, message: Message, size: int, reply: Message | None) -> Exchange:
+    def _exchange(self, message: Message, size: int, reply: Message | None) -> RoundTrip:
         self._awaited[_id(message)] = message, reply
         trains = kind_of(message) == MessageType.TRAIN
-        exchange = Exchange(_id(message), self._node_of(message), size, trains)
+        exchange = RoundTrip(_id(message), self._node_of(message), size, trains)
         if reply is not None and reply.has_content():
             exchange.reply_bytes = content_bytes(reply.content)
             metrics = metrics_of(reply.content)
@@ -255,7 +255,7 @@ class ServerTiming:
             )
         return exchange
 
-    def _send(self, exchanges: list[Exchange]) -> None:
+    def _send(self, exchanges: list[RoundTrip]) -> None:
         if self.network.compute_per == "measured":
             calls = {one.id: call_of(self._awaited[one.id][1]) for one in exchanges if one.trains}
             seconds = self._warm_up.discounted(calls)
@@ -263,7 +263,7 @@ class ServerTiming:
                 one.measured_s = seconds.get(one.id, 0.0)
         self.clock.send(exchanges)
 
-    def _ended(self, exchange: Exchange) -> None:
+    def _ended(self, exchange: RoundTrip) -> None:
         self._moved_bytes += sum(transfer.sent for transfer in exchange.transfers)
         if self.states:
             add_work(self.states, [exchange.job] if exchange.job else [], exchange.transfers)

@@ -14,10 +14,10 @@ from ..logs import log
 K = TypeVar("K")
 
 CALL = "_call"
-"""Attribute of a reply: the :class:`Call` of the ClientApp that has made it."""
+"""Attribute of a reply: the :class:`TimedCall` of the ClientApp that has made it."""
 
 
-class Call(NamedTuple):
+class TimedCall(NamedTuple):
     """The process or thread that ran a ClientApp, when it began by that clock, and its duration."""
 
     worker: Hashable = None
@@ -25,9 +25,9 @@ class Call(NamedTuple):
     seconds: float = 0.0
 
 
-def call_of(reply: Message | None) -> Call:
+def call_of(reply: Message | None) -> TimedCall:
     """Return the call that has made a reply; it is empty if no ClientApp has."""
-    return getattr(reply, CALL, Call())
+    return getattr(reply, CALL, TimedCall())
 
 
 class WarmUp:
@@ -37,7 +37,7 @@ class WarmUp:
         self._warm: set[Hashable] = {None}
         self._usual_s = 0.0
 
-    def discounted(self, calls: Mapping[K, Call]) -> dict[K, float]:
+    def discounted(self, calls: Mapping[K, TimedCall]) -> dict[K, float]:
         """Return the seconds of a round's trainings, with the others' median for the first ones."""
         seconds: dict[K, float] = {}
         for key, call in sorted(calls.items(), key=lambda item: item[1].began):

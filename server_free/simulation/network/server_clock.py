@@ -30,7 +30,7 @@ class OutOfTime(BaseException):
 
 
 @dataclass(slots=True, eq=False)
-class Exchange:
+class RoundTrip:
     """A message to a node, and its reply.
 
     Attributes
@@ -69,7 +69,7 @@ class ServerClock(Clock):
         network: Network,
         num_nodes: int,
         max_seconds: float,
-        on_end: Callable[[Exchange], None],
+        on_end: Callable[[RoundTrip], None],
     ) -> None:
         super().__init__(network, TIMEOUT_S, self._upload)
         rate = network.server_bytes_per_s or inf
@@ -84,7 +84,7 @@ class ServerClock(Clock):
         self._online, self._until = np.ones(num_nodes, np.bool_), np.zeros(num_nodes)
         self._round = 1  # counts the calls of send, for the random numbers
         # By the server's job, which reads both transfers, and by the node's.
-        self._exchanges: dict[Job, tuple[Exchange, float]] = {}
+        self._exchanges: dict[Job, tuple[RoundTrip, float]] = {}
 
     def lost(self, nodes: Ints) -> tuple[Bools, Bools]:
         """Return which downloads and which uploads of the next call of :meth:`send` fail."""
@@ -92,7 +92,7 @@ class ServerClock(Clock):
         lost = self._network.lost
         return lost(server, nodes, self._round), lost(nodes, server, self._round)
 
-    def send(self, exchanges: Sequence[Exchange]) -> None:
+    def send(self, exchanges: Sequence[RoundTrip]) -> None:
         """Begin exchanges now. Their order does not matter."""
         if self.is_out_of_time:
             raise OutOfTime

@@ -10,7 +10,7 @@ import pytest
 
 from flwr_gossip.server_free.simulation import LogNormal, Network, OnOff
 from flwr_gossip.server_free.simulation.network.jobs import Flows
-from flwr_gossip.server_free.simulation.network.server_clock import Exchange, ServerClock
+from flwr_gossip.server_free.simulation.network.server_clock import RoundTrip, ServerClock
 
 
 def play(network, nodes, flows=None):
@@ -24,7 +24,7 @@ def play(network, nodes, flows=None):
     clock.flows = flows or clock.flows
     sizes = np.random.default_rng(0).integers(10**6, 10**7, nodes).tolist()
     for wave in range(2):
-        clock.send([Exchange(f"{wave}-{i}", i, size, True, size) for i, size in enumerate(sizes)])
+        clock.send([RoundTrip(f"{wave}-{i}", i, size, True, size) for i, size in enumerate(sizes)])
         clock.run_until(clock.now + 3)
     clock.run_until(inf, lambda: len(found) == 2 * nodes)
     return found

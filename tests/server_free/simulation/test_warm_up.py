@@ -16,17 +16,23 @@ from flwr.serverapp.strategy import FedAvg
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.flower_internals import start_grid
 from flwr_gossip.server_free.simulation import InProcessGrid, Network
-from flwr_gossip.server_free.simulation.warm_up import Call, WarmUp
+from flwr_gossip.server_free.simulation.warm_up import TimedCall, WarmUp
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
 
 
 def test_each_worker_warms_up_once():
     warm_up = WarmUp()
-    first = [Call("a", 2, 1), Call("a", 1, 90), Call("a", 3, 3), Call("b", 1, 80), Call()]
+    first = [
+        TimedCall("a", 2, 1),
+        TimedCall("a", 1, 90),
+        TimedCall("a", 3, 3),
+        TimedCall("b", 1, 80),
+        TimedCall(),
+    ]
     assert warm_up.discounted(dict(enumerate(first))) == {0: 1, 1: 2, 2: 3, 3: 2, 4: 0}
-    assert warm_up.discounted({0: Call("c", 9, 70)}) == {0: 2}
-    assert warm_up.discounted({0: Call("b", 9, 60)}) == {0: 60}
-    assert WarmUp().discounted({0: Call("a", 1, 90)}) == {0: 0}
+    assert warm_up.discounted({0: TimedCall("c", 9, 70)}) == {0: 2}
+    assert warm_up.discounted({0: TimedCall("b", 9, 60)}) == {0: 60}
+    assert WarmUp().discounted({0: TimedCall("a", 1, 90)}) == {0: 0}
 
 
 @pytest.mark.parametrize(
