@@ -15,6 +15,7 @@ from itertools import groupby
 LOGGER = "flwr"
 LINES, PER_S = 20, 60.0
 WAIT_S = 30.0
+BYTES_PER_MBIT = 125_000
 _MAX_RANGES = 8
 # Also the marks that reverse the direction of text, and surrogates, which cannot be encoded.
 _CONTROL = re.compile(

@@ -368,7 +368,13 @@ MAX_TEXT = 500
 FROM_SCRATCH = "initial arrays"
 """Value of ``MissingModel.used`` if no other model was left."""
 
-FOR_ALL_NODES = "the other models, as all nodes did"
+OWN_MODEL, OTHER_MODELS = "the slot's own model", "the other models"
+"""Values of ``MissingModel.used``: the models that got the weight of the missing one."""
+
+EARLIER_MODEL = "slot {slot} of round {round} from node {node}"
+"""Value of ``MissingModel.used`` if a slot has continued from one of its earlier models."""
+
+FOR_ALL_NODES = f"{OTHER_MODELS}, as all nodes did"
 """Value of ``MissingModel.used`` if one simulated node reports for all readers."""
 
 

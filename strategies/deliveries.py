@@ -5,7 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
-from ..server_free.messages import FROM_SCRATCH, Arrived, MissingModel, StaleModel
+from ..server_free.messages import (
+    EARLIER_MODEL,
+    FROM_SCRATCH,
+    OTHER_MODELS,
+    OWN_MODEL,
+    Arrived,
+    MissingModel,
+    StaleModel,
+)
 from ..server_free.peers.types import Kind, ModelId
 from ..server_free.plans import VACANT, Plan
 from ..server_free.simulation.network.timeline import Step
@@ -87,12 +95,12 @@ class Deliveries:
         """Return ``MissingModel.used`` in the words of a client."""
         plan, round = self.plan, arrived.round
         if own := arrived.fallback:
-            return f"slot {reader} of round {own[0]} from node {own[1]}"
+            return EARLIER_MODEL.format(slot=reader, round=own[0], node=own[1])
         if len(arrived.missing) == len(plan.row(reader, round)):
             return FROM_SCRATCH
         has_own = reader not in arrived.missing and plan.active(round)[reader] != VACANT
         is_exact = is_weighted and plan.group(reader, round, least=1)
-        return "the slot's own model" if has_own and not is_exact else "the other models"
+        return OWN_MODEL if has_own and not is_exact else OTHER_MODELS
 
     def _is_trained(self, slot: int) -> bool:
         return slot in self.trained and self.trained[slot].round == self.step.round - 1

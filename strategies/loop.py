@@ -32,6 +32,7 @@ def run_segments(
     arguments: StartArguments,
     is_stop_requested: Callable[[], bool] = lambda: False,
     evaluate: Callable[[], None] | None = None,
+    is_done: Callable[[], bool] = lambda: False,
 ) -> None:
     """Train to the end of the run, with the messages and the aggregation of ``strategy``.
 
@@ -41,6 +42,8 @@ def run_segments(
         If it returns true, the run ends with the current segment, which a deployment shortens.
     evaluate : callable, optional
         Replaces the evaluation at the nodes and at the server whenever the run pauses for one.
+    is_done : callable, optional
+        Called once after each segment. If it returns true, the run ends.
     """
     hooks = Hooks(strategy, training, arguments)
     loop = Loop(
@@ -50,7 +53,7 @@ def run_segments(
         loop.train(hooks.train_messages)
         if training.pauses:
             loop.evaluate()
-        loop.complete()
+        loop.complete(is_done())
     hooks.close()
 
 

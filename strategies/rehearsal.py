@@ -65,7 +65,7 @@ def rehearse(
         evaluate_at_server(training, arguments)
         rehearsal = Rehearsal(training, plan, arguments)
         training.scheduler.fix_length(1)
-        run_segments(strategy, training, short, rehearsal.is_over)
+        run_segments(strategy, training, short, is_done=rehearsal.is_over)
         forecast = rehearsal.forecast()
     return replace(training.result, forecast=forecast)
 

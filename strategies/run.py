@@ -223,8 +223,6 @@ class TrainingRun:
     ) -> list[Message]:
         """Return the replies to the segment's messages, and adapt later segments to its times."""
         can_shorten = self.planner.runtime.deployed and self.last > first + 1
-        # A rehearsal ends by the same function, and counts each call of it as a finished segment.
-        can_shorten &= not self.planner.settings.rehearsal
         planned = self.last
 
         def meanwhile() -> None:

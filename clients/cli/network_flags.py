@@ -11,7 +11,7 @@ from typing import Annotated, Any
 import typer
 
 from ...server_free.errors import PlanError
-from ...server_free.logs import log
+from ...server_free.logs import BYTES_PER_MBIT, log
 from ...server_free.validation import check_number
 
 _PRESETS = ("lan", "sites", "home", "mobile")
@@ -87,7 +87,7 @@ class NetworkFlags:
             compute_s=devices.compute_s * factor,
             compute_per=per,
             message_s=self.message_seconds or 0.0,
-            server_bytes_per_s=mbits * 125_000,
+            server_bytes_per_s=mbits * BYTES_PER_MBIT,
             loss_probability=self.loss_probability or 0.0,
         )
         unit = "times as long as measured" if per == "measured" else f"s per {per}"

@@ -17,6 +17,7 @@ import numpy as np
 
 from ...server_free import parts
 from ...server_free.compression.encoding import rounded_names
+from ...server_free.messages import OTHER_MODELS, OWN_MODEL
 from ...server_free.mixing import mix
 from ...server_free.models import Model, Signature, metadata_of, with_metadata
 from ...server_free.parts import Array
@@ -117,7 +118,7 @@ class AllReduce:
         if not absent:
             return average
         if fetcher.examples.is_weighted:
-            fetcher.record_missing(absent, slot, "the other models")
+            fetcher.record_missing(absent, slot, OTHER_MODELS)
             return average
         # The average is over the other models. The weight of the missing ones goes to the own slot.
         sources = fetcher.plan.row(slot, round)
@@ -125,7 +126,7 @@ class AllReduce:
         own = fetcher.fetch(ModelId(round, slot, holder))
         if isinstance(own, Missing):
             return None
-        fetcher.record_missing(absent, slot, "the slot's own model")
+        fetcher.record_missing(absent, slot, OWN_MODEL)
         share = len(absent) / len(sources)
         return mix({0: own, 1: average}, {0: share, 1: 1.0 - share}, 0, fetcher.options.roles)
 

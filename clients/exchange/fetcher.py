@@ -20,7 +20,13 @@ from ...server_free.compression import (
 from ...server_free.compression.codec import NONE
 from ...server_free.errors import ModelError, PeerError, WireError
 from ...server_free.logs import RateLimitedLog, brief
-from ...server_free.messages import FROM_SCRATCH, Arrived, ExchangeOptions, MissingModel
+from ...server_free.messages import (
+    EARLIER_MODEL,
+    FROM_SCRATCH,
+    Arrived,
+    ExchangeOptions,
+    MissingModel,
+)
 from ...server_free.models import Model, Signature
 from ...server_free.peers.client.connect import PeerClient
 from ...server_free.peers.types import INITIAL, FetchTimeouts, Kind, Missing, ModelId
@@ -252,7 +258,7 @@ class Fetcher:
         for earlier, holder in holders:
             answer = self.fetch(ModelId(round=earlier, slot=slot, node=holder), no_wait)
             if not isinstance(answer, Missing):
-                return answer, f"slot {slot} of round {earlier} from node {holder}"
+                return answer, EARLIER_MODEL.format(slot=slot, round=earlier, node=holder)
         own = self._own_last_model(round, no_wait)
         if own is not None:
             return own

@@ -19,7 +19,7 @@ import numpy as np
 
 from ...server_free.compression import Codec
 from ...server_free.compression.choco import with_residual
-from ...server_free.messages import StaleModel
+from ...server_free.messages import OTHER_MODELS, OWN_MODEL, StaleModel
 from ...server_free.mixing import Mixture, RobustMixture
 from ...server_free.models import Model, with_metadata
 from ...server_free.peers.types import FAILED, Missing, ModelId
@@ -98,9 +98,7 @@ class WholeModels:
         if len(absent) == len(sources):
             return Mixed(self.replacement(slot, round, absent), next_round, is_average=False)
         has_own = not is_exact and all(source.slot != slot for source, _ in absent)
-        fetcher.record_missing(
-            absent, slot, "the slot's own model" if has_own else "the other models"
-        )
+        fetcher.record_missing(absent, slot, OWN_MODEL if has_own else OTHER_MODELS)
         mixed = self.completed(mixture.finish(), slot, round, own)
         return Mixed(mixed, next_round, _clipped(mixture, sources), stale)
 

@@ -37,6 +37,7 @@ from .process import Process, copied, seed_generators
 
 _STARTED = "script-started"
 _REGISTRATION_S = 10.0
+_CONNECTION_S = 86_400.0  # as long as Flower's server waits for the clients of the same script
 
 
 class Scripts:
@@ -192,18 +193,18 @@ def _await_nodes(grid: Grid, exactly: int | None, at_least: int) -> None:
     """Wait for the nodes that the script expects; raise ``PlanError`` if they cannot come."""
     wanted = exactly or at_least
     waiting = WaitLog()
-    deadline = time.monotonic() + _REGISTRATION_S
+    deadline = time.monotonic() + (_REGISTRATION_S if is_simulation(grid) else _CONNECTION_S)
     known = grid.num_nodes if isinstance(grid, InProcessGrid) else 0  # also those that are offline
     while (found := known or len(list(grid.get_node_ids()))) < wanted:
-        if known or (is_simulation(grid) and time.monotonic() > deadline):
+        if known or time.monotonic() > deadline:
             break
         waiting.update(f"waiting for {wanted} nodes, of which {found} are connected")
         time.sleep(0.2)
     if found < wanted or (exactly and found > exactly):
         raise PlanError(
             f"the script has {'num_clients' if exactly else 'min_available_clients'}={wanted}, but "
-            f"there are {found} nodes. Use `flwr-gossip simulate --nodes {wanted}`, or `flwr run "
-            f"--federation-config num-supernodes={wanted}`."
+            f"there are {found} nodes. Use `flwr-gossip simulate --nodes {wanted}`, `flwr run "
+            f"--federation-config num-supernodes={wanted}`, or {wanted} SuperNodes."
         )
 
 

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from statistics import fmean
 from typing import Any
 
+from ..logs import BYTES_PER_MBIT
 from ..runs.display import time_text
 from ..runs.rows import DevicesRow, State
 from .reading import Reading, is_finite, plain
@@ -14,7 +15,7 @@ _DRAWN: tuple[State, ...] = ("training", "transfer", "absent")  # waiting is the
 
 
 def _rate(bytes_per_s: float) -> str:
-    return f"{float(f'{bytes_per_s / 125_000:.3g}'):,g} Mbit/s"
+    return f"{float(f'{bytes_per_s / BYTES_PER_MBIT:.3g}'):,g} Mbit/s"
 
 
 _SECONDS = "{:.3g} s".format

@@ -5,12 +5,14 @@ import socket
 import subprocess
 import sys
 from contextlib import ExitStack
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 from flwr.app import Context, RecordDict
 
 from flwr_gossip.clients import Scripts, gossip_mod
+from flwr_gossip.clients.scripts import apps
 from flwr_gossip.clients.scripts.process import Process
 from flwr_gossip.server_free.errors import GossipError
 from flwr_gossip.server_free.simulation import InProcessGrid, Network, OnlineTrace
@@ -89,6 +91,14 @@ def test_nodes_in_other_processes_draw_the_same_split_as_the_server(tmp_path):
 def test_mistakes_are_named(tmp_path, config, nodes, text):
     with pytest.raises(GossipError, match=text):
         run(write(tmp_path, PAIR | {"main.py": SIMULATION}), config, nodes=nodes)
+
+
+def test_the_wait_for_supernodes_ends(tmp_path, monkeypatch):
+    monkeypatch.setattr(apps, "_CONNECTION_S", 0.0)
+    grid = SimpleNamespace(get_node_ids=lambda: [7])
+    server = Scripts(str(write(tmp_path, PAIR) / "app.py")).server_app(serverless)
+    with pytest.raises(GossipError, match=r"clients=3, but there are 1 nodes.* or 3 SuperNodes"):
+        server(grid, Context(1, 1, {}, RecordDict(), COMMANDS))
 
 
 @pytest.mark.slow
