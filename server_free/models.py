@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from types import MappingProxyType
 from typing import Any
 
@@ -57,6 +57,26 @@ class ReadOnlyModel(dict[str, NDArray[np.generic]]):
     content_digest: str = ""
     restored: ReadOnlyModel | None = None
     sent_bytes: int | None = None
+
+
+class LazyModel(Model):
+    """A model that is computed when it is first read, since it is seldom needed."""
+
+    def __init__(self, compute: Callable[[], Model]) -> None:
+        self._compute = compute
+
+    @cached_property
+    def _model(self) -> Model:
+        return self._compute()
+
+    def __getitem__(self, name: str) -> NDArray[np.generic]:
+        return self._model[name]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._model)
+
+    def __len__(self) -> int:
+        return len(self._model)
 
 
 def with_metadata(model: Model, **metadata: str) -> ReadOnlyModel:

@@ -12,6 +12,7 @@ missing, or if different models are missing in different parts, it fetches all p
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from functools import partial
 
 import numpy as np
 
@@ -19,7 +20,7 @@ from ...server_free import parts
 from ...server_free.compression.encoding import rounded_names
 from ...server_free.messages import OTHER_MODELS, OWN_MODEL
 from ...server_free.mixing import mix
-from ...server_free.models import Model, Signature, metadata_of, with_metadata
+from ...server_free.models import LazyModel, Model, Signature, metadata_of, with_metadata
 from ...server_free.parts import Array
 from ...server_free.peers.types import Kind, Missing, ModelId
 from ...server_free.plans import VACANT, in_turn
@@ -65,7 +66,8 @@ class AllReduce:
         """Return the parts of a half-step model, and the model that readers see."""
         fetcher = self.fetcher
         messages: list[Publication] = []
-        seen = h
+        decoded_parts: dict[parts.Part, Model] = {}
+        is_rounded = False
         handling = fetcher.options.roles.handling(h, fetcher.validator.frozen.arrays)
         # Tied arrays are cut in different places, so they cannot be rounded alike.
         tied = {*handling.tied, *handling.tied.values()}
@@ -84,16 +86,14 @@ class AllReduce:
             message, decoded = fetcher.validator.compressor.encode(
                 number, round, content, whole=True, handling=handling
             )
-            if decoded is not content:
-                if seen is h:  # a copy, since the codec may leave other parts as they are
-                    seen = {one.name: h[one.name].copy() for one in fetcher.validator.signature}
-                part.write(decoded, seen)
+            decoded_parts[part] = decoded
+            is_rounded |= decoded is not content
             message = with_metadata(message, **note) if note else message
             readers = {fetcher.plan.next_holder(part_slot, round)} - {fetcher.node, VACANT}
             messages.append(
                 Publication(ModelId(round, part_slot, fetcher.node, Kind.PART), message, readers)
             )
-        return messages, seen
+        return messages, LazyModel(partial(_joined, decoded_parts)) if is_rounded else h
 
     def average(self, slot: int, round: int) -> Mixed:
         """Return the average of the group; the next holders of its other slots must do the same."""
@@ -223,6 +223,14 @@ class AllReduce:
                 counters |= {name: one for name, one in part.items() if one.dtype.kind in "biu"}
         ties = _ties(notes, fetcher.validator.signature)
         return _Reduced(counters | mixture.finish(), absent, rounded, ties)
+
+
+def _joined(contents: dict[parts.Part, Model]) -> Model:
+    """Return the model that has these parts."""
+    model = parts.empty(next(iter(contents)).whole)
+    for part, content in contents.items():
+        part.write(content, model)
+    return model
 
 
 def _ties(notes: set[str], signature: Signature) -> Ties:

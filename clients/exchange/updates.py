@@ -13,7 +13,11 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import islice
+
+import numpy as np
+from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
 from ...server_free.compression import (
     Codec,
@@ -27,6 +31,7 @@ from ...server_free.compression import (
 from ...server_free.errors import WireError
 from ...server_free.logs import brief
 from ...server_free.models import (
+    LazyModel,
     Model,
     ReadOnlyModel,
     content_digest,
@@ -107,7 +112,7 @@ class Updates:
         for part_slot, (number, arrays) in pieces.items():
             id = ModelId(round, part_slot, fetcher.node, Kind.BASE)
             fetcher.link.publish(id, arrays, readers, keep=round == fetcher.link.context.last)
-            base = _Base(id, arrays, content_digest(arrays))
+            base = _Base(id, arrays, _digest(arrays))
             self._own[id] = self._to_encode[round, number] = base
 
     def encode(
@@ -133,7 +138,7 @@ class Updates:
         bits = coding_words(self.fetcher.options.seed, round, slot)
         message = compress(h, quantizer, bits, old, replace(handling, exact=frozenset(exact)))
         note = f"{base.id.slot},{base.id.node},{base.digest}"
-        return with_metadata(message, **{BASE: note}), decompress(message, old)
+        return with_metadata(message, **{BASE: note}), LazyModel(partial(decompress, message, old))
 
     def decode(self, slot: int, round: int, message: Model) -> Model:
         """Return the model in a message; raises ``NoBase`` if its base does not arrive."""
@@ -196,4 +201,19 @@ class Updates:
         if id.node != fetcher.node:
             fetcher.parts.surplus[id.node] += 1
             self.bytes_fetched += sent_bytes(arrays)
-        return _Base(id, arrays, content_digest(arrays))
+        return _Base(id, arrays, _digest(arrays))
+
+
+def _digest(arrays: Model) -> str:
+    """Return a digest of a base, from a 128-bit checksum of each array.
+
+    That is GMAC with a public key, which takes a tenth of the time of SHA-256. It could be forged,
+    but a node that wants to falsify the average needs only its own update for that.
+    """
+    checksums = {}
+    for name, array in arrays.items():
+        mac = Cipher(algorithms.AES(bytes(16)), modes.GCM(bytes(12))).encryptor()
+        mac.authenticate_additional_data(np.ascontiguousarray(array).reshape(-1).view("u1").data)
+        mac.finalize()
+        checksums[repr((name, array.shape, array.dtype.name))] = np.frombuffer(mac.tag, np.uint8)
+    return content_digest(checksums)

@@ -36,77 +36,80 @@ class BlockInt8:
     description: ClassVar[str] = (
         f"each number moves by up to 0.8 % of the largest of the {BLOCK} in its block"
     )
+    _top: ClassVar[np.float32] = np.float32(127)
+    _per_byte: ClassVar[int] = 1
 
     def size(self, count: int) -> int:
         """Return the size of scales and numbers in bytes."""
-        return 4 * _num_blocks(count) + count
+        return 4 * _num_blocks(count) + -(-count // self._per_byte)
 
     def encode(self, values: Array, bits: Words | None) -> Array:
         """Return scales and numbers as bytes."""
         coded = np.empty(self.size(len(values)), np.uint8)
         scales, codes = _parts(coded, len(values))
         for piece in pieces(len(values)):
-            blocks = _in_blocks(values[piece])
-            first = piece.start // BLOCK
-            found, levels = _quantized(blocks, bits, np.float32(127))
-            scales[first : first + len(blocks)] = found
-            codes[piece] = levels.reshape(-1)[: len(values) - piece.start]
+            found, levels = _scaled(_in_blocks(values[piece]), self._top)
+            scales[piece.start // BLOCK : piece.stop // BLOCK] = found
+            target = codes[piece.start // self._per_byte : piece.stop // self._per_byte]
+            target[:] = self._packed(levels, bits)[: len(target)]
         return coded
 
     def decode(self, coded: Array, count: int, dtype: np.dtype[np.generic]) -> Array:
         """Return the numbers, level times scale, computed in float32."""
         scales, codes = _parts(coded, count)
         decoded = np.empty(count, dtype)
-        whole = count - count % BLOCK
-        for piece in pieces(whole):
-            levels = codes[:whole][piece].reshape(-1, BLOCK).astype(np.float32)
-            first = piece.start // BLOCK
-            levels *= scales[first : first + len(levels), None]
-            decoded[:whole][piece] = levels.reshape(-1)
-        if whole < count:
-            decoded[whole:] = codes[whole:].astype(np.float32) * scales[-1]
+        for piece in pieces(count):
+            packed = codes[piece.start // self._per_byte : piece.stop // self._per_byte]
+            levels = _in_blocks(self._unpacked(packed))
+            levels *= scales[piece.start // BLOCK : piece.stop // BLOCK, None]
+            decoded[piece] = levels.reshape(-1)[: count - piece.start]
         return decoded
 
+    def _packed(self, levels: NDArray[np.float32], bits: Words | None) -> NDArray[np.int8]:
+        """Round the levels, (b, BLOCK), which are overwritten, and return them as bytes."""
+        if bits is None:
+            np.rint(levels, out=levels)
+        else:
+            levels += sixteen_bits(bits, levels.size).reshape(levels.shape) * np.float32(2.0**-16)
+            np.floor(levels, out=levels)
+        np.clip(levels, -self._top, self._top, out=levels)
+        return levels.astype(np.int8).reshape(-1)
 
-class BlockInt4:
-    """Like :class:`BlockInt8` with the levels -7 to 7, of which a byte has two.
+    def _unpacked(self, codes: NDArray[np.int8]) -> NDArray[np.int8]:
+        return codes
 
-    That is too coarse for models, but not for their updates.
+
+class BlockInt4(BlockInt8):
+    """The levels -7 to 7, of which a byte has two: the first one in its low four bits.
+
+    That is too coarse for models, but not for their updates. Stochastic rounding is unbiased up to
+    2^-13 of the scale.
     """
 
     name: ClassVar[str] = "block-int4"
-    dtype: ClassVar[np.dtype[np.generic]] = np.dtype(np.uint8)
-    unit: ClassVar[int] = BLOCK
-    has_error_floor: ClassVar[bool] = True
     description: ClassVar[str] = (
         f"each number moves by up to 15 % of the largest of the {BLOCK} in its block"
     )
+    _top: ClassVar[np.float32] = np.float32(7)
+    _per_byte: ClassVar[int] = 2
 
-    def size(self, count: int) -> int:
-        """Return the size of scales and numbers in bytes."""
-        return 4 * _num_blocks(count) + (count + 1) // 2
+    def _packed(self, levels: NDArray[np.float32], bits: Words | None) -> NDArray[np.int8]:
+        levels *= 1 << 12  # fixed-point numbers with 12 bits after the point, which fill an int16
+        fixed = np.rint(levels, out=levels).astype(np.int16)
+        if bits is None:
+            fixed += 1 << 11
+        else:
+            # Any two of these are independent, so the errors are uncorrelated. Random bits for
+            # each number would take longer than all the rest.
+            drawn = (sixteen_bits(bits, BLOCK + len(fixed)) >> 4).view(np.int16)
+            fixed += drawn[:BLOCK] ^ drawn[BLOCK:, None]
+        pairs = fixed.astype("<i2", copy=False).view("<u4").reshape(-1)
+        return (pairs >> 12 & 0x0F | pairs >> 24 & 0xF0).astype(np.int8)
 
-    def encode(self, values: Array, bits: Words | None) -> Array:
-        """Return scales and numbers as bytes; the first of two numbers is in the low four bits."""
-        coded = np.empty(self.size(len(values)), np.uint8)
-        scales, codes = _parts(coded, len(values))
-        for piece in pieces(len(values)):
-            found, levels = _quantized(_in_blocks(values[piece]), bits, np.float32(7))
-            scales[piece.start // BLOCK :][: len(found)] = found
-            pairs = levels.reshape(-1, 2)
-            rest = codes[piece.start // 2 :]
-            rest[: len(pairs)] = (pairs[:, 0] & 15 | pairs[:, 1] << 4)[: len(rest)]
-        return coded
-
-    def decode(self, coded: Array, count: int, dtype: np.dtype[np.generic]) -> Array:
-        """Return the numbers, level times scale, computed in float32."""
-        scales, codes = _parts(coded, count)
-        wide = np.empty(scales.nbytes + count, np.uint8)
-        wide_scales, levels = _parts(wide, count)
-        wide_scales[:] = scales
-        levels[0::2] = codes << 4 >> 4  # the shift to the right keeps the sign
-        levels[1::2] = codes[: count // 2] >> 4
-        return BlockInt8().decode(wide, count, dtype)
+    def _unpacked(self, codes: NDArray[np.int8]) -> NDArray[np.int8]:
+        pairs = codes.view(np.uint8).astype(np.uint16)
+        spread = (pairs << 4 | pairs << 8).astype("<u2", copy=False)
+        return spread.view(np.int8) >> 4  # the shift to the right keeps the sign
 
 
 def _num_blocks(count: int) -> int:
@@ -129,20 +132,15 @@ def _in_blocks(values: Array) -> NDArray[np.float32]:
     return blocks.reshape(-1, BLOCK)
 
 
-def _quantized(
-    blocks: NDArray[np.float32], bits: Words | None, top: np.float32
-) -> tuple[NDArray[np.float32], NDArray[np.int8]]:
-    """Return the scales, (b,), and the levels, (b, BLOCK) in -top..top, of b blocks."""
-    peaks = np.maximum(blocks.max(axis=1), -blocks.min(axis=1))
+def _scaled(
+    blocks: NDArray[np.float32], top: np.float32
+) -> tuple[NDArray[np.float32], NDArray[np.float32]]:
+    """Return the scales, (b,), and the unrounded levels, (b, BLOCK) in -top..top, of b blocks."""
+    # Magnitudes have the order of their bits, and numpy compares integers faster.
+    magnitudes = np.abs(blocks).reshape(-1).view(np.int32)
+    peaks = np.maximum.reduceat(magnitudes, np.arange(0, blocks.size, BLOCK)).view(np.float32)
     if not np.isfinite(peaks).all():
         raise OverflowError("3.4e38")
     tiny = peaks <= _TINY
     scales = np.where(tiny, np.float32(0), peaks / top)
-    levels = blocks * np.where(tiny, np.float32(0), top / np.maximum(peaks, _TINY))[:, None]
-    if bits is None:
-        np.rint(levels, out=levels)
-    else:
-        levels += sixteen_bits(bits, levels.size).reshape(levels.shape) * np.float32(2.0**-16)
-        np.floor(levels, out=levels)
-    np.clip(levels, -top, top, out=levels)
-    return scales, levels.astype(np.int8)
+    return scales, blocks * np.where(tiny, np.float32(0), top / np.maximum(peaks, _TINY))[:, None]

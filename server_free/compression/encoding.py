@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, Protocol
 
 import msgspec
@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 from ..errors import ModelError, WireError
 from ..files import to_json
 from ..models import (
+    LazyModel,
     Model,
     ReadOnlyModel,
     TensorSpec,
@@ -248,9 +249,8 @@ def _decompress_tensor(name: str, array: Array, entry: _Entry, base: Model | Non
         if old is None:
             raise NoBase(f"received a difference for {name!r}, but the previous model is missing")
         start = _wide(old)
-        values = (start + quantizer.decode(array, entry.count, start.dtype)).astype(
-            dtype, copy=False
-        )
+        change = quantizer.decode(array, entry.count, start.dtype)
+        values = np.add(start, change, out=change).astype(dtype, copy=False)
     values.flags.writeable = False
     return values.reshape(entry.shape)
 
@@ -330,7 +330,7 @@ class Direct:
             return h, h
         bits = coding_words(self._seed, round, slot)
         message = compress(h, self._quantizer, bits, handling=handling)
-        return message, decompress(message)
+        return message, LazyModel(partial(decompress, message))
 
     def decode(self, slot: int, round: int, message: Model) -> Model:
         """Return the decompressed model, which is cached for all readers of the same message."""

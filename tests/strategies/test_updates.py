@@ -334,3 +334,15 @@ def test_four_bits_round_to_a_neighbouring_level_without_bias(count):
     assert coded[0].nbytes == 4 * -(-count // 256) + -(-count // 2)
     assert np.abs(errors).max() <= 1.001 * step
     assert np.abs(errors.mean(axis=0)).max() < 0.35 * step
+
+
+def test_the_rounding_errors_of_four_bits_are_uncorrelated():
+    """Numbers share random bits, but their errors add up as if each had its own."""
+    quantizer, values = get_quantizer("block-int4"), np.full((8, 256), 0.3, np.float32)
+    values[:, 0] = 7
+    coded = (quantizer.encode(values.ravel(), coding_words(0, round, 0)) for round in range(1000))
+    decoded = np.array([quantizer.decode(one, values.size, values.dtype) for one in coded])
+    errors = (decoded.reshape(-1, *values.shape) - values)[:, :, 1:]
+    assert abs(errors.mean()) < 0.002
+    for sums, terms in ((errors.sum(1), 8), (errors.sum(2), 255), (errors.sum((1, 2)), 8 * 255)):
+        assert sums.var() == pytest.approx(terms * 0.3 * 0.7, rel=0.2)
