@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from logging import WARNING
 from typing import Any
@@ -12,7 +11,7 @@ from typing import Any
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, RecordDict
 
 from ..server_free.algorithms import State, Tensors
-from ..server_free.errors import ModError
+from ..server_free.errors import ModError, PeerError
 from ..server_free.flower_internals import from_record
 from ..server_free.logs import log
 from ..server_free.messages import (
@@ -28,9 +27,10 @@ from ..server_free.messages import (
 )
 from ..server_free.models import Model
 from ..server_free.peers.client.auto import AUTO, NO_PEER, ensure_peer
-from ..server_free.peers.client.connect import PeerClient, connect
+from ..server_free.peers.client.connect import PeerClient, connect, describe
 from ..server_free.peers.types import INITIAL, PeerInfo, RunContext, Traffic
 from ..server_free.plans import Plan
+from ..server_free.platforms import process_bytes
 from ..server_free.reachability import Probed
 from .exchange import Exchange, Mixed
 from .records import record_of, records_of, split
@@ -107,7 +107,7 @@ def open_session(
         **_largest(run),
     )
     # Other nodes wait silence_s for a peer that restarts, so its own client waits as long.
-    with connect(own_peer(request, ctxt), context, return_s=run.options.silence_s) as link:
+    with connect(local := own_peer(request, ctxt), context, return_s=run.options.silence_s) as link:
         _check_unchanged(request, link.info)
         initial = record_of(msg.content, INITIAL_RECORD, ArrayRecord)
         if initial is not None:
@@ -132,6 +132,9 @@ def open_session(
                 report.published = exchange.published
                 report.omitted = exchange.omitted
             report.missing_models = missing_to_table(exchange.missing)
+    if not run.local:
+        with suppress(PeerError):  # the work is done, and must not fail for a measurement
+            report.measured = Measured(peer_memory=describe(local, timeout_s=2.0).memory)
 
 
 def _check_unchanged(request: Request, info: PeerInfo) -> None:
@@ -176,17 +179,11 @@ def reply_content(report: Report, run: RunSetup, mixing: Traffic, **seconds: Any
             links=dict(mixing.links),
             fetches=mixing.fetches,
             bytes_fetched=mixing.bytes_fetched,
-            memory=0 if run.local else _peak_memory(),  # a simulation's process has several nodes
+            memory=0 if run.local else process_bytes(peak=True),
+            peer_memory=report.measured.peer_memory,
             **seconds,
         )
     return RecordDict({RECORD: ConfigRecord(report.to_values())})
-
-
-def _peak_memory() -> int:
-    import resource  # missing on Windows, where simulations may work
-
-    unit = 1 if sys.platform == "darwin" else 1024
-    return unit * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
 
 
 def user_config(request: Request, msg: Message) -> ConfigRecord:

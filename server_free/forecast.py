@@ -157,8 +157,8 @@ class SiteForecast:
     bytes_received, bytes_sent : int
         The models that it exchanges with other nodes.
     client_memory, peer_memory : int
-        The largest memory use of the two processes in bytes. That of the client was measured; it is
-        0 in a simulation, where processes are shared.
+        The peak memory of the two processes in bytes, as measured. The peer's includes its models
+        in shared memory. Both are 0 in a simulation, where processes are shared.
     certificate_ends : float
         The Unix time until which the peer's certificate is valid, or 0.
     """
@@ -282,7 +282,7 @@ class Forecast:
         shown = sorted(order[:MOST_SITES])
         more = len(order) - len(shown)
         rows: list[tuple[str, ...]] = [
-            ("node", "receives", "sends", "memory: client", "peer", "name")
+            ("node", "receives", "sends", "peak memory: client", "peer", "name")
         ]
         for node in shown:
             site = self.sites[node]

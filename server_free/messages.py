@@ -393,8 +393,9 @@ class Measured(msgspec.Struct, frozen=True, kw_only=True):
         the moment when they were ready. Empty if the models stay in one process.
     fetches, bytes_fetched : int
         The number and size of all models that were fetched from other nodes for mixing.
-    memory : int
-        The largest memory use of the client's process in bytes; 0 if it works for several nodes.
+    memory, peer_memory : int
+        The peak memory of the client's process, and that of its peer in this run, in bytes; 0 in a
+        simulation, whose processes work for several nodes.
     """
 
     rounds_s: list[Seconds] = []
@@ -403,6 +404,7 @@ class Measured(msgspec.Struct, frozen=True, kw_only=True):
     fetches: Count = 0
     bytes_fetched: Count = 0
     memory: Count = 0
+    peer_memory: Count = 0
 
 
 Mechanism = Literal["LocalDpMod", "Opacus"]

@@ -7,7 +7,10 @@ without them; peers that use gRPC do not.
 from __future__ import annotations
 
 import os
+import re
 import sys
+from contextlib import suppress
+from pathlib import Path
 
 from .errors import PeerError
 
@@ -17,6 +20,19 @@ def machine_bytes() -> int:
     if not hasattr(os, "sysconf"):
         return sys.maxsize
     return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+
+
+def process_bytes(peak: bool = False) -> int:
+    """Return the resident memory of this process, or its ``peak``. Without Linux it is the peak."""
+    # On Linux, the peak of getrusage can be that of the parent process.
+    field = rb"VmHWM:\s*(\d+)" if peak else rb"VmRSS:\s*(\d+)"
+    with suppress(OSError):
+        if found := re.search(field, Path("/proc/self/status").read_bytes()):
+            return 1024 * int(found[1])
+    import resource
+
+    unit = 1 if sys.platform == "darwin" else 1024
+    return unit * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
 
 
 def check_peers_can_run(what: str) -> None:

@@ -49,9 +49,6 @@ share of the whole run."""
 _MOST_STEPS = 300_000
 """Trainings and transfers that are computed; a longer run goes on at the same pace."""
 
-_PEER_BYTES = 70_000_000
-"""Memory of a peer's process without models."""
-
 
 def rehearse(
     strategy: SegmentStrategy, roster: Roster, plan: Plan, arguments: StartArguments
@@ -148,7 +145,7 @@ class Rehearsal:
                 bytes_received=received[node],
                 bytes_sent=sent[node],
                 client_memory=max((one.memory for one in reports.get(node, ())), default=0),
-                peer_memory=self._peer_memory(),
+                peer_memory=max((one.peer_memory for one in reports.get(node, ())), default=0),
                 certificate_ends=member.join_reply.certificate_ends,
             )
             for node, member in enumerate(roster.members)
@@ -274,19 +271,6 @@ class Rehearsal:
         if every and every < plan.num_rounds:
             found[f"evaluate_every={plan.num_rounds}"] = plan, speed, plan.num_rounds
         return found
-
-    def _peer_memory(self) -> int:
-        """Return the memory of a node's peer, which holds at most seven of its models.
-
-        These are the initial one, those of the last two rounds and of the previous segment, and
-        three more in the end. With error feedback there are two more, and with updates one.
-        """
-        planner, algorithm = self.training.planner, self.plan.algorithm
-        codecs = planner.compression
-        number = 9 if codecs.feeds_back else 8 if codecs.current in UPDATES else 7
-        arrays = 1 + len(algorithm.mixed) + len(algorithm.own)
-        process = _PEER_BYTES if planner.runtime.deployed else 0
-        return process + number * arrays * planner.model_bytes
 
     def _traffic(self) -> tuple[Counter[int], Counter[int]]:
         """Return node -> bytes that it receives from other nodes, and that it sends to them."""

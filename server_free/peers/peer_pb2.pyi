@@ -186,7 +186,7 @@ class DescribeRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class DescribeReply(_message.Message):
-    __slots__ = ("address", "version", "protocol", "tls", "certfile", "keyfile", "ca_certfile", "save_models", "failed_writes", "certificate", "certificate_ends", "closed")
+    __slots__ = ("address", "version", "protocol", "tls", "certfile", "keyfile", "ca_certfile", "save_models", "failed_writes", "certificate", "certificate_ends", "closed", "memory")
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
@@ -199,6 +199,7 @@ class DescribeReply(_message.Message):
     CERTIFICATE_FIELD_NUMBER: _ClassVar[int]
     CERTIFICATE_ENDS_FIELD_NUMBER: _ClassVar[int]
     CLOSED_FIELD_NUMBER: _ClassVar[int]
+    MEMORY_FIELD_NUMBER: _ClassVar[int]
     address: str
     version: str
     protocol: int
@@ -211,7 +212,8 @@ class DescribeReply(_message.Message):
     certificate: str
     certificate_ends: float
     closed: bool
-    def __init__(self, address: _Optional[str] = ..., version: _Optional[str] = ..., protocol: _Optional[int] = ..., tls: bool = ..., certfile: _Optional[str] = ..., keyfile: _Optional[str] = ..., ca_certfile: _Optional[str] = ..., save_models: _Optional[str] = ..., failed_writes: _Optional[int] = ..., certificate: _Optional[str] = ..., certificate_ends: _Optional[float] = ..., closed: bool = ...) -> None: ...
+    memory: int
+    def __init__(self, address: _Optional[str] = ..., version: _Optional[str] = ..., protocol: _Optional[int] = ..., tls: bool = ..., certfile: _Optional[str] = ..., keyfile: _Optional[str] = ..., ca_certfile: _Optional[str] = ..., save_models: _Optional[str] = ..., failed_writes: _Optional[int] = ..., certificate: _Optional[str] = ..., certificate_ends: _Optional[float] = ..., closed: bool = ..., memory: _Optional[int] = ...) -> None: ...
 
 class OpenRequest(_message.Message):
     __slots__ = ("training", "key", "addresses", "segment", "final", "resumed", "relayed", "run_no", "checkpoint", "num_slots", "tickets", "members")

@@ -13,6 +13,7 @@ import os
 import secrets
 import stat
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
 from typing import Self, overload
@@ -61,6 +62,14 @@ class SharedFiles:
         except OSError:
             return None
         return SharedFile(path, file)
+
+    def held_bytes(self) -> int:
+        """Return the size of the open files, which is not in the memory of any process."""
+        total = 0
+        for number in tuple(self._files):
+            with suppress(OSError):  # another thread has closed it
+                total += os.fstat(number).st_size
+        return total
 
     def close(self) -> None:
         """Delete the folder; open files stay readable until they are closed."""

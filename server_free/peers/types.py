@@ -336,7 +336,8 @@ class PeerInfo:
     ``failed_writes`` counts the files that could not be written to the store. ``closed`` is True
     if the peer has no public port: its ``address`` is of use on its own machine only.
     ``certificate`` is the peer's self-made certificate, or "". ``certificate_ends`` is the Unix
-    time until which the issued one that it serves is valid, or 0.
+    time until which the issued one that it serves is valid, or 0. ``memory`` is the most bytes that
+    the peer has held since its latest training began.
     """
 
     address: str
@@ -349,6 +350,7 @@ class PeerInfo:
     certificate: str = ""
     certificate_ends: float = 0.0
     closed: bool = False
+    memory: int = field(default=0, compare=False)
 
 
 @dataclass(frozen=True, slots=True)

@@ -272,6 +272,7 @@ def to_description(info: PeerInfo) -> pb.DescribeReply:
         save_models=info.save_models,
         failed_writes=info.failed_writes,
         closed=info.closed,
+        memory=info.memory,
         certificate=info.certificate,
         certificate_ends=info.certificate_ends,
         certfile=files.certfile,
@@ -297,6 +298,7 @@ def from_description(reply: pb.DescribeReply) -> PeerInfo:
         certificate=reply.certificate,
         certificate_ends=reply.certificate_ends,
         closed=reply.closed,
+        memory=reply.memory,
     )
 
 

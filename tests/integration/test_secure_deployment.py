@@ -260,7 +260,7 @@ def test_a_rehearsal_forecasts_the_run_and_names_the_stranger(runs: Runs) -> Non
     assert set(pairs) == {("0", "2"), ("2", "0"), ("1", "2"), ("2", "1")}
     for site in forecast["sites"]:
         assert site["round_s"] > 0 and site["certificate_ends"] > 0
-        assert site["client_memory"] > 10_000_000
+        assert site["client_memory"] > 10_000_000 and site["peer_memory"] > 10_000_000
 
 
 def test_an_error_ends_the_run_and_is_logged_once(runs: Runs) -> None:

@@ -3,16 +3,23 @@
 from __future__ import annotations
 
 import re
+import sys
 from collections import Counter
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
-from flwr.app import ArrayRecord, MetricRecord
+from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
 
-from common.apps import Calls, initial, play, quadratic_app, to_vector
+from common.apps import Calls, initial, over_grpc, peers, play, quadratic_app, to_vector
+from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.server_free.forecast import Forecast
+from flwr_gossip.server_free.peers.server import local_service
+from flwr_gossip.server_free.platforms import process_bytes
 from flwr_gossip.server_free.runs.reader import read_run
 from flwr_gossip.strategies import (
     Gossip,
@@ -154,3 +161,41 @@ def test_updates_are_advised_only_for_an_exact_average(
     monkeypatch.setattr(rehearsal, "WORTHWHILE", -1.0)  # transfers in one process take no time
     forecast = forecast_of(Gossip(topology, rehearsal=True), quadratic_app(), 4, ROUNDS)
     assert ('codec="update:int4"' in forecast.savings) == is_advised
+
+
+def test_a_simulation_states_no_memory() -> None:
+    forecast = forecast_of(Gossip(rehearsal=True), quadratic_app(), 2, 2)
+    assert {(site.client_memory, site.peer_memory) for site in forecast.sites} == {(0, 0)}
+
+
+@pytest.mark.slow
+def test_the_memory_is_measured_at_the_sites(monkeypatch: pytest.MonkeyPatch) -> None:
+    def rehearsed(resident: int) -> Forecast:
+        # Here the peers share one process, so only their files tell them apart.
+        monkeypatch.setattr(local_service, "process_bytes", lambda: resident)
+        strategy, arrays = Gossip(rehearsal=True), ArrayRecord([np.zeros(size // 8)])
+        return forecast_of(strategy, app, 2, 3, arrays, grid=over_grpc(hosts))
+
+    app, size = ClientApp(mods=[gossip_mod]), 8_000_000
+
+    @app.train()
+    def train(msg: Message, _: Context) -> Message:
+        arrays = ArrayRecord([one + 1 for one in from_record(msg.content["arrays"]).values()])
+        metrics = MetricRecord({"num-examples": 1})
+        return Message(RecordDict({"arrays": arrays, "metrics": metrics}), reply_to=msg)
+
+    with peers(2) as hosts:
+        earlier, later = rehearsed(10**9), rehearsed(0)
+    for site in earlier.sites:
+        assert 2 * size <= site.peer_memory - 10**9 < 9 * size
+        assert 3 * size < site.client_memory <= process_bytes(peak=True)
+    assert all(0 < site.peer_memory < 10**9 for site in later.sites)
+    assert re.search(r"peak memory: client +peer +name\n.* 1\.0\d GB  partition-id 0", str(earlier))
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems tell only the peak")
+def test_the_memory_of_a_process_follows_its_arrays() -> None:
+    before, array = process_bytes(), np.ones(10_000_000)
+    assert process_bytes() - before == pytest.approx(array.nbytes, rel=0.2)
+    del array
+    assert process_bytes(peak=True) > process_bytes() + 60_000_000

@@ -17,6 +17,7 @@ import grpc
 from ...errors import MailboxFull, PeerError, WireError
 from ...membership import Membership
 from ...models import TensorSpec
+from ...platforms import process_bytes
 from ...reachability import Relayed
 from ...serialization import Chunk, EncodedModel
 from .. import peer_pb2 as pb
@@ -81,14 +82,21 @@ class LocalService(LocalPeerServicer):
         self._stops = stops
         self._relay_pairs, self._shared_files = relay_pairs, shared_files
         self._attachments: dict[int, tuple[Attachment, asyncio.Event]] = {}
+        self._latest, self._peak_bytes = "", 0  # a training, and the most memory since it began
 
     async def Describe(
         self, request: pb.DescribeRequest, context: grpc.aio.ServicerContext
     ) -> pb.DescribeReply:
         """Return the description of this peer."""
-        return frames.to_description(
-            replace(self._info(), failed_writes=self._trainings.disk.failed_writes)
-        )
+        self._note_memory()
+        failed = self._trainings.disk.failed_writes
+        info = replace(self._info(), failed_writes=failed, memory=self._peak_bytes)
+        return frames.to_description(info)
+
+    def _note_memory(self) -> None:
+        """Update the peak. That of the process may be from an earlier run with a larger model."""
+        in_files = self._shared_files.held_bytes() if self._shared_files else 0
+        self._peak_bytes = max(self._peak_bytes, process_bytes() + in_files)
 
     async def Open(
         self, request: pb.OpenRequest, context: grpc.aio.ServicerContext
@@ -110,6 +118,8 @@ class LocalService(LocalPeerServicer):
             await in_thread(partial(_checked, request.members)),
         )
         await in_thread(register)  # it may read models from disk, while heartbeats must go on
+        if request.training != self._latest:
+            self._latest, self._peak_bytes = request.training, 0
         self._relay_pairs.add(request.training, relayed)
         # Only now, so that readers who come through a tunnel find their certificates known.
         gateway = ""
@@ -256,6 +266,7 @@ class LocalService(LocalPeerServicer):
             reservation=reservation,
             run=header.run,
         )
+        self._note_memory()  # now it holds the most: the new model may replace an old one
         if self._trainings.store is None:
             put()
         else:
