@@ -64,6 +64,7 @@ nav:
       - A topology: choose-topology.md
       - An algorithm: algorithms.md
       - Compression: codecs.md
+      - Overlap: overlap.md
   - Real machines:
       - Deploy: deploy.md
       - Run a relay: relay.md

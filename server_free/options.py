@@ -255,6 +255,29 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
         ),
     ),
     "momentum": (Refused(Option("algorithm"), f"momentum works only with d-sgd: {_ONE_OUT}"),),
+    "overlap": (
+        Refused(_SERVER_STEP, f"{_EXACT} before they train: leave overlap out, or use FedAvg."),
+        Refused(
+            Option("algorithm"),
+            f"overlap has an update rule of its own: {_ONE_OUT} momentum=0.9 works with overlap.",
+        ),
+        Refused(Option("robust"), f"its rule is not known to be stable with clipping: {_ONE_OUT}"),
+        Refused(Option("max_staleness"), f"its rule is made for a delay of one round: {_ONE_OUT}"),
+        Refused(
+            Option("travelling"),
+            f"those records would arrive after the training that needs them: {_ONE_OUT} A node "
+            "can keep its optimizer's state in context.state.",
+        ),
+        Refused(
+            Option("topology", '"alone"', lambda chosen: chosen["topology"] == "alone"),
+            "the nodes exchange nothing: leave overlap out.",
+        ),
+        Refused(
+            _TELEPORTATION,
+            "gives a slot to another node each round, which cannot train before the model has "
+            "arrived; use Gossip, in which all nodes train.",
+        ),
+    ),
     "robust": (
         Refused(Option("travelling"), f"nothing protects those records from liars: {_ONE_OUT}"),
         Refused(

@@ -9,6 +9,7 @@ from logging import WARNING
 
 from flwr.app import ConfigRecord, Message
 
+from ..server_free.algorithms.overlap import Overlap, warn_if_unstable
 from ..server_free.errors import CheckpointError
 from ..server_free.logs import brief, log, node_list
 from ..server_free.messages import FROM_SCRATCH, MAX_TEXT, RECORD, EvaluationRequest
@@ -204,6 +205,8 @@ class TrainingRun:
         plan = self.plan.with_live(first, training)
         is_new, self.plan = plan.live != self.plan.live, plan
         held = [slot for slot, node in enumerate(plan.active(first)) if node != VACANT]
+        if is_new and held and isinstance(plan.algorithm, Overlap):
+            warn_if_unstable(resized(plan.topology, len(held)), plan.algorithm.beta, first)
         if not is_new or len(held) in (0, plan.num_slots) or resized(plan.topology, len(held)):
             return
         topology, _ = plan.topology_in(first)

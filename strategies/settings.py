@@ -13,6 +13,7 @@ from typing import Any, TypedDict, TypeVar
 from flwr.app import ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 
 from ..server_free.algorithms import DSGD, Algorithm, Momentum, get_algorithm
+from ..server_free.algorithms.overlap import Overlap
 from ..server_free.compression import Codec
 from ..server_free.errors import GossipError, ModelError, PlanError
 from ..server_free.flower_internals import from_record
@@ -114,6 +115,7 @@ class Options(TypedDict, total=False):
     weighting: str
     algorithm: str | Algorithm
     momentum: float
+    overlap: bool
     robust: int
     max_staleness: int
     codec: str
@@ -188,6 +190,10 @@ class Settings:
     momentum : float (default: 0.0)
         Quasi-global momentum, from 0 to 0.999, in addition to that of your optimizer. It follows
         the movement of the averaged models, and works with any topology. Only for "d-sgd".
+    overlap : bool (default: False)
+        Exchange the models of a round during the next training. If a transfer takes as long as a
+        training, a round takes about half the time, but achieves a little less, and a node holds
+        two more models; see docs/overlap.md. Only for :class:`Gossip`, and not on most rings.
     robust : int (default: 0)
         Number of neighbours of a node that may send false models without ruining its own. Each
         node limits the influence of models that are far from its own (clipped gossip, Gaucher et
@@ -283,6 +289,7 @@ class Settings:
     weighting: str = EQUAL
     algorithm: str | Algorithm = DSGD.name
     momentum: float = 0.0
+    overlap: bool = False
     robust: int = 0
     max_staleness: int = 0
     codec: str = "none"
@@ -336,7 +343,9 @@ class Settings:
 
     @property
     def method(self) -> Algorithm:
-        """The algorithm that the options ``algorithm`` and ``momentum`` select."""
+        """The algorithm that the options ``algorithm``, ``momentum`` and ``overlap`` select."""
+        if self.overlap:
+            return Overlap(self.momentum)
         if isinstance(self.algorithm, Algorithm):
             return self.algorithm
         if self.momentum != 0:
@@ -346,7 +355,7 @@ class Settings:
     @property
     def needs_fixed_neighbours(self) -> bool:
         """True if the codec or the algorithm keeps state that is tied to a node's neighbours."""
-        return Codec(self.codec).feeds_back or self.method.needs_same_node
+        return Codec(self.codec).feeds_back or (self.method.needs_same_node and not self.overlap)
 
     def changed(self) -> Chosen:
         """Return the options that are not at their defaults."""
@@ -360,7 +369,7 @@ class Settings:
         refuse(self.changed(), Place.TELEPORTATION)
 
     def _check_folders(self) -> None:
-        for name in ("final_average", "tensorboard", "rehearsal", "admit_new_nodes"):
+        for name in ("final_average", "tensorboard", "rehearsal", "admit_new_nodes", "overlap"):
             if not isinstance(value := getattr(self, name), bool):
                 raise PlanError(f"{name} is {value!r}, allowed is True or False.")
         for name in ("folder", "checkpoint", "resume"):
@@ -411,7 +420,9 @@ class _UnknownOption(GossipError, TypeError):
 
 def without_exchange(settings: Settings) -> Settings:
     """Return the settings for nodes that train alone: no model is sent, clipped or compared."""
-    return replace(settings, codec="none", robust=0, compare="none", admit_new_nodes=False)
+    return replace(
+        settings, codec="none", robust=0, compare="none", admit_new_nodes=False, overlap=False
+    )
 
 
 def _plain(value: Any) -> Any:

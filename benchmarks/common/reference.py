@@ -149,6 +149,7 @@ def with_algorithm(
     formula = {
         "d-sgd": dense,
         "momentum": momentum,
+        "overlap": overlap,
         "exact-diffusion": exact_diffusion,
         "gradient-tracking": gradient_tracking,
         "push-sum": push_sum,
@@ -166,6 +167,34 @@ def momentum(
         w = weights(plan, round, missing)
         mixed = w @ (_trained(plan, z, train, round) + beta * v)
         v, z = _has_own(w) * (beta * v + (1 - beta) * (mixed - z)), mixed
+    return z
+
+
+def overlap(
+    plan: Plan,
+    x0: ArrayLike,
+    train: Train,
+    num_rounds: int,
+    beta: float = 0.0,
+    missing: Missing = (),
+    sizes: ArrayLike | None = None,
+) -> Vector:
+    """Return Z with overlap: u = train(s) - s; p = z + b v + u; s <- z + b v + u / 2; z' = W p.
+
+    v is that of :func:`momentum`. A slot without its own model starts anew, from s = z'. With
+    ``sizes``, (n,) or (rounds, n), models are weighted by examples, on a complete graph.
+    """
+    z = s = np.tile(np.asarray(x0, np.float64), (plan.num_slots, 1))
+    v = np.zeros_like(z)
+    for round in range(1, num_rounds + 1):
+        w, u = weights(plan, round, missing), _trained(plan, s, train, round) - s
+        has_own = _has_own(w)
+        if sizes is not None:
+            w = (w > 0) * np.broadcast_to(sizes, (plan.num_rounds, plan.num_slots))[round - 1]
+            w = w / w.sum(axis=1, keepdims=True)
+        mixed = w @ (z + beta * v + u)
+        s = np.where(has_own, z + beta * v + u / 2, mixed)
+        v, z = has_own * (beta * v + (1 - beta) * (mixed - z)), mixed
     return z
 
 

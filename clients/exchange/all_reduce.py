@@ -17,6 +17,7 @@ from functools import partial
 import numpy as np
 
 from ...server_free import parts
+from ...server_free.algorithms.overlap import keeps_errors
 from ...server_free.compression.encoding import rounded_names
 from ...server_free.messages import OTHER_MODELS, OWN_MODEL
 from ...server_free.mixing import mix
@@ -148,7 +149,9 @@ class AllReduce:
         average, rounded = reduced.average, reduced.rounded
         floats = {name: array for name, array in average.items() if array.dtype.kind in "fc"}
         # An algorithm with state would keep this error, which the other nodes cannot know.
-        exact = frozenset(floats if fetcher.plan.algorithm.own else floats.keys() - rounded)
+        exact = frozenset(
+            floats if keeps_errors(fetcher.plan.algorithm) else floats.keys() - rounded
+        )
         handling = Handling(exact, fragile=fetcher.handling(floats).fragile)
         message, seen = fetcher.validator.compressor.encode(
             slot, round, floats, whole=True, handling=handling

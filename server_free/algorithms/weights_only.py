@@ -6,14 +6,18 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from ..models import Model
-from ..roles import Roles
+from ..mixing import mix
+from ..models import Model, same_bits
+from ..roles import Role, Roles
 from .algorithm import Algorithm, State, Tensors
 from .dsgd import DSGD
+from .overlap import START, Overlap
 
 
 def for_clients(algorithm: Algorithm, roles: Roles) -> Algorithm:
     """Return the algorithm in the form in which clients run it."""
+    if isinstance(algorithm, Overlap):
+        return _Overlapping(algorithm, roles)
     return algorithm if type(algorithm) is DSGD else WeightsOnly(algorithm, roles)
 
 
@@ -83,3 +87,38 @@ class WeightsOnly(Algorithm):
         tensors = Tensors(model)
         tensors._roles = self.roles
         return tensors
+
+
+class _Overlapping(WeightsOnly):
+    """Wraps :class:`.Overlap`, whose start is a whole model that must not wait for the mixed one.
+
+    Arrays that are no weights are published as they were trained. Their next start is the mean of
+    that and the mixed array, so they stay valid. Counters just go on.
+    """
+
+    def before_training(self, state: State) -> tuple[Model, Any]:
+        """Train from the slot's own start; keep the state."""
+        return state.own[START], state
+
+    def after_training(self, trained: Model, kept: Any) -> State:
+        """Return the state to publish."""
+        roles, z, given = self.roles, kept.model, kept.own[START]
+        state = self.inner.after_training(self._tensors(trained), self._state(kept))
+        others = {name for name, array in trained.items() if not roles.is_trained(name, array)}
+        shared = [name for name in others if roles.of(name, trained[name]) != Role.COUNTERS]
+        halves = {0: {n: trained[n] for n in shared}, 1: {n: z[n] for n in shared}}
+        # A frozen array takes the mixed value, and so comes to rest. The rule would change its last
+        # bits, and the momentum would move it on.
+        same = [name for name, array in trained.items() if same_bits(array, given[name])]
+        resting = {
+            name: z[name]
+            for name in same
+            if roles.is_averaged(name, z[name])
+            if len(same) < len(trained) or roles.is_unchanged(name, z[name])
+        }
+        own = {
+            key: {n: a for n, a in one.items() if n not in others} for key, one in state.own.items()
+        }
+        own[START] = self._restored(state.own[START], trained, ())
+        own[START] |= mix(halves, {0: 0.5, 1: 0.5}, 0, roles) | resting
+        return State(self._restored(state.model, trained, ()) | resting, own=own)

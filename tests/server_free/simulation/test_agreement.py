@@ -88,7 +88,11 @@ def in_process(problem: Any, strategy: Any) -> tuple[Any, dict[int, Any]]:
         problem.load(x0)
 
 
-@each_strategy
+@pytest.mark.parametrize(
+    "strategy",
+    [*STRATEGIES, Gossip(overlap=True), Gossip("complete", overlap=True, momentum=0.9)],
+    ids=lambda one: f"{one.describe()} {one.settings.method}",
+)
 @pytest.mark.slow_but_first
 def test_three_runtimes_agree_on_one_problem(strategy: Any, make_problem: MakeProblem) -> None:
     problem = make_problem(SIZES)

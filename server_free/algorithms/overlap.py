@@ -1,0 +1,157 @@
+"""Overlap: a slot trains while the models of the round before are still on their way.
+
+The idea is that of S. Kale, A. Douillard, Y. Donchev, "Eager Updates For Overlapped Communication
+and Computation in DiLoCo", arXiv:2502.12996. With s = z = the initial arrays and v = 0 at first::
+
+    u = train(s) - s,  while z' = W p arrives;   v <- beta v + (1 - beta) (z' - z)
+    p <- z' + beta v + u  is published;          s <- z' + beta v + u / 2
+
+The start s does not depend on z', so a runtime may train before it mixes, or the other way round.
+All of u in s would overshoot, since the next mixed model has the others' updates for the same
+error; none of it would repeat the last training. Half of it is stable for the longest trainings.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from logging import WARNING
+from math import ceil
+from typing import Any, ClassVar
+
+import numpy as np
+
+from ..errors import PlanError
+from ..logs import log
+from ..topologies import Topology, resized
+from .algorithm import Algorithm, State, Vector
+from .momentum import Momentum
+
+START = "start"
+"""Name of s in ``State.own``."""
+
+_STEP = 1.2
+"""The rule must be stable if u = -_STEP s. A training to the node's optimum has 1."""
+
+_MOST_MODES = 4096
+_MOST_NODES = 1024
+_MOST_PHASES = 32
+_ROUNDS = 400
+
+
+@dataclass(frozen=True)
+class Overlap(Momentum):
+    """The algorithm of the option ``overlap``; ``beta`` is the option ``momentum``."""
+
+    beta: float = 0.0
+
+    name: ClassVar[str] = "overlap"
+    needs_same_node: ClassVar[bool] = True
+
+    @property
+    def own(self) -> tuple[str, ...]:  # type: ignore[override]
+        """The start, and the momentum if there is one."""
+        return (START, *Momentum.own) if self.beta else (START,)
+
+    def works_with(self, topology: Topology) -> bool:
+        """Return whether the rule is stable on this topology."""
+        return is_stable(topology, self.beta)
+
+    def fit(self, topology: Topology) -> Topology:
+        """Return the topology; raise ``PlanError`` if the rule is not stable on it."""
+        if not self.works_with(topology):
+            raise PlanError(f"overlap is True, but {_instability(topology, self.beta)}")
+        return topology
+
+    def init(self, model: Vector) -> State:
+        """Return the state that trains from this model, without momentum."""
+        own = super().init(model).own if self.beta else {}
+        return State(model, own={START: model, **own})
+
+    def before_training(self, state: State) -> tuple[Vector, Any]:
+        """Train from s; keep the state."""
+        return state.own[START], state
+
+    def after_training(self, trained: Vector, kept: Any) -> State:
+        """Publish the mixed model, moved by the momentum and the update."""
+        base, own = kept.model, {}
+        if self.beta:
+            carried, own["momentum"] = super().before_training(kept)[1]
+            base = base + carried
+        # In this order, the first round publishes the very bits that it has trained.
+        published = trained + (base - kept.own[START])
+        return State(published, own={START: 0.5 * published + 0.5 * base, **own})
+
+    def after_rounding(self, own: Mapping[str, Vector], error: State) -> Mapping[str, Vector]:
+        """Leave the error out of the momentum."""
+        return {**own, **super().after_rounding(own, error)} if self.beta else own
+
+
+def keeps_errors(algorithm: Algorithm) -> bool:
+    """Return whether an error in a mixed model stays in the algorithm's own arrays for long."""
+    return bool(algorithm.beta if isinstance(algorithm, Overlap) else algorithm.own)
+
+
+def warn_if_unstable(topology: Topology | None, beta: float, round: int) -> None:
+    """Warn if the topology for the nodes that are there from ``round`` on is not stable."""
+    if topology is not None and not is_stable(topology, beta):
+        text = "overlap is True, and %d nodes train from round %d on; %s"
+        log(WARNING, text, topology.num_nodes, round, _instability(topology, beta))
+
+
+def _instability(topology: Topology, beta: float) -> str:
+    """Return the text for the user about a topology that is not stable."""
+    with_momentum = f" and momentum {beta:g}" if beta else ""
+    return (
+        f"with topology {topology.spec!r}{with_momentum}, long local trainings would make the "
+        "models diverge. Use 'complete' or 'one-peer-exponential', or leave overlap out."
+    )
+
+
+def is_stable(topology: Topology, beta: float = 0.0) -> bool:
+    """Return whether the rule converges if each training overshoots the optimum by a fifth.
+
+    A period of rounds is then a linear map of the states, whose eigenvalues must be below 1.
+    """
+    if topology.period and topology.modes_of:
+        return _radius_by_modes(topology, topology.period, Overlap(beta)) < 1 - 1e-6
+    if topology.num_nodes > _MOST_NODES:  # graphs of one kind have much the same spectrum
+        topology = resized(topology, _MOST_NODES) or topology
+    return _growth(topology, Overlap(beta)) < 0
+
+
+def _next(rule: Overlap, w: Any, state: Any) -> Any:
+    """Return the rows z and ``rule.own`` after a round with the sparse matrix ``w``."""
+    before = State(state[0], own=dict(zip(rule.own, state[1:], strict=True)))
+    after = rule.after_training((1 - _STEP) * before.own[START], before)
+    return np.array([w @ after.model, *after.own.values()])
+
+
+def _radius_by_modes(topology: Topology, period: int, rule: Overlap) -> float:
+    """Return the largest eigenvalue of a period; each eigenvector of W has a small matrix."""
+    from scipy.sparse import diags
+
+    found = (topology.modes(round) for round in range(1, period + 1))
+    spectra = np.array([modes.eigenvalues for modes in found if modes])
+    # Of a large spectrum, its two ends and evenly spaced modes between them.
+    order = np.argsort(spectra.real.sum(axis=0))
+    chosen = order[np.linspace(0, len(order) - 1, min(len(order), _MOST_MODES), dtype=int)]
+    state = np.eye(1 + len(rule.own))[:, None].repeat(len(chosen), axis=1)
+    for eigenvalues in spectra[:, chosen]:
+        state = _next(rule, diags(eigenvalues), state)
+    return float(np.abs(np.linalg.eigvals(state.swapaxes(0, 1))).max())
+
+
+def _growth(topology: Topology, rule: Overlap) -> float:
+    """Return a number with the sign of the largest eigenvalue's logarithm, by power iteration."""
+    phases = [topology.sparse(t + 1) for t in range(topology.period or _MOST_PHASES)]
+    state = np.random.default_rng(0).normal(size=(1 + len(rule.own), topology.num_nodes))
+    growths = []
+    for _ in range(2 * ceil(_ROUNDS / 2 / len(phases))):
+        for w in phases:
+            state = _next(rule, w, state)
+            size = float(np.linalg.norm(state))
+            state /= size
+            growths.append(size)
+    # The smaller eigenvalues have faded after the first half.
+    return float(np.log(growths[len(growths) // 2 :]).sum())

@@ -1,0 +1,231 @@
+"""The option ``overlap`` gives the numbers of its formula; see also ``test_overlap_over_grpc``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from flwr.app import Context, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
+from flwr.serverapp.strategy import FedAdam, FedAvg
+
+from common import reference
+from common.apps import Calls, Crash, initial, local_update, play, quadratic_app, to_vector
+from flwr_gossip.clients import gossip_mod
+from flwr_gossip.server_free import parts
+from flwr_gossip.server_free.algorithms.overlap import is_stable
+from flwr_gossip.server_free.errors import CheckpointError, PlanError
+from flwr_gossip.server_free.flower_internals import from_record, to_record
+from flwr_gossip.server_free.topologies import Topology, from_matrix, from_spec
+from flwr_gossip.strategies import Gossip, Teleportation, serverless
+
+NODES, ROUNDS = 5, 7
+CLOSE = {"rtol": 1e-11, "atol": 1e-11}
+X0 = to_vector(initial("float64"))
+SIZES = np.arange(1, NODES + 1)
+
+
+def run(strategy: Any, rounds: int = ROUNDS, calls: Calls | None = None, **app: Any) -> Any:
+    return play(strategy, quadratic_app(calls, **app), NODES, rounds, initial("float64"))
+
+
+def app_of(train: Callable[[dict[str, Any], int, int], dict[str, Any]]) -> ClientApp:
+    """Return an app that trains with ``train(arrays, node, round)``."""
+    app = ClientApp(mods=[gossip_mod])
+
+    @app.train()
+    def _(msg: Message, ctxt: Context) -> Message:
+        at = int(ctxt.node_config["partition-id"]), msg.content["config"]["server-round"]
+        arrays = to_record(train(from_record(msg.content["arrays"]), *at))
+        metrics = MetricRecord({"num-examples": 1})
+        return Message(RecordDict({"arrays": arrays, "metrics": metrics}), reply_to=msg)
+
+    return app
+
+
+@pytest.mark.parametrize("beta", [0.0, 0.9])
+@pytest.mark.parametrize("topology", ["auto", "complete", "base-graph:1"])
+def test_the_numbers_are_those_of_the_reference(topology: str, beta: float) -> None:
+    calls = Calls()
+    result = run(Gossip(topology, overlap=True, momentum=beta, evaluate_every=3), calls=calls)
+    z = reference.overlap(result.plan, X0, local_update, ROUNDS, beta)
+    np.testing.assert_allclose(to_vector(result.arrays), z.mean(axis=0), **CLOSE)
+    blocking = reference.momentum(result.plan, X0, local_update, ROUNDS, beta)
+    assert np.abs(z - blocking).max() > 1e-2
+    evaluated = [calls.evaluated[node, 3] for node in range(NODES)]
+    np.testing.assert_allclose(
+        evaluated, reference.overlap(result.plan, X0, local_update, 3, beta), **CLOSE
+    )
+
+
+@pytest.mark.parametrize("in_parts", [False, True])
+def test_a_failed_training_has_no_weight(in_parts: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    if in_parts:
+        monkeypatch.setattr(parts, "MIN_PART_BYTES", 8)
+
+    def fail(node: int, round: int) -> None:
+        if (node, round) == (2, 3):
+            raise ValueError("no data")
+
+    def update(s: Any, node: int, round: int) -> Any:
+        return s if (node, round) == (2, 3) else local_update(s, node, round)
+
+    result = run(Gossip(overlap=True, momentum=0.5, weighting="examples"), before_train=fail)
+    sizes = np.tile(SIZES, (ROUNDS, 1))
+    sizes[2, 2] = 0
+    z = reference.overlap(result.plan, X0, update, ROUNDS, 0.5, sizes=sizes)
+    np.testing.assert_allclose(to_vector(result.arrays), z[0], **CLOSE)
+
+
+@pytest.mark.parametrize(
+    ("rounds", "update"), [(1, local_update), (4, lambda s, node, t: s + np.sin(node * t + X0))]
+)
+def test_it_is_fedavg_if_the_start_does_not_matter(rounds: int, update: Any) -> None:
+    ours = run(serverless(FedAvg(), overlap=True), rounds, update=update)
+    theirs = run(FedAvg(), rounds, update=update)
+    np.testing.assert_allclose(to_vector(ours.arrays), to_vector(theirs.arrays), **CLOSE)
+
+
+def test_a_node_that_returns_starts_from_the_mixed_model() -> None:
+    def crash(node: int, round: int) -> None:
+        if (node, round) == (1, 3):
+            raise Crash
+
+    calls = Calls()
+    strategy = Gossip("complete", overlap=True, momentum=0.5, rounds_per_message=1)
+    result = run(strategy, 9, calls, before_train=crash)
+    assert (1, 9) in calls.trained
+    missing = {(slot, 3, 1) for slot in range(NODES)}
+    z = reference.overlap(result.plan, X0, local_update, 9, 0.5, missing)
+    np.testing.assert_allclose(to_vector(result.arrays), z.mean(axis=0), **CLOSE)
+
+
+@pytest.mark.slow
+def test_a_resumed_run_has_the_same_bits(tmp_path: Path) -> None:
+    options: Any = {"overlap": True, "momentum": 0.5}
+    run(Gossip(checkpoint=tmp_path, **options), 3)
+    with pytest.raises(CheckpointError, match="algorithm"):
+        run(Gossip(resume=tmp_path, momentum=0.5))
+    resumed = run(Gossip(resume=tmp_path, **options))
+    assert to_vector(resumed.arrays).tolist() == to_vector(run(Gossip(**options)).arrays).tolist()
+
+
+@pytest.mark.parametrize("beta", [0.0, 0.9])
+def test_other_arrays_than_weights_stay_valid(beta: float) -> None:
+    rng, seen = np.random.default_rng(0), []
+    weights, frozen = rng.normal(size=(2, 300)).astype(np.float32)
+    model = {"a": weights, "tied": weights, "frozen": frozen, "early": frozen + 1}
+    model |= {"bn.running_var": np.ones(3), "bn.num_batches_tracked": np.array(0)}
+
+    def train(given: dict[str, Any], node: int, round: int) -> dict[str, Any]:
+        seen.append((round, given))
+        moved = 0.5 * given["a"] + node
+        return given | {
+            "a": moved,
+            "tied": moved,
+            "early": given["early"] + (round <= 2),
+            "bn.running_var": 1e-3 * given["bn.running_var"],  # the rule would go below zero
+            "bn.num_batches_tracked": np.asarray(given["bn.num_batches_tracked"] + 1),
+        }
+
+    strategy = Gossip("complete", overlap=True, momentum=beta, fraction_evaluate=0.0)
+    final = from_record(play(strategy, app_of(train), 3, ROUNDS, to_record(model)).arrays)
+    for round, given in [*seen, (ROUNDS + 1, final)]:
+        assert given["bn.num_batches_tracked"] == round - 1
+        assert (given["bn.running_var"] > 0).all()
+        assert given["frozen"].tobytes() == frozen.tobytes()
+        assert given["tied"].tobytes() == given["a"].tobytes()
+        assert round < 4 or given["early"].tobytes() == final["early"].tobytes()
+    np.testing.assert_allclose(final["early"], frozen + 3 + beta * (1 - beta), atol=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("codec", "saving", "in_parts"),
+    [("update:int4", 5.0, False), ("update:int4", 5.0, True), ("choco:bf16", 1.0, False)],
+)
+@pytest.mark.slow
+def test_codecs(codec: str, saving: float, in_parts: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    if in_parts:
+        monkeypatch.setattr(parts, "MIN_PART_BYTES", 8)
+    x0, *targets = np.random.default_rng(0).normal(size=(5, 8192)).astype(np.float32)
+    app = app_of(lambda given, node, _: {"x": given["x"] + 0.1 * (targets[node] - given["x"])})
+    exact, coded = (
+        play(
+            Gossip("complete", overlap=True, codec=one, fraction_evaluate=0.0),
+            app,
+            4,
+            ROUNDS,
+            to_record({"x": x0}),
+        )
+        for one in ("none", codec)
+    )
+    assert np.std(to_vector(coded.arrays) - to_vector(exact.arrays)) < 0.06
+    assert not coded.missing_models
+    assert exact.traffic.bytes_between_clients >= saving * coded.traffic.bytes_between_clients
+
+
+def test_a_plan_that_becomes_unstable_gets_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    def crash(node: int, round: int) -> None:
+        if node == 1 and round > 1:
+            raise Crash
+
+    run(Gossip("ring", overlap=True), before_train=crash)
+    assert "4 nodes train from round 3 on; with topology 'ring'" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("make", "reason"),
+    [
+        (lambda: Gossip("ring", overlap=True).plan(16, 3), "diverge. Use 'complete'"),
+        (lambda: Gossip("alone", overlap=True), "exchange nothing"),
+        (lambda: Gossip(overlap=True, algorithm="gradient-tracking"), "rule of its own"),
+        (lambda: Gossip(overlap=True, robust=1), "clipping"),
+        (lambda: Gossip(overlap=True, max_staleness=1), "delay of one round"),
+        (lambda: Gossip(overlap=True, travelling=["optimizer"]), "context.state"),
+        (lambda: Gossip(overlap="false"), "allowed is True or False"),
+        (lambda: Teleportation(2, overlap=True), "use Gossip"),
+        (lambda: Teleportation("auto", overlap=True), "use Gossip"),
+        (lambda: serverless(FedAdam(), overlap=True), "server optimizer"),
+        (lambda: run(serverless(FedAvg(fraction_train=0.5), overlap=True)), "all nodes train"),
+    ],
+)
+def test_refusals(make: Callable[[], Any], reason: str) -> None:
+    with pytest.raises(PlanError, match=f"^overlap is .*{reason}"):
+        make()
+
+
+def diverges(topology: Topology, beta: float) -> bool:
+    """Return whether the reference does, if each training overshoots the optimum by a fifth."""
+    plan = Gossip(topology).plan(topology.num_nodes, 150)
+    noise = np.random.default_rng(0).normal(size=topology.num_nodes)
+    z = reference.overlap(plan, [0.0], lambda s, i, t: -0.2 * s + (t == 1) * noise[i], 150, beta)
+    return bool(np.abs(z).max() > 1)
+
+
+@pytest.mark.parametrize(
+    ("spec", "nodes", "beta", "stable"),
+    [
+        ("ring", 5, 0.0, True),
+        ("ring", 16, 0.9, False),
+        ("one-peer-exponential", 16, 0.9, True),
+        ("hypercube", 8, 0.0, False),
+        ("base-graph:3", 10, 0.0, True),
+        ("base-graph:3", 10, 0.5, False),
+    ],
+)
+def test_the_test_of_stability_foretells_the_run(
+    spec: str, nodes: int, beta: float, stable: bool
+) -> None:
+    topology = from_spec(spec, nodes)
+    assert is_stable(topology, beta) == stable != diverges(topology, beta)
+    if topology.period == 1:  # the same without a spectrum in closed form
+        assert is_stable(from_matrix(topology.matrix(1)), beta) == stable
+
+
+def test_large_topologies_are_tested_too() -> None:
+    assert is_stable(from_spec("one-peer-exponential", 20_000))
+    assert is_stable(from_spec("base-graph:3", 100_000))
+    assert not is_stable(from_spec("ring", 100_000))
