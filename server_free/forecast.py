@@ -2,7 +2,7 @@
 
 A node fetches the models of a round when it has published its own, waits for those that are not
 ready, and then trains. With the time of each training and each transfer, this gives the time of any
-number of rounds, over any topology.
+number of rounds, over any topology. With overlap, it trains while it fetches and waits.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from datetime import UTC, datetime
 from statistics import median
 from typing import TypeVar
 
+from .algorithms.overlap import Overlap
 from .logs import brief, counted, duration_text, size_text
 from .plans import VACANT, Plan
 from .reachability import Unreachable, relayed_text
@@ -123,6 +124,7 @@ def finish_times(
         for round in plan.next_evaluations(first, last, evaluate_every):
             last_turns.update(plan.last_turns(round, evaluate_every).items())
     reading, sending = speed.lines()
+    overlaps = isinstance(plan.algorithm, Overlap) and not speed.sequential
     free: dict[int, float] = {}  # node -> when it has finished its latest round
     ready: dict[int, float] = {}  # node -> when it has published its model of the previous round
     now = 0.0
@@ -137,7 +139,8 @@ def finish_times(
                     transfer_s = speed.links.get((node, holder), slower)
                     began = max(began, asks + transfer_s, ready.get(holder, 0.0) + transfer_s)
             work_s = speed.round_s[node] if node in free else speed.first_s[node]
-            finished[node] = began + work_s + evaluates * speed.evaluation_s[node]
+            trained = max(asks + work_s, began) if overlaps else began + work_s
+            finished[node] = trained + evaluates * speed.evaluation_s[node]
             afterwards_s = speed.evaluation_s[node] if (node, round) in last_turns else 0.0
             free[node] = now = finished[node] + afterwards_s
         ready = finished
@@ -196,6 +199,8 @@ class Forecast:
         The bytes that went through a relay in the rehearsal.
     made : float
         The Unix time of the forecast.
+    overlap_advice : str
+        The sentence with the computed times, if ``savings`` has the option ``overlap``.
     """
 
     seconds: float
@@ -208,6 +213,7 @@ class Forecast:
     savings: Mapping[str, float] = field(default_factory=dict)
     made: float = field(default_factory=time.time)
     relayed: Mapping[Pair, int] = field(default_factory=dict)
+    overlap_advice: str = ""
 
     @property
     def expiring(self) -> list[int]:
@@ -270,7 +276,8 @@ class Forecast:
                 f"{duration_text(self.links[reader, holder])}, {times:.1f} times the median."
             )
         for option, share in sorted(self.savings.items(), key=lambda item: -item[1]):
-            lines.append(f"{option} would save about {share:.0%} of the time.")
+            text = f"{option} would save about {share:.0%} of the time."
+            lines.append(self.overlap_advice if option.startswith("overlap=") else text)
         return "\n".join(lines + self._table())
 
     def _table(self) -> list[str]:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from dataclasses import replace as replace_fields
 from functools import partial
-from math import inf, nan
+from math import ceil, inf, nan
 from operator import add
 from typing import Any
 
@@ -21,6 +21,7 @@ import numpy as np
 from flwr.app import Message, MetricRecord
 from msgspec.structs import replace
 
+from ..server_free import overlap_advice
 from ..server_free.compression import Codec, coded_bytes
 from ..server_free.compression.choco import WHOLE_EVERY
 from ..server_free.errors import NoNodesLeft, PlanError
@@ -34,6 +35,7 @@ from ..server_free.runs.devices import DeviceStates
 from ..server_free.runs.rows import CrossSiteRow, DevicesRow, MissingModelRow, Row, SegmentRow
 from ..server_free.simulation.network.app_timeline import AppTimeline, Cost, Costs, Played
 from ..server_free.simulation.network.networks import Network
+from ..server_free.simulation.network.replay import log_advice
 from ..server_free.simulation.network.timeline import Step
 from ..server_free.simulation.warm_up import WarmUp, call_of
 from ..server_free.weighting import EXAMPLES
@@ -185,6 +187,13 @@ class RunClock:
         guess = Cost(float(network.compute_per == "call"), coded, 0)
         self._unit = Network(compute_per=network.compute_per)  # its times are the costs' amounts
         self._costs = Costs(plan.num_nodes, guess)
+        self._new_timeline = partial(
+            AppTimeline,
+            initial_bytes=planner.model_bytes,
+            whole_bytes=planner.model_bytes if planner.allows_parts else 0,
+            timeout_s=planner.settings.peer_timeout,
+            max_staleness=planner.settings.max_staleness,
+        )
         self._warm_up = WarmUp()
         self._segments = Segments(planner, plan.num_rounds, network)
         self._ahead: AppTimeline | None = None
@@ -300,6 +309,7 @@ class RunClock:
         seconds, between, through = map(add, by_round[-1], way_back)
         self.totals.enter(seconds, between, through)
         by_round[-1] = by_round[-1][0], between, through  # the last row has the run's traffic
+        self._advise([*(times[0] for times in by_round[1:-1]), seconds])
 
     @property
     def states(self) -> DeviceStates | None:
@@ -312,21 +322,26 @@ class RunClock:
         return self.network.availability is not None or self._allows_stale
 
     def _timeline(self, last_round: Callable[[int, float], int], replans: bool) -> AppTimeline:
-        planner, settings = self._planner, self._planner.settings
-        timeline = AppTimeline(
-            self.network,
-            self._plan,
-            self._costs,
-            last_round,
-            initial_bytes=planner.model_bytes,
-            replans=replans,
-            whole_bytes=planner.model_bytes if planner.allows_parts else 0,
-            timeout_s=settings.peer_timeout,
-            max_staleness=settings.max_staleness,
+        timeline = self._new_timeline(
+            self.network, self._plan, self._costs, last_round, replans=replans
         )
         if self.is_recorded:
             timeline.states = DeviceStates(self._plan.num_nodes, self.network.online)
         return timeline
+
+    def _advise(self, times: list[float]) -> None:
+        """Log whether the run would be faster with or without overlap."""
+        planner, plan = self._planner, replace_fields(self._plan, num_rounds=self._trained)
+        if other := overlap_advice.switched(
+            plan, planner.settings.changed(), *planner.runtime.places
+        ):
+            length = ceil(self._trained / len(self._segments.ends))
+            new_timeline = partial(
+                self._new_timeline,
+                costs=self._costs.typical(),
+                last_round=lambda first, _: first + length - 1,
+            )
+            log_advice(plan, other, times, self.network, new_timeline)
 
     def _restart(self, first: int) -> AppTimeline:
         """Play the timeline ahead anew from round ``first`` on."""

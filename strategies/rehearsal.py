@@ -12,7 +12,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from statistics import median
 
-from ..server_free import parts
+from ..server_free import overlap_advice, parts
+from ..server_free.algorithms.overlap import Overlap
 from ..server_free.compression.codec import NONE, UPDATES
 from ..server_free.errors import PlanError
 from ..server_free.forecast import (
@@ -30,6 +31,7 @@ from ..server_free.messages import Measured
 from ..server_free.plans import Plan
 from ..server_free.serialization import encoded_bytes
 from ..server_free.topologies import from_spec
+from ..server_free.weighting import EXAMPLES
 from .alone import Alone
 from .contract import SegmentStrategy
 from .loop import evaluate_at_server, run_segments
@@ -48,6 +50,9 @@ share of the whole run."""
 
 _MOST_STEPS = 300_000
 """Trainings and transfers that are computed; a longer run goes on at the same pace."""
+
+_OVERLAP_START_S = 0.5
+"""Seconds for each message in which a client starts the process that fetches during a training."""
 
 
 def rehearse(
@@ -136,6 +141,17 @@ class Rehearsal:
             option: (seconds - self._duration(*other, end_s)[0]) / total_s
             for option, other in self._alternatives(speed).items()
         }
+        savings = {option: share for option, share in savings.items() if share >= WORTHWHILE}
+        advice, planner = None, training.planner
+        other = overlap_advice.switched(plan, planner.settings.changed(), *planner.runtime.places)
+        if other and speed.links:  # a simulation tells nothing about the transfers of a deployment
+
+            def switched_s(rounds: int) -> float:
+                longer = replace(other, num_rounds=rounds)
+                return once_s + alone_s + self._duration(longer, speed, every, end_s)[0]
+
+            if advice := overlap_advice.compare(plan, total_s, switched_s):
+                savings[advice.option] = advice.saving
         received, sent = self._traffic()
         roster, reports = training.roster, training.messenger.measured
         sites = tuple(
@@ -159,7 +175,8 @@ class Rehearsal:
             unreachable=tuple(training.result.unreachable),
             relayed=dict(training.result.relayed),
             failures={node: reasons[-1] for node, reasons in sorted(roster.failures.items())},
-            savings={option: share for option, share in savings.items() if share >= WORTHWHILE},
+            savings=savings,
+            overlap_advice=advice.text if advice else "",
         )
 
     def _speed(self) -> MeasuredSpeed:
@@ -216,12 +233,14 @@ class Rehearsal:
         num_rounds = self._num_computed(plan)
         scheduler = SegmentScheduler(num_rounds, every, fixed, arguments.timeout_s, pauses)
         evaluates_within = None if waits else every
+        has_helper = isinstance(plan.algorithm, Overlap) and self.training.planner.runtime.deployed
+        message_s = self._message_s + has_helper * _OVERLAP_START_S
         last, seconds, num_messages = 0, 0.0, 0
         while last < num_rounds:
             first, last = last + 1, scheduler.last_round(last + 1)
             trained_s = max(finish_times(plan, speed, first, last, evaluates_within).values())
-            scheduler.record_duration(last - first + 1, trained_s, trained_s + self._message_s)
-            seconds += trained_s + self._message_s
+            scheduler.record_duration(last - first + 1, trained_s, trained_s + message_s)
+            seconds += trained_s + message_s
             num_messages += 1
             if pauses and every and last % every == 0 and last < num_rounds:
                 within = 0.0 if arguments.should_stop else self._message_s + max(speed.evaluation_s)
@@ -265,7 +284,7 @@ class Rehearsal:
         # Nodes that average in parts receive less than two models, so this would save little.
         in_parts = planner.in_parts and parts.group(plan, 0, 1, planner.model_bytes)
         needs_it = settings.needs_fixed_neighbours or settings.robust or settings.codec in UPDATES
-        if not (needs_it or in_parts):
+        if not (needs_it or in_parts or settings.weighting == EXAMPLES):  # the graph is directed
             topology = from_spec("one-peer-exponential", plan.num_slots)
             found[f'topology="{topology.spec}"'] = replace(plan, topology=topology), speed, every
         if every and every < plan.num_rounds:

@@ -14,7 +14,16 @@ from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordD
 from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAdam, FedAvg
 
-from common.apps import SIZE, Calls, initial, local_update, play, quadratic_app, to_vector
+from common.apps import (
+    SIZE,
+    Calls,
+    initial,
+    local_update,
+    play,
+    quadratic_app,
+    shifting_app,
+    to_vector,
+)
 from common.reference import dense, with_stale
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.errors import NoNodesLeft, PlanError
@@ -55,24 +64,6 @@ def run(
     options = {"network": network, **grid}
     arrays = arrays or initial("float64")
     return play(strategy, app or quadratic_app(), nodes, rounds, arrays, grid=options)
-
-
-def shifting_app(size: Any = lambda node, round: 0) -> ClientApp:
-    """Return an app for any model, with a travelling record of ``size(node, round)`` numbers."""
-    app = ClientApp(mods=[gossip_mod])
-
-    @app.train()
-    def train(msg: Message, ctxt: Context) -> Message:
-        node, round = int(ctxt.node_config["partition-id"]), msg.content["config"]["server-round"]
-        given = msg.content["arrays"].items()
-        moved = {k: Array(np.asarray(0.9 * v.numpy() + 0.1 * node)) for k, v in given}
-        metrics = MetricRecord({"num-examples": 1 + (node * round) % 5})
-        content = RecordDict({"arrays": ArrayRecord(moved), "metrics": metrics})
-        if count := size(node, round):
-            content["extra"] = ArrayRecord({"values": Array(np.ones(count))})
-        return Message(content, reply_to=msg)
-
-    return app
 
 
 def large(numbers: int) -> ArrayRecord:

@@ -65,6 +65,12 @@ class Costs:
             self._guess = np.nanmean(self._latest, axis=0)
         return all((given[slots] == costs[slots]).all() for given in self._given.pop(round)[:-1])
 
+    def typical(self) -> Costs:
+        """Return estimates for another run of Gossip: each node's median of the latest rounds."""
+        other = Costs(len(self._latest), Cost(*self._guess))
+        other._latest = np.median([*self._known.values()][-9:], axis=0)
+        return other
+
 
 @dataclass(frozen=True, slots=True)
 class Played:
@@ -146,8 +152,9 @@ class AppTimeline(Timeline):
                 break
             self._reset(self._before, step.seconds)
         self._before = step = replace(step, sent=sent, received=received)
+        spans = (step.finish - step.start).tolist()
         times = [
-            (job.finish - job.start, _transfer_s(job) + _transfer_s(current.averaging.get(slot)))
+            (spans[slot], _transfer_s(job) + _transfer_s(current.averaging.get(slot)))
             for slot, job in current.jobs.items()
             if job.trained
         ]
@@ -161,7 +168,8 @@ class AppTimeline(Timeline):
         other = copy(self)
         other._plan = replace(step.plan, num_rounds=step.round)
         other.states, other._model_bytes, other._arrives, other._server_bytes = None, {}, {}, 0
-        ends = np.nan_to_num(step.finish, nan=step.seconds).tolist()
+        published = step.finish if step.mixed is None else np.maximum(step.finish, step.mixed)
+        ends = np.nan_to_num(published, nan=step.seconds).tolist()
         other._reset(step, min(ends))
         other._last += 1
         round, clock = other._rounds[step.round], other._clock

@@ -122,8 +122,21 @@ class Clock:
         """Begin the training, or continue it after an interruption."""
         if isnan(job.start):
             job.start = self.now
+            self._train_early(job)
         job.finish = self.now + job.seconds
         self.at(job.finish, self._finish, job)
+
+    def _train_early(self, job: Job) -> None:
+        """Count the time that the node was online, and trained, while its models were arriving."""
+        time = job.early_start
+        while time < self.now:  # never without overlap: the time is NaN
+            is_online, until = self.nodes.state_at(job.node, time)
+            end = min(until, self.now)
+            if is_online and job.seconds <= end - time:
+                job.early_finish, job.seconds = time + job.seconds, 0.0
+                return
+            job.seconds -= is_online * (end - time)
+            time = end
 
     def _finish(self, job: Job) -> None:
         # If the job was paused or given up in the meantime, this event is outdated.
@@ -246,6 +259,13 @@ class Nodes:
             node.next_change = end
             if is_on != node.online:
                 (self._go_online if is_on else self._go_offline)(node)
+
+    def state_at(self, node: Node, time: float) -> tuple[bool, float]:
+        """Return whether a node was online at a time, and until when that lasted."""
+        if not self.has_outages:
+            return True, inf
+        online, until = self._network.online(np.array([node.node]), time)
+        return bool(online[0]), float(until[0])
 
     def monitor(self, node: Node) -> None:
         """Update a node that has work, now and whenever its availability may change.

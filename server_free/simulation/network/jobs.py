@@ -17,7 +17,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from itertools import count
-from math import inf, nan
+from math import inf, isnan, nan
 
 
 @dataclass(slots=True, eq=False)
@@ -94,6 +94,9 @@ class Job:
     start, finish : float
         Simulated times. ``start`` is NaN before it begins; ``finish`` is also NaN while the node is
         offline.
+    early_start, early_finish : float
+        With overlap: when the training began without the models, and when it ended, if that was
+        before they were there; else NaN. ``start`` and ``finish`` then enclose the rest of it.
     trained : bool or None
         None until it has ended (True), or was given up or skipped (False).
     skipped : bool
@@ -113,6 +116,8 @@ class Job:
     pending: int = 0
     start: float = nan
     finish: float = nan
+    early_start: float = nan
+    early_finish: float = nan
     trained: bool | None = None
     skipped: bool = False
     newest: int = 0
@@ -123,6 +128,12 @@ class Job:
     def is_next(self) -> bool:
         """True if its node has finished all earlier jobs."""
         return next(iter(self.node.jobs), None) is self
+
+    @property
+    def training(self) -> tuple[float, float]:
+        """The times at which the training began and ended."""
+        start = self.start if isnan(self.early_start) else self.early_start
+        return start, self.finish if isnan(self.early_finish) else self.early_finish
 
 
 @dataclass(slots=True, eq=False)

@@ -20,7 +20,7 @@ def add_work(states: DeviceStates, jobs: Iterable[Job], transfers: Iterable[Tran
     """Note jobs and transfers that have ended. A negative node, such as a server, is left out."""
     for job in jobs:
         if job.trained and job.node.node >= 0:
-            states.add(job.node.node, "training", job.start, job.finish)
+            states.add(job.node.node, "training", *job.training)
     for transfer in transfers:
         for end in (transfer.sender, transfer.receiver):
             if end.node >= 0:

@@ -10,6 +10,10 @@ Nodes that average exactly share the work, as in a deployment (:mod:`...parts`):
 one part of all models, and then the averages of the other parts. If models are missing, real nodes
 send some parts again, which is not simulated.
 
+With overlap, a node that has published its model of round t - 1 begins to train round t at once,
+or at the start of the segment. It fetches as above meanwhile, and publishes when both are done.
+Other nodes see no difference to a shorter training after the transfers, so it is played as one.
+
 With ``max_staleness``, a node begins a round with the newest models that exist. If it is slow, it
 first skips the rounds that a neighbour has already trained. This is the rule of a deployment (see
 ``clients/exchange/``), with one difference: there, a node may mix models of later rounds than it
@@ -29,6 +33,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ... import parts
+from ...algorithms.overlap import Overlap, keeps_errors
 from ...compat.members import OldStep
 from ...errors import NoNodesLeft, PlanError
 from ...plans import VACANT, Plan
@@ -76,6 +81,9 @@ class Step(OldStep):
     stale : mapping of (receiving slot, round, sending slot) to int
         With ``max_staleness``: the round of each older model that was mixed instead of the one of
         ``round``. It also has those of later rounds that have begun by now.
+    mixed : (k,) float64, optional
+        With overlap: times at which each slot had the models of round t - 1. Its own is published
+        at this time or at ``finish``, whichever is later. Without overlap, this time is ``start``.
     """
 
     round: int
@@ -90,6 +98,7 @@ class Step(OldStep):
     received: Mapping[int, int]
     offline: frozenset[int]
     stale: Mapping[MissingEdge, int] = field(default_factory=dict)
+    mixed: NDArray[np.float64] | None = None
 
     @property
     def bytes(self) -> int:
@@ -107,9 +116,10 @@ class Step(OldStep):
         return self._mixed_by(0.5)
 
     def _mixed_by(self, share: float) -> float:
-        """Return when a share of the slots had begun; ``seconds`` if none did."""
-        begun = self.start[np.isfinite(self.start)]
-        return float(np.quantile(begun, share)) if begun.size else self.seconds
+        """Return when a share of the slots had mixed; ``seconds`` if none did."""
+        times = self.start if self.mixed is None else self.mixed
+        times = times[np.isfinite(times)]
+        return float(np.quantile(times, share)) if times.size else self.seconds
 
     @property
     def absent_edges(self) -> frozenset[MissingEdge]:
@@ -153,7 +163,7 @@ class Timeline:
     ----------
     network : Network
     plan : Plan
-        The plan to play.
+        The plan to play. If it is one of ``Gossip(overlap=True)``, nodes fetch while they train.
     model_bytes : int
         Size of one model as it is sent, 0 or more.
     slot_bytes : int (default: 0)
@@ -228,6 +238,7 @@ class Timeline:
         self._whole_bytes = 0 if max_staleness else whole_bytes
         self._candidates: Sequence[int] = range(plan.num_nodes)
         self._local_steps = local_steps
+        self._overlaps = isinstance(plan.algorithm, Overlap)
         self._plan, self._lives = plan, list(plan.live)
         self._replans = replan_every is not None and network.availability is not None
         self._length = replan_every or max(1, plan.num_rounds)
@@ -311,7 +322,7 @@ class Timeline:
         self._round(first)
         # The readers of the previous segment's last models exist only now.
         for job in before.jobs.values():
-            self._clock.publish(job)
+            self._publish(job)
 
     def _segment_end(self, first: int) -> int:
         return first + self._length - 1
@@ -386,7 +397,9 @@ class Timeline:
         before = self._rounds[round.number - 1]
         models, kept = self._sizes(before.number)
         # An algorithm with state would keep a codec's error, so its averages are exact.
-        averages = [self._whole_bytes] * len(models) if self._plan.algorithm.own else models
+        averages = (
+            [self._whole_bytes] * len(models) if keeps_errors(self._plan.algorithm) else models
+        )
         topology, own_round = self._plan.topology_in(before.number)
         sources = self._sources(topology, topology.phase(own_round))
         for job in round.jobs.values():
@@ -438,7 +451,15 @@ class Timeline:
                 self._fetch_newest(transfer)
         if job.round.number < self._last:
             self._round(job.round.number + 1)
-            self._clock.publish(job)
+            self._publish(job)
+
+    def _publish(self, job: Job) -> None:
+        """Offer a job's model. With overlap, the node has all that it needs to train again."""
+        self._clock.publish(job)
+        if self._overlaps and job.trained and job.round.number < self._plan.num_rounds:
+            following = self._rounds[job.round.number + 1]
+            if job.slot in following.jobs and job is not following.averaging.get(job.slot):
+                following.jobs[job.slot].early_start = self._clock.now
 
     # --- max_staleness ------------------------------------------------------------------------
 
@@ -505,12 +526,14 @@ class Timeline:
                     received[one.receiver.node] += one.sent
         stale = self._stale
         self._stale = {edge: used for edge, used in stale.items() if edge[1] >= round.number}
+        times = [(*job.training, job.start) if job else (nan, nan, nan) for job in trained]
+        start, finish, mixed = np.array(times).T
         return Step(
             round=round.number,
             plan=self._plan,
             active=tuple(VACANT if job is None else job.node.node for job in trained),
-            start=np.array([nan if job is None else job.start for job in trained]),
-            finish=np.array([nan if job is None else job.finish for job in trained]),
+            start=start,
+            finish=finish,
             seconds=round.ended_at,
             # A node that returns after its group has given it up gets the average from the others.
             arrivals={
@@ -525,6 +548,7 @@ class Timeline:
             received=received,
             offline=frozenset(offline),
             stale=stale,
+            mixed=mixed if self._overlaps else None,
         )
 
 

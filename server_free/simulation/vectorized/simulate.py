@@ -24,7 +24,7 @@ from typing import Any, Protocol
 import torch
 from torch import nn
 
-from ... import parts
+from ... import overlap_advice, parts
 from ...algorithms import check_algorithm
 from ...algorithms.registry import warn_of_bias
 from ...compression import coded_bytes
@@ -39,6 +39,7 @@ from ...validation import check_int, check_number
 from ...weighting import EXAMPLES
 from ..network.distributions import Floats
 from ..network.networks import Network
+from ..network.replay import log_advice
 from ..network.timeline import Timeline
 from .batched import BatchedModel, LossFunction
 from .evaluation import Evaluator, Metric, consensus_distance, mean_model, spread
@@ -266,7 +267,6 @@ def simulate(
         _check_network(network)
         new_timeline = partial(
             Timeline,
-            network,
             model_bytes=model_bytes,
             slot_bytes=slot_bytes,
             whole_bytes=whole_bytes,
@@ -276,9 +276,9 @@ def simulate(
             max_staleness=options.max_staleness,
         )
         if max_seconds is not None:
-            num_rounds = _rounds_within(max_seconds, plan, new_timeline)
+            num_rounds = _rounds_within(max_seconds, plan, partial(new_timeline, network))
             plan = replace(plan, num_rounds=num_rounds)
-        timeline = new_timeline(plan)
+        timeline = new_timeline(network, plan)
         timeline.states = DeviceStates(plan.num_nodes, network.online) if folder else None
     elif network is not None:
         raise PlanError(
@@ -353,6 +353,11 @@ def simulate(
         run.finish(result)
     if any(record.get("missing") or record["active"] < plan.num_slots for record in history):
         warn_of_bias(plan.algorithm)
+    settings: Any = getattr(strategy, "settings", None)
+    if timeline and diverged_at is None and hasattr(settings, "changed"):
+        other = overlap_advice.switched(plan, settings.changed(), Place.SIMULATE, Place.NETWORK)
+        times = [record["seconds"] for record in history]
+        log_advice(plan, other, times, timeline.network, new_timeline)
     if text := str(result.verdict):
         log(WARNING, "%s", text)
     return result

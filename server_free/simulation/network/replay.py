@@ -1,0 +1,54 @@
+"""Plays some rounds of a finished run again, with and without overlap, to advise on that option."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from logging import INFO
+
+from ...forecast import fetches_per_node
+from ...logs import log
+from ...overlap_advice import compare
+from ...plans import Plan
+from .networks import Network
+from .timeline import Timeline
+
+_MOST_ROUNDS, _MOST_STEPS = 17, 20_000
+"""Limits of a replay: rounds, and trainings and transfers. It has two rounds in any case."""
+
+
+def log_advice(
+    plan: Plan,
+    other: Plan | None,
+    times: Sequence[float],
+    network: Network,
+    new_timeline: Callable[[Network, Plan], Timeline],
+) -> None:
+    """Log the advice to take the ``other`` plan, if there is one and it pays.
+
+    ``times`` has the seconds until each round of ``plan`` was over, the last with the whole run.
+    The replay has no outages and no server: overlap hides neither, and outages would hit the two
+    plans at different moments.
+    """
+    if other is None or len(times) < 3:
+        return
+    # The first and the last round include what a run does only once.
+    round_s = (times[-2] - times[0]) / (len(times) - 2)
+    network = replace(network, availability=None, message_s=0.0, server_bytes_per_s=None)
+    steps = plan.num_slots * (1 + fetches_per_node(replace(plan, live=()), 1))
+    count = min(len(times), _MOST_ROUNDS, max(2, int(_MOST_STEPS / steps)))
+
+    def pace_s(of: Plan) -> float:
+        timeline = new_timeline(network, replace(of, live=()))
+        ends = [timeline.play(round).seconds for round in range(1, count + 1)]
+        return (ends[-1] - ends[0]) / (count - 1)
+
+    same_s = pace_s(plan)
+    # The run may have been faster than its replay, if the slowest nodes were offline.
+    change_s = (pace_s(other) - same_s) * (round_s / same_s if round_s < same_s else 1.0)
+
+    def switched_s(rounds: int) -> float:
+        return times[-1] + (rounds - len(times)) * round_s + (rounds - 1) * change_s
+
+    if advice := compare(plan, times[-1], switched_s):
+        log(INFO, "%s", advice.text)

@@ -1,0 +1,223 @@
+"""Overlap on the simulated clock and in a rehearsal, and the advice to use it or not."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from flwr.app import ArrayRecord
+from flwr.serverapp.strategy import FedAdam, FedAvg
+
+from common.apps import SIZE, deployed, initial, peers, play, quadratic_app, shifting_app, to_vector
+from flwr_gossip.server_free import overlap_advice
+from flwr_gossip.server_free.forecast import Forecast, MeasuredSpeed
+from flwr_gossip.server_free.runs.reader import read_run
+from flwr_gossip.server_free.simulation import LogNormal, Network, OnOff
+from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, rehearsal, serverless
+
+BYTES = 8 * SIZE
+EVEN = Network(compute_s=1.0, upload_bytes_per_s=BYTES)
+UNEVEN = Network(
+    compute_s=LogNormal(1.0, 0.6), latency_s=0.02, upload_bytes_per_s=LogNormal(2e5, 0.5)
+)
+ROUGH = replace(UNEVEN, availability=OnOff(12, 12), loss_probability=0.1)
+PAYS = (
+    "overlap=True would save about 25% of the time: 14 rounds with it would take 15 s, and learn "
+    "about as much as these 10 in 20 s."
+)
+DOES_NOT_PAY = (
+    "overlap=True does not pay here: 8 rounds without it would take 72 s, and learn about as much "
+    "as these 10 in 81 s."
+)
+
+Advised = Callable[[], list[str]]
+
+
+@pytest.fixture
+def advised(caplog: pytest.LogCaptureFixture) -> Advised:
+    caplog.set_level(logging.INFO, "flwr")
+    return lambda: [line for line in caplog.messages if line.startswith("overlap=True ")]
+
+
+def run(
+    strategy: Any, network: Network | None, nodes: int = 2, rounds: int = 10, **grid: Any
+) -> GossipResult:
+    options = {"network": network, **grid}
+    return play(strategy, quadratic_app(), nodes, rounds, initial("float64"), grid=options)
+
+
+def vectorized(strategy: Any, network: Network, nodes: int, x0: Any, **options: Any) -> Any:
+    pytest.importorskip("torch")
+    from flwr_gossip.server_free.simulation import simulate
+    from points import Point, half_square
+
+    data = [(np.zeros((1, 1)), np.full((1, x0.size), float(node))) for node in range(nodes)]
+    options |= {"num_rounds": 10, "learning_rate": 0.1, "network": network}
+    return simulate(Point(w=x0), half_square, data, strategy, **options)
+
+
+def test_the_clock_advises_overlap_with_the_time_that_it_then_takes(advised: Advised) -> None:
+    assert run(Gossip(), EVEN).simulated_seconds == pytest.approx(20)
+    assert run(Gossip(overlap=True), EVEN, rounds=14).simulated_seconds == pytest.approx(15)
+    assert advised() == [PAYS]
+
+
+@pytest.mark.parametrize(("training_s", "transfer_s"), [(8, 1), (1, 8)])
+def test_the_clock_says_when_it_does_not_pay(
+    training_s: float, transfer_s: float, advised: Advised
+) -> None:
+    network = Network(compute_s=training_s, upload_bytes_per_s=BYTES / transfer_s)
+    assert run(Gossip(overlap=True), network).simulated_seconds == pytest.approx(81)
+    assert run(Gossip(), network, rounds=8).simulated_seconds == pytest.approx(72)
+    assert advised() == [DOES_NOT_PAY]
+
+
+@pytest.mark.slow
+def test_the_vectorized_runtime_gives_the_same_advice(advised: Advised) -> None:
+    vectorized(Gossip(), EVEN, 2, np.ones(SIZE))
+    vectorized(Gossip(overlap=True), replace(EVEN, compute_s=8.0), 2, np.ones(SIZE))
+    vectorized(Gossip(max_staleness=1), EVEN, 2, np.ones(SIZE))
+    vectorized(Gossip().plan(2, 10), EVEN, 2, np.ones(SIZE))  # a plan has no options
+    assert advised() == [PAYS, DOES_NOT_PAY]
+
+
+@pytest.mark.parametrize(
+    ("make", "is_advised"),
+    [
+        (lambda: Gossip("complete", momentum=0.9), True),
+        (lambda: Gossip("complete", compare="alone"), True),
+        (lambda: serverless(FedAvg()), True),
+        (lambda: serverless(FedAdam()), False),
+        (lambda: Gossip("ring"), False),
+        (lambda: Gossip("complete", robust=1), False),
+        (lambda: Gossip("complete", algorithm="exact-diffusion"), False),
+        (lambda: Teleportation(4, "complete"), False),
+    ],
+)
+@pytest.mark.slow
+def test_it_is_advised_once_and_only_if_it_is_allowed(
+    make: Any, is_advised: bool, advised: Advised
+) -> None:
+    run(make(), Network(compute_s=1.0, latency_s=0.5), nodes=4)
+    assert advised() == [PAYS] * is_advised
+
+
+@pytest.mark.slow
+def test_further_rounds_cost_further_messages(advised: Advised) -> None:
+    run(Gossip(rounds_per_message=1), replace(EVEN, message_s=1.0))  # 30 s against 14 * 2 s
+    assert not advised()
+
+
+@pytest.mark.parametrize("overlap", [False, True])
+@pytest.mark.slow
+def test_the_advised_time_is_close_on_an_uneven_network(overlap: bool, advised: Advised) -> None:
+    network = Network(
+        compute_s=LogNormal(5.0 if overlap else 1.0, 0.1),
+        compute_jitter=LogNormal(1, 0.1),
+        upload_bytes_per_s=LogNormal(BYTES, 0.1),
+        server_bytes_per_s=BYTES,
+        message_s=0.5,
+    )
+    run(Gossip(overlap=overlap), network, 8, 14 if overlap else 40)
+    (advice,) = advised()
+    rounds = int(advice.split(": ")[1].split()[0])
+    seconds = float(advice.split("would take ")[1].split(" s,")[0])
+    switched = run(Gossip(overlap=not overlap), network, 8, rounds)
+    assert seconds == pytest.approx(switched.simulated_seconds, rel=0.05)
+
+
+@pytest.mark.parametrize("options", [{}, {"momentum": 0.9, "codec": "bf16"}])
+@pytest.mark.slow
+def test_without_losses_no_model_changes(options: dict[str, Any]) -> None:
+    network = replace(UNEVEN, message_s=3.0, server_bytes_per_s=1e3, compute_per="example")
+    plain, timed = (run(Gossip(overlap=True, **options), one, 6, 5) for one in (None, network))
+    assert timed.digest == plain.digest
+
+
+@pytest.mark.parametrize(
+    ("topology", "every", "network"),
+    [
+        ("complete", None, UNEVEN),
+        ("complete", 3, ROUGH),
+        ("one-peer-exponential", None, ROUGH),
+        ("one-peer-exponential", 1, replace(UNEVEN, loss_probability=0.2)),
+    ],
+)
+@pytest.mark.slow
+def test_the_two_clocks_agree(
+    topology: str, every: int | None, network: Network, tmp_path: Path
+) -> None:
+    x0, strategy = np.linspace(-1, 1, 8192), Gossip(topology, overlap=True)
+    matrix = vectorized(strategy, network, 4, x0, replan_every=every)
+    strategy = Gossip(topology, overlap=True, rounds_per_message=every, folder=tmp_path / "run")
+    result = play(strategy, shifting_app(), 4, 10, ArrayRecord([x0]), grid={"network": network})
+    assert result.simulated_seconds == matrix.history[-1]["seconds"]
+    assert result.traffic.bytes_between_clients == sum(one["bytes"] for one in matrix.history)
+    assert len(result.missing_models) == sum(one["missing"] for one in matrix.history)
+    assert bool(result.missing_models) == (network is not UNEVEN)
+    mean = matrix.models.numpy()[list(result.served_slots)].mean(axis=0)
+    np.testing.assert_allclose(to_vector(result.arrays), mean, atol=1e-12)
+    shares = read_run(tmp_path / "run").devices.shares
+    assert np.sum([*shares.values()], axis=0) == pytest.approx(1, abs=1e-4)
+
+
+@pytest.mark.parametrize("training_s", [0.5, 2.0])
+@pytest.mark.slow
+def test_a_run_that_is_cut_off_ends_like_a_planned_one(training_s: float) -> None:
+    network, planned_s = (
+        replace(EVEN, compute_s=training_s),
+        training_s + 3 * max(training_s, 1) + 1,
+    )
+    cut = run(Gossip(overlap=True), network, max_seconds=planned_s + 0.25)
+    assert (cut.plan.num_rounds, cut.simulated_seconds) == (4, pytest.approx(planned_s))
+    assert cut.digest == run(Gossip(overlap=True), None, rounds=4).digest
+
+
+@pytest.fixture
+def rehearsed(monkeypatch: pytest.MonkeyPatch) -> Callable[..., Forecast]:
+    """Rehearse one round with real peers, and forecast 1,000 with times that are given."""
+
+    def forecast(training_s: float, transfer_s: float, **options: Any) -> Forecast:
+        links = {(0, 1): transfer_s, (1, 0): transfer_s}
+        speed = MeasuredSpeed([training_s] * 2, [training_s] * 2, [0.0] * 2, links)
+        monkeypatch.setattr(rehearsal.Rehearsal, "_speed", lambda self: speed)
+        monkeypatch.setattr(rehearsal, "MOST_ROUNDS", 1)
+        strategy = Gossip(rehearsal=True, rounds_per_message=1000, **options)
+        with peers(2) as hosts:
+            return deployed(strategy, hosts, None, 1000).forecast
+
+    return forecast
+
+
+@pytest.mark.slow
+def test_a_rehearsal_advises_by_the_same_rule(
+    rehearsed: Callable[..., Forecast], advised: Advised
+) -> None:
+    assert rehearsed(36, 36).savings["overlap=True"] == pytest.approx(0.3, abs=0.002)
+    paying = rehearsed(36, 36, overlap=True)
+    assert paying.seconds == pytest.approx(36_000, rel=0.002)
+    assert rehearsed(288, 36, overlap=True).savings["overlap=False"] == pytest.approx(0.195, 0.01)
+    for quiet in (paying, rehearsed(288, 36), rehearsed(36, 36, algorithm="exact-diffusion")):
+        assert "overlap" not in str(quiet)
+    assert advised() == [
+        "overlap=True would save about 30% of the time: 1400 rounds with it would take 14 hours, "
+        "and learn about as much as these 1000 in 20 hours.",
+        "overlap=True does not pay here: 715 rounds without it would take 64.3 hours, and learn "
+        "about as much as these 1000 in 80 hours.",
+    ]
+
+
+def test_a_privacy_budget_has_no_room_for_further_rounds() -> None:
+    plan = Gossip().plan(4, 10)
+    assert overlap_advice.switched(plan, {}).algorithm == Gossip(overlap=True).plan(4, 10).algorithm
+    assert overlap_advice.switched(plan, {"max_epsilon": 3.0}) is None
+
+
+def test_a_rehearsal_in_a_simulation_says_nothing_of_overlap() -> None:
+    result = play(Gossip(overlap=True, rehearsal=True), quadratic_app(), 2, 100)
+    assert "overlap" not in str(result.forecast)
