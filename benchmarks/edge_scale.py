@@ -7,7 +7,8 @@ in each round, or a tenth of them in Teleportation. The devices stay online, sin
 save the run with a network their training.
 
 Each run has a new process. Its CPU time and the growth of its peak memory are counted after the
-imports and a run with a few devices.
+imports and a run with a few devices. The speed of shared cores drifts, so the small runs are
+repeated for as long as the large ones take, and their mean counts.
 
     python benchmarks/edge_scale.py [--nodes 1000] [--rounds 2] [--strategies gossip fedavg]
 """
@@ -18,7 +19,11 @@ import argparse
 import logging
 import os
 import sys
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import astuple
 from pathlib import Path
+from statistics import fmean
 from tempfile import TemporaryDirectory
 from unittest.mock import patch
 
@@ -71,6 +76,22 @@ def measure(strategy: str, nodes: int, rounds: int) -> tuple[Took, Took]:
         return plain.wait(), timed.wait()
 
 
+def measure_sizes(strategy: str, nodes: int, rounds: int) -> list[tuple[Took, Took]]:
+    """Return :func:`measure` for ``nodes`` and for ten times as many, over the same period."""
+    with ThreadPoolExecutor(1) as pool:
+        many = pool.submit(measure, strategy, 10 * nodes, rounds)
+        few = [measure(strategy, nodes, rounds)]
+        while not many.done():
+            few.append(measure(strategy, nodes, rounds))
+        plain, timed = zip(*few, strict=True)
+        return [(_mean(plain), _mean(timed)), many.result()]
+
+
+def _mean(runs: Sequence[Took]) -> Took:
+    wall_s, cpu_s, extra = map(fmean, zip(*(astuple(one)[:3] for one in runs), strict=True))
+    return Took(wall_s, cpu_s, round(extra))
+
+
 def main() -> None:
     """Print the costs, and fail if one is above its limit."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
@@ -81,17 +102,15 @@ def main() -> None:
     table = Table("strategy", "devices", "CPU s", "with clock", "added", "MB", "with clock")
     passed = True
     for strategy in options.strategies:
-        costs = []
-        for nodes in (options.nodes, 10 * options.nodes):
-            plain, timed = measure(strategy, nodes, options.rounds)
+        costs = measure_sizes(strategy, options.nodes, options.rounds)
+        for nodes, (plain, timed) in zip((options.nodes, 10 * options.nodes), costs, strict=True):
             print(strategy, nodes, plain, timed, flush=True)  # the whole table takes long
-            costs.append(timed)
             added = timed.cpu_s / plain.cpu_s - 1
             passed &= added <= MOST_OVERHEAD
             seconds = (f"{one.cpu_s:.1f}" for one in (plain, timed))
             memory = (f"{one.extra_bytes / 1e6:.0f}" for one in (plain, timed))
             table.add_row(strategy, f"{nodes:,}", *seconds, f"{added:+.0%}", *memory)
-        few, many = costs
+        (_, few), (_, many) = costs
         growth = many.cpu_s / few.cpu_s, many.extra_bytes / max(1, few.extra_bytes)
         passed &= max(growth) <= MOST_GROWTH
         table.add_row("", "growth", "", f"{growth[0]:.1f} x", "", "", f"{growth[1]:.1f} x")

@@ -14,7 +14,7 @@ from typing import Any, Self
 
 __all__ = ["Took", "Worker", "cpu_s", "file_bytes", "peak_bytes", "reset_peak", "rss_bytes"]
 
-ANSWER_S = 600.0
+ANSWER_S = 1800.0
 STOP_S = 20.0
 TICKS = os.sysconf("SC_CLK_TCK")
 
