@@ -6,7 +6,8 @@ models, publish its average, and fetch the other averages.
 
 The result is the same as with whole models, except for rounding. If another node has averaged its
 part from other models than this one, this one averages that part itself. If its own model is
-missing, or if different models are missing in different parts, it fetches all parts of each model.
+missing, if different models are missing in different parts, or if only some models tie a large
+array, it fetches all parts of each model.
 """
 
 from __future__ import annotations
@@ -18,42 +19,36 @@ import numpy as np
 
 from ...server_free import parts
 from ...server_free.algorithms.overlap import keeps_errors
+from ...server_free.compression import Codec
 from ...server_free.compression.encoding import rounded_names
 from ...server_free.messages import OTHER_MODELS, OWN_MODEL
 from ...server_free.mixing import mix
-from ...server_free.models import LazyModel, Model, Signature, metadata_of, with_metadata
+from ...server_free.models import LazyModel, Model, metadata_of, with_metadata
 from ...server_free.parts import Array
 from ...server_free.peers.types import Kind, Missing, ModelId
 from ...server_free.plans import VACANT, in_turn
 from ...server_free.roles import Handling
+from . import ties
 from .averaging import Averaging, Mixed, Publication
 from .fetcher import Fetcher, NotArrived
 
 ABSENT = "absent"
 """Name of the metadata with the slots whose models are not in an average."""
 
-TIED = "tied"
-"""Name of the metadata with the arrays of a model that are equal, as pairs of their places.
-
-Each part is added in another order, so the averages of tied arrays differ in their last bits.
-"""
-_MOST_TIES = 256  # keeps the metadata small; further ties hold only up to rounding
-
-Ties = set[tuple[str, str]]
-
 
 @dataclass(frozen=True, slots=True)
 class _Reduced:
     """The ``average`` of one part over the models that arrived; the others are ``absent``.
 
-    ``rounded`` are the names of the tensors that any of their holders has compressed, and ``ties``
-    those that all of them have.
+    ``rounded`` are the names of the tensors that any of their holders has compressed, and ``tied``
+    those that all of them have tied. ``left_out`` are those that any of them has not sent.
     """
 
     average: Model
     absent: NotArrived
     rounded: set[str]
-    ties: Ties
+    tied: ties.Ties
+    left_out: set[str]
 
 
 @dataclass(slots=True)
@@ -70,31 +65,25 @@ class AllReduce:
         decoded_parts: dict[parts.Part, Model] = {}
         is_rounded = False
         handling = fetcher.options.roles.handling(h, fetcher.validator.frozen.arrays)
-        # Tied arrays are cut in different places, so they cannot be rounded alike.
-        tied = {*handling.tied, *handling.tied.values()}
-        places = {spec.name: place for place, spec in enumerate(fetcher.validator.signature)}
-        pairs = [
-            f"{places[name]}={places[other]}"
-            for name, other in handling.tied.items()
-            if name in places
-        ]
-        note = {TIED: ",".join(pairs[:_MOST_TIES])} if pairs else {}
-        handling = Handling(handling.exact | handling.unchanged | tied, fragile=handling.fragile)
+        signature = fetcher.validator.signature
+        tied = ties.notable(handling.tied, signature)
+        left_out = ties.left_out(tied, signature)
+        handling = _for_parts(handling, left_out, Codec(fetcher.options.codec))
         for part_slot in fetcher.parts.group(slot, round):
             part = fetcher.parts.part(round, part_slot, owner=slot)
-            content = part.of(h)
+            content = {name: one for name, one in part.of(h).items() if name not in left_out}
             number = part.number(slot, fetcher.plan.num_slots)
             message, decoded = fetcher.validator.compressor.encode(
                 number, round, content, whole=True, handling=handling
             )
             decoded_parts[part] = decoded
             is_rounded |= decoded is not content
-            message = with_metadata(message, **note) if note else message
+            message = ties.attach(message, tied, signature)
             readers = {fetcher.plan.next_holder(part_slot, round)} - {fetcher.node, VACANT}
             messages.append(
                 Publication(ModelId(round, part_slot, fetcher.node, Kind.PART), message, readers)
             )
-        return messages, LazyModel(partial(_joined, decoded_parts)) if is_rounded else h
+        return messages, LazyModel(partial(_joined, decoded_parts, tied)) if is_rounded else h
 
     def average(self, slot: int, round: int) -> Mixed:
         """Return the average of the group; the next holders of its other slots must do the same."""
@@ -111,11 +100,12 @@ class AllReduce:
         reduced = self._reduce(slot, round)
         absent = reduced.absent
         fetcher.report_dead_nodes(absent)
+        if not reduced.left_out <= reduced.tied.keys():
+            return None  # the other nodes see the same notes, so they do not use its average either
         average = self._gather(slot, round, reduced.average, absent)
         if average is None:
             return None
-        for name, other in sorted(reduced.ties):
-            average[name] = average[other].copy()
+        ties.restore(average, reduced.tied)
         if not absent:
             return average
         if fetcher.examples.is_weighted:
@@ -147,7 +137,8 @@ class AllReduce:
         fetcher = self.fetcher
         reduced = self._reduced(slot, round, slot)
         average, rounded = reduced.average, reduced.rounded
-        floats = {name: array for name, array in average.items() if array.dtype.kind in "fc"}
+        left_out = {name: one for name, one in reduced.tied.items() if name in reduced.left_out}
+        floats = {n: a for n, a in average.items() if a.dtype.kind in "fc" and n not in left_out}
         # An algorithm with state would keep this error, which the other nodes cannot know.
         exact = frozenset(
             floats if keeps_errors(fetcher.plan.algorithm) else floats.keys() - rounded
@@ -156,6 +147,7 @@ class AllReduce:
         message, seen = fetcher.validator.compressor.encode(
             slot, round, floats, whole=True, handling=handling
         )
+        message = ties.attach(message, left_out, fetcher.validator.signature)
         readers = {
             fetcher.plan.next_holder(other, round) for other in fetcher.parts.group(slot, round)
         }
@@ -211,7 +203,7 @@ class AllReduce:
         # Without an own slot, the others share the weight of the absent models.
         mixture = fetcher.examples.mixture(VACANT, is_exact=True, in_parts=True)
         rounded: set[str] = set()
-        notes: set[str] = set()
+        signature, notes = fetcher.validator.signature, list[ties.Ties]()
         counters: dict[str, Array] = {}  # they come with the own part, also if it has no weight
         for source, answer in zip(sources, answers, strict=True):
             id = ModelId(round, source.slot, source.node)
@@ -222,29 +214,32 @@ class AllReduce:
                 mixture.add(source.slot, part, source.weight)
                 if not isinstance(answer, Missing):
                     rounded |= rounded_names(answer)
-                    notes.add(metadata_of(answer).get(TIED, ""))
+                    notes.append(ties.noted(answer, signature))
                 counters |= {name: one for name, one in part.items() if one.dtype.kind in "biu"}
-        ties = _ties(notes, fetcher.validator.signature)
-        return _Reduced(counters | mixture.finish(), absent, rounded, ties)
+        tied = ties.common(notes, signature)
+        left_out = {name for note in notes for name in ties.left_out(note, signature)}
+        return _Reduced(counters | mixture.finish(), absent, rounded, tied, left_out)
 
 
-def _joined(contents: dict[parts.Part, Model]) -> Model:
+def _for_parts(handling: Handling, left_out: set[str], codec: Codec) -> Handling:
+    """Return what the codec must observe for the slices of a model."""
+    # Tied arrays are cut in different places, so they cannot be rounded alike.
+    pairs = [
+        one for one in handling.tied.items() if not codec.sends_updates or one[0] not in left_out
+    ]
+    exact = handling.exact.union(*pairs)
+    if codec.sends_updates:  # an update of zeros keeps the bits of a frozen array
+        return Handling(exact, handling.unchanged, handling.fragile)
+    return Handling(exact | handling.unchanged, fragile=handling.fragile)
+
+
+def _joined(contents: dict[parts.Part, Model], tied: ties.Ties) -> Model:
     """Return the model that has these parts."""
     model = parts.empty(next(iter(contents)).whole)
     for part, content in contents.items():
-        part.write(content, model)
+        part.write(ties.with_zeros(content, part.signature()), model)
+    ties.restore(model, tied)
     return model
-
-
-def _ties(notes: set[str], signature: Signature) -> Ties:
-    """Return the pairs of arrays that all notes name, without those that cannot be equal."""
-    named = [set(note.split(",", _MOST_TIES)) for note in notes]
-    common = set.intersection(*named) - {""} if named else set()
-    specs = {str(place): spec for place, spec in enumerate(signature)} if common else {}
-    pairs = ((specs.get(a), specs.get(b)) for a, _, b in (one.partition("=") for one in common))
-    return {
-        (a.name, b.name) for a, b in pairs if a and b and (a.shape, a.dtype) == (b.shape, b.dtype)
-    }
 
 
 def _slots(absent: NotArrived) -> str:

@@ -15,6 +15,7 @@ from ...server_free.models import Model
 from ...server_free.parts import Array, Part
 from ...server_free.peers.types import Kind, Missing, ModelId, Traffic
 from ...server_free.plans import Plan
+from . import ties
 from .examples import Examples
 from .validator import ModelValidator
 
@@ -80,16 +81,22 @@ class ModelParts:
     def join(self, id: ModelId, answers: Iterator[Model | Missing]) -> Model | Missing:
         """Return the model ``id`` from the answers for its parts, or why one of them is missing."""
         model, missing = dict[str, Array](), None
+        tied: ties.Ties = {}
         if id.node != self.node:
             self.surplus[id.node] += len(self.group(id.slot, id.round)) - 1
         for part_slot in self.group(id.slot, id.round):
-            answer = self.accept(id, next(answers), part_slot, owner=id.slot)
+            if not isinstance(answer := next(answers), Missing):
+                tied = ties.noted(answer, self.validator.signature)
+            answer = self.accept(id, answer, part_slot, owner=id.slot)
             if isinstance(answer, Missing):
                 missing = missing or answer
             else:
                 model = model or parts.empty(self.validator.signature)
                 self.part(id.round, part_slot, owner=id.slot).write(answer, model)
-        return missing or model
+        if missing:
+            return missing
+        ties.restore(model, tied)
+        return model
 
     def accept(
         self, id: ModelId, answer: Model | Missing, part_slot: int, owner: int | None = None
@@ -100,4 +107,7 @@ class ModelParts:
         if isinstance(answer, Missing):
             return Missing(id, answer.kind, answer.reason)
         expected = self.part(id.round, part_slot, owner).signature()
-        return self.validator.accept(id, answer, self.missing, expected)
+        tied = ties.noted(answer, self.validator.signature)
+        sent = tuple(spec for spec in expected if spec.name in answer or spec.name not in tied)
+        part = self.validator.accept(id, answer, self.missing, sent)
+        return part if isinstance(part, Missing) else ties.with_zeros(part, expected)

@@ -20,6 +20,7 @@ from flwr_gossip.server_free.peers import in_process_peer
 from flwr_gossip.server_free.peers.types import Kind, Missing, ModelId
 from flwr_gossip.server_free.simulation import Network, OnOff
 from flwr_gossip.strategies import Gossip, Teleportation, TeleportationSearch, serverless
+from flwr_gossip.strategies.codec_choice import CodecChoice
 
 INT4, INT8 = "update:int4", "update:int8"
 NODES, ROUNDS = 4, 6
@@ -239,6 +240,56 @@ def test_in_parts_both_phases_send_updates_for_any_length_of_segments():
     updates = (ROUNDS - 1) * 2 * (NODES - 1) + NODES * (NODES - 1)
     expected = updates * (LARGE // 2 + LARGE // 64) + (NODES - 1) * 8 * LARGE
     assert traffic(short) == traffic(long) == expected
+
+
+@pytest.mark.slow
+def test_in_parts_updates_give_the_dense_reference():
+    """Each node rounds each part of its update, and the average of each part is rounded again."""
+    with peers(NODES) as hosts:
+        result, given = run(Gossip(codec=INT4, **QUIET), LARGE, **over_grpc(hosts))
+    quantizer, places = get_quantizer("block-int4"), np.arange(NODES)
+
+    def rounded(h, z, round, numbers):
+        changes = zip(np.split(h - z, NODES), numbers, strict=True)
+        coded = (quantizer.encode(one, coding_words(0, round, n)) for one, n in changes)
+        return z + np.concatenate([quantizer.decode(c, LARGE // NODES, z.dtype) for c in coded])
+
+    def train(z, node, round):
+        z = rounded(z, given[node, round - 1], round - 1, places) if round > 1 else z
+        np.testing.assert_allclose(given[node, round], z, rtol=0, atol=1e-12)
+        z = given[node, round]
+        return rounded(local_update(z, node, round), z, round, (1 + places) * NODES + node)
+
+    z = dense(result.plan, start(LARGE), train, ROUNDS, set())
+    np.testing.assert_allclose(final(result), z.mean(axis=0), rtol=0, atol=1e-12)
+
+
+@pytest.mark.parametrize("over_peers", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_a_layer_that_was_frozen_before_the_updates_began_costs_no_more_than_one(
+    monkeypatch, over_peers
+):
+    """Without a codec, the nodes add in different orders, so their copies differ in the last bit."""
+    given = {}
+
+    def step(model, node, round):
+        given[node, round] = model["a.weight"].copy()
+        trained = {name: local_update(one, node, round) for name, one in model.items()}
+        return trained if round == 1 else {**model, "b.weight": trained["b.weight"]}
+
+    def choose(self, first, reported):
+        self.current = INT4 if first > 2 else "none"
+
+    def trained(rounds):
+        arrays = ArrayRecord({name: Array(start(LARGE)) for name in ("a.weight", "b.weight")})
+        strategy = Gossip("complete", codec="auto", rounds_per_message=1, **QUIET)
+        return play(strategy, app_of(step), 3, rounds, arrays, grid=grid)
+
+    monkeypatch.setattr(CodecChoice, "update", choose)
+    with ExitStack() as stack:
+        grid = over_grpc(stack.enter_context(peers(3))) if over_peers else {"network": SLOW_LINKS}
+        per_round = traffic(trained(7)) - traffic(trained(6))
+    assert per_round == pytest.approx((4 if over_peers else 6) * 2 * 0.52 * LARGE, rel=0.05)
+    np.testing.assert_array_equal(given[0, 4], given[1, 6])
 
 
 @pytest.mark.slow

@@ -1,0 +1,74 @@
+"""Tied arrays of models that are averaged in parts.
+
+They are cut in different places, so each part has a note of all ties of its model. Of large tied
+arrays, only the first one travels. Readers take zeros for the slices of the others, and copy the
+first one over them when they have all parts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from itertools import islice
+
+import numpy as np
+
+from ...server_free.models import Model, Signature, metadata_of, signature_bytes, with_metadata
+from ...server_free.parts import MIN_PART_BYTES, Array
+
+TIED = "tied"
+"""Name of the metadata with the arrays of a model that are equal, as pairs of their places."""
+
+_MOST_TIES = 256  # keeps the metadata small; further ties hold only up to rounding
+
+Ties = Mapping[str, str]
+"""Name -> the first array with the same bits."""
+
+
+def attach(message: Model, ties: Ties, signature: Signature) -> Model:
+    """Return a message with a note of the ties."""
+    places = {spec.name: place for place, spec in enumerate(signature)}
+    pairs = (f"{places[name]}={places[first]}" for name, first in ties.items())
+    return with_metadata(message, **{TIED: ",".join(pairs)}) if ties else message
+
+
+def notable(ties: Ties, signature: Signature) -> Ties:
+    """Return the ties for which a note has room."""
+    names = {spec.name for spec in signature}
+    return dict(islice((pair for pair in ties.items() if pair[0] in names), _MOST_TIES))
+
+
+def noted(message: Model, signature: Signature) -> Ties:
+    """Return the ties that a message names, without those of arrays that cannot be equal."""
+    note = metadata_of(message).get(TIED, "")
+    specs = {str(place): spec for place, spec in enumerate(signature)} if note else {}
+    named = (one.partition("=") for one in note.split(",", _MOST_TIES))
+    pairs = ((specs.get(a), specs.get(b)) for a, _, b in named)
+    return {
+        a.name: b.name for a, b in pairs if a and b and (a.shape, a.dtype) == (b.shape, b.dtype)
+    }
+
+
+def left_out(ties: Ties, signature: Signature) -> set[str]:
+    """Return the tied arrays that do not travel. Small ones may be equal by chance."""
+    tied = (spec for spec in signature if spec.name in ties)
+    return {spec.name for spec in tied if signature_bytes((spec,)) >= MIN_PART_BYTES}
+
+
+def common(of_models: Collection[Ties], signature: Signature) -> Ties:
+    """Return the ties that all models have."""
+    first: dict[tuple[str, ...], str] = {}
+    names = (spec.name for spec in signature if any(of_models))
+    found = {n: first.setdefault(tuple(one.get(n, n) for one in of_models), n) for n in names}
+    return {name: other for name, other in found.items() if name != other}
+
+
+def with_zeros(part: Model, signature: Signature) -> Model:
+    """Return a part with zeros for the slices that it leaves out."""
+    zeros = {s.name: np.zeros(s.shape, s.dtype) for s in signature if s.name not in part}
+    return {**part, **zeros} if zeros else part
+
+
+def restore(model: dict[str, Array], ties: Ties) -> None:
+    """Make the tied arrays of a model equal to their first ones."""
+    for name, first in ties.items():
+        model[name] = model[first].copy()

@@ -1,0 +1,92 @@
+"""Tied arrays in averages in parts: they travel once, and give the models of FedAvg."""
+
+import numpy as np
+import pytest
+from flwr.app import Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
+from flwr.serverapp.strategy import FedAvg
+
+from common.apps import over_grpc, peers, play
+from flwr_gossip.clients import gossip_mod
+from flwr_gossip.clients.exchange import ties
+from flwr_gossip.server_free.flower_internals import from_record, to_record
+from flwr_gossip.server_free.models import signature, with_metadata
+from flwr_gossip.strategies import Gossip
+
+NODES, ROUNDS = 4, 4
+WEIGHT = np.random.default_rng(0).normal(size=(128, 160)).astype(np.float32)
+UNTIED = {"embedding.weight": WEIGHT, "body.weight": -WEIGHT}
+TIED = {**UNTIED, "head.weight": WEIGHT}
+
+
+@pytest.fixture(scope="module")
+def grid():
+    with peers(NODES) as hosts:
+        yield over_grpc(hosts)
+
+
+def run(strategy, model, grid=None, unties=None, fails=None):
+    """Train all arrays alike, except for the one that ``unties`` has for a node and a round."""
+    app = ClientApp(mods=[gossip_mod])
+
+    @app.train()
+    def train(msg, context):
+        node, round = context.node_config["partition-id"], msg.content["config"]["server-round"]
+        if (node, round) == fails:
+            raise RuntimeError("out of memory")
+        trained = {n: 0.9 * a + 0.1 * node for n, a in from_record(msg.content["arrays"]).items()}
+        if name := (unties or {}).get((node, round)):
+            trained[name] = trained[name] + 1
+        metrics = MetricRecord({"num-examples": 1 + node})
+        return Message(RecordDict({"arrays": to_record(trained), "metrics": metrics}), reply_to=msg)
+
+    return play(strategy, app, NODES, ROUNDS, to_record(model), grid=grid)
+
+
+def gossip(**options):
+    return Gossip("complete", weighting="examples", fraction_evaluate=0.0, **options)
+
+
+def assert_like_fedavg(result, model, error, **faults):
+    found = from_record(result.arrays)
+    expected = run(FedAvg(fraction_evaluate=0.0, min_available_nodes=NODES), model, **faults)
+    for name, array in from_record(expected.arrays).items():
+        np.testing.assert_allclose(found[name], array, rtol=0, atol=error)
+    return found
+
+
+@pytest.mark.parametrize(
+    ("codec", "error"),
+    [
+        ("none", 1e-5),
+        *(pytest.param(c, 0.2, marks=pytest.mark.slow) for c in ("bf16", "update:int4")),
+    ],
+)
+def test_a_tied_array_costs_no_bytes(grid, codec, error):
+    tied = run(gossip(codec=codec), TIED, grid, fails=(1, 2))
+    found = assert_like_fedavg(tied, TIED, error, fails=(1, 2))
+    np.testing.assert_array_equal(found["head.weight"], found["embedding.weight"])
+    untied = run(gossip(codec="none" if codec == "bf16" else codec), UNTIED, grid, fails=(1, 2))
+    assert tied.traffic.bytes_between_clients < 1.05 * untied.traffic.bytes_between_clients
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("size", [10, 128], ids=["small", "large"])
+@pytest.mark.parametrize(("codec", "error"), [("none", 1e-5), ("update:int8", 0.02)])
+def test_an_array_that_one_node_unties_is_averaged_and_the_others_stay_tied(
+    grid, codec, error, size
+):
+    model = dict.fromkeys(("a.weight", "b.weight", "c.weight"), WEIGHT[:size])
+    model["body.weight"], unties = -WEIGHT, {(2, 2): "a.weight"}
+    result = run(gossip(codec=codec), model, grid, unties)
+    found = assert_like_fedavg(result, model, error, unties=unties)
+    assert not result.missing_models
+    np.testing.assert_array_equal(found["b.weight"], found["c.weight"])
+
+
+@pytest.mark.parametrize("note", ["", "x", "2=9", "2=-1", "3=0", "=" * 1000, "," * 1000])
+def test_a_note_ties_only_arrays_of_the_model_that_can_be_equal(note):
+    specs = signature({**TIED, "bias": WEIGHT[0]})
+    assert ties.noted(with_metadata({}, tied=f"2=0,{note}"), specs) == {
+        "head.weight": "embedding.weight"
+    }
