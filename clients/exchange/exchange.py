@@ -230,6 +230,7 @@ class Exchange:
         # That may be this node: a peer that it shares with faster ones must not drop these early.
         next_holders = {fetcher.plan.next_holder(slot, round)} - {VACANT}
         readers = next_holders.union(fetcher.plan.readers(fetcher.node, round))
+        self._updates.publish_base(slot, round, untrained)  # to which the others' updates are added
         # It keeps the weight that it had in the mean of all slots.
         untrained = fetcher.examples.attach(untrained, slot)
         self.link.publish(replace(own, kind=Kind.PRIVATE), untrained, next_holders, keep=last)

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Hashable
 from dataclasses import dataclass, field, replace
 
+from ...server_free.compression import Codec
 from ...server_free.messages import FOR_ALL_NODES
 from ...server_free.mixing import Mixture
 from ...server_free.models import Model
@@ -106,7 +107,8 @@ class SharedMean:
         fetcher, mean = self.fetcher, _Mean()
         sources, before = fetcher.plan.row(slot, round), fetcher.link.traffic
         expected, absent = Shapes(), NotArrived()
-        mixture = fetcher.examples.mixture(VACANT, is_exact=True)
+        is_base = Codec(fetcher.options.codec).sends_updates
+        mixture = fetcher.examples.mixture(VACANT, is_exact=True, in_parts=is_base)
         wanted = [ModelId(round, source.slot, source.node) for source in sources]
         answers = fetcher.link.fetch_each(wanted, fetcher.timeouts)
         for source, id, answer in zip(sources, wanted, answers, strict=True):

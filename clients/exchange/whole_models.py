@@ -68,7 +68,8 @@ class WholeModels:
         plan = fetcher.plan
         sources = plan.row(slot, round)
         # The base of the next updates must have the same bits at all nodes, so they add alike.
-        if not Codec(fetcher.options.codec).sends_updates:
+        # As in parts, an array keeps its bits if it has the same ones in all models.
+        if not (is_base := Codec(fetcher.options.codec).sends_updates):
             sources = in_turn(sources, slot)
         wanted = [ModelId(round, source.slot, source.node) for source in sources]
         rounds: dict[int, int] = {}  # slot -> round of its model, if it is another one
@@ -78,7 +79,7 @@ class WholeModels:
         expected = Shapes()
         absent = NotArrived()
         is_exact = fetcher.examples.is_weighted and bool(plan.group(slot, round, least=1))
-        mixture: AnyMixture = fetcher.examples.mixture(slot, is_exact)
+        mixture: AnyMixture = fetcher.examples.mixture(slot, is_exact, in_parts=is_base)
         if plan.robust:
             mixture = RobustMixture(slot, plan.robust, fetcher.options.roles)
         for source in sources:
@@ -128,7 +129,9 @@ class WholeModels:
             if feeds_back:
                 mixed = with_residual(mixed, private, own, fetcher.options.roles)
             mixed = dict(private) | mixed
-        mixed |= only_rounded(fetcher.validator.frozen.of(slot, own), mixed)
+        # Bases that differ in the last bits of a frozen array would do so for ever.
+        if not Codec(fetcher.options.codec).sends_updates:
+            mixed |= only_rounded(fetcher.validator.frozen.of(slot, own), mixed)
         return mixed
 
     def _next_round(self, round: int, others: Collection[int]) -> int:

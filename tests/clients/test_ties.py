@@ -63,10 +63,10 @@ def assert_like_fedavg(result, model, error, **faults):
     ],
 )
 def test_a_tied_array_costs_no_bytes(grid, codec, error):
-    tied = run(gossip(codec=codec), TIED, grid, fails=(1, 2))
-    found = assert_like_fedavg(tied, TIED, error, fails=(1, 2))
+    tied = run(gossip(codec=codec), TIED, grid)
+    found = assert_like_fedavg(tied, TIED, error)
     np.testing.assert_array_equal(found["head.weight"], found["embedding.weight"])
-    untied = run(gossip(codec="none" if codec == "bf16" else codec), UNTIED, grid, fails=(1, 2))
+    untied = run(gossip(codec="none" if codec == "bf16" else codec), UNTIED, grid)
     assert tied.traffic.bytes_between_clients < 1.05 * untied.traffic.bytes_between_clients
 
 
@@ -78,9 +78,9 @@ def test_an_array_that_one_node_unties_is_averaged_and_the_others_stay_tied(
 ):
     model = dict.fromkeys(("a.weight", "b.weight", "c.weight"), WEIGHT[:size])
     model["body.weight"], unties = -WEIGHT, {(2, 2): "a.weight"}
-    result = run(gossip(codec=codec), model, grid, unties)
-    found = assert_like_fedavg(result, model, error, unties=unties)
-    assert not result.missing_models
+    result = run(gossip(codec=codec), model, grid, unties, fails=(1, 3))
+    found = assert_like_fedavg(result, model, error, unties=unties, fails=(1, 3))
+    assert {one.kind for one in result.missing_models} == {"failed"}
     np.testing.assert_array_equal(found["b.weight"], found["c.weight"])
 
 

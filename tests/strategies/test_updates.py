@@ -161,6 +161,15 @@ def test_an_update_is_never_added_to_another_base(monkeypatch, note, kind):
     check(result, given)
 
 
+def test_a_node_whose_training_has_failed_fetches_no_base():
+    def fail(node, round):
+        if (node, round) == (1, 3):
+            raise RuntimeError("out of memory")
+
+    options = {"codec": INT4, "weighting": "examples", **QUIET}
+    assert traffic(run(Gossip(**options), before=fail)[0]) < traffic(run(Gossip(**options))[0])
+
+
 @pytest.mark.parametrize("nodes", [3, 9])  # nine nodes in one process share the work
 def test_an_update_that_the_codec_keeps_gives_the_model_of_fedavg(nodes):
     """Also statistics, counters, constants and tied arrays, and after a failed training."""
@@ -176,7 +185,10 @@ def test_so_it_does_in_parts():
 def check_fedavg(nodes, size, grid):
     signs = np.sign(start(size))  # all numbers of a block have the same magnitude
 
+    early = {}
+
     def step(model, node, round):
+        early[round] = model["early.weight"].copy()
         if (node, round) == (1, 3):
             raise RuntimeError("out of memory")
         tied = model["in.weight"] * (0.9 + 0.01 * node)
@@ -187,6 +199,7 @@ def check_fedavg(nodes, size, grid):
             "norm.running_var": 0.9 * model["norm.running_var"] + np.abs(start(512)) * node,
             "norm.num_batches_tracked": np.array(round),
             "frozen.weight": model["frozen.weight"],
+            "early.weight": model["early.weight"] + signs[:512] * node * (round < 3),
             "late.weight": model["late.weight"] + signs[:512] * node if round > 3 else start(512),
         }
 
@@ -194,7 +207,7 @@ def check_fedavg(nodes, size, grid):
         name: start(512) for name in ("in.weight", "out.weight", "frozen.weight", "late.weight")
     }
     first |= {"w": start(size), "norm.running_var": np.ones(512)}
-    first |= {"norm.num_batches_tracked": np.array(0)}
+    first |= {"early.weight": start(512), "norm.num_batches_tracked": np.array(0)}
 
     def trained(strategy, grid):
         arrays = ArrayRecord({name: Array(one) for name, one in first.items()})
@@ -207,6 +220,7 @@ def check_fedavg(nodes, size, grid):
     np.testing.assert_allclose(found["in.weight"], expected["in.weight"], rtol=0, atol=0.1)
     np.testing.assert_array_equal(found["in.weight"], found["out.weight"])
     np.testing.assert_array_equal(found["frozen.weight"], first["frozen.weight"])
+    np.testing.assert_array_equal(early[ROUNDS], early[3])  # it was frozen in between
     assert found["norm.num_batches_tracked"] == ROUNDS
 
 
@@ -268,7 +282,7 @@ def test_in_parts_updates_give_the_dense_reference():
 def test_a_layer_that_was_frozen_before_the_updates_began_costs_no_more_than_one(
     monkeypatch, over_peers
 ):
-    """Without a codec, the nodes add in different orders, so their copies differ in the last bit."""
+    """Without a codec, the nodes add in different orders, and get different last bits."""
     given = {}
 
     def step(model, node, round):
@@ -288,7 +302,7 @@ def test_a_layer_that_was_frozen_before_the_updates_began_costs_no_more_than_one
     with ExitStack() as stack:
         grid = over_grpc(stack.enter_context(peers(3))) if over_peers else {"network": SLOW_LINKS}
         per_round = traffic(trained(7)) - traffic(trained(6))
-    assert per_round == pytest.approx((4 if over_peers else 6) * 2 * 0.52 * LARGE, rel=0.05)
+    assert per_round == pytest.approx(2 * (3 - 1) * 2 * 0.52 * LARGE, rel=0.05)
     np.testing.assert_array_equal(given[0, 4], given[1, 6])
 
 
