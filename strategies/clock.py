@@ -35,7 +35,7 @@ from ..server_free.runs.devices import DeviceStates
 from ..server_free.runs.rows import CrossSiteRow, DevicesRow, MissingModelRow, Row, SegmentRow
 from ..server_free.simulation.network.app_timeline import AppTimeline, Cost, Costs, Played
 from ..server_free.simulation.network.networks import Network
-from ..server_free.simulation.network.replay import log_advice
+from ..server_free.simulation.network.replay import replayed_advice
 from ..server_free.simulation.network.timeline import Step
 from ..server_free.simulation.warm_up import WarmUp, call_of
 from ..server_free.weighting import EXAMPLES
@@ -161,6 +161,8 @@ class RunClock:
         Whether the states of the devices are collected.
     is_out_of_time : bool
         Whether the next round would end after ``max_seconds``.
+    advice : str
+        After the run: the advice to switch overlap on or off, or "".
     """
 
     def __init__(
@@ -174,6 +176,7 @@ class RunClock:
         _check_density(plan)
         self.network, self.by_round = network, by_round
         self.is_recorded = self.is_out_of_time = False
+        self.advice = ""
         self.totals = Totals(result)
         self.totals.enter(0.0, 0, 0)
         self._deliveries: Deliveries | None = None
@@ -330,7 +333,7 @@ class RunClock:
         return timeline
 
     def _advise(self, times: list[float]) -> None:
-        """Log whether the run would be faster with or without overlap."""
+        """Find out whether the run would be faster with or without overlap."""
         planner, plan = self._planner, replace_fields(self._plan, num_rounds=self._trained)
         if other := overlap_advice.switched(
             plan, planner.settings.changed(), *planner.runtime.places
@@ -341,7 +344,7 @@ class RunClock:
                 costs=self._costs.typical(),
                 last_round=lambda first, _: first + length - 1,
             )
-            log_advice(plan, other, times, self.network, new_timeline)
+            self.advice = replayed_advice(plan, other, times, self.network, new_timeline)
 
     def _restart(self, first: int) -> AppTimeline:
         """Play the timeline ahead anew from round ``first`` on."""

@@ -52,6 +52,7 @@ class RunLog:
         self._evaluates_early = False  # before the last round
         self._last = 0  # the round of the newest row
         self._before = (0, 0.0, 0)  # round, seconds and bytes at the end of the previous segment
+        self._advice = ""  # that of a simulated clock
 
     def start(self, initial: ArrayRecord, every: int | None) -> None:
         """Log the size of the run, and when it evaluates: after every ``every`` rounds, if ever."""
@@ -102,6 +103,7 @@ class RunLog:
             cells = {"train loss": trained["loss"]} if "loss" in trained else {}
             self._add(done, cells | self._cost_cells(done, now), is_evaluation=False)
         self._before = now
+        self._advice = training.clock.advice if training.clock else ""
 
     def add_candidate(self, round: int, num_active: int, metrics: Mapping[str, Any]) -> None:
         """Add the evaluation of a candidate of a search."""
@@ -128,6 +130,8 @@ class RunLog:
         log(INFO, "%s.", text)
         if result.simulated_seconds is not None:
             log(INFO, "On the simulated network it took %s.", time_text(result.simulated_seconds))
+        if self._advice:
+            log(INFO, "%s", self._advice)
         traffic = result.traffic
         between, through = traffic.bytes_between_clients, traffic.bytes_through_server
         text = "%s went between clients, %s through the server."

@@ -61,8 +61,11 @@ def vectorized(strategy: Any, network: Network, nodes: int, x0: Any, **options: 
     return simulate(Point(w=x0), half_square, data, strategy, **options)
 
 
-def test_the_clock_advises_overlap_with_the_time_that_it_then_takes(advised: Advised) -> None:
+def test_the_clock_advises_overlap_with_the_time_that_it_then_takes(
+    advised: Advised, caplog: pytest.LogCaptureFixture
+) -> None:
     assert run(Gossip(), EVEN).simulated_seconds == pytest.approx(20)
+    assert caplog.messages[caplog.messages.index(PAYS) - 1].startswith("On the simulated network")
     assert run(Gossip(overlap=True), EVEN, rounds=14).simulated_seconds == pytest.approx(15)
     assert advised() == [PAYS]
 

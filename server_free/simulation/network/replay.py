@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from logging import INFO
 
 from ...forecast import fetches_per_node
-from ...logs import log
 from ...overlap_advice import compare
 from ...plans import Plan
 from .networks import Network
@@ -17,21 +15,21 @@ _MOST_ROUNDS, _MOST_STEPS = 17, 20_000
 """Limits of a replay: rounds, and trainings and transfers. It has two rounds in any case."""
 
 
-def log_advice(
+def replayed_advice(
     plan: Plan,
     other: Plan | None,
     times: Sequence[float],
     network: Network,
     new_timeline: Callable[[Network, Plan], Timeline],
-) -> None:
-    """Log the advice to take the ``other`` plan, if there is one and it pays.
+) -> str:
+    """Return the advice to take the ``other`` plan, or "" if there is none or it does not pay.
 
     ``times`` has the seconds until each round of ``plan`` was over, the last with the whole run.
     The replay has no outages and no server: overlap hides neither, and outages would hit the two
     plans at different moments.
     """
     if other is None or len(times) < 3:
-        return
+        return ""
     # The first and the last round include what a run does only once.
     round_s = (times[-2] - times[0]) / (len(times) - 2)
     network = replace(network, availability=None, message_s=0.0, server_bytes_per_s=None)
@@ -50,5 +48,5 @@ def log_advice(
     def switched_s(rounds: int) -> float:
         return times[-1] + (rounds - len(times)) * round_s + (rounds - 1) * change_s
 
-    if advice := compare(plan, times[-1], switched_s):
-        log(INFO, "%s", advice.text)
+    advice = compare(plan, times[-1], switched_s)
+    return advice.text if advice else ""

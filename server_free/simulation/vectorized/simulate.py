@@ -18,7 +18,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from functools import partial
-from logging import WARNING
+from logging import INFO, WARNING
 from typing import Any, Protocol
 
 import torch
@@ -39,7 +39,7 @@ from ...validation import check_int, check_number
 from ...weighting import EXAMPLES
 from ..network.distributions import Floats
 from ..network.networks import Network
-from ..network.replay import log_advice
+from ..network.replay import replayed_advice
 from ..network.timeline import Timeline
 from .batched import BatchedModel, LossFunction
 from .evaluation import Evaluator, Metric, consensus_distance, mean_model, spread
@@ -357,7 +357,8 @@ def simulate(
     if timeline and diverged_at is None and hasattr(settings, "changed"):
         other = overlap_advice.switched(plan, settings.changed(), Place.SIMULATE, Place.NETWORK)
         times = [record["seconds"] for record in history]
-        log_advice(plan, other, times, timeline.network, new_timeline)
+        if advice := replayed_advice(plan, other, times, timeline.network, new_timeline):
+            log(INFO, "%s", advice)
     if text := str(result.verdict):
         log(WARNING, "%s", text)
     return result
