@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import lru_cache
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -18,11 +19,16 @@ from numpy.typing import NDArray
 from .errors import ModelError
 from .models import Model
 from .rng import random_words
+from .serialization import crc32
 
 NUM_BUCKETS = 1024
 """m, a power of two: a sketch has 4 KiB as float32 and a relative error of about 4.4 %."""
 
 _CHUNK = 1 << 18
+
+# Frozen layers are the same in each evaluation, and at all nodes that share a process.
+_known: dict[object, NDArray[Any]] = {}
+_MOST_KNOWN = 1024  # 8 MiB
 
 
 def sketch(model: Model, seed: int) -> NDArray[np.float64]:
@@ -41,11 +47,21 @@ def sketch(model: Model, seed: int) -> NDArray[np.float64]:
             continue
         flat = array.reshape(-1)
         for start in range(0, flat.size, _CHUNK):
-            part = flat[start : start + _CHUNK].astype(np.float64)
-            signs, places = _draw(seed, place, part.size)
-            buckets += np.bincount(places, weights=signs * part, minlength=NUM_BUCKETS)
+            part = np.ascontiguousarray(flat[start : start + _CHUNK])
+            buckets += _of_chunk(part, seed, place)
             place += part.size
     return buckets
+
+
+def _of_chunk(part: NDArray[Any], seed: int, place: int) -> NDArray[Any]:
+    """Return the sketch of the coordinates from ``place`` on."""
+    key = seed, place, part.size, part.dtype, crc32(part.view(np.uint8).data)
+    if (found := _known.get(key)) is None:
+        if len(_known) >= _MOST_KNOWN:
+            _known.clear()
+        signs, places = _draw(seed, place, part.size)
+        found = _known[key] = np.bincount(places, signs * part.astype(np.float64), NUM_BUCKETS)
+    return found
 
 
 @lru_cache(maxsize=8)

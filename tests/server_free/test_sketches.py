@@ -136,3 +136,17 @@ def test_signs_and_buckets_are_those_of_the_flat_model_however_it_is_cut() -> No
     pieces = np.split(values, [3, 4, 9, 22])
     cut = {str(place): piece for place, piece in enumerate(pieces)}
     np.testing.assert_array_equal(sketch(cut, 5), sketch(flat(values), 5))
+
+
+def test_only_the_layers_that_have_changed_are_sketched_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(sketches, "_known", {})
+    model = {"frozen": np.arange(100.0), "trained": np.ones(10)}
+    sketch(model, 3)
+    model["trained"][4] = 2.0
+    drawn, draw = [], sketches._draw
+    monkeypatch.setattr(sketches, "_draw", lambda *given: drawn.append(given) or draw(*given))
+    found = sketch(model, 3)
+    assert drawn == [(3, 100, 10)]
+    np.testing.assert_array_equal(found, sketch(flat(np.concatenate([*model.values()])), 3))
