@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from logging import WARNING
@@ -26,6 +27,7 @@ from flwr.app import (
 )
 
 from ..server_free.algorithms import Algorithm, State, Tensors
+from ..server_free.algorithms.overlap import START
 from ..server_free.backoff import Backoff
 from ..server_free.errors import GossipError, ModelError, ModError, PlanMismatch, one_line
 from ..server_free.flower_internals import ClientAppCallable, to_record
@@ -52,6 +54,9 @@ from .privacy import PrivacyBudget
 from .records import join, record_of, state_key, users_records
 from .session import Session, config_in, open_session, reply_content, user_config
 from .user_errors import explained, log_traceback
+
+HalfStep = tuple[dict[str, np.ndarray], dict[str, np.ndarray]]
+"""The half-step model h, and the arrays that only the slot's next holder needs."""
 
 
 def run_segment(
@@ -190,13 +195,21 @@ class _Runner:
         Returns the round of h. It is later than ``round`` if this node has skipped some.
         """
         self.current_round = round
-        mixed = _begin(session.link, round, session.exchange.mix(slot, round - 1, trains=True))
-        ready_at = time.monotonic()
-        self.report.stale_models += mixed.stale
         # A missing model would change the sum of the nodes' corrections, and so bias the result.
         passes_on = session.plan.algorithm.mixed or session.plan.algorithm.needs_same_node
-        unchanged = {} if passes_on else dict(mixed.model)
-        h, private = self._train(session, budget, mixed, slot, unchanged)
+        unchanged: dict[str, np.ndarray] = {}
+        # Whether a node pauses depends on the models that arrive.
+        may_overlap = session.overlaps and round > self.backoff.paused_until
+        if may_overlap and (start := session.exchange.own_start(slot, round - 1)) is not None:
+            began = time.monotonic()
+            mixed, waited_s, (h, private) = self._train_while_mixing(session, budget, slot, start)
+            ready_at = began + waited_s  # as if it had waited first
+        else:
+            mixed = _begin(session.link, round, session.exchange.mix(slot, round - 1, trains=True))
+            ready_at = time.monotonic()
+            self.report.stale_models += mixed.stale
+            unchanged = {} if passes_on else dict(mixed.model)
+            h, private = self._train_mixed(session, budget, mixed, slot, unchanged)
         round = mixed.next_round
         has_trained = len(self.metrics) > len(self.report.rounds)
         key = self.request.run.options.weighted_by
@@ -213,25 +226,15 @@ class _Runner:
         self.current_round = 0
         return round
 
-    def _train(
+    def _train_mixed(
         self,
         session: Session,
         budget: PrivacyBudget,
         mixed: Mixed,
         slot: int,
         unchanged: dict[str, np.ndarray],
-    ) -> tuple[dict[str, np.ndarray], dict[str, np.ndarray]]:
-        """Return the half-step model h, and the arrays that only the slot's next holder needs.
-
-        Without a privacy budget for another round, h is the mixed model. It reveals nothing new
-        about this node's data, and the neighbours need not wait for a model that never comes.
-        The same holds if the training fails, and during a pause after several failures: a node
-        that passes the models on leaves no gap in the topology, so the others count alike.
-
-        While the user's function runs, only its message has a copy of the model, unless the
-        algorithm or an evaluation needs one. So the arrays of ``unchanged``, the mixed state from
-        which the slot continues after a failure, become views of that message where possible.
-        """
+    ) -> HalfStep:
+        """Measure the mixed model, and then train the start that the algorithm makes of it."""
         algorithm = session.exchange.algorithm
         state, beside = session.take_state(mixed)
         self._measure(self.current_round - 1, algorithm, state)
@@ -239,31 +242,90 @@ class _Runner:
         if (masses := session.plan.masses(round)) is not None:
             state = replace(state, mass=float(masses[slot]))
         start, kept = algorithm.before_training(state)
+        start = dict(start)  # the algorithm may have kept the same object
+        del state
+        return _half_step(algorithm, *self._train(session, budget, start, beside, unchanged), kept)
+
+    def _train_while_mixing(
+        self, session: Session, budget: PrivacyBudget, slot: int, start: Model
+    ) -> tuple[Mixed, float, HalfStep]:
+        """Train ``start`` in this thread, while another one mixes the models of the last round.
+
+        Also returns the seconds for which this thread has waited for the other one.
+        """
+        link, round, adapter = session.link, self.current_round, self.adapter
+        _begin(link, round, Mixed({}, round))
+        earlier = adapter
+        if isinstance(
+            adapter, PrivateLayers
+        ):  # the mixed model belongs to those before the training
+            earlier = replace(adapter, state=RecordDict(dict(adapter.state)))
+        with ThreadPoolExecutor(1, "flwr-gossip-mixing") as pool:
+            mixing = pool.submit(session.exchange.mix, slot, round - 1, trains=True)
+            try:
+                trained = self._train(session, budget, dict(start), {}, {})
+                trained_at = time.monotonic()
+                mixed = mixing.result()
+            except BaseException as error:
+                if not mixing.done():  # or the pool would wait for it, up to a deadline
+                    link.close(f"{type(error).__name__}: {error}")
+                raise
+        waited_s = time.monotonic() - trained_at
+        algorithm = session.exchange.algorithm
+        state, _ = session.take_state(mixed)
+        self.adapter = earlier
+        self._measure(round - 1, algorithm, state)
+        self.adapter = adapter
+        # The mixed state lacks this start if the node's own model was missing.
+        _, kept = algorithm.before_training(replace(state, own={**state.own, START: start}))
+        return mixed, waited_s, _half_step(algorithm, *trained, kept)
+
+    def _train(
+        self,
+        session: Session,
+        budget: PrivacyBudget,
+        start: dict[str, np.ndarray],
+        beside: dict[str, Model],
+        unchanged: dict[str, np.ndarray],
+    ) -> tuple[Model, Mapping[str, Model]]:
+        """Return the trained model and the records beside it; may empty ``start`` and ``beside``.
+
+        Without a privacy budget for another round, that is the start itself. It reveals nothing
+        new about this node's data, and the neighbours need not wait for a model that never comes.
+        The same holds if the training fails, and during a pause after several failures: a node
+        that passes the models on leaves no gap in the topology, so the others count alike.
+
+        While the user's function runs, only its message has a copy of the model, unless the
+        algorithm or an evaluation needs one. So the arrays of ``unchanged``, the mixed state from
+        which the slot continues after a failure, become views of that message where possible.
+        """
+        round = self.current_round
         # If no neighbour trains either, a pause helps nobody, and all might pause at once.
         others = session.exchange.validator.trained_by - {self.request.node}
         pauses = others and round <= self.backoff.paused_until
         if budget.is_used_up() or pauses or self.request.sits_out:
-            return _half_step(algorithm, start, beside, kept)
+            return start, beside
         own = self.request.train_configs.get(round, self.config)
         config = config_in(round, own, self.adapter.as_sent)
         self.msg.content = self.adapter.wrap(start, beside, config, evaluating=False)
         untrained = views_of(start, self.msg.content)
         _share_memory(unchanged, join(start, beside), join(*untrained))
         self.msg.content.update(self.added)
-        del state, start, beside
+        start.clear()
+        beside.clear()
         try:
             trained, metrics = self._call_train(session, budget, untrained[0])
         except Exception as error:
             self._add_failure(round, error)
             self.backoff.add_failure(session.plan, round)
-            return _half_step(algorithm, *untrained, kept)
+            return untrained
         self.backoff = Backoff()
         unchanged.clear()
         if trained and not budget.charge(metrics):
-            return _half_step(algorithm, *untrained, kept)
+            return untrained
         self.metrics.append(metrics)
         session.exchange.validator.frozen.find((trained or untrained)[0], untrained[0])
-        return _half_step(algorithm, *(trained or untrained), kept)
+        return trained or untrained
 
     def _call_train(
         self, session: Session, budget: PrivacyBudget, given: Model
@@ -401,8 +463,8 @@ def _share_memory(model: dict[str, np.ndarray], originals: Model, views: Model) 
 
 def _half_step(
     algorithm: Algorithm, trained: Model, beside: Mapping[str, Model], kept: Any
-) -> tuple[dict[str, np.ndarray], dict[str, np.ndarray]]:
-    """Return the half-step model, and the arrays that only the slot's next holder needs."""
+) -> HalfStep:
+    """Return what the slot publishes and keeps after a training."""
     state = algorithm.after_training(Tensors(trained), kept)
     return join(state.model, {**beside, **state.mixed}), join({}, state.own)
 

@@ -11,6 +11,7 @@ from typing import Any
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, RecordDict
 
 from ..server_free.algorithms import State, Tensors
+from ..server_free.algorithms.overlap import Overlap
 from ..server_free.errors import ModError, PeerError
 from ..server_free.flower_internals import from_record
 from ..server_free.logs import log
@@ -41,12 +42,16 @@ PADDING_BYTES = 1 << 20
 
 @dataclass(frozen=True, slots=True)
 class Session:
-    """The objects that a client needs while it handles one request."""
+    """The objects that a client needs while it handles one request.
+
+    If it ``overlaps``, another thread may use the ``link`` during a training.
+    """
 
     plan: Plan
     link: PeerClient
     exchange: Exchange
     travelling: tuple[str, ...]
+    overlaps: bool = False
 
     def take_state(self, mixed: Mixed) -> tuple[State, dict[str, Model]]:
         """Return the state of a slot and the records that travel, and empty ``mixed.model``.
@@ -106,8 +111,12 @@ def open_session(
         members=run.members,
         **_largest(run),
     )
+    local = own_peer(request, ctxt)
+    # Nodes on one peer have no transfers to hide. They mix first, with the same result.
+    is_remote = not (run.local or local.startswith("memory:"))
+    overlaps = is_remote and segment is not None and isinstance(plan.algorithm, Overlap)
     # Other nodes wait silence_s for a peer that restarts, so its own client waits as long.
-    with connect(local := own_peer(request, ctxt), context, return_s=run.options.silence_s) as link:
+    with connect(local, context, return_s=run.options.silence_s, overlaps=overlaps) as link:
         _check_unchanged(request, link.info)
         initial = record_of(msg.content, INITIAL_RECORD, ArrayRecord)
         if initial is not None:
@@ -120,7 +129,7 @@ def open_session(
         if request.probe:
             report.probed = _probe(link, request.probe)
         try:
-            yield Session(plan, link, exchange, run.options.travelling)
+            yield Session(plan, link, exchange, run.options.travelling, overlaps)
         finally:
             traffic = exchange.traffic
             report.bytes_fetched = traffic.bytes_fetched
@@ -134,7 +143,10 @@ def open_session(
             report.missing_models = missing_to_table(exchange.missing)
     if not run.local:
         with suppress(PeerError):  # the work is done, and must not fail for a measurement
-            report.measured = Measured(peer_memory=describe(local, timeout_s=2.0).memory)
+            report.measured = Measured(
+                memory=getattr(link, "peak_bytes", 0),  # of the client's child process
+                peer_memory=describe(local, timeout_s=2.0).memory,
+            )
 
 
 def _check_unchanged(request: Request, info: PeerInfo) -> None:
@@ -179,7 +191,7 @@ def reply_content(report: Report, run: RunSetup, mixing: Traffic, **seconds: Any
             links=dict(mixing.links),
             fetches=mixing.fetches,
             bytes_fetched=mixing.bytes_fetched,
-            memory=0 if run.local else process_bytes(peak=True),
+            memory=0 if run.local else process_bytes(peak=True) + report.measured.memory,
             peer_memory=report.measured.peer_memory,
             **seconds,
         )

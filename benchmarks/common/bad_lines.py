@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from collections.abc import Coroutine
 from contextlib import suppress
 from typing import Any, Self
@@ -15,6 +16,7 @@ from typing import Any, Self
 __all__ = ["Line", "Network"]
 
 PIECE_BYTES = 65536
+LATE_S = 0.02
 
 
 class Line:
@@ -34,6 +36,10 @@ class Line:
         For each of the next connections, the number of answer bytes after which it is cut.
     flips : int
         Number of further answers in which one bit is flipped, after the first 4096 bytes.
+    bytes_per_s : float
+        The limit for the answers on all connections together; 0 is none.
+    answered : int
+        The bytes of all answers so far.
     """
 
     def __init__(self, target: tuple[str, int]) -> None:
@@ -42,6 +48,9 @@ class Line:
         self.mode = "open"
         self.cuts: list[int] = []
         self.flips = 0
+        self.bytes_per_s = 0.0
+        self.answered = 0
+        self._free_at = 0.0
         self._changed = asyncio.Event()
         self._connections: set[asyncio.Task[Any]] = set()
         self._server: asyncio.Server | None = None
@@ -88,7 +97,7 @@ class Line:
         limit = self.cuts.pop(0) if self.cuts else None
         ways = [
             asyncio.ensure_future(self._pump(reader, back, None)),
-            asyncio.ensure_future(self._pump(there, writer, limit)),
+            asyncio.ensure_future(self._pump(there, writer, limit, is_answer=True)),
         ]
         try:
             await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
@@ -97,8 +106,20 @@ class Line:
                 way.cancel()
             back.close()
 
+    async def _take_turn(self, size: int) -> None:
+        self.answered += size
+        if self.bytes_per_s:
+            # From a moment ago, so that waking up late does not lower the rate.
+            now = time.monotonic()
+            self._free_at = max(self._free_at, now - LATE_S) + size / self.bytes_per_s
+            await asyncio.sleep(self._free_at - now)
+
     async def _pump(
-        self, source: asyncio.StreamReader, sink: asyncio.StreamWriter, limit: int | None
+        self,
+        source: asyncio.StreamReader,
+        sink: asyncio.StreamWriter,
+        limit: int | None,
+        is_answer: bool = False,
     ) -> None:
         passed = 0
         while piece := await source.read(PIECE_BYTES):
@@ -110,6 +131,8 @@ class Line:
                 self.flips -= 1
                 piece = bytes([piece[0] ^ 1]) + piece[1:]
             passed += len(piece)
+            if is_answer:
+                await self._take_turn(len(piece))
             sink.write(piece)
             await sink.drain()
             if limit is not None and passed >= limit:

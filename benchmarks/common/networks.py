@@ -71,6 +71,7 @@ class Training:
     local_steps: int = 1
     algorithm: str = "d-sgd"
     momentum: float = 0.0
+    overlap: bool = False
 
     @property
     def method(self) -> str:
@@ -141,6 +142,7 @@ def train(
         "seed": training.seed,
         "algorithm": training.algorithm,
         "momentum": training.momentum,
+        "overlap": training.overlap,
     }
     updates_per_round = training.num_slots * training.local_steps
     test_data = data.test if training.on_test else held_out

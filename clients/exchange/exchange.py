@@ -110,6 +110,10 @@ class Exchange:
         traffic = self._fetcher.parts.in_models(self.link.traffic)
         return self._shared.with_spared(traffic) if self._shared else traffic
 
+    def own_start(self, slot: int, round: int) -> Model | None:
+        """Return the model that this node trains with overlap while it mixes ``round``, or None."""
+        return self._fetcher.own_start(slot, round)
+
     def mix(self, slot: int, round: int, *, trains: bool = False) -> Mixed:
         """Return the mixed model of ``slot``, from the half-step models of ``round``.
 

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
 from ...server_free import models
+from ...server_free.algorithms.overlap import START
 from ...server_free.algorithms.server_optimizers import ServerOptimizer
 from ...server_free.compression import (
     claimed_signature,
@@ -227,6 +228,23 @@ class Fetcher:
         except (ModelError, WireError):
             return {}
         return found
+
+    def own_start(self, slot: int, round: int) -> Model | None:
+        """Return the start that this node has kept after ``round`` with overlap, if it has one."""
+        if round == 0 or self.plan.active(round)[slot] != self.node:
+            return None
+        id = ModelId(round, slot, self.node)
+        if self.latest is not None and self.latest.id == id:
+            return split(self.latest.private, [START])[1][START]
+        private = self.link.fetch([replace(id, kind=Kind.PRIVATE)], self.timeouts)[0]
+        if isinstance(private, Missing):
+            return None
+        start = split(private, [START])[1].get(START, {})
+        try:
+            self.validator.check(start, str(id))
+        except ModelError:
+            return None
+        return start
 
     def untrained(self, slot: int, round: int) -> Model | None:
         """Return the model with which a slot's failed training began, if a valid one arrives."""

@@ -43,6 +43,7 @@ STRATEGIES: dict[str, Callable[[], Decentralized]] = {
     "teleportation": lambda: Teleportation(4),
     "momentum": lambda: Teleportation(4, momentum=0.9),
     "exact-diffusion": lambda: Gossip(algorithm="exact-diffusion"),
+    "overlap": lambda: Gossip(overlap=True, momentum=0.9),
     "private": lambda: Gossip("ring", private=["b"]),
 }
 

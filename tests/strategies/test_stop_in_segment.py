@@ -17,7 +17,7 @@ from msgspec import structs
 
 from common.apps import Calls, initial, local_update, over_grpc, quadratic_app, to_vector
 from common.offices import Office
-from common.reference import dense
+from common.reference import dense, overlap
 from common.tunnels import running_relay
 from flwr_gossip.server_free import parts
 from flwr_gossip.server_free.membership import Membership
@@ -253,3 +253,16 @@ def test_only_the_serverapp_gives_orders_and_a_hold_lapses(start: Any) -> None:
         stop(order(last=6))
         link.begin(5)
         assert link.context.last == 6
+
+
+@pytest.mark.slow
+def test_a_run_with_overlap_stops_and_resumes(
+    start: Callable[..., PeerHost], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hosts, stopped = [start(), start()], StoppedRun(tmp_path, monkeypatch)
+    first = stopped.play(Gossip, hosts, overlap=True)
+    last = max(round for _, round in stopped.calls.trained)
+    assert STOP_IN <= last <= STOP_IN + 2
+    for result, rounds in ((first, last), (stopped.resume(Gossip, hosts, overlap=True), 10)):
+        z = overlap(result.plan, to_vector(initial("float64")), local_update, rounds)
+        np.testing.assert_allclose(to_vector(result.arrays), z.mean(axis=0), atol=1e-12)

@@ -17,7 +17,12 @@ from .interface import PeerClient as PeerClient
 
 
 def connect(
-    local: str, context: RunContext, *, timeout_s: float = 10.0, return_s: float = 10.0
+    local: str,
+    context: RunContext,
+    *,
+    timeout_s: float = 10.0,
+    return_s: float = 10.0,
+    overlaps: bool = False,
 ) -> PeerClient:
     """Connect to the own peer at ``local`` and return the client.
 
@@ -35,6 +40,8 @@ def connect(
         How long the own peer may take to answer.
     return_s : float (default: 10.0)
         How long the own peer may be unavailable later, while it restarts.
+    overlaps : bool (default: False)
+        Whether models travel during a training, which may fork; see :mod:`.subprocess`.
 
     Raises
     ------
@@ -47,8 +54,10 @@ def connect(
         return InProcessPeerClient(local, context)
     check_peers_can_run(f"a client of the peer at {local!r}")
     from .link import GrpcPeerClient
+    from .subprocess import PeerClientProcess
 
-    return GrpcPeerClient(local, context, timeout_s=timeout_s, return_s=return_s)
+    kind = PeerClientProcess if overlaps else GrpcPeerClient
+    return kind(local, context, timeout_s=timeout_s, return_s=return_s)
 
 
 def describe(local: str, *, timeout_s: float = 10.0) -> PeerInfo:

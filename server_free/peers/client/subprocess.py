@@ -1,0 +1,262 @@
+"""A peer client in a child process, whose transfers go on while this process forks.
+
+gRPC does not survive a fork, so :mod:`.link` disconnects before each one. That is no option if
+models travel during a training, whose data loader may fork in every epoch. Here gRPC runs in a
+process that never forks, and this one only reads and writes Unix sockets.
+
+Each call gets a socket of its own, so that calls of several threads do not wait for each other.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from itertools import takewhile
+from typing import Any
+
+import msgspec
+import numpy as np
+
+from ...errors import (
+    MailboxFull,
+    ModelError,
+    PeerError,
+    PeerUnreachable,
+    WireError,
+    one_line,
+)
+from ...models import Model, ReadOnlyModel, Signature, metadata_of, signature
+from ...platforms import process_bytes
+from ...reachability import Unreachable
+from ...serialization import DTYPES
+from ..types import FetchTimeouts, Missing, ModelId, PeerInfo, RunContext, SegmentEnded, Traffic
+from .interface import PeerClient
+from .link import GrpcPeerClient
+
+POLL_S = 0.2
+
+_ARGUMENTS: Mapping[str, Any] = {
+    "connect": tuple[str, RunContext, float, float],
+    "publish": tuple[ModelId, list[int], bool],
+    "fetch_each": tuple[list[ModelId], FetchTimeouts, int],
+    "begin": tuple[int],
+    "report_missing": tuple[dict[int, str]],
+    "probe": tuple[list[int]],
+    "close": tuple[str | None],
+}
+_ERRORS = (SegmentEnded, MailboxFull, PeerUnreachable, WireError, ModelError, PeerError)
+"""The errors that keep their class; all others become the last one."""
+
+
+class _Reply(msgspec.Struct):
+    """The result of a call, or one answer of a fetch, and the state of the client after it."""
+
+    state: tuple[int, PeerInfo, Traffic, dict[int, str]] | None = None
+    peak_bytes: int = 0
+    result: Missing | list[Unreachable] | None = None
+    error: tuple[int, str] | None = None
+
+
+class PeerClientProcess(PeerClient):
+    """A :class:`.link.GrpcPeerClient` in a child process, which ends with this client or process.
+
+    Any thread may call :meth:`close`. The calls that are under way then raise ``PeerError``.
+    After that, ``peak_bytes`` is the most memory that the child has had.
+    """
+
+    peak_bytes = 0
+
+    def __init__(
+        self, local: str, context: RunContext, *, timeout_s: float, return_s: float
+    ) -> None:
+        self.context = context
+        self._pid = os.getpid()
+        self._control, theirs = socket.socketpair()
+        with theirs:
+            self._process = subprocess.Popen(
+                [sys.executable, "-P", "-m", __name__, str(self._pid)],
+                stdin=theirs.fileno(),
+                env={**os.environ, "PYTHONPATH": os.pathsep.join(map(str, sys.path))},
+                start_new_session=True,  # after Ctrl-C it still has to tell the peer
+            )
+        try:
+            self._call("connect", local, context, timeout_s, return_s)
+        except BaseException:
+            self._end()
+            raise
+
+    def publish(
+        self, id: ModelId, model: Model, readers: Collection[int], *, keep: bool = False
+    ) -> None:
+        """Send ``model`` to the own peer and wait for the acknowledgement."""
+        self._call("publish", id, list(readers), keep, model=model)
+
+    def fetch_each(
+        self, wants: Sequence[ModelId], timeouts: FetchTimeouts, oldest: int = 0
+    ) -> Iterator[Model | Missing]:
+        """Fetch all ``wants`` concurrently and yield the answers in their order."""
+        return self._results("fetch_each", (wants, timeouts, oldest), len(wants))
+
+    def begin(self, round: int) -> None:
+        """Announce a round to the own peer."""
+        self._call("begin", round)
+
+    def report_missing(self, missing: Mapping[int, str]) -> None:
+        """Report missing nodes to the own peer."""
+        self._call("report_missing", missing)
+
+    def probe(self, nodes: Collection[int]) -> list[Unreachable]:
+        """Probe all ``nodes`` concurrently."""
+        return list(self._call("probe", list(nodes)))
+
+    @property
+    def known_missing(self) -> Mapping[int, str]:
+        """Node -> reason: the nodes that were missing at the latest reply."""
+        return self._missing
+
+    @property
+    def traffic(self) -> Traffic:
+        """Transfer counters up to the latest reply."""
+        return self._traffic
+
+    def close(self, failure: str | None = None) -> None:
+        """Detach from the own peer and end the child; further calls do nothing."""
+        if os.getpid() == self._pid:  # a forked worker must leave the child alone
+            try:
+                with suppress(PeerError):
+                    self._call("close", failure)
+            finally:
+                self._end()
+
+    def _end(self) -> None:
+        self._process.kill()
+        self._process.wait()
+        self._control.close()
+
+    def _call(self, name: str, *arguments: object, model: Model | None = None) -> Any:
+        (result,) = self._results(name, arguments, 1, model)
+        return result
+
+    def _results(
+        self, name: str, arguments: object, count: int, model: Model | None = None
+    ) -> Iterator[Any]:
+        mine, theirs = socket.socketpair()
+        try:
+            with mine:
+                with theirs:
+                    socket.send_fds(self._control, [b"."], [theirs.fileno()])
+                _send(mine, (name, arguments), model)
+                for _ in range(count):
+                    yield self._result(*_receive(mine, _Reply))
+        except (OSError, EOFError) as error:
+            raise PeerError(
+                f"the process that exchanges this node's models has ended ({one_line(error)}). If "
+                "it was killed, check the machine's memory, or leave overlap out."
+            ) from None
+
+    def _result(self, reply: _Reply, model: Model | None) -> Any:
+        if reply.state:
+            last, self.info, self._traffic, self._missing = reply.state
+            self.context = replace(self.context, last=min(last, self.context.last))
+        self.peak_bytes = reply.peak_bytes or self.peak_bytes
+        if reply.error:
+            raise _ERRORS[reply.error[0]](reply.error[1])
+        return reply.result if model is None else model
+
+
+def _send(line: socket.socket, content: object, model: Model | None = None) -> None:
+    about = None if model is None else (signature(model), dict(metadata_of(model)))
+    header = msgspec.msgpack.encode((content, about), enc_hook=dict)
+    line.sendall(len(header).to_bytes(8) + header)
+    for array in (model or {}).values():
+        line.sendall(np.ascontiguousarray(array, DTYPES[array.dtype.name]).reshape(-1).data)
+
+
+def _receive(line: socket.socket, kind: Any) -> tuple[Any, Model | None]:
+    size = int.from_bytes(_filled(line, np.empty(8, np.uint8)).tobytes())
+    header = _filled(line, np.empty(size, np.uint8)).data
+    form: Any = tuple[kind, tuple[Signature, dict[str, str]] | None]
+    content, about = msgspec.msgpack.decode(header, type=form)
+    if about is None:
+        return content, None
+    arrays = {one.name: _filled(line, np.empty(one.shape, DTYPES[one.dtype])) for one in about[0]}
+    model = ReadOnlyModel(arrays)
+    model.metadata = about[1]
+    return content, model
+
+
+def _filled(line: socket.socket, array: np.ndarray) -> np.ndarray:
+    """Return the array with the next bytes from the socket, read-only."""
+    rest = array.reshape(-1).view(np.uint8).data
+    while rest:
+        if not (size := line.recv_into(rest, 0, socket.MSG_WAITALL)):
+            raise EOFError("its socket was closed")
+        rest = rest[size:]
+    array.flags.writeable = False
+    return array
+
+
+class _Child:
+    """Answers the calls, each in a thread."""
+
+    link: GrpcPeerClient
+    is_closed = False
+
+    def answer(self, line: socket.socket) -> None:
+        with line, suppress(OSError, EOFError):  # the parent no longer wants the answer
+            try:
+                for result in self._results(line):
+                    link = self.link
+                    state = link.context.last, link.info, link.traffic, dict(link.known_missing)
+                    if isinstance(result, Mapping):
+                        _send(line, _Reply(state), result)
+                    else:
+                        peak = process_bytes(peak=True) if self.is_closed else 0
+                        _send(line, _Reply(state, peak, result))
+                    del result  # before the next model is received
+            except Exception as error:
+                kind = next((i for i, one in enumerate(_ERRORS) if isinstance(error, one)), -1)
+                _send(line, _Reply(error=(kind, one_line(error) if kind < 0 else str(error))))
+
+    def _results(self, line: socket.socket) -> Iterator[Any]:
+        (name, encoded), model = _receive(line, tuple[str, msgspec.Raw])
+        arguments = msgspec.msgpack.decode(encoded, type=_ARGUMENTS[name])
+        if name == "close":
+            self.is_closed = True
+        if name == "fetch_each":
+            # Closing breaks the transfers under way, for which their holders are not to blame.
+            yield from takewhile(lambda _: not self.is_closed, self.link.fetch_each(*arguments))
+        elif name == "connect":
+            local, context, timeout_s, return_s = arguments
+            self.link = GrpcPeerClient(local, context, timeout_s=timeout_s, return_s=return_s)
+            yield None
+        elif model is not None:
+            id, readers, keep = arguments
+            self.link.publish(id, model, readers, keep=keep)
+            yield None
+        else:
+            yield getattr(self.link, name)(*arguments)
+
+
+def main() -> None:
+    """Answer the calls whose sockets arrive on stdin, until the parent has ended."""
+    control, child = socket.socket(fileno=0), _Child()
+    control.settimeout(POLL_S)
+    # Workers that a killed parent has forked keep its end of the socket open.
+    while os.getppid() == int(sys.argv[1]):
+        with suppress(TimeoutError):
+            if not (files := socket.recv_fds(control, 1, 1)[1]):
+                break
+            line = socket.socket(fileno=files[0])
+            threading.Thread(target=child.answer, args=[line], daemon=True).start()
+    os._exit(1)  # without detaching, so that the peer tells the others that this node is gone
+
+
+if __name__ == "__main__":
+    main()
