@@ -4,9 +4,9 @@
 
 The same ClientApp runs in an InProcessGrid with both strategies, each in a new process. As a torch
 app does, it returns a new copy of the whole state dict, but it changes only the last vector: 3 kB
-of distilgpt2. The peak is that of the whole process during the run. The exit code is 1 if the
-final models differ. It needs Linux, transformers and about 10 GB of memory, and downloads the
-model.
+of distilgpt2. The peak is that of the whole process during the run. The traffic is compared with
+that of a model that has only this vector. The exit code is 1 if the final models differ. It needs
+Linux, transformers and about 6 GB of memory, and downloads the model.
 """
 
 from __future__ import annotations
@@ -42,6 +42,7 @@ class Measured:
     before: int
     peak: int
     between_clients: int
+    trained_alone: int  # between the clients, for a model without the frozen arrays
     through_server: int
     cpu_s: float
     trained_change: float
@@ -85,6 +86,9 @@ def measure(initial: ArrayRecord, has_server: bool, nodes: int, rounds: int) -> 
         result = strategy.start(grid, initial, rounds)
     cpu_s = time.process_time() - began
     peak = peak_bytes(os.getpid())
+    with InProcessGrid(client_app(trained, []), nodes, progress=False) as grid:
+        only_trained = ArrayRecord({trained: initial[trained]})
+        alone = Gossip(fraction_evaluate=0.0).start(grid, only_trained, rounds)
     changes = {
         name: float(np.abs(result.arrays[name].numpy() - array.numpy()).max())
         for name, array in initial.items()
@@ -93,6 +97,7 @@ def measure(initial: ArrayRecord, has_server: bool, nodes: int, rounds: int) -> 
         before=before,
         peak=peak,
         between_clients=0 if has_server else result.traffic.bytes_between_clients,
+        trained_alone=alone.traffic.bytes_between_clients,
         through_server=sum(sizes) if has_server else result.traffic.bytes_through_server,
         cpu_s=cpu_s,
         trained_change=changes.pop(trained),
@@ -144,6 +149,8 @@ def main() -> None:
             runs.append(pool.submit(measure_pretrained, *arguments).result())
     fedavg, gossip = runs
     Console().print(table_of(fedavg, gossip))
+    ratio = gossip.between_clients / gossip.trained_alone
+    print(f"The clients send {ratio:.2f} times as much as with the trained array alone.")
     if gossip.frozen_change or abs(gossip.trained_change - fedavg.trained_change) > 1e-5:
         sys.exit(f"The final models differ.\nFedAvg: {fedavg}\nGossip: {gossip}")
 

@@ -21,3 +21,4 @@ def test_both_sides_train_the_same_model_and_count_their_bytes():
     assert fedavg.through_server == pytest.approx(2 * 2 * 4 * initial.count_bytes(), rel=0.01)
     assert fedavg.between_clients == 0 < gossip.between_clients
     assert frozen_model.table_of(fedavg, gossip).row_count == 5
+    assert gossip.between_clients <= 1.05 * gossip.trained_alone
