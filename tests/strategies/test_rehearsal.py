@@ -14,7 +14,7 @@ from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 
 from common.apps import Calls, initial, over_grpc, peers, play, quadratic_app, to_vector
-from flwr_gossip.clients import gossip_mod
+from flwr_gossip.clients import gossip_mod, session
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.server_free.forecast import Forecast
@@ -191,6 +191,15 @@ def test_the_memory_is_measured_at_the_sites(monkeypatch: pytest.MonkeyPatch) ->
         assert 3 * size < site.client_memory <= process_bytes(peak=True)
     assert all(0 < site.peer_memory < 10**9 for site in later.sites)
     assert re.search(r"peak memory: client +peer +name\n.* 1\.0\d GB  partition-id 0", str(earlier))
+
+
+@pytest.mark.slow
+def test_the_process_that_fetches_during_a_training_counts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(session, "process_bytes", lambda peak: 1)
+    with peers(2) as hosts:
+        strategy = Gossip(overlap=True, rehearsal=True)
+        forecast = forecast_of(strategy, quadratic_app(), 2, 1, grid=over_grpc(hosts))
+    assert all(site.client_memory > 10_000_000 for site in forecast.sites)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems tell only the peak")
