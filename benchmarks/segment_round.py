@@ -1,17 +1,20 @@
 """Measure the cost of a round of gossip within a segment, without the training itself.
 
-The nodes form a ring on loopback, each with a client process and a peer process. The clients do
-what a ClientApp does within a segment: fetch the models, mix them and publish the result. The train
-function only adds a number to each tensor, which is not counted. The time of a round is the median
-over all nodes and all rounds except the first few. CPU seconds are those of all clients and peers
-together, per node and round. Memory is the peak of one client in addition to what it had at the
-start, in models. It includes its own model and what it computes from those of its neighbours.
+The nodes are on loopback, each with a client process and a peer process. They form a ring, or
+average exactly ("complete"). The clients do what a ClientApp does within a segment: publish a
+model, fetch those of the others and mix them. The training only adds a number to each tensor, which
+is not counted. The time of a round is the median over all nodes and all rounds except the first
+few. CPU seconds are those of all clients and peers together, per node and round.
+
+"gloo" is PyTorch's ``torch.distributed`` with as many nodes. It sends one flat tensor, and neither
+checks nor keeps anything. The speed of a shared machine drifts, so both sides take turns, and the
+ratio is the median of those of the turns.
 
 "bare gRPC" is the CPU time of the same calls without this project: as many processes send messages
 of the same size, from each client to its own server and from both neighbours' servers to it. Only
 models that travel in a single message are compared; for others see ``peer_throughput.py``.
 
-    python benchmarks/segment_round.py [--quick] [--cases 4:60000,8:60000,...] [--rounds N]
+    python benchmarks/segment_round.py [--quick] [--cases 4:60000,8:60000,...] [--topologies ring]
 """
 
 from __future__ import annotations
@@ -23,7 +26,10 @@ import sys
 import tempfile
 import threading
 import time
+from collections.abc import Iterable
 from contextlib import ExitStack
+from dataclasses import dataclass, field
+from itertools import product
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -44,53 +50,105 @@ from flwr_gossip.server_free.schedules import AllActive
 from flwr_gossip.server_free.serialization import CHUNK_BYTES
 
 KEY = b"k" * 32
-CASES = "4:60000,8:60000,16:60000,4:1000000,8:1000000,4:10000000,4:100000000"
+CASES = "4:60000,8:60000,4:1000000,4:10000000,4:100000000"
 QUICK = "4:60000,4:1000000"
-WARM_UP = 3
+WARM_UP = 4
+TURNS = 7
+MAX_ROUNDS = 10_000
 NUM_TENSORS = 6
 MAX_BYTES = 8 << 30
-SLOWEST_PARAMETERS_PER_S = 2e7
+PARAMETERS_PER_TURN = 200_000_000
 
 
 class Node:
     """The client of one node."""
 
     def __init__(
-        self, local: str, node: int, addresses: tuple[str, ...], parameters: int, rounds: int
+        self, local: str, node: int, addresses: tuple[str, ...], topology: str, parameters: int
     ) -> None:
         from flwr_gossip.clients.exchange import Exchange
 
-        self._link = connect(local, RunContext("t", KEY, node, "s", addresses, 1, rounds))
+        self._link = connect(local, RunContext("t", KEY, node, "s", addresses, 1, MAX_ROUNDS))
         count = len(addresses)
-        self._plan = Plan(topologies.from_spec("ring", num_nodes=count), AllActive(count), rounds)
+        plan = Plan(topologies.from_spec(topology, num_nodes=count), AllActive(count), MAX_ROUNDS)
         sizes = np.full(NUM_TENSORS, parameters // NUM_TENSORS)
         rng = np.random.default_rng(node)
         self._model = {f"layer{i}": rng.random(size, np.float32) for i, size in enumerate(sizes)}
         signature = models.signature(self._model)
-        self._exchange = Exchange(self._plan, self._link, signature, ExchangeOptions())
+        self._exchange = Exchange(plan, self._link, signature, ExchangeOptions(in_parts=True))
         self._node = node
+        self._round = 0
 
-    def play(self, rounds: int) -> list[float]:
-        """Run the rounds, and return the seconds of each without the training."""
-        z, seconds = self._model, []
-        self._model = {}
-        for round in range(1, rounds + 1):
+    def play(self, rounds: int) -> tuple[list[float], float]:
+        """Run rounds; return the seconds of each without the training, and its CPU seconds."""
+        seconds, training_cpu_s = [], 0.0
+        for _ in range(rounds):
+            self._round += 1
+            training_cpu_s += train(self._model.values(), self._node)
             began = time.perf_counter()
-            if round > 1:
-                z = self._exchange.mix(self._node, round - 1, trains=True).model
-            gathered = time.perf_counter()
-            for array in z.values():
-                array += np.float32(0.01)
-            trained = time.perf_counter()
-            self._exchange.publish(self._node, round, z, {})
-            seconds.append(time.perf_counter() - began - (trained - gathered))
+            self._exchange.publish(self._node, self._round, self._model, {})
+            self._model = {}
+            self._model = self._exchange.mix(self._node, self._round, trains=True).model
+            seconds.append(time.perf_counter() - began)
         if self._exchange.missing:
             raise RuntimeError(f"models were missing: {self._exchange.missing[0]}")
-        return seconds
+        return seconds, training_cpu_s
 
     def close(self) -> None:
         """Detach."""
         self._link.close()
+
+
+class GlooNode:
+    """A process of ``torch.distributed`` that computes the same averages, in one flat tensor."""
+
+    def __init__(self, folder: str, node: int, nodes: int, topology: str, parameters: int) -> None:
+        import torch
+
+        os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+        torch.set_num_threads(1)
+        self._group = torch.distributed
+        self._store = f"file://{folder}/store"
+        self._node = node
+        self._nodes = nodes
+        self._model = torch.rand(parameters)
+        neighbours = {(node - 1) % nodes, (node + 1) % nodes} if topology == "ring" else ()
+        self._received = {other: self._model.clone() for other in neighbours}
+
+    def play(self, rounds: int) -> tuple[list[float], float]:
+        """Do the same as :meth:`Node.play`."""
+        group, z = self._group, self._model
+        if not group.is_initialized():  # it waits for all others, so not in the constructor
+            group.init_process_group("gloo", self._store, rank=self._node, world_size=self._nodes)
+        seconds, training_cpu_s = [], 0.0
+        for _ in range(rounds):
+            training_cpu_s += train([z.numpy()], self._node)
+            began = time.perf_counter()
+            if self._received:
+                transfers = [group.irecv(one, other) for other, one in self._received.items()]
+                transfers += [group.isend(z, other) for other in self._received]
+                for transfer in transfers:
+                    transfer.wait()
+                for one in self._received.values():
+                    z += one
+                z *= 1 / (1 + len(self._received))
+            else:
+                group.all_reduce(z)
+                z *= 1 / self._nodes
+            seconds.append(time.perf_counter() - began)
+        return seconds, training_cpu_s
+
+    def close(self) -> None:
+        """Leave the group."""
+        self._group.destroy_process_group()
+
+
+def train(arrays: Iterable[np.ndarray], node: int) -> float:
+    """Change all numbers, in another way at each node; return the CPU seconds of that."""
+    began = time.thread_time()
+    for array in arrays:
+        array += np.float32(0.01 * (1 + node))
+    return time.thread_time() - began
 
 
 class BareServer:
@@ -166,27 +224,45 @@ def measure_bare(nodes: int, parameters: int, rounds: int) -> float:
         return (sum(map(cpu_s, pids)) - before) / rounds / nodes
 
 
-def measure(nodes: int, parameters: int, rounds: int) -> tuple[float, float, float, float]:
-    """Return seconds per round (median, ninth decile), CPU seconds per node and round, memory."""
+@dataclass
+class Side:
+    """The processes of one system, with the times of its rounds and its CPU time in each turn."""
+
+    workers: list[Worker]
+    peers: list[int] = field(default_factory=list)
+    seconds: list[float] = field(default_factory=list)
+    cpu_s: list[float] = field(default_factory=list)
+
+    def play(self, rounds: int, is_counted: bool = True) -> None:
+        """Let all nodes run so many rounds."""
+        before = sum(map(cpu_s, self.peers))
+        for worker in self.workers:
+            worker.start("play", rounds)
+        took = [worker.wait() for worker in self.workers]
+        used = sum(map(cpu_s, self.peers)) - before + sum(t.cpu_s - t.result[1] for t in took)
+        if is_counted:
+            self.seconds += [value for one in took for value in one.result[0]]
+            self.cpu_s.append(used / rounds / len(took))
+
+
+def measure(topology: str, nodes: int, parameters: int, rounds: int) -> tuple[Side, Side]:
+    """Return the measurements of this project and of gloo, which take turns of ``rounds``."""
     with ExitStack() as stack:
+        folder = stack.enter_context(tempfile.TemporaryDirectory())
         peers = [stack.enter_context(PeerProcess(MAX_BYTES)) for _ in range(nodes)]
         addresses = tuple(peer.address for peer in peers)
-        workers = [
-            stack.enter_context(
-                Worker(Node, peer.local_address, node, addresses, parameters, rounds)
-            )
-            for node, peer in enumerate(peers)
-        ]
-        pids = [peer._process.pid for peer in peers if peer._process is not None]
-        pids += [worker.pid for worker in workers]
-        before = sum(map(cpu_s, pids))
-        for worker in workers:
-            worker.start("play", rounds)
-        took = [worker.wait() for worker in workers]
-        used = sum(map(cpu_s, pids)) - before
-    seconds = sorted(value for one in took for value in one.result[WARM_UP:])
-    memory = max(one.extra_bytes for one in took) / (4 * parameters)
-    return median(seconds), seconds[int(0.9 * len(seconds))], used / rounds / nodes, memory
+        ours = Side([], [peer._process.pid for peer in peers if peer._process is not None])
+        gloo = Side([])
+        for node, peer in enumerate(peers):
+            worker = Worker(Node, peer.local_address, node, addresses, topology, parameters)
+            ours.workers.append(stack.enter_context(worker))
+            worker = Worker(GlooNode, folder, node, nodes, topology, parameters)
+            gloo.workers.append(stack.enter_context(worker))
+        for side in (ours, gloo):
+            side.play(WARM_UP, is_counted=False)
+        for side in (ours, gloo) * TURNS:
+            side.play(rounds)
+    return ours, gloo
 
 
 def main() -> None:
@@ -194,26 +270,30 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
     parser.add_argument("--quick", action="store_true", help=f"only {QUICK}")
     parser.add_argument("--cases", default=CASES, help="nodes:parameters, separated by commas")
-    parser.add_argument("--rounds", type=int, default=100, help="maximum; large models get fewer")
+    parser.add_argument("--topologies", default="ring,complete", help="one of them, or both")
+    parser.add_argument("--rounds", type=int, default=30, help="in a turn; large models get fewer")
     options = parser.parse_args()
-    console = Console(width=None if sys.stdout.isatty() else 110)
-    table = Table("nodes", "parameters", "rounds", "median ms", "9th decile ms")
-    for column in ("CPU ms per node and round", "bare gRPC", "client memory, models", "load"):
+    table = Table("topology", "nodes", "parameters", "median ms", "gloo", "CPU ms per node")
+    for column in ("gloo", "CPU ratio (range)", "bare gRPC", "load"):
         table.add_column(column)
-    for case in (QUICK if options.quick else options.cases).split(","):
+    cases = (QUICK if options.quick else options.cases).split(",")
+    for topology, case in product(options.topologies.split(","), cases):
         nodes, parameters = map(int, case.split(":"))
-        few = int(SLOWEST_PARAMETERS_PER_S * 20 / parameters / nodes)
-        rounds = max(WARM_UP + 4, min(options.rounds, few))
+        rounds = max(1, min(options.rounds, PARAMETERS_PER_TURN // parameters // nodes))
         load = os.getloadavg()[0]
-        middle, late, cpu, memory = measure(nodes, parameters, rounds)
+        ours, gloo = measure(topology, nodes, parameters, rounds)
+        ratios = np.divide(ours.cpu_s, gloo.cpu_s)
         bare = "-"
-        if 4 * parameters <= CHUNK_BYTES:
-            bare = f"{1e3 * measure_bare(nodes, parameters, rounds):,.1f}"
+        if topology == "ring" and 4 * parameters <= CHUNK_BYTES:
+            bare = f"{1e3 * measure_bare(nodes, parameters, TURNS * rounds):,.1f}"
+        times = (ours.seconds, gloo.seconds, ours.cpu_s, gloo.cpu_s)
         table.add_row(
-            *(str(nodes), f"{parameters:,}", str(rounds), f"{1e3 * middle:,.1f}"),
-            *(f"{1e3 * late:,.1f}", f"{1e3 * cpu:,.1f}", bare, f"{memory:.1f}", f"{load:.1f}"),
+            *(topology, str(nodes), f"{parameters:,}"),
+            *(f"{1e3 * median(one):,.1f}" for one in times),
+            f"{median(ratios):.1f} ({ratios.min():.1f} to {ratios.max():.1f})",
+            *(bare, f"{load:.1f}"),
         )
-    console.print(table)
+    Console(width=None if sys.stdout.isatty() else 130).print(table)
 
 
 if __name__ == "__main__":

@@ -16,12 +16,13 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
+from copy import copy
 from dataclasses import dataclass, field
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
-from flwr.app import Error, Message
+from flwr.app import Array, ArrayRecord, Context, Error, Message
 from flwr.clientapp import ClientApp
 from flwr.common.constant import ErrorCode
 from flwr.common.serde import message_from_proto, message_to_proto
@@ -29,6 +30,7 @@ from flwr.proto.message_pb2 import Message as ProtoMessage
 
 from common.bad_lines import Line, Network
 from common.workers import rss_bytes
+from flwr_gossip.clients.records import records_of
 from flwr_gossip.server_free.files import TemporaryFolder
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.simulation import InProcessGrid
@@ -83,6 +85,32 @@ def serve_peer(
             ready.recv_bytes()
 
 
+def send_message(pipe: Connection, message: Message) -> None:
+    """Send a message as Flower's runtime does: its arrays one by one, apart from the rest.
+
+    As a single protobuf message, they would be copied three times.
+    """
+    bare, data = copy(message), []
+    if message.has_content():
+        bare.content = message.content.copy()
+        for key, record in records_of(message.content, ArrayRecord).items():
+            data += [((key, name), one.data) for name, one in record.items()]
+            empty = {name: Array(a.dtype, a.shape, a.stype, b"") for name, a in record.items()}
+            bare.content[key] = ArrayRecord(empty)
+    pipe.send((message_to_proto(bare).SerializeToString(), [place for place, _ in data]))
+    for _, content in data:
+        pipe.send_bytes(content)
+
+
+def receive_message(pipe: Connection) -> Message:
+    """Return the message of :func:`send_message`."""
+    bare, places = pipe.recv()
+    message = message_from_proto(ProtoMessage.FromString(bare))
+    for key, name in places:
+        records_of(message.content, ArrayRecord)[key][name].data = pipe.recv_bytes()
+    return message
+
+
 def answer_message(
     make_app: MakeApp,
     arguments: tuple[Any, ...],
@@ -93,14 +121,20 @@ def answer_message(
 ) -> None:
     """Handle one message in this process, as the ClientApp process of a SuperNode does."""
     turn_clock(ahead_s)
-    message = message_from_proto(ProtoMessage.FromString(pipe.recv_bytes()))
-    asked = message.metadata.message_id
+    message = receive_message(pipe)
+    asked, content = message.metadata.message_id, message.content
     app = make_app(*arguments)
-    with InProcessGrid(app, num_nodes, node_config=lambda _: {"gossip-peer": local}) as grid:
+
+    def call(copied: Message, ctxt: Context) -> Message:
+        content.clear()  # the grid keeps the original of a message, which a SuperNode does not
+        return app(copied, ctxt)
+
+    wrapped = cast(ClientApp, call)
+    with InProcessGrid(wrapped, num_nodes, node_config=lambda _: {"gossip-peer": local}) as grid:
         (reply,) = grid.send_and_receive([message])
     reply.metadata.__dict__["_reply_to_message_id"] = asked
     with suppress(BrokenPipeError):  # the run may have ended without waiting for this reply
-        pipe.send_bytes(message_to_proto(reply).SerializeToString())
+        send_message(pipe, reply)
 
 
 @dataclass
@@ -186,6 +220,11 @@ class Machine:
         if self._peer is not None:
             self._peer.kill()
             self._peer.join(START_S)
+
+    @property
+    def peer_pid(self) -> int:
+        """The process id of the peer."""
+        return int(self._peer.pid)
 
     @property
     def usage(self) -> tuple[int, int, int]:
@@ -286,7 +325,7 @@ class ProcessGrid(InProcessGrid):
         client.start()
         theirs.close()
         with suppress(OSError):
-            mine.send_bytes(message_to_proto(message).SerializeToString())
+            send_message(mine, message)
         machine.clients = [*(c for c in machine.clients if c.is_alive()), client]
         return _Sent(message, machine, machine.times_killed, client, mine)
 
@@ -312,7 +351,7 @@ class ProcessGrid(InProcessGrid):
         if not sent.pipe.poll():
             return None
         try:
-            reply = message_from_proto(ProtoMessage.FromString(sent.pipe.recv_bytes()))
+            reply = receive_message(sent.pipe)
         except (EOFError, ConnectionError):
             error = Error(ErrorCode.CLIENT_APP_CRASHED, "the client process was killed")
             reply = Message(error, reply_to=sent.message)

@@ -12,7 +12,16 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-__all__ = ["Took", "Worker", "cpu_s", "file_bytes", "peak_bytes", "reset_peak", "rss_bytes"]
+__all__ = [
+    "Took",
+    "Worker",
+    "anonymous_bytes",
+    "cpu_s",
+    "file_bytes",
+    "peak_bytes",
+    "reset_peak",
+    "rss_bytes",
+]
 
 ANSWER_S = 1800.0
 STOP_S = 20.0
@@ -120,6 +129,11 @@ def cpu_s(pid: int) -> float:
 def rss_bytes(pid: int) -> int:
     """Return the resident bytes of process ``pid``, without files on tmpfs."""
     return _status(pid, "VmRSS")
+
+
+def anonymous_bytes(pid: int) -> int:
+    """Return the resident bytes of process ``pid`` that belong to no file."""
+    return _status(pid, "RssAnon")
 
 
 def peak_bytes(pid: int) -> int:
