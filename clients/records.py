@@ -6,17 +6,22 @@ their arrays under names that start with the record's name, and :func:`split` ta
 
 from __future__ import annotations
 
+import gc
+import weakref
 from collections.abc import Collection, Iterable, Mapping
 from copy import deepcopy
 from typing import TypeVar
 
 import numpy as np
-from flwr.app import ArrayRecord, ConfigRecord, MetricRecord, RecordDict
+from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 
 from ..server_free.messages import RECORD, PlainRecords
 from ..server_free.models import SEPARATOR, Model
 
 R = TypeVar("R", ArrayRecord, ConfigRecord, MetricRecord)
+
+MIN_COLLECTED_BYTES = 64 << 20
+"""Smaller models are not worth a garbage collection, which may take a tenth of a second."""
 
 
 def records_of(content: RecordDict, kind: type[R]) -> dict[str, R]:
@@ -32,6 +37,22 @@ def record_of(content: RecordDict, key: str, kind: type[R]) -> R | None:
     """Return the record under ``key``, or None if there is none of this kind."""
     record = content.get(key)
     return record if isinstance(record, kind) else None
+
+
+def free_content(msg: Message) -> None:
+    """Empty a message that the user's function was called with, and free its large models.
+
+    Flower's ``content.array_records`` creates a reference cycle around the records, and Python's
+    garbage collector does not know how much memory waits for it.
+    """
+    large = [
+        weakref.ref(record)
+        for record in records_of(msg.content, ArrayRecord).values()
+        if sum(len(array.data) for array in record.values()) >= MIN_COLLECTED_BYTES
+    ]
+    msg.content = RecordDict()
+    if any(record() is not None for record in large):
+        gc.collect()
 
 
 def plain_records(content: RecordDict, without: Collection[str]) -> PlainRecords:

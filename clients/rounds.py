@@ -17,7 +17,6 @@ from typing import Any
 
 import numpy as np
 from flwr.app import (
-    ArrayRecord,
     ConfigRecord,
     Context,
     Message,
@@ -51,7 +50,7 @@ from .adapters import Adapter, PrivateLayers, checked_reply, records_in, views_o
 from .exchange import Mixed
 from .noise import NoisyTraining
 from .privacy import PrivacyBudget
-from .records import join, record_of, state_key, users_records
+from .records import free_content, join, record_of, state_key, users_records
 from .session import Session, config_in, open_session, reply_content, user_config
 from .user_errors import explained, log_traceback
 
@@ -139,7 +138,7 @@ class _Runner:
     metrics: list[dict[str, Any]] = field(default_factory=list)
     evaluations: dict[int, dict[str, Any]] = field(default_factory=dict)
     unevaluated: Model | None = None
-    collected: ArrayRecord | None = None
+    collected: Model | None = None
     mixing: Traffic = field(default_factory=Traffic)
     rounds_s: list[float] = field(default_factory=list)
     backoff: Backoff = field(default_factory=Backoff)
@@ -210,6 +209,7 @@ class _Runner:
             self.report.stale_models += mixed.stale
             unchanged = {} if passes_on else dict(mixed.model)
             h, private = self._train_mixed(session, budget, mixed, slot, unchanged)
+        free_content(self.msg)
         round = mixed.next_round
         has_trained = len(self.metrics) > len(self.report.rounds)
         key = self.request.run.options.weighted_by
@@ -407,6 +407,7 @@ class _Runner:
             self.report.evaluation_failure = explained(error, self.msg.content, "evaluate_config")
         finally:
             self.msg.metadata.message_type = MessageType.TRAIN
+            free_content(self.msg)
 
     def _mix_last_round(self, session: Session) -> None:
         """Mix the models of the last round once more, if the ServerApp asks for it."""
@@ -417,15 +418,15 @@ class _Runner:
             if request.sketch:
                 self.report.sketches[request.last] = self._sketch(model)
             if request.collect:
-                self.collected = to_record(model)
+                self.collected = model
             if request.offer:
                 exchange.mean.offer(request.slot, request.last, model)
+            del model  # the mean needs the memory
         self.mixing = exchange.traffic
         if request.average:
-            mean, self.report.averaged = exchange.mean.compute(
+            self.collected, self.report.averaged = exchange.mean.compute(
                 request.average, request.last, request.offer
             )
-            self.collected = to_record(mean)
 
     def reply(self) -> RecordDict:
         """Return the content of the reply to the ServerApp."""
@@ -444,7 +445,7 @@ class _Runner:
         if report.evaluated:
             content[EVALUATION_RECORD] = evaluation
         if self.collected is not None:
-            content[request.run.arrays_key] = self.collected
+            content[request.run.arrays_key] = to_record(self.collected)
         return content
 
     def where(self) -> str:

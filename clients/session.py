@@ -12,6 +12,7 @@ from flwr.app import ArrayRecord, ConfigRecord, Context, Message, RecordDict
 
 from ..server_free.algorithms import State, Tensors
 from ..server_free.algorithms.overlap import Overlap
+from ..server_free.algorithms.server_optimizers import ServerOptimizer
 from ..server_free.errors import ModError, PeerError
 from ..server_free.flower_internals import from_record
 from ..server_free.logs import log
@@ -109,6 +110,7 @@ def open_session(
         checkpoint=request.checkpoint,
         num_slots=plan.num_slots,
         members=run.members,
+        readers=_readers_before(segment) if segment else frozenset(),
         **_largest(run),
     )
     local = own_peer(request, ctxt)
@@ -147,6 +149,19 @@ def open_session(
                 memory=getattr(link, "peak_bytes", 0),  # of the client's child process
                 peer_memory=describe(local, timeout_s=2.0).memory,
             )
+
+
+def _readers_before(segment: SegmentRequest) -> frozenset[int]:
+    """Return the nodes that read this node's last models of the segment before, if that is certain.
+
+    A simulated network may deliver old models at any time. A node with a server optimizer may go
+    back several rounds.
+    """
+    run = segment.run
+    reads_more = isinstance(run.plan.algorithm, ServerOptimizer)
+    if run.local or segment.first == 1 or reads_more:
+        return frozenset()
+    return frozenset({segment.node, *run.plan.readers(segment.node, segment.first - 1)})
 
 
 def _check_unchanged(request: Request, info: PeerInfo) -> None:

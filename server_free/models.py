@@ -28,6 +28,7 @@ _FIRST = 16
 """Most arrays that differ do so in this many numbers."""
 
 _BLOCK = 1 << 16
+_FINITE_BLOCK = 1 << 18
 
 
 class ReadOnlyModel(dict[str, NDArray[np.generic]]):
@@ -202,8 +203,16 @@ def check_dtypes(model: Model, whose: str) -> None:
 def check_finite(model: Model, whose: str) -> None:
     """Raise ``ModelError`` if a tensor has NaN or infinite values."""
     for name, array in model.items():
-        if array.dtype.kind in "fc" and not np.isfinite(array).all():
+        if array.dtype.kind in "fc" and not _is_finite(array):
             raise ModelError(
                 f"{whose} has NaN or infinite values in {name!r}. "
                 "Lower the learning rate or clip gradients."
             )
+
+
+def _is_finite(array: NDArray[Any]) -> bool:
+    """Return whether all numbers are finite; in blocks, which avoids a large temporary array."""
+    if array.size <= _FINITE_BLOCK or not array.flags.c_contiguous:
+        return bool(np.isfinite(array).all())
+    flat, starts = array.reshape(-1), range(0, array.size, _FINITE_BLOCK)
+    return all(np.isfinite(flat[at : at + _FINITE_BLOCK]).all() for at in starts)

@@ -6,6 +6,7 @@ without them; peers that use gRPC do not.
 
 from __future__ import annotations
 
+import ctypes
 import os
 import re
 import sys
@@ -33,6 +34,12 @@ def process_bytes(peak: bool = False) -> int:
 
     unit = 1 if sys.platform == "darwin" else 1024
     return unit * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+
+
+def return_free_memory() -> None:
+    """Give freed memory back to the system. glibc keeps that of arrays below 32 MiB for reuse."""
+    if sys.platform == "linux" and (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)):
+        trim(0)
 
 
 def check_peers_can_run(what: str) -> None:

@@ -117,7 +117,8 @@ def encode(model: Model, chunk_bytes: int | None = CHUNK_BYTES) -> EncodedModel:
         If a tensor has a dtype that is not in ``DTYPES`` or a name that is not text.
     """
     tensors, nbytes, chunks = stream(model, chunk_bytes)
-    return EncodedModel(tensors, nbytes, tuple(chunks), metadata_of(model))
+    copies = tuple(Chunk(bytes(chunk.data), chunk.crc32) for chunk in chunks)
+    return EncodedModel(tensors, nbytes, copies, metadata_of(model))
 
 
 def stream(
@@ -125,7 +126,7 @@ def stream(
 ) -> tuple[tuple[TensorSpec, ...], int, Iterator[Chunk]]:
     """Return the specs, the size and an iterator of chunks; a lazy :func:`encode`.
 
-    The arrays must not change until the iterator is exhausted.
+    The chunks may be views of the arrays, which must not change while they are in use.
     """
     specs = signature(model)
     nbytes = encoded_bytes(specs)
@@ -263,10 +264,12 @@ def _offsets(tensors: Sequence[TensorSpec]) -> list[int]:
     return [*offsets, end]
 
 
-def _cut(model: Model, tensors: Sequence[TensorSpec], chunk_bytes: int) -> Iterator[bytes]:
+def _cut(
+    model: Model, tensors: Sequence[TensorSpec], chunk_bytes: int
+) -> Iterator[bytes | memoryview]:
     """Yield the buffer in pieces of ``chunk_bytes``; the last may be shorter.
 
-    Contiguous arrays are copied only once.
+    A piece within a contiguous array is not copied.
     """
     parts: list[memoryview] = []
     end, room = 0, chunk_bytes
@@ -276,7 +279,7 @@ def _cut(model: Model, tensors: Sequence[TensorSpec], chunk_bytes: int) -> Itera
         end += len(gap) + raw.nbytes
         for part in (memoryview(gap), raw.data):
             while len(part) >= room:
-                yield b"".join([*parts, part[:room]])
+                yield b"".join([*parts, part[:room]]) if parts else part[:room]
                 part, parts, room = part[room:], [], chunk_bytes
             if len(part):
                 parts.append(part)

@@ -199,7 +199,9 @@ class AllReduce:
         fetcher = self.fetcher
         sources, absent = in_turn(fetcher.plan.row(slot, round), part_slot), NotArrived()
         wanted = [ModelId(round, part_slot, source.node, Kind.PART) for source in sources]
-        answers = fetcher.link.fetch_each(wanted, fetcher.timeouts)
+        own = fetcher.latest.parts if fetcher.latest else {}
+        remote = fetcher.link.fetch_each([id for id in wanted if id not in own], fetcher.timeouts)
+        answers = (own[id] if id in own else next(remote) for id in wanted)
         # Without an own slot, the others share the weight of the absent models.
         mixture = fetcher.examples.mixture(VACANT, is_exact=True, in_parts=True)
         rounded: set[str] = set()

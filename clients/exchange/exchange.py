@@ -184,12 +184,15 @@ class Exchange:
         fetcher.examples.by_slot[slot] = examples
         frozen.by_slot[slot], frozen.arrays = list(frozen.arrays), {}
         before = self.link.traffic.bytes_published
+        own_parts: dict[ModelId, Model] = {}
         for id, message, readers in publications:
             message = frozen.attach(fetcher.examples.attach(message, slot), slot)
             message = message if is_trained else with_metadata(message, **{UNTRAINED: "1"})
             message = self._step.attach(message) if self._step else message
             noted = with_note(message, missing) if missing else message
             self.link.publish(id, noted, readers, keep=last)
+            if id.kind == Kind.PART and not readers:
+                own_parts[id] = noted
         public = self.link.traffic.bytes_published
         if self._shared and self.validator.compressor.feeds_back:
             self.omitted = self._omitting.omitted
@@ -200,7 +203,7 @@ class Exchange:
         elif private and seen is not h:
             private = self._after_rounding(private, h, seen)
         own = ModelId(round, slot, fetcher.node)
-        fetcher.latest = Latest(own, seen, private, examples)
+        fetcher.latest = Latest(own, seen, private, examples, own_parts)
         # Also an empty part, as of a model without weights: the next holder waits for it.
         if (private or fetcher.plan.algorithm.own) and (next_holders or last or self._step):
             self.link.publish(replace(own, kind=Kind.PRIVATE), private, next_holders, keep=last)

@@ -81,13 +81,15 @@ def _fits(specs: Signature, model: Model) -> bool:
 class Latest:
     """The latest publication of this node: the half-step model as its readers decode it.
 
-    ``private`` is what only the slot's next holder needs; see ``Kind.PRIVATE``.
+    ``private`` is what only the slot's next holder needs; see ``Kind.PRIVATE``. ``parts`` has the
+    message with the part that this node averages itself, if there is one.
     """
 
     id: ModelId
     seen: Model
     private: Model
     examples: float
+    parts: dict[ModelId, Model] = field(default_factory=dict)
 
 
 @dataclass(slots=True, weakref_slot=True)

@@ -11,6 +11,8 @@ from ...server_free.logs import brief
 from ...server_free.models import Model, content_digest
 from ...server_free.peers.types import Kind, Missing, ModelId, final_id
 from ...server_free.plans import VACANT, Source
+from ...server_free.platforms import return_free_memory
+from ..records import MIN_COLLECTED_BYTES
 from .fetcher import Fetcher
 from .frozen import only_rounded
 from .whole_models import Shapes, add_model
@@ -25,6 +27,7 @@ class MeanExchange:
     def offer(self, slot: int, round: int, model: Model, kind: Kind = Kind.MIXED) -> None:
         """Store the mixed model of ``slot``, or the mean, for other nodes."""
         fetcher = self.fetcher
+        self._free_memory()
         if kind == Kind.MIXED:
             model = fetcher.validator.frozen.attach(fetcher.examples.attach(model, slot), slot)
         fetcher.link.publish(ModelId(round, slot, fetcher.node, kind), model, (), keep=True)
@@ -35,6 +38,7 @@ class MeanExchange:
         Also returns the slots whose models arrived. Bool and integer tensors are those of the
         lowest one. With ``offer``, the mean is stored for other nodes.
         """
+        self._free_memory()
         active = self.fetcher.plan.active(round)
         mixture, averaged = self.fetcher.examples.mixture(VACANT, is_exact=True), list[int]()
         expected = Shapes()
@@ -53,6 +57,12 @@ class MeanExchange:
         if offer and mean:
             self.offer(0, round, mean, Kind.MEAN)
         return mean, averaged
+
+    def _free_memory(self) -> None:
+        """Free what the rounds have left, since the own peer is about to hold the most models."""
+        self.fetcher.latest = None  # the own peer has it too
+        if models.signature_bytes(self.fetcher.validator.signature) >= MIN_COLLECTED_BYTES:
+            return_free_memory()
 
     def fetch(self, holders: Sequence[int], round: int, digest: str) -> Model | None:
         """Return the mean model from the first of the nodes that has it, or None.

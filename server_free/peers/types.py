@@ -154,6 +154,9 @@ class RunContext:
         The slots of the plan, 0 if unknown. A peer needs them to read models of earlier releases.
     members : Membership (default: an empty one)
         The certificates of the nodes, and the nodes that were removed.
+    readers : frozenset[int] (default: none)
+        The nodes that read this node's models of the round before ``first``, itself included. If
+        they are given, the peer need not keep these models for the whole segment.
     """
 
     training: str
@@ -176,6 +179,7 @@ class RunContext:
     num_slots: int = 0
     members: Membership = NO_MEMBERS
     relays: RelayAccess | None = None
+    readers: frozenset[int] = frozenset()
 
     def __post_init__(self) -> None:
         if not self.training:

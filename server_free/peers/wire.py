@@ -103,6 +103,7 @@ def fetch_request(
     silence_s: float,
     challenge: bytes = b"",
     oldest: int = 0,
+    room: int = 0,
 ) -> pb.FetchRequest:
     """Return a request with a new nonce and the token for the peer's ``challenge``."""
     key, nonce = context.key, make_nonce()
@@ -119,6 +120,7 @@ def fetch_request(
         challenge=challenge,
         via=context.relay_to(id.node),
         oldest=oldest,
+        room=room,
         members_version=context.members.version,
     )
 

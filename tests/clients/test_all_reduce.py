@@ -238,3 +238,13 @@ def test_a_part_without_floats_must_be_empty(codec: str) -> None:
     answer = ModelValidator(whole, coder).accept(ModelId(1, 1, 1), message, [], part)
     assert isinstance(answer, Missing)
     assert answer.kind == "refused"
+
+
+def test_a_node_does_not_fetch_its_own_part(hosts: list[PeerHost], monkeypatch: Any) -> None:
+    asked = []
+    for host in hosts[:3]:
+        monkeypatch.setattr(host.mailbox, "peek", peek := Mock(wraps=host.mailbox.peek))
+        asked.append(peek)
+    one_round(hosts, Plan(from_spec("complete", num_nodes=3), AllActive(3), 5), "own part")
+    readers = [{call.args[2] for call in peek.call_args_list} for peek in asked]
+    assert readers == [{1, 2}, {0, 2}, {0, 1}]

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import gc
+import weakref
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
-from flwr.app import Array, ArrayRecord
+from flwr.app import Array, ArrayRecord, RecordDict
 
+from flwr_gossip.clients import records
 from flwr_gossip.clients.records import join, shown, split
 from flwr_gossip.server_free.flower_internals import from_record, to_record
 
@@ -58,3 +63,15 @@ def test_joined_records_can_be_split_again() -> None:
     back, others = split(joined, ["optimizer", "absent"])
     assert list(back) == ["w"]
     assert {k: list(v) for k, v in others.items()} == {"optimizer": ["w"]}
+
+
+def test_a_large_model_is_freed_although_flower_keeps_it_in_a_reference_cycle(monkeypatch) -> None:
+    monkeypatch.setattr(records, "MIN_COLLECTED_BYTES", 1000)
+    msg = SimpleNamespace(content=RecordDict({"arrays": ArrayRecord([np.ones(1000)])}))
+    gc.disable()
+    try:
+        given = weakref.ref(msg.content.array_records["arrays"])
+        records.free_content(msg)
+        assert given() is None
+    finally:
+        gc.enable()

@@ -76,3 +76,12 @@ def test_values_that_are_not_finite_are_an_error_that_names_the_tensor(
 
 def test_finite_models_pass() -> None:
     check_finite({**MODEL, "flags": np.array([True]), "large": np.array([1e308])}, "it")
+
+
+@pytest.mark.parametrize("place", [0, (1 << 18) - 1, 1 << 18, -1])
+def test_a_large_array_is_checked_to_its_end(place: int) -> None:
+    array = np.zeros(600_001, np.float32)
+    check_finite({"w": array}, "it")
+    array[place] = np.inf
+    with pytest.raises(ModelError, match="infinite values in 'w'"):
+        check_finite({"w": array}, "it")

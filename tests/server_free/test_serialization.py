@@ -172,3 +172,10 @@ def test_one_flipped_bit_never_passes(model: Model, seed: int) -> None:
     chunks[index] = Chunk(bytes(data), chunks[index].crc32)
     with pytest.raises(WireError):
         decode(replace(encoded, chunks=tuple(chunks)))
+
+
+def test_an_encoded_model_does_not_change_with_its_arrays() -> None:
+    array = np.zeros(1000)
+    encoded = encode({"w": array}, chunk_bytes=1024)
+    array += 1
+    assert not encoded.decoded()["w"].any()

@@ -121,6 +121,7 @@ class Fetch:
     oldest: int = 0
     target: Target | None = None
     _requests: int = 0
+    _room: int = 0  # of the latest request; see ReceiveWindow.room
     _challenges: int = 0
     _transfers: int = 0
     _max_transfer_s: float = 0.0  # for the latest transfer
@@ -191,8 +192,9 @@ class Fetch:
             ask = None
         self._requests += 1
         challenge = shared.challenges.get(address, b"")
+        self._room = 0 if ask else self.window.room(self.position)
         request = fetch_request(
-            shared.context, deadline.id, timeouts.silence_s, challenge, self.oldest
+            shared.context, deadline.id, timeouts.silence_s, challenge, self.oldest, self._room
         )
         call = (ask or self.methods.fetch)(request)
         try:
@@ -277,7 +279,8 @@ class Fetch:
         if data is not None and not is_small:
             return None  # Ask sends only small models
         clock = asyncio.get_running_loop().time
-        if not self.window.try_acquire(self.position, header.nbytes):
+        only_header = 0 < self._room < header.nbytes
+        if only_header or not self.window.try_acquire(self.position, header.nbytes):
             # The caller must first take other models. Until then the request is cancelled, because
             # a peer does not wait long for a reader that reads nothing.
             call.cancel()

@@ -98,6 +98,7 @@ class LocalPeerClient:
             segment=context.segment,
             first=context.first,
             last=context.last,
+            readers=context.readers - context.unread_by,
             run=fingerprint(context.key),
         )
         self._stream = self._stub.Attach(request)

@@ -22,7 +22,7 @@ class ReceiveWindow:
     A model holds its place from the start of its transfer until the reader asks for the next one.
     The model that the reader needs next is always admitted. Otherwise later models could fill the
     window while the reader waits for an earlier one, and nothing would ever move again. So memory
-    is bounded by ``WINDOW_BYTES``, or one model if that is larger, plus one more model.
+    is bounded by ``WINDOW_BYTES`` plus one model, and larger models come one at a time.
     """
 
     def __init__(self) -> None:
@@ -32,11 +32,19 @@ class ReceiveWindow:
         self._lock = threading.Lock()
         self._waiting = 0
 
+    def room(self, position: int) -> int:
+        """Return the most bytes worth a request before their admission; 0 stands for any number.
+
+        A larger model hardly fits beside the next one, and its first chunks would be sent in vain.
+        """
+        with self._lock:
+            return 0 if position == self._next or position in self._admitted else WINDOW_BYTES // 2
+
     def try_acquire(self, position: int, nbytes: int) -> bool:
         """Admit the model at ``position`` in request order if there is room; return whether."""
         with self._lock:
             others = sum(size for other, size in self._admitted.items() if other != position)
-            if position != self._next and self._admitted and others + nbytes > WINDOW_BYTES:
+            if position != self._next and others + nbytes > WINDOW_BYTES:
                 return False
             self._admitted[position] = nbytes
             return True
@@ -77,9 +85,10 @@ MAX_MALLOC_THRESHOLD = (32 << 20) - (1 << 16)
 
 
 class ReceiveBuffers:
-    """Allocates memory for received models and reuses that of the previous one.
+    """Allocates memory for received models and reuses that of the previous ones.
 
-    New memory is slow: the kernel clears every page on first use. One buffer is therefore kept.
+    New memory is slow: the kernel clears every page on first use. Buffers of one size are therefore
+    kept: as many as fit into ``WINDOW_BYTES``, and at least one.
 
     A buffer is free when the array that :meth:`allocate` returned is gone. Every view, of whatever
     kind, keeps that array alive, so a tensor that somebody still uses is never overwritten. The
@@ -88,38 +97,43 @@ class ReceiveBuffers:
     """
 
     def __init__(self) -> None:
-        self._free: deque[mmap.mmap] = deque(maxlen=1)
+        self._free: deque[mmap.mmap] = deque()
         self._closed = False
 
     def allocate(self, nbytes: int) -> NDArray[np.uint8]:
         """Return ``nbytes`` of unshared memory, (nbytes,) uint8, with arbitrary content."""
         if nbytes < LARGE_BYTES:
             return np.empty(nbytes, np.uint8)
-        memory = self._reused(nbytes) or _new_memory(nbytes)
-        array = np.frombuffer(memory, np.uint8)
+        size = nbytes + -nbytes % LARGE_BYTES  # the parts of a model differ by a few bytes
+        memory = self._reused(size) or _new_memory(size)
+        array = np.frombuffer(memory, np.uint8, nbytes)
         weakref.finalize(array, self._give_back, memory).atexit = False
         return array
 
     def close(self) -> None:
-        """Free the kept buffer, and keep none from now on."""
+        """Free the kept buffers, and keep none from now on."""
         self._closed = True
         self._free.clear()
 
     def _reused(self, nbytes: int) -> mmap.mmap | None:
-        """Return the kept buffer if it has the right size; otherwise free it."""
+        """Return a kept buffer of the right size; those of other sizes are freed on the way."""
         with suppress(IndexError):
-            if len(memory := self._free.pop()) == nbytes:
-                return memory
+            while len(memory := self._free.pop()) != nbytes:
+                pass
+            return memory
         return None
 
     def _give_back(self, memory: mmap.mmap) -> None:
-        """Keep ``memory`` in place of the buffer kept so far.
+        """Keep ``memory`` in place of the oldest buffer if there are too many.
 
         Runs as a finalizer, which may interrupt any code, also the other methods. With a lock it
         could deadlock; the operations of a deque are atomic without one.
         """
         _advise(memory, "MADV_FREE")  # the kernel may take the pages if memory gets short
         self._free.append(memory)
+        with suppress(IndexError):
+            while len(self._free) > max(1, WINDOW_BYTES // len(memory)):
+                self._free.popleft()
         if self._closed:  # checked after the append: close() may have come in between
             self._free.clear()
 

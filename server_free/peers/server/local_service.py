@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import partial
 
@@ -26,7 +27,7 @@ from ..event_loop import in_thread
 from ..own_keys import name_of
 from ..peer_pb2_grpc import LocalPeerServicer
 from ..shared_memory import SharedFiles
-from ..types import KEY_BYTES, PeerInfo, Unregistered
+from ..types import KEY_BYTES, Kind, PeerInfo, Unregistered
 from ..wire import parse, unpack
 from .mailbox import Attachment, Mailbox
 from .network_service import RelayPairs
@@ -157,6 +158,7 @@ class LocalService(LocalPeerServicer):
             request.segment,
             request.first,
             request.last,
+            readers=request.readers,
             run=request.run,
         )
         detached = asyncio.Event()
@@ -203,7 +205,7 @@ class LocalService(LocalPeerServicer):
         header = (await _frame(messages)).header
         tensors = frames.from_tensors(header.header, self._trainings.max_bytes)
         nbytes = header.header.nbytes
-        with self._trainings.reserve(header.training, nbytes, header.id.round) as reservation:
+        with self._reserve(header) as reservation:
             chunks = await _receive(messages, nbytes, header.header.chunk_bytes)
             await self._put(header, tensors, chunks, reservation)
         return pb.PublishReply()
@@ -233,7 +235,7 @@ class LocalService(LocalPeerServicer):
         nbytes = header.header.nbytes
         if self._shared_files is None:
             return
-        with self._trainings.reserve(header.training, nbytes, header.id.round) as reservation:
+        with self._reserve(header) as reservation:
             if (file := self._shared_files.create()) is None:
                 return
             with file:  # removes its name at the end, so nothing remains if this peer is killed
@@ -245,6 +247,18 @@ class LocalService(LocalPeerServicer):
         # is being sent, even if the model has been dropped by then.
         del file, chunks
         await context.write(pb.PublishReply())
+
+    def _reserve(self, header: pb.PublishHeader) -> AbstractContextManager[Reservation]:
+        """Reserve memory for a model. Those that it replaces go first, which lowers the peak."""
+        id = frames.from_id(header.id)
+        with self._trainings.lock:
+            state = self._trainings.state(header.training, header.run)
+            # A mixed model is the start of the next round.
+            dropped = state.drop_read(id.round + (id.kind == Kind.MIXED))
+            if id.kind == Kind.FINAL:  # nobody computes a mean any more
+                dropped += state.drop(lambda old: (old.node, old.kind) == (id.node, Kind.MIXED))
+            self._trainings.disk.remove(header.training, dropped)
+        return self._trainings.reserve(header.training, header.header.nbytes, id.round)
 
     async def _put(
         self,

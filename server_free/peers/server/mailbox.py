@@ -47,8 +47,9 @@ class Mailbox:
     - has asked for a later round, or
     - needed it for a segment before the last two.
 
-    A model published with ``keep`` stays until two newer segments have begun. Models of round 0
-    stay until :meth:`close_training`. :class:`.Trainings` says what happens when memory runs low.
+    A model published with ``keep`` stays until two newer segments have begun, unless the next one
+    names its readers. Models of round 0 stay until :meth:`close_training`. :class:`.Trainings` says
+    what happens when memory runs low.
 
     Methods that write take ``run``, the fingerprint of the run's key. They raise ``StaleRun`` if a
     newer run has resumed the training, so that clients of the old run cannot overwrite its models.
@@ -152,15 +153,21 @@ class Mailbox:
         first: int = 0,
         last: int = 0,
         *,
+        readers: Collection[int] = (),
         run: bytes | None = None,
     ) -> Attachment:
-        """Record that the client of ``node`` works on ``segment``, rounds ``first`` to ``last``."""
+        """Record that the client of ``node`` works on ``segment``, rounds ``first`` to ``last``.
+
+        For the ``readers``, see :meth:`.TrainingState.release`.
+        """
         with self._lock:
             self._attachments += 1
             attachment = Attachment(self._attachments, training, node, segment)
             state = self.trainings.state(training, run)
             if state.attach(node, segment, attachment.number, first, last):
                 self._disk.note(training, state)
+            if readers:
+                self._disk.remove(training, state.release(node, first - 1, readers))
             self._changed(training, node)
             return attachment
 

@@ -113,6 +113,8 @@ def _covered(names: Iterable[bytes], address: str) -> bool:
 MOST_CHUNKS = 4
 FAST_S, SLOW_S = 0.05, 0.5
 """A message that took less than the first lets the next one grow; more than the second, shrink."""
+STAYS_FAST_S = 60.0
+"""How long after a fast transfer the next one on its connection begins with large messages."""
 SOCKET_CHUNKS = 16
 """Chunks that a socket's buffer may take at once, however slow the line behind it is."""
 
@@ -122,20 +124,30 @@ class ChunkBatcher:
     """Chooses how many chunks go into one message, from how long the last one took to send.
 
     Large messages cost less time per byte. On a slow connection, however, the reader would see no
-    progress while one is under way, and could take the peer for dead.
+    progress while one is under way, and could take the peer for dead. So a transfer begins with
+    single chunks, unless the previous one on its connection ``was_fast``.
     """
 
-    chunks: int = 1
+    was_fast: bool = False
+    chunks: int = field(init=False)
     _sent: int = 0
     _seconds: float = 0.0
+
+    def __post_init__(self) -> None:
+        self.chunks = MOST_CHUNKS if self.was_fast else 1
+
+    @property
+    def is_fast(self) -> bool:
+        """True if this transfer has shown that the line is fast enough for large messages."""
+        # A full buffer takes data in bursts, so only the rate of the whole transfer shows the line.
+        return self._seconds * MOST_CHUNKS < (self._sent - SOCKET_CHUNKS) * SLOW_S
 
     def took(self, seconds: float) -> None:
         """Adapt to a message that took so many seconds to send."""
         self._sent += self.chunks
         self._seconds += seconds
-        # A full buffer takes data in bursts, so only the rate of the whole transfer shows the line.
-        delivered = self._sent - SOCKET_CHUNKS
-        if seconds > SLOW_S or self._seconds * MOST_CHUNKS >= delivered * SLOW_S:
+        self.was_fast &= self._seconds <= SLOW_S
+        if seconds > SLOW_S or not (self.is_fast or self.was_fast):
             self.chunks = 1
         elif seconds < FAST_S:
             self.chunks = min(2 * self.chunks, MOST_CHUNKS)
@@ -179,6 +191,7 @@ class NetworkService(PeerServicer):
     is_local: bool = False
     challenge: Challenge = field(default_factory=Challenge)
     stops: Stops = field(default_factory=Stops)
+    fast_until: dict[str, float] = field(default_factory=dict)  # by connection; the loop's time
     _strangers: int = 0
 
     async def Fetch(self, request: pb.FetchRequest, context: grpc.aio.ServicerContext) -> None:
@@ -452,12 +465,24 @@ class _Fetch(Admission):
             return
         encoded = answer.model.encoded()
         await self.write(frames.header_frame(encoded, answer.state))
-        clock, batcher, start = asyncio.get_running_loop().time, ChunkBatcher(), 0
+        if 0 < self._request.room < encoded.nbytes:
+            event.outcome = "later"
+            return
+        clock, connection = asyncio.get_running_loop().time, self._context.peer()
+        service = self._service
+        batcher, start = ChunkBatcher(service.fast_until.get(connection, 0.0) > clock()), 0
         while start < len(encoded.chunks):
             data = joined(encoded.chunks, start, start + batcher.chunks)
             start, began = start + batcher.chunks, clock()
             await self.write_to_member(data)
             batcher.took(clock() - began)
+        service.fast_until = {
+            other: until
+            for other, until in service.fast_until.items()
+            if until > clock() and other != connection
+        }
+        if batcher.is_fast:
+            service.fast_until[connection] = clock() + STAYS_FAST_S
         self._mark_delivered(encoded.nbytes, event)
 
     async def answer_now(self, event: FetchEvent) -> bytes:

@@ -29,7 +29,7 @@ OUTCOMES = ("served", "gone", "dropped", "refused", "challenged", "later", "left
 - ``dropped``: the model is no longer stored
 - ``refused``: the request was invalid, not allowed or beyond a limit
 - ``challenged``: the reader was asked for a new token
-- ``later``: the reader was told to ask again, as the model is not here yet or too large for an Ask
+- ``later``: the reader was told to ask again, as the model is not here yet or too large for now
 - ``left``: the reader disconnected before it had the answer
 - ``relayed``: the answer of another peer was forwarded
 """

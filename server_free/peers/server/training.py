@@ -34,7 +34,7 @@ KEPT_ROUNDS = 2
 KEPT_SEGMENTS = 2
 """Number of latest segments whose readers are waited for."""
 RETRY_ROUNDS = 8
-RETRY_BYTES = 256 << 20
+RETRY_BYTES = 64 << 20
 """Limits for delivered models that are kept only because a reader may ask for them again."""
 
 
@@ -152,6 +152,7 @@ class TrainingState:
     _pinned: dict[ModelId, _Held] = field(default_factory=dict)
     _nodes: defaultdict[int, _Node] = field(default_factory=lambda: defaultdict(_Node))
     _asked: dict[int, int] = field(default_factory=dict)  # reader -> newest round requested
+    _in_parts: dict[int, int] = field(default_factory=dict)  # node -> round of its latest part here
     _only_reading: set[int] = field(default_factory=set)  # attachments outside a segment
 
     def rekey(self, key: bytes, resumed: int, run_no: int) -> list[ModelId]:
@@ -182,6 +183,7 @@ class TrainingState:
             node.attachments.clear()
             node.waiting.clear()
         self._asked.clear()
+        self._in_parts.clear()
         self._only_reading.clear()
         self.missing = MissingReports()
         return dropped
@@ -294,6 +296,8 @@ class TrainingState:
         node = self._nodes[id.node]
         node.newest, node.last_heard = max(node.newest, id.round), time.monotonic()
         self.missing.found([id.node])
+        if id.kind == Kind.PART:
+            self._in_parts[id.node] = id.round
 
     def peek(self, id: ModelId, reader: int, segment: str, oldest: int = 0) -> Answer:
         """Return the model, or why it is not here and if it may still come.
@@ -306,6 +310,8 @@ class TrainingState:
         """
         # A reader that asks for a round no longer needs older ones: see drop_read.
         self._asked[reader] = max(self._asked.get(reader, 0), id.round)
+        if id.kind == Kind.PART:
+            self._in_parts[reader] = id.round
         state = self._nodes.get(id.node) or _Node()
         held = self._find(id)
         if held is None and oldest:
@@ -331,22 +337,40 @@ class TrainingState:
             if retry_s > 0.0:
                 held.retry_until[reader] = time.monotonic() + retry_s
 
+    def release(self, node: int, round: int, readers: Collection[int]) -> list[ModelId]:
+        """Keep ``node``'s models of ``round``, the end of a segment, only for these ``readers``.
+
+        The next segment names them, and the models are then like any other. Mixed models and means
+        serve only between two segments, so they are dropped; returns their ids.
+        """
+        for id, held in self._rounds.get(round, {}).items():
+            if id.node == node and held.keep:
+                held.keep = False
+                held.readers = set(readers) - {node}
+        between = (Kind.MIXED, Kind.MEAN)
+        return self.drop(lambda id: id.node == node and id.round <= round and id.kind in between)
+
     def drop_read(self, incoming: int = 0, *, low_memory: bool = False) -> list[ModelId]:
         """Drop models that no reader needs, except those of the newest two rounds.
 
+        Parts of models and their averages go as soon as all nodes have come to the next round.
         Delivered models are kept a little longer, within ``RETRY_ROUNDS`` and ``RETRY_BYTES``, for
         readers whose connection broke. With ``low_memory`` they are not. ``incoming`` is the round
         of a model that is about to be stored; it counts as one of the newest two rounds. Returns
         the ids of the dropped models.
         """
         rounds = sorted({*self._rounds, incoming} if incoming else self._rounds)[:-KEPT_ROUNDS]
+        # A node may need any part of a round until it publishes or requests one of the next round.
+        finished = min(self._in_parts.values(), default=0)
+        early = {round for round in self._rounds if round < finished}.difference(rounds)
         oldest = max(self._rounds, default=0) - RETRY_ROUNDS
         budget, now, dropped = 0 if low_memory else RETRY_BYTES, time.monotonic(), []
-        for round in reversed(rounds):  # newest first: they are the likeliest to be asked for
+        # Newest first: they are the likeliest to be asked for.
+        for round in sorted({*rounds, *early}, reverse=True):
             if round in (0, self.checkpoint):
                 continue
             for id, held in list(self._rounds.get(round, {}).items()):
-                if held.keep:
+                if held.keep or (round in early and id.kind not in (Kind.PART, Kind.AVERAGE)):
                     continue
                 # A reader that has asked for a later round has gone on without this model.
                 readers = (r for r in held.readers if self._asked.get(r, 0) <= round)
@@ -355,6 +379,7 @@ class TrainingState:
                 may_retry = any(
                     until > now and self._asked.get(reader, 0) <= round
                     for reader, until in held.retry_until.items()
+                    if reader != id.node  # its own client is on this machine, and has gone on
                 )
                 if may_retry and round > oldest and held.model.nbytes <= budget:
                     budget -= held.model.nbytes

@@ -1,4 +1,4 @@
-"""Receive buffers are reused only after their last view is gone; at most one is kept."""
+"""Receive buffers are reused only after their last view is gone; few are kept."""
 
 from __future__ import annotations
 
@@ -61,6 +61,15 @@ def test_an_unreferenced_buffer_is_reused(buffers: ReceiveBuffers) -> None:
     del first
     for value in (2, 3):
         assert address(filled(buffers, value)) == where
+
+
+def test_the_parts_of_a_model_reuse_several_buffers(buffers: ReceiveBuffers) -> None:
+    sizes = [1_500_000, 1_500_008, 1_499_996]
+    first = [filled(buffers, 1, size) for size in sizes]
+    memory = {id(one.base.obj): one.base.obj for one in first}
+    del first
+    second = [filled(buffers, 2, size) for size in sizes]
+    assert {id(one.base.obj) for one in second} == memory.keys()
 
 
 VIEWS: dict[str, Callable[[NDArray[np.uint8]], Any]] = {

@@ -1,0 +1,20 @@
+"""A small version of ``benchmarks/site_memory.py``, with peers that have little room."""
+
+import sys
+from functools import partial
+
+import pytest
+
+import site_memory
+
+PARAMETERS = 24 * 30_000
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="reads the memory from /proc")
+@pytest.mark.parametrize("topology, weighting", [("complete", "examples"), ("ring", "equal")])
+def test_a_peer_needs_room_for_four_models(monkeypatch, topology, weighting):
+    limit = {"max_bytes": int(4.3 * 4 * PARAMETERS)}  # with the average of one part
+    monkeypatch.setattr(site_memory, "Machine", partial(site_memory.Machine, options=limit))
+    models = site_memory.measure(topology, PARAMETERS, weighting=weighting)  # raises after a fault
+    assert (models.max(axis=0) > 2).all()
