@@ -6,7 +6,8 @@
 ``time`` runs four nodes, each with a client process and a gRPC peer. A training sleeps, as the
 processor does while a GPU works. Each node's upload is limited so that the bytes of a round take as
 long as a training. The table shows the share of a node's time in its train function: from the start
-of its second training to that of its last, and over the whole run, with its start and final mean.
+of its third training, when all nodes have begun, to that of its last; and over the whole run, with
+its start and its final mean.
 
 ``accuracy`` trains small networks on 16 nodes in the vectorized simulation. If a transfer takes as
 long as a training, 60 rounds with overlap take the time of 30 without. The learning rate of each
@@ -31,10 +32,7 @@ from flwr.clientapp import ClientApp
 from rich.console import Console
 from rich.table import Table
 
-from common.comparisons import comparison
-from common.networks import TUNING_SEED, Outcome, Problem, Training, train
-from common.process_grid import ProcessGrid, machines
-from common.sweeps import train_once
+from common.process_grid import PRELOADED, ProcessGrid, context, machines
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.strategies import Gossip, GossipResult
 
@@ -78,6 +76,8 @@ def make_app(seconds: float, forks: bool) -> ClientApp:
     if forks:
         from torch.utils.data import DataLoader
 
+        # Left to itself, this process would start workers as it was started: by a fork server.
+        loader = DataLoader(range(8), None, num_workers=WORKERS, multiprocessing_context="fork")
         multiprocessing.current_process().daemon = False  # as a ClientApp's; else it has no workers
 
     @app.train()
@@ -86,7 +86,7 @@ def make_app(seconds: float, forks: bool) -> ClientApp:
         (x,) = msg.content["arrays"].to_numpy_ndarrays()
         arrays = ArrayRecord([0.9 * x + int(ctxt.node_config["partition-id"])])
         for epoch in range(1, EPOCHS + 1):
-            if forks and sum(DataLoader(range(8), batch_size=None, num_workers=WORKERS)) != 28:
+            if forks and sum(loader) != 28:
                 raise RuntimeError("the workers have lost examples")
             time.sleep(max(0.0, began + seconds * epoch / EPOCHS - time.monotonic()))
         metrics = MetricRecord({"num-examples": 1, "began": began, "ended": time.monotonic()})
@@ -118,7 +118,7 @@ def measure(case: Case, overlap: bool, parameters: int, seconds: float, rounds: 
     metrics: Any = result.train_metrics_clientapp.values()
     began, ended = np.array([(one["began"], one["ended"]) for one in metrics]).T
     busy = ended - began
-    return Timed(busy[1:-1].sum() / (began[-1] - began[1]), busy.sum() / run_s, sent, result)
+    return Timed(busy[2:-1].sum() / (began[-1] - began[2]), busy.sum() / run_s, sent, result)
 
 
 def times(parameters: int, seconds: float, rounds: int) -> Table:
@@ -129,12 +129,17 @@ def times(parameters: int, seconds: float, rounds: int) -> Table:
         both = [measure(case, overlap, parameters, seconds, rounds) for overlap in (False, True)]
         shares = [one.in_rounds for one in both] + [one.in_run for one in both]
         table.add_row(name, *(f"{100 * share:.0f}" for share in shares))
+        print(f"{name}: {shares[0]:.1%}, with overlap {shares[1]:.1%}", flush=True)
     table.caption = f"load {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores"
     return table
 
 
 def accuracies(topology: str, seeds: int, file: Path) -> Table:
     """Return the table of test accuracies at equal rounds and at equal time."""
+    # Not at the top: each client process of the other part imports this file.
+    from common.comparisons import comparison
+    from common.networks import TUNING_SEED, Outcome, Problem, Training, train
+    from common.sweeps import train_once
 
     def row(rounds: int, **options: Any) -> Training:
         problem = Problem("mnist1d", 0.1, 16, topology, rounds * 16 * 5)
@@ -162,6 +167,7 @@ def main() -> None:
     arguments, console = parser.parse_args(), Console(width=120)
     logging.getLogger("flwr").setLevel(logging.ERROR)
     if arguments.part == "time":
+        context.set_forkserver_preload([*PRELOADED, "torch.utils.data"])
         console.print(times(arguments.parameters, arguments.seconds, arguments.rounds))
         return
     arguments.folder.mkdir(parents=True, exist_ok=True)

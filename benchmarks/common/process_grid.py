@@ -44,19 +44,18 @@ POLL_S = 0.005
 
 context = multiprocessing.get_context("forkserver")
 # Import what our processes need only once. A process then starts in 30 ms instead of 2 s.
-context.set_forkserver_preload(
-    [
-        "flwr.serverapp",
-        "flwr_gossip.clients.rounds",
-        "flwr_gossip.strategies",
-        "flwr_gossip.server_free.peers.client.link",
-        "flwr_gossip.server_free.peers.server.host",
-        "flwr_gossip.server_free.simulation.in_process",
-        "grpc.aio",
-        "rich.progress",
-        "rich.table",
-    ]
-)
+PRELOADED = [
+    "flwr.serverapp",
+    "flwr_gossip.clients.rounds",
+    "flwr_gossip.strategies",
+    "flwr_gossip.server_free.peers.client.link",
+    "flwr_gossip.server_free.peers.server.host",
+    "flwr_gossip.server_free.simulation.in_process",
+    "grpc.aio",
+    "rich.progress",
+    "rich.table",
+]
+context.set_forkserver_preload(PRELOADED)
 
 
 def turn_clock(ahead_s: float) -> None:

@@ -104,7 +104,8 @@ def _instability(topology: Topology, beta: float) -> str:
     with_momentum = f" and momentum {beta:g}" if beta else ""
     return (
         f"with topology {topology.spec!r}{with_momentum}, long local trainings would make the "
-        "models diverge. Use 'complete' or 'one-peer-exponential', or leave overlap out."
+        "models diverge. Use 'complete', or 'one-peer-exponential' without momentum, or leave "
+        "overlap out."
     )
 
 

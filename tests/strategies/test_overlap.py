@@ -211,6 +211,8 @@ def diverges(topology: Topology, beta: float) -> bool:
         ("ring", 5, 0.0, True),
         ("ring", 16, 0.9, False),
         ("one-peer-exponential", 16, 0.9, True),
+        ("complete", 4, 0.5, True),
+        ("one-peer-exponential", 4, 0.5, False),
         ("hypercube", 8, 0.0, False),
         ("base-graph:3", 10, 0.0, True),
         ("base-graph:3", 10, 0.5, False),
