@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 from flwr.app import Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
+from flwr.clientapp.mod import LocalDpMod
 from flwr.serverapp.strategy import FedAdam, FedAvg
 
 from common import reference
@@ -231,3 +232,17 @@ def test_large_topologies_are_tested_too() -> None:
     assert is_stable(from_spec("one-peer-exponential", 20_000))
     assert is_stable(from_spec("base-graph:3", 100_000))
     assert not is_stable(from_spec("ring", 100_000))
+
+
+@pytest.mark.slow
+def test_the_privacy_budget_allows_as_many_trainings_as_without_overlap() -> None:
+    pytest.importorskip("dp_accounting")
+    plain, overlapping = Calls(), Calls()
+    for calls, overlap in ((plain, False), (overlapping, True)):
+        strategy = Gossip("complete", overlap=overlap, max_epsilon=2.0)
+        run(strategy, 30, calls, train_mods=[LocalDpMod(1.0, 2.0, 1.0, 1e-5)])
+    assert sorted(overlapping.trained) == sorted(plain.trained)
+    assert NODES < len(plain.trained) < 30 * NODES
+    # A start has half of the node's own update, which must have its noise too.
+    noiseless = (X0 + local_update(X0, 0, 1)) / 2
+    assert np.linalg.norm(overlapping.given[0, 2] - noiseless) > 3
