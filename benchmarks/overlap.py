@@ -152,7 +152,7 @@ def accuracies(topology: str, seeds: int, file: Path) -> Table:
         rows[f"momentum {momentum}, 30 rounds"] = row(30, momentum=momentum)
     title = f"mnist1d, 16 nodes, Dirichlet(0.1), {topology}: test accuracy in %"
     work = partial(train_once, train, Outcome, file)
-    return comparison(title, work, rows, {}, (0.1, 0.2, 0.4, 0.8), seeds, workers=1)
+    return comparison(title, work, rows, {}, (0.2, 0.4, 0.8, 1.6), seeds, workers=1)
 
 
 def main() -> None:
