@@ -240,14 +240,12 @@ class Roles(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def check_values(self, model: Model, whose: str) -> None:
         """Raise ``ModelError`` for NaN, and for infinities that the initial array does not have."""
-        if self.infinities:
-            model = {
-                name: array[~np.isin(array, np.multiply(self.infinities[name], np.inf))]
-                if name in self.infinities
-                else array
-                for name, array in model.items()
-            }
-        check_finite(model, whose)
+        finite = {}
+        for name, array in model.items() if self.infinities else ():
+            record, _, plain = name.rpartition(SEPARATOR)  # an algorithm's state may have them too
+            if plain in self.infinities and record not in self.travelling:
+                finite[name] = array[~np.isin(array, np.multiply(self.infinities[plain], np.inf))]
+        check_finite({**model, **finite} if finite else model, whose)
 
 
 BY_NAME = Roles()

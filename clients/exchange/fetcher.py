@@ -32,7 +32,7 @@ from ...server_free.models import Model, Signature
 from ...server_free.peers.client.connect import PeerClient
 from ...server_free.peers.types import INITIAL, FetchTimeouts, Kind, Missing, ModelId
 from ...server_free.plans import Plan, Source
-from ...server_free.roles import ALL_WEIGHTS, Handling
+from ...server_free.roles import ALL_WEIGHTS, Handling, Roles
 from ..records import join, plain, split
 from .examples import Examples
 from .model_parts import ModelParts
@@ -68,11 +68,14 @@ def initial_arrays(link: PeerClient, timeouts: FetchTimeouts) -> Model:
     return model
 
 
-def _fits(specs: Signature, model: Model) -> bool:
+def _fits(specs: Signature, model: Model, roles: Roles) -> bool:
     """Return whether each array looks like the one of ``model`` that it belongs to."""
     for spec in specs:
         other = model.get(spec.name, model.get(plain(spec.name)))
-        if other is None or (other.shape, other.dtype.name) != (spec.shape, spec.dtype):
+        if other is None or other.dtype.name != spec.dtype:
+            return False
+        # A node that has not trained yet still has the initial length of a growing vector.
+        if spec.shape not in (other.shape, (roles.growing.get(plain(spec.name)),)):
             return False
     return True
 
@@ -223,7 +226,7 @@ class Fetcher:
         if isinstance(private, Missing):
             return {}
         try:
-            if not _fits(claimed_signature(private), mixed):
+            if not _fits(claimed_signature(private), mixed, self.options.roles):
                 return {}
             found = decompress(private) if is_compressed(private) else private
             self.options.roles.check_values(found, str(id))
@@ -261,7 +264,7 @@ class Fetcher:
             return None
         algorithm = self.plan.algorithm
         main, state = split(model, [*algorithm.mixed, *algorithm.own])
-        if not _fits(claimed_signature(join({}, state)), main):
+        if not _fits(claimed_signature(join({}, state)), main, self.options.roles):
             return None
         return None if isinstance(self.examples.read(id, model), Missing) else model
 

@@ -144,6 +144,30 @@ def test_other_arrays_than_weights_stay_valid(beta: float) -> None:
 
 
 @pytest.mark.parametrize(
+    "others",
+    [
+        {"mask": np.array([0.0, -np.inf])},
+        {"observer.min_val": np.zeros(0), "observer.max_val": np.zeros(0)},
+    ],
+    ids=["infinite", "growing"],
+)
+def test_other_arrays_do_not_cost_a_node_its_start(others: dict[str, Any]) -> None:
+    def update(s: Any, node: int, round: int) -> Any:
+        return s if (node, round) == (1, 1) else 0.5 * s + node
+
+    def train(given: dict[str, Any], node: int, round: int) -> dict[str, Any]:
+        if (node, round) == (1, 1):  # so its vectors grow later than those of the others
+            raise ValueError("no data")
+        grown = {name: np.ones(4) for name in others if "observer" in name}
+        return given | grown | {"weight": update(given["weight"], node, round)}
+
+    strategy = Gossip("complete", overlap=True, momentum=0.5, fraction_evaluate=0.0)
+    result = play(strategy, app_of(train), 3, 4, to_record({"weight": X0, **others}))
+    z = reference.overlap(result.plan, X0, update, 4, 0.5)
+    np.testing.assert_allclose(from_record(result.arrays)["weight"], z[0], **CLOSE)
+
+
+@pytest.mark.parametrize(
     ("codec", "saving", "in_parts"),
     [("update:int4", 5.0, False), ("update:int4", 5.0, True), ("choco:bf16", 1.0, False)],
 )
