@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import subprocess
 import threading
 from collections.abc import Callable, Iterator
@@ -180,3 +181,17 @@ def test_the_child_passes_on_all_kinds_of_arrays_and_errors() -> None:
     np.testing.assert_equal(fetched, model)
     with pytest.raises(PeerUnreachable, match="does not answer"):
         connect(host.local_address, context, timeout_s=0.1, overlaps=True)
+
+
+def test_a_default_timeout_of_the_users_sockets_does_not_concern_the_child(
+    request: pytest.FixtureRequest,
+) -> None:
+    model = {"w": np.arange(1e6)}  # more than a socket's buffer takes
+    with PeerHost() as host:
+        before = socket.getdefaulttimeout()
+        request.addfinalizer(lambda: socket.setdefaulttimeout(before))
+        socket.setdefaulttimeout(WAIT_S)
+        context, id = RunContext("t", bytes(32), 0, "s", (host.address,), 1, 2), ModelId(1, 0, 0)
+        with connect(host.local_address, context, overlaps=True) as link:
+            link.publish(id, model, ())
+            np.testing.assert_equal(link.fetch([id], FetchTimeouts()), [model])

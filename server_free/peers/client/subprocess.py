@@ -77,7 +77,7 @@ class PeerClientProcess(PeerClient):
     ) -> None:
         self.context = context
         self._pid = os.getpid()
-        self._control, theirs = socket.socketpair()
+        self._control, theirs = _socket_pair()
         with theirs:
             self._process = subprocess.Popen(
                 [sys.executable, "-P", "-m", __name__, str(self._pid)],
@@ -146,7 +146,7 @@ class PeerClientProcess(PeerClient):
     def _results(
         self, name: str, arguments: object, count: int, model: Model | None = None
     ) -> Iterator[Any]:
-        mine, theirs = socket.socketpair()
+        mine, theirs = _socket_pair()
         try:
             with mine:
                 with theirs:
@@ -168,6 +168,14 @@ class PeerClientProcess(PeerClient):
         if reply.error:
             raise _ERRORS[reply.error[0]](reply.error[1])
         return reply.result if model is None else model
+
+
+def _socket_pair() -> tuple[socket.socket, socket.socket]:
+    """Return two connected sockets that block, also after ``socket.setdefaulttimeout``."""
+    pair = socket.socketpair()
+    for one in pair:
+        one.setblocking(True)
+    return pair
 
 
 def _send(line: socket.socket, content: object, model: Model | None = None) -> None:
