@@ -95,7 +95,9 @@ class ModelParts:
                 self.part(id.round, part_slot, owner=id.slot).write(answer, model)
         if missing:
             return missing
-        ties.restore(model, tied)
+        # The values were valid under their own names, and only some arrays may have infinities.
+        infinite = self.validator.roles.infinities
+        ties.restore(model, {name: one for name, one in tied.items() if one not in infinite})
         return model
 
     def accept(

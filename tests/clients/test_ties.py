@@ -9,8 +9,13 @@ from flwr.serverapp.strategy import FedAvg
 from common.apps import over_grpc, peers, play
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.clients.exchange import ties
+from flwr_gossip.clients.exchange.examples import Examples
+from flwr_gossip.clients.exchange.model_parts import ModelParts
+from flwr_gossip.clients.exchange.validator import ModelValidator
 from flwr_gossip.server_free.flower_internals import from_record, to_record
-from flwr_gossip.server_free.models import signature, with_metadata
+from flwr_gossip.server_free.models import num_bytes, signature, with_metadata
+from flwr_gossip.server_free.peers.types import ModelId
+from flwr_gossip.server_free.roles import find_roles
 from flwr_gossip.strategies import Gossip
 
 NODES, ROUNDS = 4, 4
@@ -90,3 +95,13 @@ def test_a_note_ties_only_arrays_of_the_model_that_can_be_equal(note):
     assert ties.noted(with_metadata({}, tied=f"2=0,{note}"), specs) == {
         "head.weight": "embedding.weight"
     }
+
+
+def test_a_note_cannot_bring_the_infinities_of_a_mask_into_the_weights():
+    model = {"mask": np.full_like(WEIGHT, -np.inf), **UNTIED}
+    specs, roles = signature(model), find_roles(model, {})
+    validator, plan = ModelValidator(specs, roles=roles), gossip().plan(NODES, ROUNDS)
+    in_parts = ModelParts(plan, 0, validator, Examples(False, roles), [], num_bytes(model))
+    sent = (in_parts.part(1, slot, owner=1).of(model) for slot in range(NODES))
+    answers = (ties.attach(one, {"body.weight": "mask"}, specs) for one in sent)
+    np.testing.assert_equal(in_parts.join(ModelId(1, 1, 1), answers), model)
