@@ -597,7 +597,7 @@ class Report(Payload, frozen=False, kw_only=True):  # type: ignore[misc]
     published : (int, int)
         The bytes of the last trained model as it was published, and of the slot's private arrays.
     omitted : list of str
-        The arrays that this model has left out, in a simulation whose codec sends differences.
+        The unchanged and tied arrays that the model of the segment's last round has left out.
     """
 
     KIND: ClassVar[str] = "report"

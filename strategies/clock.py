@@ -24,6 +24,7 @@ from msgspec.structs import replace
 from ..server_free import overlap_advice
 from ..server_free.compression import Codec, coded_bytes
 from ..server_free.compression.choco import WHOLE_EVERY
+from ..server_free.compression.codec import NONE
 from ..server_free.errors import NoNodesLeft, PlanError
 from ..server_free.flower_internals import from_record
 from ..server_free.logs import warn_once
@@ -187,7 +188,7 @@ class RunClock:
         self._quantizer = Codec(planner.compression.current).quantizer
         coded = coded_bytes(self._initial, self._quantizer, planner.initial.roles)
         # With no time for the first training, all nodes that can finish it are asked to.
-        guess = Cost(float(network.compute_per == "call"), coded, 0)
+        guess = Cost(float(network.compute_per == "call"), coded, 0, planner.model_bytes)
         self._unit = Network(compute_per=network.compute_per)  # its times are the costs' amounts
         self._costs = Costs(plan.num_nodes, guess)
         self._new_timeline = partial(
@@ -448,7 +449,7 @@ class RunClock:
             sent = {name: one for name, one in self._initial.items() if name not in omitted}
             coded = coded_bytes(sent, self._quantizer, planner.initial.roles)
             model_bytes = model_bytes * coded // max(1, num_bytes(sent))
-        return Cost(amount, model_bytes, slot_bytes)
+        return Cost(amount, model_bytes, slot_bytes, planner.compression.sizes[NONE])
 
     def _enter(self, readers: Mapping[int, int]) -> None:
         if self._deliveries:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from logging import INFO
 from statistics import median
 
@@ -12,7 +12,7 @@ from ..server_free.compression import Codec, choose_codec, coded_sizes
 from ..server_free.compression.codec import AUTO, CHOICE, EXACT_CHOICE, NONE
 from ..server_free.flower_internals import from_record
 from ..server_free.logs import duration_text, log
-from ..server_free.messages import Measured
+from ..server_free.messages import Measured, Report
 from ..server_free.plans import Plan
 from .initial import InitialModel
 from .runtimes import Runtime
@@ -29,7 +29,7 @@ class CodecChoice:
     current : str
         The codec of the next segment.
     sizes : dict of str to int
-        Codec -> bytes of a model.
+        Codec -> bytes of a model, without the arrays that did not travel in the latest round.
     safe : tuple of str
         The codecs that "auto" may choose, from the most exact one on.
     """
@@ -52,12 +52,20 @@ class CodecChoice:
             latest = chosen[max(chosen)]
             place = (CHOICE if latest in CHOICE else EXACT_CHOICE).index(latest)
             self.current = self.safe[min(place, len(self.safe) - 1)]
-        self.sizes = coded_sizes(from_record(initial.shared), initial.roles, CHOICE + EXACT_CHOICE)
+        self._initial = initial
+        self._omitted: set[str] = set()
+        self.sizes = _sizes(initial, ())
 
     @property
     def feeds_back(self) -> bool:
         """True if differences with error feedback are sent."""
         return Codec(self.current).feeds_back
+
+    def update_sizes(self, round: int, reports: Iterable[Report]) -> None:
+        """Leave out of the ``sizes`` the arrays that no node has sent in a segment's last round."""
+        lists = [set(one.omitted) for one in reports if round in one.rounds]
+        if lists and (omitted := set.intersection(*lists)) != self._omitted:
+            self._omitted, self.sizes = omitted, _sizes(self._initial, omitted)
 
     def update(self, first: int, reported: Iterable[Measured]) -> None:
         """Choose the codec of the rounds from ``first`` on, by the times of the segment before.
@@ -80,6 +88,12 @@ class CodecChoice:
             outcome = f'codec="auto" would choose {codec}'
         text = "The slowest node trains for %s, and a transfer takes %s: %s."
         log(INFO, text, duration_text(training_s), duration_text(transfer_s), outcome)
+
+
+def _sizes(initial: InitialModel, omitted: Collection[str]) -> dict[str, int]:
+    """Return codec -> bytes of a model that leaves out these arrays."""
+    sent = {name: one for name, one in from_record(initial.shared).items() if name not in omitted}
+    return coded_sizes(sent, initial.roles, CHOICE + EXACT_CHOICE)
 
 
 def _safe_codecs(settings: Settings, plan: Plan) -> tuple[str, ...]:

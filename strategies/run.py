@@ -255,11 +255,12 @@ class TrainingRun:
             self.roster.live -= {n for n, one in self.retries.failing.items() if one.since == 1}
         trained_s = self.messenger.segment_s(self.last)
         self.scheduler.record_duration(self.last - first + 1, trained_s, wall_s)
+        reports = [one.report for one in self.messenger.reports.values()]
+        self.planner.compression.update_sizes(self.last, reports)
         if self.clock:
             self.clock.add_round(self.plan, first, self.messenger.reports, replies)
         if not self.is_over:
-            measured = [one.report.measured for one in self.messenger.reports.values()]
-            measured = self.clock.measured() if self.clock else measured
+            measured = self.clock.measured() if self.clock else [one.measured for one in reports]
             self.planner.compression.update(self.last + 1, measured)
         return replies
 

@@ -92,7 +92,7 @@ class Exchange:
         self.link = link
         self.mean = MeanExchange(self._fetcher)
         self.published = (0, 0)  # bytes of the latest half-step model, and of its private arrays
-        self.omitted: list[str] = []  # its arrays that did not travel, if a clock needs them
+        self.omitted: list[str] = []  # the arrays that the segment's last model has left out
 
     def follow(self, arrived: Arrived | None) -> None:
         """Mix the models that a simulated network has delivered."""
@@ -194,8 +194,8 @@ class Exchange:
             if id.kind == Kind.PART and not readers:
                 own_parts[id] = noted
         public = self.link.traffic.bytes_published
-        if self._shared and self.validator.compressor.feeds_back:
-            self.omitted = self._omitting.omitted
+        if last:
+            self.omitted = self._omitting.omitted(h)
         next_holders = {fetcher.plan.next_holder(slot, round)} - {fetcher.node, VACANT}
         # The private arrays are never compressed: an algorithm would keep the errors.
         if self.validator.compressor.feeds_back:

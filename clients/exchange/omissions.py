@@ -84,7 +84,6 @@ class OmittingLink:
             self._factors.append(algorithm.beta - 1.0)
         self._loaded: Model = {}
         self._held: dict[str, Array] = {}  # the initial arrays that are in use
-        self.omitted: list[str] = []  # in the latest message
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._link, name)
@@ -113,6 +112,11 @@ class OmittingLink:
             self._held = {name: _read_only(one.copy()) for name, one in self._held.items()}
             self._loaded = {}
         return {**h, **self._held} if self._held else h
+
+    def omitted(self, model: Model) -> list[str]:
+        """Return the names of the arrays that a message with this whole model leaves out."""
+        sent = self._shortened(model, {})
+        return [name for name in model if name not in sent]
 
     def publish(
         self, id: ModelId, model: Model, readers: Collection[int], *, keep: bool = False
@@ -159,7 +163,6 @@ class OmittingLink:
                 continue
             omitted.append(entry)
             del sent[name]
-        self.omitted = [name for name in model if name not in sent]
         if not omitted:
             return model
         note = msgspec.json.encode(omitted).decode()

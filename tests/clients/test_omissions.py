@@ -21,6 +21,7 @@ from flwr_gossip.clients.exchange.omissions import OMITTED, OmittingLink
 from flwr_gossip.server_free import models, roles
 from flwr_gossip.server_free.errors import PeerError
 from flwr_gossip.server_free.flower_internals import from_record, to_record
+from flwr_gossip.server_free.forecast import MeasuredSpeed
 from flwr_gossip.server_free.messages import ExchangeOptions
 from flwr_gossip.server_free.models import Model, content_digest, with_metadata
 from flwr_gossip.server_free.peers.client.connect import PeerClient, connect
@@ -29,6 +30,7 @@ from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import INITIAL, Missing, ModelId, RunContext
 from flwr_gossip.server_free.simulation import InProcessGrid, Network
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
+from flwr_gossip.strategies.rehearsal import Rehearsal
 
 NODES, ROUNDS = 4, 3
 RNG = np.random.default_rng(0)
@@ -89,6 +91,7 @@ SETTINGS = [
     pytest.param({"topology": "ring"}, marks=slow),
     pytest.param({"num_active": 2, "momentum": 0.9}, marks=slow),
     pytest.param(EXACT, marks=slow),
+    pytest.param({**EXACT, "momentum": 0.9, "codec": "bf16"}, marks=slow),
     pytest.param({**EXACT, "codec": "update:int4"}, marks=slow),
     pytest.param({"make": lambda: serverless(FedAdam(fraction_train=0.75))}, marks=slow, id="adam"),
     pytest.param({"topology": "ring", "codec": "fp16"}, marks=slow),
@@ -138,6 +141,49 @@ def test_tied_and_private_arrays_cost_nothing_on_a_simulated_network(codec: str)
     assert found.traffic.bytes_between_clients == head.traffic.bytes_between_clients
     arrays = from_record(found.arrays)
     assert models.same_bits(arrays["embedding.weight"], arrays["head.weight"])
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {**EXACT, "momentum": 0.9},
+        pytest.param({**EXACT, "momentum": 0.9, "codec": "bf16"}, marks=slow),
+        pytest.param({**EXACT, "momentum": 0.9, "overlap": True}, marks=slow),
+        pytest.param({"num_active": 3, "topology": "complete", "momentum": 0.9}, marks=slow),
+    ],
+    ids=str,
+)
+def test_with_momentum_the_clock_counts_no_frozen_array(options: dict[str, Any]) -> None:
+    network = Network(upload_bytes_per_s=1e6, compute_s=1.0)
+    found, head = (run(options, model, network=network) for model in (MODEL, HEAD))
+    assert found.traffic.bytes_between_clients == head.traffic.bytes_between_clients
+    assert found.simulated_seconds == head.simulated_seconds
+
+
+@pytest.mark.parametrize(("compute_s", "codecs"), [(1.5, {}), (0.75, {3: "bf16"})])
+def test_the_choice_of_a_codec_counts_no_frozen_array(
+    compute_s: float, codecs: dict[int, str], caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", "flwr")
+    network = Network(upload_bytes_per_s=HEAD["head.weight"].nbytes, compute_s=compute_s)
+    options = {"topology": "one-peer-exponential", "codec": "auto"}
+    assert run(options, MODEL, network=network).codecs == codecs
+    assert ("a transfer takes 1 s" in caplog.text) == bool(codecs)
+
+
+@slow
+def test_a_rehearsal_counts_no_frozen_array(
+    hosts: list[PeerHost], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A codec would shrink only the frozen arrays of this model, since statistics stay exact."""
+    links = {(a, b): 100.0 for a in range(NODES) for b in range(NODES) if a != b}
+    speed = MeasuredSpeed([1.0] * NODES, [1.0] * NODES, [0.0] * NODES, links)
+    monkeypatch.setattr(Rehearsal, "_speed", lambda self: speed)
+    monkeypatch.setattr("flwr_gossip.strategies.rehearsal.MOST_ROUNDS", 1)
+    for role, helps in (("weights", True), ("statistics", False)):
+        options = {"topology": "ring", "rehearsal": True, "roles": {"head.*": role}}
+        savings = run(options, MODEL, **over_grpc(hosts)).forecast.savings
+        assert ('codec="bf16"' in savings) == helps
 
 
 def test_the_mean_that_simulated_nodes_share_counts_the_bytes_that_travel() -> None:

@@ -31,6 +31,7 @@ class Cost(NamedTuple):
     amount: float
     model_bytes: float
     slot_bytes: float
+    exact_bytes: float  # of the arrays that travel, without a codec
 
 
 class Costs:
@@ -46,7 +47,7 @@ class Costs:
         self._given: dict[int, list[Floats]] = {}  # the estimates that timelines have used
 
     def of(self, round: int, nodes: Sequence[int]) -> Floats:
-        """Return the costs of a round whose slots these nodes hold, (k, 3)."""
+        """Return the costs of a round whose slots these nodes hold, (k, 4)."""
         if round in self._known:
             return self._known[round]
         costs = self._latest[list(nodes)]
@@ -283,11 +284,10 @@ class AppTimeline(Timeline):
         amounts = self._costs.of(round, self._plan.active(round))[list(held), 0]
         return self.network.compute(np.array([*held.values()], np.int64), round) * amounts
 
-    def _sizes(self, round: int) -> tuple[Sequence[int], Sequence[int]]:
+    def _sizes(self, round: int) -> Sequence[Sequence[int]]:
         sizes = self._costs.of(round, self._plan.active(round))[:, 1:]
         self._model_bytes[round] = float(sizes[:, 0].mean())
-        models, kept = sizes.round().astype(np.int64).T.tolist()
-        return models, kept
+        return [column.tolist() for column in sizes.round().astype(np.int64).T]
 
     def _add_inputs(self, round: Round) -> None:
         super()._add_inputs(round)

@@ -386,20 +386,19 @@ class Timeline:
         """Return the training times of a round; ``held`` is slot -> node."""
         return self._local_steps * self.network.compute(np.array([*held.values()], np.int64), round)
 
-    def _sizes(self, round: int) -> tuple[Sequence[int], Sequence[int]]:
-        """Return the bytes of each slot's model of a round, and those only for its next holder."""
-        return [self.model_bytes] * self._plan.num_slots, [self.slot_bytes] * self._plan.num_slots
+    def _sizes(self, round: int) -> Sequence[Sequence[int]]:
+        """Return each slot's bytes: of its model, only for its next holder, and without a codec."""
+        sizes = self.model_bytes, self.slot_bytes, self._whole_bytes
+        return [[size] * self._plan.num_slots for size in sizes]
 
     def _add_inputs(self, round: Round) -> None:
         """Add the models that the jobs of a round read, according to W of the round before."""
         if round.number == 1:
             return
         before = self._rounds[round.number - 1]
-        models, kept = self._sizes(before.number)
+        models, kept, exact = self._sizes(before.number)
         # An algorithm with state would keep a codec's error, so its averages are exact.
-        averages = (
-            [self._whole_bytes] * len(models) if keeps_errors(self._plan.algorithm) else models
-        )
+        averages = exact if keeps_errors(self._plan.algorithm) else models
         topology, own_round = self._plan.topology_in(before.number)
         sources = self._sources(topology, topology.phase(own_round))
         for job in round.jobs.values():
