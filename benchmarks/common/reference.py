@@ -198,6 +198,19 @@ def overlap(
     return z
 
 
+def overlap_statistics(plan: Plan, x0: ArrayLike, train: Train, num_rounds: int) -> Vector:
+    """Return Z of statistics with overlap: h = train(s); z' = W h.
+
+    The next s is z if h lies strictly between s and z, and h otherwise.
+    """
+    z = s = np.tile(np.asarray(x0, np.float64), (plan.num_slots, 1))
+    for round in range(1, num_rounds + 1):
+        h = _trained(plan, s, train, round)
+        s = np.where((h - s) * (z - h) > 0, z, h)
+        z = weights(plan, round, ()) @ h
+    return z
+
+
 def exact_diffusion(
     plan: Plan, x0: ArrayLike, train: Train, num_rounds: int, keep: float, missing: Missing = ()
 ) -> Vector:

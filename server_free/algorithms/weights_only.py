@@ -6,9 +6,11 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
+import numpy as np
+
 from ..mixing import mix
 from ..models import Model, same_bits
-from ..roles import Role, Roles
+from ..roles import Array, Role, Roles
 from .algorithm import Algorithm, State, Tensors
 from .dsgd import DSGD
 from .overlap import START, Overlap
@@ -93,7 +95,8 @@ class _Overlapping(WeightsOnly):
     """Wraps :class:`.Overlap`, whose start is a whole model that must not wait for the mixed one.
 
     Arrays that are no weights are published as they were trained. Their next start is the mean of
-    that and the mixed array, so they stay valid. Counters just go on.
+    that and the mixed array, so they stay valid. Statistics go on from whichever of the two is
+    further ahead, and counters from their own value.
     """
 
     def before_training(self, state: State) -> tuple[Model, Any]:
@@ -120,5 +123,21 @@ class _Overlapping(WeightsOnly):
             key: {n: a for n, a in one.items() if n not in others} for key, one in state.own.items()
         }
         own[START] = self._restored(state.own[START], trained, ())
-        own[START] |= mix(halves, {0: 0.5, 1: 0.5}, 0, roles) | resting
+        ahead = {
+            name: _further(given[name], trained[name], z[name])
+            for name in shared
+            if roles.of(name, trained[name]) == Role.STATISTICS
+            if given[name].shape == trained[name].shape == z[name].shape  # observers may grow
+        }
+        own[START] |= mix(halves, {0: 0.5, 1: 0.5}, 0, roles) | ahead | resting
         return State(self._restored(state.model, trained, ()) | resting, own=own)
+
+
+def _further(given: Array, trained: Array, mixed: Array) -> Array:
+    """Return the trained numbers, or the mixed ones if these lie further in the same direction.
+
+    The mixed statistics are a round older, so a node with many steps would lose speed by them. A
+    node with few steps would keep much of the initial values without them.
+    """
+    is_ahead = (given < trained) & (trained < mixed) | (given > trained) & (trained > mixed)
+    return np.where(is_ahead, mixed, trained)

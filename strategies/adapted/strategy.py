@@ -127,6 +127,13 @@ class Serverless(Decentralized):
         num_active = self.traits.num_trained(num_nodes)
         if self.selects or not 0 < num_active < num_nodes:
             return self._gossip
+        if self.settings.overlap:
+            fraction = "fraction_fit" if self.traits.is_old else "fraction_train"
+            raise PlanError(
+                f"overlap is True, but with its {fraction}, {self.traits.name} trains "
+                f"{num_active} of {num_nodes} nodes in a round. Overlap needs all nodes to train: "
+                f"set {fraction}=1.0, or leave overlap out."
+            )
         return Teleportation(num_active, self._gossip.topology, **self._options)
 
 

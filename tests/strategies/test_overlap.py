@@ -167,6 +167,23 @@ def test_other_arrays_do_not_cost_a_node_its_start(others: dict[str, Any]) -> No
     np.testing.assert_allclose(from_record(result.arrays)["weight"], z[0], **CLOSE)
 
 
+@pytest.mark.parametrize("steps", [(4, 4, 4, 4), (1, 3, 5, 7)])
+def test_statistics_keep_up_with_those_of_fedavg(steps: tuple[int, ...]) -> None:
+    def update(var: Any, node: int, round: int) -> Any:
+        return 0.01 + 0.9 ** steps[node] * (var - 0.01)
+
+    app = app_of(lambda given, *at: {"w": given["w"] + 1, "bn.var": update(given["bn.var"], *at)})
+    model = to_record({"w": np.zeros(3), "bn.var": np.array([1.0, 0.5, 0.001])})
+    plain = FedAvg(fraction_evaluate=0.0)
+    ours, theirs = (
+        play(one, app, 4, 12, model) for one in (serverless(plain, overlap=True), plain)
+    )
+    found = from_record(ours.arrays)["bn.var"]
+    z = reference.overlap_statistics(ours.plan, [1.0, 0.5, 0.001], update, 12)
+    np.testing.assert_allclose(found, z[0], **CLOSE)
+    np.testing.assert_allclose(found, from_record(theirs.arrays)["bn.var"], atol=0.01)
+
+
 @pytest.mark.parametrize(
     ("codec", "saving", "in_parts"),
     [("update:int4", 5.0, False), ("update:int4", 5.0, True), ("choco:bf16", 1.0, False)],
@@ -214,7 +231,7 @@ def test_a_plan_that_becomes_unstable_gets_a_warning(caplog: pytest.LogCaptureFi
         (lambda: Teleportation(2, overlap=True), "use Gossip"),
         (lambda: Teleportation("auto", overlap=True), "use Gossip"),
         (lambda: serverless(FedAdam(), overlap=True), "server optimizer"),
-        (lambda: run(serverless(FedAvg(fraction_train=0.5), overlap=True)), "all nodes train"),
+        (lambda: run(serverless(FedAvg(fraction_train=0.5), overlap=True)), "fraction_train=1.0"),
     ],
 )
 def test_refusals(make: Callable[[], Any], reason: str) -> None:
