@@ -243,9 +243,11 @@ def _base(reading: Reading) -> str:
 
 def _names(settings: Sequence[dict[str, str]]) -> list[str]:
     """Return names such as "Gossip (ring)", with as few settings as tell the runs apart."""
+    # The number is the last resort, also for keys that the first run lacks.
+    keys = [*dict.fromkeys(key for own in settings for key in own if key != "run"), "run"]
     settings = [{**own, "run": str(number)} for number, own in enumerate(settings, start=1)]
     parts: list[tuple[str, ...]] = [()] * len(settings)
-    for key in dict.fromkeys(key for own in settings for key in own):
+    for key in keys:
         for group in {part for part in parts if parts.count(part) > 1}:
             alike = [place for place, part in enumerate(parts) if part == group]
             values = [settings[place].get(key, "default") for place in alike]

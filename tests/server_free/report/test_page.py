@@ -76,6 +76,17 @@ def test_runs_are_named_by_what_differs(tmp_path: Path) -> None:
     ]
 
 
+def test_options_that_the_first_run_lacks_name_the_others(tmp_path: Path) -> None:
+    settings = [{"overlap": a, "codec": b} for a in (False, True) for b in ("none", "bf16")]
+    strategies = [{"name": "FedAvg"}, *({"name": "Serverless", "settings": s} for s in settings)]
+    runs = [
+        write_sample(tmp_path / str(number), replace(sample_config(), strategy=strategy))
+        for number, strategy in enumerate(strategies)
+    ]
+    names = [f"Serverless (overlap={one['overlap']}, codec={one['codec']})" for one in settings]
+    assert [reading.name for reading in read_all(runs)] == ["FedAvg", *names]
+
+
 def test_one_node_and_one_round_are_singular(tmp_path: Path) -> None:
     run = write_sample(tmp_path / "run", sample_config(nodes=1, rounds=1, active=None), ())
     assert page_of(run).all("p")[0].words() == "Gossip, ring, 1 node, 1 round"
