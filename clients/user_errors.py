@@ -48,7 +48,12 @@ def explained(error: Exception, content: RecordDict, argument: str) -> str:
 
 
 def _advice(error: Exception, content: RecordDict, argument: str, source: str) -> str:
-    """Return advice on a ``KeyError``, else ""; ``source`` is the line of code that raised it."""
+    """Return advice on a likely mistake, else ""; ``source`` is the line of code that raised it."""
+    if isinstance(error, TypeError) and "unsupported ScalarType BFloat16" in str(error):
+        return (
+            ": numpy and Flower's ArrayRecord have no bfloat16. Convert such tensors with "
+            '.float(); see "Models in bfloat16" in docs/arrays.md.'
+        )
     if not isinstance(error, KeyError) or not error.args:
         return ""
     key, searched = error.args[0], _searched_object(error)

@@ -365,3 +365,12 @@ def test_a_legacy_client_without_evaluate(log: pytest.LogCaptureFixture) -> None
     line, verdict = [one.getMessage() for one in log.records if one.levelno > logging.INFO]
     assert verdict == "The final model is the untrained one."  # this app changes nothing
     assert re.search(r"no node evaluated .*not implement `evaluate`.*fraction_evaluate=0", line)
+
+
+def test_a_model_in_bfloat16_is_told_to_convert_it() -> None:
+    def train(msg: Message, ctxt: Context) -> Message:
+        arrays = ArrayRecord(torch.nn.Linear(3, 2, dtype=torch.bfloat16).state_dict())
+        return Message(RecordDict({"arrays": arrays}), reply_to=msg)
+
+    with pytest.raises(GossipError, match=r'BFloat16.*\.float\(\); see "Models in bfloat16"'):
+        play(Gossip(), app_of(train), 2, 3, ArrayRecord(NET.state_dict()))
