@@ -194,7 +194,8 @@ class Forecast:
     failures : dict of int to str
         Node -> why it failed in the rehearsal.
     savings : dict of str to float
-        Option of the strategy -> the share of the time that it would save.
+        Option of the strategy -> the share of the time that it would save. That of
+        ``"overlap=False"`` is for the same rounds, and may be a little below 0.
     relayed : dict of (reader, holder) to int
         The bytes that went through a relay in the rehearsal.
     made : float

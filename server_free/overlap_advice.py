@@ -1,7 +1,7 @@
 """Decides whether the option ``overlap`` pays, for a rehearsal and for the simulated clock.
 
-A round with overlap is shorter, but achieves less. So the times are compared at about equal
-accuracy, for which a run with overlap is given more rounds.
+A round with overlap is shorter, but achieves less. How much less is not known, so each advice has
+to hold at the end of the measured range that speaks against it.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from .plans import Plan
 from .schedules import AllActive
 
 MORE_ROUNDS = Fraction(7, 5)
-"""Rounds with overlap that count as much as one without; see docs/rehearsal.md."""
+"""Rounds with overlap that count as much as one without, at most; see docs/rehearsal.md."""
 
-_NOTICEABLE = 0.01
-"""The share of the time that overlap must cost for a remark. It also costs memory."""
+_FEWEST_ROUNDS = 1.1
+"""The same at least. Overlap does not pay if it speeds up the same rounds by less than that."""
 
 
 class Advice(NamedTuple):
@@ -53,20 +53,26 @@ def switched(plan: Plan, chosen: Chosen, *places: Place) -> Plan | None:
 
 
 def compare(plan: Plan, now_s: float, switched_s: Callable[[int], float]) -> Advice | None:
-    """Return the advice to switch ``overlap`` on or off, if that saves time.
+    """Return the advice to switch ``overlap`` on or off, if that pays.
 
     The run of ``plan`` takes ``now_s``. After the switch, a run takes ``switched_s(rounds)``.
     """
     is_on = isinstance(plan.algorithm, Overlap)
-    rounds = ceil(plan.num_rounds * (1 / MORE_ROUNDS if is_on else MORE_ROUNDS))
+    rounds = plan.num_rounds if is_on else ceil(plan.num_rounds * MORE_ROUNDS)
     then_s = switched_s(rounds)
     saving = 1 - then_s / now_s if now_s else 0.0
-    if saving < (_NOTICEABLE if is_on else WORTHWHILE):
+    if is_on and then_s < _FEWEST_ROUNDS * now_s:
+        text = (
+            f"overlap=True does not pay here: the run takes {duration_text(now_s)} with it. "
+            f"Without it, the same {counted(rounds, 'round')} would take {duration_text(then_s)}, "
+            "and usually learn more."
+        )
+    elif not is_on and saving >= WORTHWHILE:
+        text = (
+            f"overlap=True would save about {saving:.0%} of the time: {counted(rounds, 'round')} "
+            f"with it would take {duration_text(then_s)}, and learn about as much as these "
+            f"{plan.num_rounds} in {duration_text(now_s)}."
+        )
+    else:
         return None
-    verdict = "does not pay here" if is_on else f"would save about {saving:.0%} of the time"
-    text = (
-        f"overlap=True {verdict}: {counted(rounds, 'round')} {'without' if is_on else 'with'} it "
-        f"would take {duration_text(then_s)}, and learn about as much as these "
-        f"{plan.num_rounds} in {duration_text(now_s)}."
-    )
     return Advice(f"overlap={not is_on}", saving, text)

@@ -31,8 +31,8 @@ PAYS = (
     "about as much as these 10 in 20 s."
 )
 DOES_NOT_PAY = (
-    "overlap=True does not pay here: 8 rounds without it would take 72 s, and learn about as much "
-    "as these 10 in 81 s."
+    "overlap=True does not pay here: the run takes 40 s with it. Without it, the same 10 rounds "
+    "would take 42 s, and usually learn more."
 )
 
 Advised = Callable[[], list[str]]
@@ -70,20 +70,26 @@ def test_the_clock_advises_overlap_with_the_time_that_it_then_takes(
     assert advised() == [PAYS]
 
 
-@pytest.mark.parametrize(("training_s", "transfer_s"), [(8, 1), (1, 8)])
+@pytest.mark.parametrize(("training_s", "transfer_s"), [(4, 0.2), (0.2, 4)])
 def test_the_clock_says_when_it_does_not_pay(
     training_s: float, transfer_s: float, advised: Advised
 ) -> None:
     network = Network(compute_s=training_s, upload_bytes_per_s=BYTES / transfer_s)
-    assert run(Gossip(overlap=True), network).simulated_seconds == pytest.approx(81)
-    assert run(Gossip(), network, rounds=8).simulated_seconds == pytest.approx(72)
+    assert run(Gossip(overlap=True), network).simulated_seconds == pytest.approx(40.2)
+    assert run(Gossip(), network).simulated_seconds == pytest.approx(42)
     assert advised() == [DOES_NOT_PAY]
+
+
+@pytest.mark.parametrize("overlap", [False, True])
+def test_there_is_no_advice_if_it_depends_on_the_task(overlap: bool, advised: Advised) -> None:
+    run(Gossip(overlap=overlap), replace(EVEN, compute_s=4.0))  # 41 s against 50 s
+    assert not advised()
 
 
 @pytest.mark.slow
 def test_the_vectorized_runtime_gives_the_same_advice(advised: Advised) -> None:
     vectorized(Gossip(), EVEN, 2, np.ones(SIZE))
-    vectorized(Gossip(overlap=True), replace(EVEN, compute_s=8.0), 2, np.ones(SIZE))
+    vectorized(Gossip(overlap=True), Network(compute_s=4.0, latency_s=0.1), 2, np.ones(SIZE))
     vectorized(Gossip(max_staleness=1), EVEN, 2, np.ones(SIZE))
     vectorized(Gossip().plan(2, 10), EVEN, 2, np.ones(SIZE))  # a plan has no options
     assert advised() == [PAYS, DOES_NOT_PAY]
@@ -120,15 +126,15 @@ def test_further_rounds_cost_further_messages(advised: Advised) -> None:
 @pytest.mark.slow
 def test_the_advised_time_is_close_on_an_uneven_network(overlap: bool, advised: Advised) -> None:
     network = Network(
-        compute_s=LogNormal(5.0 if overlap else 1.0, 0.1),
+        compute_s=LogNormal(3.0 if overlap else 1.0, 0.1),
         compute_jitter=LogNormal(1, 0.1),
-        upload_bytes_per_s=LogNormal(BYTES, 0.1),
+        upload_bytes_per_s=LogNormal(BYTES * (10 if overlap else 1), 0.1),
         server_bytes_per_s=BYTES,
         message_s=0.5,
     )
     run(Gossip(overlap=overlap), network, 8, 14 if overlap else 40)
     (advice,) = advised()
-    rounds = int(advice.split(": ")[1].split()[0])
+    rounds = int(advice.split(" rounds")[0].split()[-1])
     seconds = float(advice.split("would take ")[1].split(" s,")[0])
     switched = run(Gossip(overlap=not overlap), network, 8, rounds)
     assert seconds == pytest.approx(switched.simulated_seconds, rel=0.05)
@@ -204,14 +210,14 @@ def test_a_rehearsal_advises_by_the_same_rule(
     assert rehearsed(36, 36).savings["overlap=True"] == pytest.approx(0.3, abs=0.002)
     paying = rehearsed(36, 36, overlap=True)
     assert paying.seconds == pytest.approx(36_000, rel=0.002)
-    assert rehearsed(288, 36, overlap=True).savings["overlap=False"] == pytest.approx(0.195, 0.01)
+    assert rehearsed(576, 36, overlap=True).savings["overlap=False"] == pytest.approx(-1 / 16, 0.02)
     for quiet in (paying, rehearsed(288, 36), rehearsed(36, 36, algorithm="exact-diffusion")):
         assert "overlap" not in str(quiet)
     assert advised() == [
         "overlap=True would save about 30% of the time: 1400 rounds with it would take 14 hours, "
         "and learn about as much as these 1000 in 20 hours.",
-        "overlap=True does not pay here: 715 rounds without it would take 64.3 hours, and learn "
-        "about as much as these 1000 in 80 hours.",
+        "overlap=True does not pay here: the run takes 160 hours with it. Without it, the same "
+        "1000 rounds would take 170 hours, and usually learn more.",
     ]
 
 
