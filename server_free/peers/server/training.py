@@ -340,11 +340,14 @@ class TrainingState:
     def release(self, node: int, round: int, readers: Collection[int]) -> list[ModelId]:
         """Keep ``node``'s models of ``round``, the end of a segment, only for these ``readers``.
 
-        The next segment names them, and the models are then like any other. Mixed models and means
-        serve only between two segments, so they are dropped; returns their ids.
+        The next segment names them, and the models are then like any other, unless several nodes
+        share this peer. Mixed models and means serve only between two segments, so they are
+        dropped; returns their ids.
         """
+        # The rounds of faster nodes on this peer would push them out before their node reads them.
+        is_shared = any(one.newest for other, one in self._nodes.items() if other != node)
         for id, held in self._rounds.get(round, {}).items():
-            if id.node == node and held.keep:
+            if id.node == node and held.keep and not is_shared:
                 held.keep = False
                 held.readers = set(readers) - {node}
         between = (Kind.MIXED, Kind.MEAN)

@@ -108,3 +108,16 @@ def test_parts_stay_until_all_nodes_have_come_to_the_next_round(host):
         reader.fetch([new], PATIENT)
         link.publish(ModelId(2, 0, 0, Kind.PART), MODEL, [])
     assert held(host) == {(2, Kind.AVERAGE), (2, Kind.PART)}
+
+
+def test_faster_nodes_on_the_same_peer_do_not_cost_a_node_its_own_last_models(host):
+    own = [ModelId(2, 0, 0, kind) for kind in (Kind.HALF_STEP, Kind.PRIVATE)]
+    with link_to(host) as link:
+        for id in own:
+            link.publish(id, MODEL, [], keep=True)
+    with link_to(host, 1, 3) as faster:
+        for round in (3, 4):
+            faster.publish(ModelId(round, 1, 1), MODEL, [])
+    with link_to(host, first=3, readers=frozenset({0})) as link:
+        for id in own * 2:
+            np.testing.assert_equal(link.fetch([id], PATIENT), [MODEL])
