@@ -423,7 +423,8 @@ class RunClock:
             holders = step.plan.active(checked)
             held = (slot for slot, node in enumerate(holders) if node != VACANT)
             served = self._planner.spread(held, partial(is_online, step, self._allows_stale))
-            back_s, _, _ = self._ahead.way_back([holders[slot] for slot in served], checked)
+            sent = self._planner.compression.sizes[NONE]  # without the arrays that do not travel
+            back_s, _, _ = self._ahead.way_back([holders[slot] for slot in served], checked, sent)
             end_s = max(self._ahead_s[-1], step.mixed_s) + error_s + back_s
             self.is_out_of_time = end_s > self._max_seconds
             if self.is_out_of_time and checked == 1:

@@ -33,8 +33,8 @@ class Gossip(Decentralized):
         exponential graph, which is more accurate than a ring and sends half as much. It is a ring
         if another option needs fixed neighbours, and with ``robust`` a random graph with enough
         neighbours. With ``weighting="examples"`` it is "complete", which is FedAvg, and above 32
-        nodes "base-graph:3". With a codec "update:..." it is always "complete". With ``resume``,
-        it is the topology of the checkpoint.
+        nodes "base-graph:3". With a codec "update:..." it is always "complete", as it is with
+        ``overlap`` in place of a ring. With ``resume``, it is the topology of the checkpoint.
     **options
         See :class:`flwr_gossip.strategies.Settings`.
 
@@ -57,7 +57,7 @@ class Gossip(Decentralized):
         if self.settings.robust:
             return _robust_spec(self.settings.robust)
         if self.settings.needs_fixed_neighbours:
-            return "ring"
+            return "complete" if self.settings.overlap else "ring"  # it diverges on most rings
         if self.codec.sends_updates:
             return "complete"
         return _WEIGHTED if self.settings.weighting == EXAMPLES else "one-peer-exponential"

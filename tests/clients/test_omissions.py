@@ -160,6 +160,13 @@ def test_with_momentum_the_clock_counts_no_frozen_array(options: dict[str, Any])
     assert found.simulated_seconds == head.simulated_seconds
 
 
+def test_frozen_arrays_do_not_end_a_run_before_max_seconds() -> None:
+    network = Network(upload_bytes_per_s=1e5, server_bytes_per_s=1e9, compute_s=1.0)
+    whole = run(EXACT, MODEL, network=network)
+    limited = run(EXACT, MODEL, network=network, max_seconds=1.01 * whole.simulated_seconds)
+    assert (limited.plan.num_rounds, limited.digest) == (ROUNDS, whole.digest)
+
+
 @pytest.mark.parametrize(("compute_s", "codecs"), [(1.5, {}), (0.75, {3: "bf16"})])
 def test_the_choice_of_a_codec_counts_no_frozen_array(
     compute_s: float, codecs: dict[int, str], caplog: pytest.LogCaptureFixture

@@ -209,6 +209,10 @@ def test_codecs(codec: str, saving: float, in_parts: bool, monkeypatch: pytest.M
     assert exact.traffic.bytes_between_clients >= saving * coded.traffic.bytes_between_clients
 
 
+def test_with_a_choco_codec_the_default_topology_is_stable() -> None:
+    assert Gossip(overlap=True, codec="choco:bf16").plan(16, 3).topology.spec == "complete"
+
+
 def test_a_plan_that_becomes_unstable_gets_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     def crash(node: int, round: int) -> None:
         if node == 1 and round > 1:

@@ -205,16 +205,13 @@ class AppTimeline(Timeline):
             self._clock.advance()
         return self.next()
 
-    def way_back(
-        self, holders: Sequence[int], round: int, sent: int | None = None
-    ) -> tuple[float, int, int]:
+    def way_back(self, holders: Sequence[int], round: int, sent: int) -> tuple[float, int, int]:
         """Return the seconds, and the bytes between nodes and to the server, for the final model.
 
         The first of the ``holders`` fetches the models of the others, and uploads their mean.
-        Between nodes, a model has ``sent`` bytes if these are known.
+        Between nodes, a model has ``sent`` bytes.
         """
         network, size = self.network, self._initial_bytes
-        sent = size if sent is None else sent
         if network.server_bytes_per_s is None or not holders:
             return 0.0, 0, 0
         nodes = np.array(holders, np.int64)
