@@ -17,6 +17,7 @@ from typing import Any
 
 import numpy as np
 from flwr.app import (
+    ArrayRecord,
     ConfigRecord,
     Context,
     Message,
@@ -445,7 +446,11 @@ class _Runner:
         if report.evaluated:
             content[EVALUATION_RECORD] = evaluation
         if self.collected is not None:
-            content[request.run.arrays_key] = to_record(self.collected)
+            arrays, record = dict(self.collected), ArrayRecord()
+            self.collected = None
+            for name in list(arrays):  # each copy can use the memory of the array before it
+                record.update(to_record({name: arrays.pop(name)}))
+            content[request.run.arrays_key] = record
         return content
 
     def where(self) -> str:

@@ -131,6 +131,7 @@ class Exchange:
         if trains:
             fetcher.latest = None  # it is part of the mixed model, and the training needs memory
             self._updates.begin(mixed.model)
+            self._free_memory()
         # Not those that this node has noted in its previous model: each note would repeat all.
         found = self.missing[known:]
         missing = [one for one in found if (one.reader, one.round) == (fetcher.node, round)]
@@ -178,6 +179,7 @@ class Exchange:
             h = {**h, **frozen.arrays}
         # In a simulation, all nodes share the buffer of the initial arrays.
         h = self._omitting.shared(h) if self._shared else self._omitting.hold_only(h)
+        self._free_memory()  # before the own peer needs more
         first = self.link.traffic.bytes_published
         self._updates.publish_base(slot, round, h)
         publications, seen = self._averaging(slot, round).encode(slot, round, h)
@@ -247,6 +249,10 @@ class Exchange:
         notice = self._step.attach(notice) if self._step else notice
         for id in fetcher.parts.ids(own):
             self.link.publish(id, notice, readers, keep=last)
+
+    def _free_memory(self) -> None:
+        if not self._shared:  # in a simulation, the next node reuses it
+            self._fetcher.free_memory()
 
     def _averaging(self, slot: int, round: int) -> Averaging:
         return self._in_parts if self._fetcher.parts.group(slot, round) else self._whole

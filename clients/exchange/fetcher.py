@@ -32,8 +32,9 @@ from ...server_free.models import Model, Signature
 from ...server_free.peers.client.connect import PeerClient
 from ...server_free.peers.types import INITIAL, FetchTimeouts, Kind, Missing, ModelId
 from ...server_free.plans import Plan, Source
+from ...server_free.platforms import return_free_memory
 from ...server_free.roles import ALL_WEIGHTS, Handling, Roles
-from ..records import join, plain, split
+from ..records import MIN_COLLECTED_BYTES, join, plain, split
 from .examples import Examples
 from .model_parts import ModelParts
 from .validator import ModelValidator
@@ -146,6 +147,12 @@ class Fetcher:
     def allows_stale(self) -> bool:
         """True if a model of another round may replace one that is not there yet."""
         return self.options.max_staleness > 0
+
+    def free_memory(self) -> None:
+        """Return unused memory to the system if models are large; smaller ones reuse theirs."""
+        if models.signature_bytes(self.validator.signature) >= MIN_COLLECTED_BYTES:
+            self.link.free_buffers()
+            return_free_memory()
 
     def fetch(self, id: ModelId, timeouts: FetchTimeouts | None = None) -> Model | Missing:
         """Return one validated model, or why it is missing."""

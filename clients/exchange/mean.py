@@ -11,8 +11,6 @@ from ...server_free.logs import brief
 from ...server_free.models import Model, content_digest
 from ...server_free.peers.types import Kind, Missing, ModelId, final_id
 from ...server_free.plans import VACANT, Source
-from ...server_free.platforms import return_free_memory
-from ..records import MIN_COLLECTED_BYTES
 from .fetcher import Fetcher
 from .frozen import only_rounded
 from .whole_models import Shapes, add_model
@@ -61,8 +59,7 @@ class MeanExchange:
     def _free_memory(self) -> None:
         """Free what the rounds have left, since the own peer is about to hold the most models."""
         self.fetcher.latest = None  # the own peer has it too
-        if models.signature_bytes(self.fetcher.validator.signature) >= MIN_COLLECTED_BYTES:
-            return_free_memory()
+        self.fetcher.free_memory()
 
     def fetch(self, holders: Sequence[int], round: int, digest: str) -> Model | None:
         """Return the mean model from the first of the nodes that has it, or None.

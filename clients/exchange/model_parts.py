@@ -93,6 +93,7 @@ class ModelParts:
             else:
                 model = model or parts.empty(self.validator.signature)
                 self.part(id.round, part_slot, owner=id.slot).write(answer, model)
+            del answer  # the next part can use its buffer
         if missing:
             return missing
         # The values were valid under their own names, and only some arrays may have infinities.

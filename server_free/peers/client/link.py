@@ -215,6 +215,10 @@ class GrpcPeerClient(PeerClient):
             tuple(self._routes.indirect),
         )
 
+    def free_buffers(self) -> None:
+        """Free the memory that is kept for the next models."""
+        self._fetches.buffers.clear()
+
     def close(self, failure: str | None = None) -> None:
         """Detach from the own peer and close all connections; further calls do nothing."""
         if self._closed:  # also in a forked child, where another thread may have held the lock

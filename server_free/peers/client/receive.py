@@ -110,6 +110,10 @@ class ReceiveBuffers:
         weakref.finalize(array, self._give_back, memory).atexit = False
         return array
 
+    def clear(self) -> None:
+        """Free the kept buffers."""
+        self._free.clear()
+
     def close(self) -> None:
         """Free the kept buffers, and keep none from now on."""
         self._closed = True

@@ -364,8 +364,10 @@ class TrainingState:
         """
         rounds = sorted({*self._rounds, incoming} if incoming else self._rounds)[:-KEPT_ROUNDS]
         # A node may need any part of a round until it publishes or requests one of the next round.
+        # The id of their average has that next round.
         finished = min(self._in_parts.values(), default=0)
-        early = {round for round in self._rounds if round < finished}.difference(rounds)
+        last_unneeded = {Kind.PART: finished - 1, Kind.AVERAGE: finished}
+        early = {round for round in self._rounds if round <= finished}.difference(rounds)
         oldest = max(self._rounds, default=0) - RETRY_ROUNDS
         budget, now, dropped = 0 if low_memory else RETRY_BYTES, time.monotonic(), []
         # Newest first: they are the likeliest to be asked for.
@@ -373,7 +375,7 @@ class TrainingState:
             if round in (0, self.checkpoint):
                 continue
             for id, held in list(self._rounds.get(round, {}).items()):
-                if held.keep or (round in early and id.kind not in (Kind.PART, Kind.AVERAGE)):
+                if held.keep or (round in early and round > last_unneeded.get(id.kind, 0)):
                     continue
                 # A reader that has asked for a later round has gone on without this model.
                 readers = (r for r in held.readers if self._asked.get(r, 0) <= round)
