@@ -1,7 +1,7 @@
 """Measure what the option ``overlap`` gains in time, and what it costs in accuracy.
 
     python benchmarks/overlap.py time [--parameters 1000000] [--seconds 2] [--rounds 12]
-    python benchmarks/overlap.py accuracy [--seeds 3] [--folder runs/overlap]
+    python benchmarks/overlap.py accuracy [--rates 0.8] [--seeds 3] [--folder runs/overlap]
 
 ``time`` runs four nodes, each with a client process and a gRPC peer. A training sleeps, as the
 processor does while a GPU works. Each node's upload is limited so that the bytes of a round take as
@@ -21,6 +21,7 @@ import logging
 import multiprocessing
 import os
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -134,7 +135,7 @@ def times(parameters: int, seconds: float, rounds: int) -> Table:
     return table
 
 
-def accuracies(topology: str, seeds: int, file: Path) -> Table:
+def accuracies(topology: str, rates: Sequence[float], seeds: int, file: Path) -> Table:
     """Return the table of test accuracies at equal rounds and at equal time."""
     # Not at the top: each client process of the other part imports this file.
     from common.comparisons import comparison
@@ -152,7 +153,7 @@ def accuracies(topology: str, seeds: int, file: Path) -> Table:
         rows[f"momentum {momentum}, 30 rounds"] = row(30, momentum=momentum)
     title = f"mnist1d, 16 nodes, Dirichlet(0.1), {topology}: test accuracy in %"
     work = partial(train_once, train, Outcome, file)
-    return comparison(title, work, rows, {}, (0.2, 0.4, 0.8, 1.6), seeds, workers=1)
+    return comparison(title, work, rows, {}, rates, seeds, workers=1)
 
 
 def main() -> None:
@@ -163,6 +164,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=2.0, help="of a training")
     parser.add_argument("--rounds", type=int, default=12)
     parser.add_argument("--seeds", type=int, default=3)
+    parser.add_argument("--rates", type=float, nargs="+", default=[0.2, 0.4, 0.8, 1.6])
     parser.add_argument("--folder", type=Path, default=Path("runs/overlap"))
     arguments, console = parser.parse_args(), Console(width=120)
     logging.getLogger("flwr").setLevel(logging.ERROR)
@@ -171,8 +173,9 @@ def main() -> None:
         console.print(times(arguments.parameters, arguments.seconds, arguments.rounds))
         return
     arguments.folder.mkdir(parents=True, exist_ok=True)
+    file = arguments.folder / "results.jsonl"
     for topology in ("complete", "one-peer-exponential"):
-        console.print(accuracies(topology, arguments.seeds, arguments.folder / "results.jsonl"))
+        console.print(accuracies(topology, arguments.rates, arguments.seeds, file))
 
 
 if __name__ == "__main__":
