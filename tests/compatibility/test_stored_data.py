@@ -124,12 +124,12 @@ def opened(store, num_slots=NODES):
     ],
 )
 def test_old_ids_get_the_kinds_that_this_version_writes(store, num_slots, kinds, tmp_path):
-    held = {}
+    held, last = {}, ROUNDS if store.startswith("finished/") else SAVED + 2
     for version in ("0.1.0+12380d0", list(VERSIONS)[-1]):
         unpack(version, tmp_path, f"{store}/")
         with opened(tmp_path / store, num_slots) as (box, name):
             # Which older models are left depends on who was faster.
-            held[version] = {id for id in box.held(name) if id.round in (0, SAVED + 2)}
+            held[version] = {id for id in box.held(name) if id.round in (0, last)}
         (tmp_path / store).rename(tmp_path / version)
     old, new = held.values()
     assert old == new
