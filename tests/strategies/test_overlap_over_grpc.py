@@ -7,6 +7,7 @@ import subprocess
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -27,6 +28,7 @@ from flwr_gossip.clients.exchange import Exchange
 from flwr_gossip.server_free import parts
 from flwr_gossip.server_free.errors import PeerError, PeerUnreachable
 from flwr_gossip.server_free.peers.client.connect import connect
+from flwr_gossip.server_free.peers.client.subprocess import _send
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import FetchTimeouts, ModelId, RunContext
 from flwr_gossip.strategies import Gossip
@@ -181,6 +183,19 @@ def test_the_child_passes_on_all_kinds_of_arrays_and_errors() -> None:
     np.testing.assert_equal(fetched, model)
     with pytest.raises(PeerUnreachable, match="does not answer"):
         connect(host.local_address, context, timeout_s=0.1, overlaps=True)
+
+
+def test_an_empty_last_array_does_not_fail_a_call_that_was_answered_at_once() -> None:
+    mine, theirs = socket.socketpair()
+
+    def send_to_a_quick_reader(data: bytes) -> None:
+        mine.sendall(data)
+        theirs.close()
+
+    with mine, theirs:
+        line = Mock(sendall=Mock(side_effect=send_to_a_quick_reader))
+        _send(line, "publish", {"empty": np.empty((0, 2))})
+    assert line.sendall.call_count == 1
 
 
 def test_a_default_timeout_of_the_users_sockets_does_not_concern_the_child(

@@ -183,7 +183,8 @@ def _send(line: socket.socket, content: object, model: Model | None = None) -> N
     header = msgspec.msgpack.encode((content, about), enc_hook=dict)
     line.sendall(len(header).to_bytes(8) + header)
     for array in (model or {}).values():
-        line.sendall(np.ascontiguousarray(array, DTYPES[array.dtype.name]).reshape(-1).data)
+        if array.size:  # the reader may have all it needs and be gone; even an empty write fails
+            line.sendall(np.ascontiguousarray(array, DTYPES[array.dtype.name]).reshape(-1).data)
 
 
 def _receive(line: socket.socket, kind: Any) -> tuple[Any, Model | None]:
