@@ -14,7 +14,6 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import signal
 import sys
 from dataclasses import asdict, dataclass, fields
 from itertools import pairwise
@@ -29,7 +28,7 @@ from rich.table import Table
 from flwr_gossip.server_free.simulation import Network
 from flwr_gossip.server_free.simulation.app_folder import run_flower_app
 from harness.local_flower import Value, run_app
-from harness.machines import Link, NoNamespaces, machines
+from harness.machines import Link, as_script, machines
 from harness.sites import deployed
 
 APP = Path(__file__).parent / "common" / "timed_app"
@@ -151,8 +150,5 @@ def main() -> None:
 
 if __name__ == "__main__":
     os.environ.setdefault("OMP_NUM_THREADS", "1")  # for the nodes, which share the cores
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # to remove everything that was created
-    try:
+    with as_script():
         main()
-    except NoNamespaces as error:
-        sys.exit(f"The simulated machines could not be created: {error}")

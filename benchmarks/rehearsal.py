@@ -13,7 +13,6 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import signal
 import sys
 from pathlib import Path
 from statistics import median
@@ -23,7 +22,7 @@ from rich.console import Console
 from rich.table import Table
 
 from harness.local_flower import SuperLink, run_app
-from harness.machines import Link, Machines, NoNamespaces, machines
+from harness.machines import Link, Machines, as_script, machines
 from harness.sites import deployed
 
 APP = Path(__file__).parent / "common" / "deployment_app"
@@ -106,8 +105,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # to remove everything that was created
-    try:
+    with as_script():
         main()
-    except NoNamespaces as error:
-        sys.exit(f"The simulated machines could not be created: {error}")

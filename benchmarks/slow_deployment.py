@@ -18,7 +18,6 @@ import argparse
 import json
 import os
 import shutil
-import signal
 import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -31,7 +30,7 @@ from rich.table import Table
 from common.learning_data import Dataset, by_dirichlet, load
 from common.slow_deployment_app.slow_deployment_app.network import Floats, forward, initial
 from harness.local_flower import SuperLink, run_app
-from harness.machines import Link, Machines, NoNamespaces, machines
+from harness.machines import Link, Machines, as_script, machines
 from harness.sites import deployed
 
 APP = Path(__file__).parent / "common" / "slow_deployment_app"
@@ -180,8 +179,5 @@ def main() -> None:
 
 if __name__ == "__main__":
     os.environ.setdefault("OMP_NUM_THREADS", "1")  # for the nodes, which share the cores
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # to remove everything that was created
-    try:
+    with as_script():
         main()
-    except NoNamespaces as error:
-        sys.exit(f"The simulated machines could not be created: {error}")

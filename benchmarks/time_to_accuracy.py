@@ -14,7 +14,6 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import signal
 import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -25,7 +24,7 @@ from rich.table import Table
 
 from common.learning_data import equal_dirichlet, load
 from harness.local_flower import Value, run_app
-from harness.machines import Link, NoNamespaces, machines
+from harness.machines import Link, as_script, machines
 from harness.sites import deployed
 
 APP = Path(__file__).parent / "common" / "mlp_app"
@@ -90,8 +89,5 @@ def main() -> None:
 
 if __name__ == "__main__":
     os.environ.setdefault("OMP_NUM_THREADS", "1")  # for the nodes, which share the cores
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # to remove everything that was created
-    try:
+    with as_script():
         main()
-    except NoNamespaces as error:
-        sys.exit(f"The simulated machines could not be created: {error}")

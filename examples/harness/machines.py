@@ -10,7 +10,9 @@ from __future__ import annotations
 import ctypes
 import os
 import shutil
+import signal
 import subprocess
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -128,6 +130,16 @@ def machines(
             for number, name in enumerate(names)
         )
         yield Machines(switch, made)
+
+
+@contextmanager
+def as_script() -> Iterator[None]:
+    """Let a script remove its machines after SIGTERM, and end it with a message if it gets none."""
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
+    try:
+        yield
+    except NoNamespaces as error:
+        sys.exit(f"The simulated machines could not be created: {error}")
 
 
 def why_not() -> str | None:

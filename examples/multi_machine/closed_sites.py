@@ -14,7 +14,6 @@ import argparse
 import fcntl
 import json
 import shutil
-import signal
 import socket
 import subprocess
 import sys
@@ -33,7 +32,7 @@ from harness import firewalls
 from harness.local_flower import LocalError, Program, Value, run_app
 from harness.local_processes import private_folder, program_path, read, start, wait_until
 from harness.local_servers import ONE_PORT, READY_S, environment
-from harness.machines import Link, Machine, NoNamespaces, machines
+from harness.machines import Link, Machine, NoNamespaces, as_script, machines
 from harness.services import Services, create_auth_key, issue
 from harness.sites import PEER_PORT
 
@@ -256,7 +255,6 @@ def main() -> bool:
     events = "during the run, add a site, kill and restart the relay, and remove a site"
     runs.add_argument("--events", action="store_true", help=events)
     options = parser.parse_args()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # to remove everything that was created
     right = 0
     with ExitStack() as stack:
         deployment = Deployment(stack, options.all_closed, options.delay_ms / 1000)
@@ -273,9 +271,8 @@ def main() -> bool:
 
 if __name__ == "__main__":
     try:
-        sys.exit(0 if main() else 1)
-    except NoNamespaces as error:
-        sys.exit(f"The simulated machines could not be created: {error}")
+        with as_script():
+            sys.exit(0 if main() else 1)
     except LocalError as error:
         sys.exit(f"The deployment failed: {error}")
     except KeyboardInterrupt:

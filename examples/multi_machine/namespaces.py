@@ -10,7 +10,6 @@ it, and takes it back. At the end, and after Ctrl-C, everything is stopped and r
 from __future__ import annotations
 
 import argparse
-import signal
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -26,7 +25,7 @@ from harness.local_flower import (
 )
 from harness.local_processes import private_folder
 from harness.local_servers import ONE_PORT
-from harness.machines import Link, Machine, Machines, NoNamespaces, machines
+from harness.machines import Link, Machine, Machines, as_script, machines
 from harness.services import Services, issue
 from harness.sites import PEER_PORT
 
@@ -66,7 +65,6 @@ class Outage:
 def main() -> None:
     """Create the machines, train, and remove everything."""
     argparse.ArgumentParser(description=__doc__).parse_args()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # to remove everything that was created
     with machines(["superlink", *HOSPITALS], LINK) as network:
         for machine in network.all:
             print(f"{machine.name}: {machine.address}, namespace {machine.namespace}", flush=True)
@@ -116,9 +114,8 @@ def train(link: SuperLink, network: Machines, on_line: Callable[[str], None]) ->
 
 if __name__ == "__main__":
     try:
-        main()
-    except NoNamespaces as error:
-        sys.exit(f"The simulated machines could not be created: {error}")
+        with as_script():
+            main()
     except LocalError as error:
         sys.exit(f"The deployment failed: {error}")
     except KeyboardInterrupt:
