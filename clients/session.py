@@ -11,7 +11,6 @@ from typing import Any
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, RecordDict
 
 from ..server_free.algorithms import State, Tensors
-from ..server_free.algorithms.overlap import Overlap
 from ..server_free.algorithms.server_optimizers import ServerOptimizer
 from ..server_free.errors import ModError, PeerError
 from ..server_free.flower_internals import from_record
@@ -116,7 +115,7 @@ def open_session(
     local = own_peer(request, ctxt)
     # Nodes on one peer have no transfers to hide. They mix first, with the same result.
     is_remote = not (run.local or local.startswith("memory:"))
-    overlaps = is_remote and segment is not None and isinstance(plan.algorithm, Overlap)
+    overlaps = is_remote and segment is not None and plan.algorithm.overlaps
     # Other nodes wait silence_s for a peer that restarts, so its own client waits as long.
     with connect(local, context, return_s=run.options.silence_s, overlaps=overlaps) as link:
         _check_unchanged(request, link.info)

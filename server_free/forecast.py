@@ -16,7 +16,6 @@ from datetime import UTC, datetime
 from statistics import median
 from typing import TypeVar
 
-from .algorithms.overlap import Overlap
 from .logs import brief, counted, duration_text, size_text
 from .plans import VACANT, Plan
 from .reachability import Unreachable, relayed_text
@@ -124,7 +123,7 @@ def finish_times(
         for round in plan.next_evaluations(first, last, evaluate_every):
             last_turns.update(plan.last_turns(round, evaluate_every).items())
     reading, sending = speed.lines()
-    overlaps = isinstance(plan.algorithm, Overlap) and not speed.sequential
+    overlaps = plan.algorithm.overlaps and not speed.sequential
     free: dict[int, float] = {}  # node -> when it has finished its latest round
     ready: dict[int, float] = {}  # node -> when it has published its model of the previous round
     now = 0.0

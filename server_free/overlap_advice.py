@@ -39,7 +39,7 @@ class Advice(NamedTuple):
 def switched(plan: Plan, chosen: Chosen, *places: Place) -> Plan | None:
     """Return the plan with the other value of ``overlap``; None if that cannot be advised."""
     beta = chosen.get("momentum", 0.0)
-    if isinstance(plan.algorithm, Overlap):
+    if plan.algorithm.overlaps:
         return replace(plan, algorithm=Momentum(beta) if beta else DSGD())
     # Further rounds would not fit into a privacy budget.
     if not isinstance(plan.schedule, AllActive) or "max_epsilon" in chosen:
@@ -57,7 +57,7 @@ def compare(plan: Plan, now_s: float, switched_s: Callable[[int], float]) -> Adv
 
     The run of ``plan`` takes ``now_s``. After the switch, a run takes ``switched_s(rounds)``.
     """
-    is_on = isinstance(plan.algorithm, Overlap)
+    is_on = plan.algorithm.overlaps
     rounds = plan.num_rounds if is_on else ceil(plan.num_rounds * MORE_ROUNDS)
     then_s = switched_s(rounds)
     saving = 1 - then_s / now_s if now_s else 0.0

@@ -6,7 +6,6 @@ from collections.abc import Collection, Iterable
 from logging import INFO
 from statistics import median
 
-from ..server_free.algorithms.overlap import keeps_errors
 from ..server_free.algorithms.registry import keeps_noise
 from ..server_free.compression import Codec, choose_codec, coded_sizes
 from ..server_free.compression.codec import AUTO, CHOICE, EXACT_CHOICE, NONE
@@ -102,7 +101,7 @@ def _safe_codecs(settings: Settings, plan: Plan) -> tuple[str, ...]:
     if keeps_noise(algorithm):
         return CHOICE[:1]
     # Momentum amplifies the noise of 8 bits, and corrections exist to remove smaller errors.
-    if keeps_errors(algorithm) or algorithm.mixed:
+    if algorithm.keeps_errors or algorithm.mixed:
         return CHOICE[:2]
     # A node that was idle lacks the last average, and would have to fetch it.
     may_differ = plan.has_idle_nodes or settings.robust or settings.max_staleness

@@ -18,7 +18,6 @@ from functools import partial
 import numpy as np
 
 from ...server_free import parts
-from ...server_free.algorithms.overlap import keeps_errors
 from ...server_free.compression import Codec
 from ...server_free.compression.encoding import rounded_names
 from ...server_free.messages import OTHER_MODELS, OWN_MODEL
@@ -141,7 +140,7 @@ class AllReduce:
         floats = {n: a for n, a in average.items() if a.dtype.kind in "fc" and n not in left_out}
         # An algorithm with state would keep this error, which the other nodes cannot know.
         exact = frozenset(
-            floats if keeps_errors(fetcher.plan.algorithm) else floats.keys() - rounded
+            floats if fetcher.plan.algorithm.keeps_errors else floats.keys() - rounded
         )
         handling = Handling(exact, fragile=fetcher.handling(floats).fragile)
         message, seen = fetcher.validator.compressor.encode(

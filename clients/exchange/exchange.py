@@ -10,7 +10,6 @@ from functools import partial
 import numpy as np
 
 from ...server_free.algorithms import Momentum, State
-from ...server_free.algorithms.overlap import Overlap
 from ...server_free.algorithms.server_optimizers import ServerOptimizer
 from ...server_free.algorithms.weights_only import for_clients
 from ...server_free.compression import Codec, Compressor, Direct
@@ -173,7 +172,7 @@ class Exchange:
         # this node, by evaluations, and by other readers if the next segment has fewer live nodes.
         last = round == self.link.context.last
         frozen = self.validator.frozen
-        if isinstance(fetcher.plan.algorithm, Overlap):  # they have their mixed values by now
+        if fetcher.plan.algorithm.overlaps:  # they have their mixed values by now
             frozen.arrays = {name: h[name] for name in frozen.arrays}
         elif isinstance(fetcher.plan.algorithm, Momentum):  # corrections must still sum to zero
             h = {**h, **frozen.arrays}

@@ -70,6 +70,9 @@ class Algorithm(ABC):
     needs_planned_weights : bool
         Whether models must be mixed as planned, which rules out ``robust`` and ``max_staleness``.
         Both ``mixed`` arrays and ``needs_same_node`` imply this.
+    overlaps : bool
+        Whether a training starts from the slot's own state alone, so that the other models can
+        arrive meanwhile. Only :class:`.Overlap` sets it.
     """
 
     name: ClassVar[str] = ""
@@ -77,6 +80,12 @@ class Algorithm(ABC):
     own: ClassVar[tuple[str, ...]] = ()
     needs_same_node: ClassVar[bool] = False
     needs_planned_weights: ClassVar[bool] = False
+    overlaps: ClassVar[bool] = False
+
+    @property
+    def keeps_errors(self) -> bool:
+        """True if an error in a mixed model stays in the algorithm's own arrays for long."""
+        return bool(self.own)
 
     def works_with(self, topology: Topology) -> bool:
         """Return whether :meth:`fit` accepts this topology."""

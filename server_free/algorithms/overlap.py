@@ -24,7 +24,7 @@ import numpy as np
 from ..errors import PlanError
 from ..logs import log
 from ..topologies import Topology, resized
-from .algorithm import Algorithm, State, Vector
+from .algorithm import State, Vector
 from .momentum import Momentum
 
 START = "start"
@@ -47,11 +47,17 @@ class Overlap(Momentum):
 
     name: ClassVar[str] = "overlap"
     needs_same_node: ClassVar[bool] = True
+    overlaps: ClassVar[bool] = True
 
     @property
     def own(self) -> tuple[str, ...]:  # type: ignore[override]
         """The start, and the momentum if there is one."""
         return (START, *Momentum.own) if self.beta else (START,)
+
+    @property
+    def keeps_errors(self) -> bool:
+        """True with momentum; the start is computed anew in each round."""
+        return bool(self.beta)
 
     def works_with(self, topology: Topology) -> bool:
         """Return whether the rule is stable on this topology."""
@@ -85,11 +91,6 @@ class Overlap(Momentum):
     def after_rounding(self, own: Mapping[str, Vector], error: State) -> Mapping[str, Vector]:
         """Leave the error out of the momentum."""
         return {**own, **super().after_rounding(own, error)} if self.beta else own
-
-
-def keeps_errors(algorithm: Algorithm) -> bool:
-    """Return whether an error in a mixed model stays in the algorithm's own arrays for long."""
-    return bool(algorithm.beta if isinstance(algorithm, Overlap) else algorithm.own)
 
 
 def warn_if_unstable(topology: Topology | None, beta: float, round: int) -> None:

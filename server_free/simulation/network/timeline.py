@@ -33,7 +33,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ... import parts
-from ...algorithms.overlap import Overlap, keeps_errors
 from ...compat.members import OldStep
 from ...errors import NoNodesLeft, PlanError
 from ...plans import VACANT, Plan
@@ -238,7 +237,7 @@ class Timeline:
         self._whole_bytes = 0 if max_staleness else whole_bytes
         self._candidates: Sequence[int] = range(plan.num_nodes)
         self._local_steps = local_steps
-        self._overlaps = isinstance(plan.algorithm, Overlap)
+        self._overlaps = plan.algorithm.overlaps
         self._plan, self._lives = plan, list(plan.live)
         self._replans = replan_every is not None and network.availability is not None
         self._length = replan_every or max(1, plan.num_rounds)
@@ -398,7 +397,7 @@ class Timeline:
         before = self._rounds[round.number - 1]
         models, kept, exact = self._sizes(before.number)
         # An algorithm with state would keep a codec's error, so its averages are exact.
-        averages = exact if keeps_errors(self._plan.algorithm) else models
+        averages = exact if self._plan.algorithm.keeps_errors else models
         topology, own_round = self._plan.topology_in(before.number)
         sources = self._sources(topology, topology.phase(own_round))
         for job in round.jobs.values():

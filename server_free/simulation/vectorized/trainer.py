@@ -14,7 +14,6 @@ import torch
 from torch import Tensor
 
 from ...algorithms import State
-from ...algorithms.overlap import keeps_errors
 from ...plans import VACANT, Plan
 from ...schedules import check_seed
 from ...validation import check_int
@@ -214,7 +213,7 @@ class Trainer:
         self._mix(round, missing)
         if step.stale:
             self._mix_older(step.stale, round, missing)
-        if self.compression and not (is_last or missing or keeps_errors(self.plan.algorithm)):
+        if self.compression and not (is_last or missing or self.plan.algorithm.keeps_errors):
             self.compression.apply_to_averages(self._z, round, step.plan)
         self._add_usage(before, step)
         # If nodes do not wait, the last one may begin a round later than others the next.
