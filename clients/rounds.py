@@ -142,6 +142,7 @@ class _Runner:
     collected: Model | None = None
     mixing: Traffic = field(default_factory=Traffic)
     rounds_s: list[float] = field(default_factory=list)
+    evaluations_s: list[float] = field(default_factory=list)
     backoff: Backoff = field(default_factory=Backoff)
 
     def run(self, session: Session) -> None:
@@ -198,6 +199,7 @@ class _Runner:
         # A missing model would change the sum of the nodes' corrections, and so bias the result.
         passes_on = session.plan.algorithm.mixed or session.plan.algorithm.needs_same_node
         unchanged: dict[str, np.ndarray] = {}
+        num_evaluations = len(self.evaluations_s)
         # Whether a node pauses depends on the models that arrive.
         may_overlap = session.overlaps and round > self.backoff.paused_until
         if may_overlap and (start := session.exchange.own_start(slot, round - 1)) is not None:
@@ -222,7 +224,8 @@ class _Runner:
             session.exchange.publish(slot, round, h, private, mixed.missing, examples, has_trained)
         self.report.clipped += mixed.clipped
         if has_trained:
-            self.rounds_s.append(time.monotonic() - ready_at)
+            evaluation_s = sum(self.evaluations_s[num_evaluations:])
+            self.rounds_s.append(max(0.0, time.monotonic() - ready_at - evaluation_s))
             self.report.rounds.append(round)
         self.current_round = 0
         return round
@@ -257,9 +260,8 @@ class _Runner:
         link, round, adapter = session.link, self.current_round, self.adapter
         _begin(link, round, Mixed({}, round))
         earlier = adapter
-        if isinstance(
-            adapter, PrivateLayers
-        ):  # the mixed model belongs to those before the training
+        # The mixed model belongs to the private layers from before the training.
+        if isinstance(adapter, PrivateLayers):
             earlier = replace(adapter, state=RecordDict(dict(adapter.state)))
         with ThreadPoolExecutor(1, "flwr-gossip-mixing") as pool:
             mixing = pool.submit(session.exchange.mix, slot, round - 1, trains=True)
@@ -390,6 +392,7 @@ class _Runner:
         config = config_in(round, own, self.adapter.as_sent)
         self.msg.content = self.adapter.wrap(model, {}, config, evaluating=True)
         self.msg.metadata.message_type = MessageType.EVALUATE
+        began = time.monotonic()
         try:
             reply = checked_reply(self.evaluate(self.msg, self.ctxt), "evaluate")
             if reply.has_error():
@@ -407,6 +410,7 @@ class _Runner:
                 self.report.traceback = traceback
             self.report.evaluation_failure = explained(error, self.msg.content, "evaluate_config")
         finally:
+            self.evaluations_s.append(time.monotonic() - began)
             self.msg.metadata.message_type = MessageType.TRAIN
             free_content(self.msg)
 
@@ -441,7 +445,10 @@ class _Runner:
             del report.train_records[round]
         report.evaluated = list(self.evaluations)
         evaluation, report.odd_evaluations = stacked(report.evaluated, [*self.evaluations.values()])
-        content = reply_content(report, request.run, self.mixing, rounds_s=self.rounds_s)
+        longest_s = max(self.evaluations_s, default=0.0)
+        content = reply_content(
+            report, request.run, self.mixing, rounds_s=self.rounds_s, evaluation_s=longest_s
+        )
         content["metrics"] = regular
         if report.evaluated:
             content[EVALUATION_RECORD] = evaluation

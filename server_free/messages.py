@@ -385,9 +385,9 @@ class Measured(msgspec.Struct, frozen=True, kw_only=True):
     ----------
     rounds_s : list of float
         Seconds of each round, from the moment when all models were there until the own one was
-        published. So they do not include the wait for other nodes.
+        published. They include neither the wait for other nodes nor evaluations.
     evaluation_s : float
-        Seconds of the evaluate function.
+        Seconds of the longest call of the evaluate function.
     links : dict of int to (int, float)
         Holder -> the number of models that it sent as a stream, and the seconds that this took from
         the moment when they were ready. Empty if the models stay in one process.

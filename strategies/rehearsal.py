@@ -13,7 +13,6 @@ from dataclasses import dataclass, field, replace
 from statistics import median
 
 from ..server_free import overlap_advice, parts
-from ..server_free.algorithms.overlap import Overlap
 from ..server_free.compression.codec import NONE, UPDATES
 from ..server_free.errors import PlanError
 from ..server_free.forecast import (
@@ -50,6 +49,10 @@ share of the whole run."""
 
 _MOST_STEPS = 300_000
 """Trainings and transfers that are computed; a longer run goes on at the same pace."""
+
+_EVALUATED = 2
+"""The round whose model the nodes evaluate between two trainings, as they do in a run. The final
+evaluation has a process of its own, so its time includes imports and the loading of data."""
 
 _OVERLAP_START_S = 0.5
 """Seconds for each message in which a client starts the process that fetches during a training."""
@@ -114,14 +117,19 @@ class Rehearsal:
         most = min(MOST_ROUNDS, self.plan.num_rounds)
         length = min(most - last, int((limit_s - (now - self._first_s)) / round_s))
         scheduler.fix_length(1 if self._sequential else min(length, 2) if is_first else length)
+        evaluates = is_first and length >= _EVALUATED and not self._sequential
+        training.evaluations.every = _EVALUATED if evaluates else None
         return length < 1
 
     def forecast(self) -> Forecast:
         """Return the forecast, once the rehearsal has ended."""
         training, plan, every = self.training, self.plan, self.arguments.evaluate_every
         measured = speed = self._speed()
+        evaluated = _EVALUATED if any(self._evaluation_s(in_segment=True)) else 0
         trained = [
-            finish_times(training.plan, speed, first, last).values()
+            finish_times(
+                training.plan, speed, first, last, first if first == evaluated else None
+            ).values()
             for first, last, _ in self._rounds
         ]
         # ``segment_s`` is the time of the node that started last, which ends among the first ones.
@@ -187,7 +195,6 @@ class Rehearsal:
         """
         first: dict[int, float] = {}
         steady: dict[int, float] = {}
-        evaluation: dict[int, float] = {}
         counts: Counter[Pair] = Counter()
         links_s: defaultdict[Pair, float] = defaultdict(float)
         for node, reports in self.training.messenger.measured.items():
@@ -197,20 +204,28 @@ class Rehearsal:
                 first[node] = median(rounds[0] for rounds in trained)
                 further = [seconds for rounds in trained for seconds in rounds[1:]]
                 steady[node] = median(further) if further else first[node]
-            evaluation[node] = max(one.evaluation_s for one in reports)
             for one in _with_fetches(reports):
                 for holder, (count, seconds) in one.links.items():
                     counts[node, holder] += count
                     links_s[node, holder] += seconds
         links = {pair: links_s[pair] / count for pair, count in counts.items()}
-
-        def of_all(found: dict[int, float]) -> list[float]:
-            usual = median(found.values()) if found else 0.0
-            return [found.get(node, usual) for node in range(self.plan.num_nodes)]
-
+        both = zip(self._evaluation_s(in_segment=True), self._evaluation_s(), strict=True)
+        evaluation_s = [within or final for within, final in both]
         return MeasuredSpeed(
-            of_all(first), of_all(steady), of_all(evaluation), links, self._sequential
+            self._of_all(first), self._of_all(steady), evaluation_s, links, self._sequential
         )
+
+    def _evaluation_s(self, *, in_segment: bool = False) -> list[float]:
+        """Return the seconds of each node's final evaluation, or of that between trainings."""
+        found: dict[int, float] = {}
+        for node, reports in self.training.messenger.measured.items():
+            times = (one.evaluation_s for one in reports if bool(one.rounds_s) == in_segment)
+            found[node] = max(times, default=0.0)
+        return self._of_all(found)
+
+    def _of_all(self, found: dict[int, float]) -> list[float]:
+        usual = median(found.values()) if found else 0.0
+        return [found.get(node, usual) for node in range(self.plan.num_nodes)]
 
     def _duration(
         self, plan: Plan, speed: MeasuredSpeed, every: int | None, end_s: float
@@ -233,8 +248,9 @@ class Rehearsal:
         num_rounds = self._num_computed(plan)
         scheduler = SegmentScheduler(num_rounds, every, fixed, arguments.timeout_s, pauses)
         evaluates_within = None if waits else every
-        has_helper = isinstance(plan.algorithm, Overlap) and self.training.planner.runtime.deployed
+        has_helper = plan.algorithm.overlaps and self.training.planner.runtime.deployed
         message_s = self._message_s + has_helper * _OVERLAP_START_S
+        evaluation_s = self._message_s + max(self._evaluation_s())
         last, seconds, num_messages = 0, 0.0, 0
         while last < num_rounds:
             first, last = last + 1, scheduler.last_round(last + 1)
@@ -243,7 +259,7 @@ class Rehearsal:
             seconds += trained_s + message_s
             num_messages += 1
             if pauses and every and last % every == 0 and last < num_rounds:
-                within = 0.0 if arguments.should_stop else self._message_s + max(speed.evaluation_s)
+                within = 0.0 if arguments.should_stop else evaluation_s
                 seconds += max(0.0, end_s - within)
         share = plan.num_rounds / num_rounds
         return share * seconds, round(share * num_messages)
@@ -257,7 +273,7 @@ class Rehearsal:
         seconds, num_messages = self._duration(alone, speed, every, 0.0)
         if settings.compare == "cross-site":
             others = self.plan.num_nodes - 1
-            evaluation_s = (sum if self._sequential else max)(speed.evaluation_s)
+            evaluation_s = (sum if self._sequential else max)(self._evaluation_s())
             seconds += others * (self._message_s + evaluation_s)
             num_messages += others
         return seconds, num_messages

@@ -14,7 +14,7 @@ from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 
 from common.apps import Calls, initial, over_grpc, peers, play, quadratic_app, to_vector
-from flwr_gossip.clients import gossip_mod, session
+from flwr_gossip.clients import evaluation, gossip_mod, session
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.server_free.forecast import Forecast
@@ -117,6 +117,22 @@ def test_a_short_run_is_rehearsed_with_as_many_rounds() -> None:
         Gossip("ring", rehearsal=True), quadratic_app(calls), NODES, 5, grid={"max_workers": NODES}
     )
     assert {t for _, t in calls.trained} == {1, 2, 3, 4, 5}
+
+
+@pytest.mark.parametrize("overlap", [False, True])
+def test_the_start_of_a_process_is_not_charged_to_every_evaluation(
+    overlap: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def reply(report: Any, run: Any, traffic: Any, **seconds: Any) -> RecordDict:
+        if "rounds_s" not in seconds:  # the final evaluation, in a message of its own
+            seconds["evaluation_s"] = 5000.0
+        return session.reply_content(report, run, traffic, **seconds)
+
+    monkeypatch.setattr(evaluation, "reply_content", reply)
+    strategy = Gossip("complete", rehearsal=True, overlap=overlap, evaluate_every=2)
+    result = play(strategy, quadratic_app(), 4, ROUNDS, grid={"max_workers": 4})
+    assert list(result.evaluate_metrics_clientapp) == [2, rehearsal.MOST_ROUNDS]
+    assert result.forecast.seconds < 5000
 
 
 @pytest.mark.slow
