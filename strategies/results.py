@@ -34,7 +34,7 @@ METRICS = (
 _MAX_FAILED = 5
 """Number of failed nodes that are described; the others are counted."""
 
-_MAX_REASON = 100
+_MAX_REASON = 200
 
 T = TypeVar("T")
 

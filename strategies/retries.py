@@ -28,12 +28,15 @@ class Retries:
         Whether any node has completed a round in this run.
     is_stalled : bool
         Whether no node has completed the latest round.
+    has_lost_nodes : bool
+        Whether a node has dropped out of the latest segment.
     """
 
     roster: Roster
     failing: dict[int, Backoff] = field(default_factory=dict)
     has_trained: bool = False
     is_stalled: bool = False
+    has_lost_nodes: bool = False
     _invalid: set[int] = field(default_factory=set)  # nodes whose last failure was their model
     _failed: set[int] = field(default_factory=set)  # nodes that have failed in this run
     _logged: dict[int, int] = field(default_factory=dict)  # node -> end of its pause in the log
@@ -48,6 +51,7 @@ class Retries:
         """
         trained: set[int] = set()
         failed: set[int] = set()
+        self.has_lost_nodes = False
         for node in nodes:
             report = reports[node].report if node in reports else None
             rounds, failures = (report.rounds, list(report.failed_rounds)) if report else ([], [])
@@ -55,6 +59,7 @@ class Retries:
             failed.update(failures)
             if has_crashed := node not in self.roster.live:  # it has lost the rest of the segment
                 failures.append(last)
+                self.has_lost_nodes = True
             if report and report.is_invalid:
                 self._invalid.add(node)
             elif failures:

@@ -163,7 +163,9 @@ class TrainingRun:
         """
         self.plan_segment(first)
         self.mean = MeanModel(self.planner, self.mean.serves)
-        last = self.retries.last_round(self.plan, first, self.scheduler.last_round(first))
+        # A node that was lost is asked to join during this segment, and can train only after it.
+        last = self.scheduler.last_round(first, is_short=self.retries.has_lost_nodes)
+        last = self.retries.last_round(self.plan, first, last)
         if self.planner.settings.max_epsilon is not None:
             spent, rounds = self.result.privacy, range(first, last + 1)
             last = last_affordable(self.plan, spent, self.roster.live, rounds, self.quorum)

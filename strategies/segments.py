@@ -114,8 +114,11 @@ class SegmentScheduler:
     _pauses_s: list[float] = field(default_factory=list)
     _newest: tuple[int, float] = (1, 0.0)  # rounds and wall seconds of the newest segment
 
-    def last_round(self, first: int) -> int:
-        """Return the last round of the segment that starts with ``first``."""
+    def last_round(self, first: int, *, is_short: bool = False) -> int:
+        """Return the last round of the segment that starts with ``first``.
+
+        One that ``is_short`` has at most as many rounds as the first, unless the length is fixed.
+        """
         if self.by_round:
             return first
         if self.fixed is not None:
@@ -124,6 +127,7 @@ class SegmentScheduler:
             length = _FIRST_ROUNDS
         else:
             length = max(1, int(self._target_s / self.seconds_per_round), self._paying_length)
+            length = min(length, _FIRST_ROUNDS) if is_short else length
         end = min(self.num_rounds, first + length - 1)
         if every := self.evaluate_every:
             next_evaluation = -(-first // every) * every
