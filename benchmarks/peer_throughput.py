@@ -43,7 +43,16 @@ import numpy as np
 from rich.console import Console
 from rich.table import Table
 
-from common.workers import Took, Worker, cpu_s, file_bytes, peak_bytes, reset_peak, rss_bytes
+from common.workers import (
+    Took,
+    Worker,
+    cpu_s,
+    file_bytes,
+    peak_bytes,
+    reset_peak,
+    rss_bytes,
+    shared_bytes,
+)
 from flwr_gossip.server_free.models import Model
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.server.network_service import MOST_CHUNKS
@@ -261,7 +270,10 @@ class Setting:
         pid = self.pids[0]
         reset_peak(pid)
         cpu, memory, files = cpu_s(pid), rss_bytes(pid), file_bytes(pid)
+        mapped = shared_bytes(pid)
         took = call()
+        # The peer maps a file when it first serves it, which takes no further memory.
+        memory += max(0, shared_bytes(pid) - mapped)
         more = max(0, peak_bytes(pid) - memory) + max(0, file_bytes(pid) - files)
         return took, cpu_s(pid) - cpu, more
 

@@ -7,12 +7,12 @@ is not counted. The time of a round is the median over all nodes and all rounds 
 few. CPU seconds are those of all clients and peers together, per node and round.
 
 "gloo" is PyTorch's ``torch.distributed`` with as many nodes. It sends one flat tensor, and neither
-checks nor keeps anything. The speed of a shared machine drifts, so both sides take turns, and the
+checks nor keeps anything. The speed of a shared machine drifts, so all sides take turns, and a
 ratio is the median of those of the turns.
 
-"bare gRPC" is the CPU time of the same calls without this project: as many processes send messages
-of the same size, from each client to its own server and from both neighbours' servers to it. Only
-models that travel in a single message are compared; for others see ``peer_throughput.py``.
+"bare gRPC" shows what the transport alone costs. As many processes make the same fetches, with
+messages of the same size. They send zeros and throw them away: nothing is published, read from a
+file, checked or mixed.
 
     python benchmarks/segment_round.py [--quick] [--cases 4:60000,8:60000,...] [--topologies ring]
 """
@@ -30,7 +30,6 @@ from collections.abc import Iterable
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from itertools import product
-from pathlib import Path
 from statistics import median
 from typing import Any
 
@@ -42,10 +41,14 @@ from rich.table import Table
 from common.workers import Worker, cpu_s
 from flwr_gossip.server_free import models, topologies
 from flwr_gossip.server_free.messages import ExchangeOptions
+from flwr_gossip.server_free.peers.client.channels import open_channel
 from flwr_gossip.server_free.peers.client.connect import connect
+from flwr_gossip.server_free.peers.server.network_service import MOST_CHUNKS
 from flwr_gossip.server_free.peers.server.subprocess import PeerProcess
 from flwr_gossip.server_free.peers.types import RunContext
+from flwr_gossip.server_free.peers.wire import CHANNEL_OPTIONS
 from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.platforms import keep_free_memory
 from flwr_gossip.server_free.schedules import AllActive
 from flwr_gossip.server_free.serialization import CHUNK_BYTES
 
@@ -53,10 +56,11 @@ KEY = b"k" * 32
 CASES = "4:60000,8:60000,4:1000000,4:10000000,4:100000000"
 QUICK = "4:60000,4:1000000"
 WARM_UP = 4
-TURNS = 7
+TURNS = 11
 MAX_ROUNDS = 10_000
 NUM_TENSORS = 6
 MAX_BYTES = 8 << 30
+MESSAGE_BYTES = MOST_CHUNKS * CHUNK_BYTES
 PARAMETERS_PER_TURN = 200_000_000
 
 
@@ -152,30 +156,33 @@ def train(arrays: Iterable[np.ndarray], node: int) -> float:
 
 
 class BareServer:
-    """Keeps the latest message that it was sent, and returns it on request."""
+    """Sends as many zeros as it is asked for."""
 
-    def __init__(self, local: str) -> None:
-        self._message, self._started = b"", threading.Event()
-        threading.Thread(target=lambda: asyncio.run(self._serve(local)), daemon=True).start()
+    def __init__(self) -> None:
+        keep_free_memory()
+        self._zeros = bytes(MESSAGE_BYTES)
+        self._started = threading.Event()
+        threading.Thread(target=lambda: asyncio.run(self._serve()), daemon=True).start()
         self._started.wait()
 
-    async def _serve(self, local: str) -> None:
-        server = grpc.aio.server()
-        methods = {"Put": self._put, "Get": self._get}
-        handlers = {m: grpc.unary_unary_rpc_method_handler(call) for m, call in methods.items()}
+    async def _serve(self) -> None:
+        server = grpc.aio.server(options=CHANNEL_OPTIONS)
+        handlers = {
+            "Ask": grpc.unary_unary_rpc_method_handler(self._ask),
+            "Fetch": grpc.unary_stream_rpc_method_handler(self._fetch),
+        }
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("bare", handlers),))
-        server.add_insecure_port(local)
         self._port: int = server.add_insecure_port("127.0.0.1:0")
         await server.start()
         self._started.set()
         await server.wait_for_termination()
 
-    async def _put(self, request: bytes, context: Any) -> bytes:
-        self._message = request
-        return b""
+    async def _ask(self, request: bytes, context: Any) -> bytes:
+        return self._zeros[: int(request)]
 
-    async def _get(self, request: bytes, context: Any) -> bytes:
-        return self._message
+    async def _fetch(self, request: bytes, context: Any) -> None:
+        for left in range(int(request), 0, -MESSAGE_BYTES):
+            await context.write(self._zeros[:left])
 
     def port(self) -> int:
         """Return the port for the neighbours."""
@@ -183,45 +190,36 @@ class BareServer:
 
 
 class BareClient:
-    """Sends messages to its own server, and gets those of its neighbours."""
+    """Fetches as much as a :class:`Node` does: whole models, or parts and then their averages."""
 
-    def __init__(self, local: str, neighbours: tuple[str, ...], nbytes: int) -> None:
-        self._local, self._neighbours, self._message = local, neighbours, bytes(nbytes)
+    def __init__(self, node: int, ports: list[int], topology: str, parameters: int) -> None:
+        keep_free_memory()
+        nodes, is_ring = len(ports), topology == "ring"
+        others = {(node + step) % nodes for step in ((-1, 1) if is_ring else range(1, nodes))}
+        self._nbytes = 4 * parameters // (1 if is_ring else nodes)
+        self._steps = 1 if is_ring else 2
+        self._loop = asyncio.new_event_loop()
+        asyncio.set_event_loop(self._loop)
+        self._channels = [open_channel(f"127.0.0.1:{ports[other]}") for other in others]
 
-    def play(self, rounds: int) -> None:
-        """Make the calls of so many rounds."""
-        asyncio.run(self._play(rounds))
+    def play(self, rounds: int) -> tuple[list[float], float]:
+        """Make the calls of so many rounds; there are no times of rounds, and no training."""
+        for _ in range(rounds * self._steps):
+            self._loop.run_until_complete(asyncio.gather(*map(self._fetch, self._channels)))
+        return [], 0.0
 
-    async def _play(self, rounds: int) -> None:
-        own, *others = map(grpc.aio.insecure_channel, (self._local, *self._neighbours))
-        put, gets = own.unary_unary("/bare/Put"), [c.unary_unary("/bare/Get") for c in others]
-        for _ in range(rounds):
-            await put(self._message)
-            await asyncio.gather(*(get(b"") for get in gets))
-        for channel in (own, *others):
-            await channel.close()
+    async def _fetch(self, channel: Any) -> None:
+        request = str(self._nbytes).encode()
+        if self._nbytes <= CHUNK_BYTES:
+            await channel.unary_unary("/bare/Ask")(request)
+            return
+        call = channel.unary_stream("/bare/Fetch")(request)
+        while await call.read() is not grpc.aio.EOF:
+            pass
 
-
-def measure_bare(nodes: int, parameters: int, rounds: int) -> float:
-    """Return the CPU seconds of bare gRPC calls, per node and round."""
-    with ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        local = [f"unix:{folder / str(node)}" for node in range(nodes)]
-        servers = [stack.enter_context(Worker(BareServer, address)) for address in local]
-        ports = [f"127.0.0.1:{server.ask('port').result}" for server in servers]
-        clients = [
-            stack.enter_context(
-                Worker(BareClient, local[i], (ports[i - 1], ports[(i + 1) % nodes]), 4 * parameters)
-            )
-            for i in range(nodes)
-        ]
-        pids = [worker.pid for worker in (*servers, *clients)]
-        before = sum(map(cpu_s, pids))
-        for client in clients:
-            client.start("play", rounds)
-        for client in clients:
-            client.wait()
-        return (sum(map(cpu_s, pids)) - before) / rounds / nodes
+    def close(self) -> None:
+        """Disconnect."""
+        self._loop.run_until_complete(asyncio.gather(*(one.close() for one in self._channels)))
 
 
 @dataclass
@@ -245,24 +243,28 @@ class Side:
             self.cpu_s.append(used / rounds / len(took))
 
 
-def measure(topology: str, nodes: int, parameters: int, rounds: int) -> tuple[Side, Side]:
-    """Return the measurements of this project and of gloo, which take turns of ``rounds``."""
+def measure(topology: str, nodes: int, parameters: int, rounds: int) -> tuple[Side, Side, Side]:
+    """Return the measurements of this project, gloo and bare gRPC, in turns of ``rounds``."""
     with ExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory())
         peers = [stack.enter_context(PeerProcess(MAX_BYTES)) for _ in range(nodes)]
         addresses = tuple(peer.address for peer in peers)
         ours = Side([], [peer._process.pid for peer in peers if peer._process is not None])
-        gloo = Side([])
+        servers = [stack.enter_context(Worker(BareServer)) for _ in range(nodes)]
+        ports = [server.ask("port").result for server in servers]
+        gloo, bare = Side([]), Side([], [server.pid for server in servers])
         for node, peer in enumerate(peers):
             worker = Worker(Node, peer.local_address, node, addresses, topology, parameters)
             ours.workers.append(stack.enter_context(worker))
             worker = Worker(GlooNode, folder, node, nodes, topology, parameters)
             gloo.workers.append(stack.enter_context(worker))
-        for side in (ours, gloo):
+            worker = Worker(BareClient, node, ports, topology, parameters)
+            bare.workers.append(stack.enter_context(worker))
+        for side in (ours, gloo, bare):
             side.play(WARM_UP, is_counted=False)
-        for side in (ours, gloo) * TURNS:
+        for side in (ours, gloo, bare) * TURNS:
             side.play(rounds)
-    return ours, gloo
+    return ours, gloo, bare
 
 
 def main() -> None:
@@ -274,26 +276,25 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=30, help="in a turn; large models get fewer")
     options = parser.parse_args()
     table = Table("topology", "nodes", "parameters", "median ms", "gloo", "CPU ms per node")
-    for column in ("gloo", "CPU ratio (range)", "bare gRPC", "load"):
+    for column in ("gloo", "CPU ratio (range)", "bare gRPC (ratio)", "load"):
         table.add_column(column)
     cases = (QUICK if options.quick else options.cases).split(",")
     for topology, case in product(options.topologies.split(","), cases):
         nodes, parameters = map(int, case.split(":"))
         rounds = max(1, min(options.rounds, PARAMETERS_PER_TURN // parameters // nodes))
         load = os.getloadavg()[0]
-        ours, gloo = measure(topology, nodes, parameters, rounds)
+        ours, gloo, bare = measure(topology, nodes, parameters, rounds)
         ratios = np.divide(ours.cpu_s, gloo.cpu_s)
-        bare = "-"
-        if topology == "ring" and 4 * parameters <= CHUNK_BYTES:
-            bare = f"{1e3 * measure_bare(nodes, parameters, TURNS * rounds):,.1f}"
+        bare_ratio = median(np.divide(bare.cpu_s, gloo.cpu_s))
         times = (ours.seconds, gloo.seconds, ours.cpu_s, gloo.cpu_s)
         table.add_row(
             *(topology, str(nodes), f"{parameters:,}"),
             *(f"{1e3 * median(one):,.1f}" for one in times),
             f"{median(ratios):.1f} ({ratios.min():.1f} to {ratios.max():.1f})",
-            *(bare, f"{load:.1f}"),
+            f"{1e3 * median(bare.cpu_s):,.1f} ({bare_ratio:.1f})",
+            f"{load:.1f}",
         )
-    Console(width=None if sys.stdout.isatty() else 130).print(table)
+    Console(width=None if sys.stdout.isatty() else 140).print(table)
 
 
 if __name__ == "__main__":

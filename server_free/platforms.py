@@ -13,7 +13,12 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+import numpy as np
+
 from .errors import PeerError
+
+MAX_MALLOC_THRESHOLD = (32 << 20) - (1 << 16)
+"""Just below the largest block that changes glibc's thresholds (DEFAULT_MMAP_THRESHOLD_MAX)."""
 
 
 def machine_bytes() -> int:
@@ -24,16 +29,31 @@ def machine_bytes() -> int:
 
 
 def process_bytes(peak: bool = False) -> int:
-    """Return the resident memory of this process, or its ``peak``. Without Linux it is the peak."""
+    """Return the resident memory of this process, or its ``peak``. Without Linux it is the peak.
+
+    Except for the peak, it leaves out shared memory, in which a peer has its models.
+    """
     # On Linux, the peak of getrusage can be that of the parent process.
     field = rb"VmHWM:\s*(\d+)" if peak else rb"VmRSS:\s*(\d+)"
     with suppress(OSError):
-        if found := re.search(field, Path("/proc/self/status").read_bytes()):
-            return 1024 * int(found[1])
+        status = Path("/proc/self/status").read_bytes()
+        if found := re.search(field, status):
+            shared = None if peak else re.search(rb"RssShmem:\s*(\d+)", status)
+            return 1024 * (int(found[1]) - (int(shared[1]) if shared else 0))
     import resource
 
     unit = 1 if sys.platform == "darwin" else 1024
     return unit * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+
+
+def keep_free_memory() -> None:
+    """Make glibc keep freed memory for the next message instead of returning it to the kernel.
+
+    glibc adapts its thresholds to the largest block that was freed so far, up to 32 MiB. In a
+    process that has not freed such a block, every message of a stream would get new pages from the
+    kernel. With other C libraries this has no effect.
+    """
+    np.empty(MAX_MALLOC_THRESHOLD, np.uint8)
 
 
 def return_free_memory() -> None:

@@ -21,6 +21,7 @@ __all__ = [
     "peak_bytes",
     "reset_peak",
     "rss_bytes",
+    "shared_bytes",
 ]
 
 ANSWER_S = 1800.0
@@ -127,13 +128,18 @@ def cpu_s(pid: int) -> float:
 
 
 def rss_bytes(pid: int) -> int:
-    """Return the resident bytes of process ``pid``, without files on tmpfs."""
+    """Return the resident bytes of process ``pid``, without unmapped files on tmpfs."""
     return _status(pid, "VmRSS")
 
 
 def anonymous_bytes(pid: int) -> int:
     """Return the resident bytes of process ``pid`` that belong to no file."""
     return _status(pid, "RssAnon")
+
+
+def shared_bytes(pid: int) -> int:
+    """Return the resident bytes of the files on tmpfs that process ``pid`` has mapped."""
+    return _status(pid, "RssShmem")
 
 
 def peak_bytes(pid: int) -> int:
@@ -148,15 +154,15 @@ def reset_peak(pid: int) -> None:
 
 def file_bytes(pid: int) -> int:
     """Return the memory of the tmpfs files that process ``pid`` holds open, in bytes."""
-    total = 0
+    sizes: dict[int, int] = {}  # by inode, since a mapping has a descriptor of its own
     for entry in Path(f"/proc/{pid}/fd").iterdir():
         try:
             target, stat = str(entry.readlink()), entry.stat()
         except OSError:
             continue
         if target.startswith("/dev/shm/"):
-            total += stat.st_blocks * 512
-    return total
+            sizes[stat.st_ino] = stat.st_blocks * 512
+    return sum(sizes.values())
 
 
 def _status(pid: int, field: str) -> int:

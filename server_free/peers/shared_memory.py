@@ -5,24 +5,40 @@ from that file. That saves sending the bytes through a socket.
 
 The peer deletes the name of the file as soon as it is complete. The content stays until the file is
 closed, so the system frees it even if the peer is killed.
+
+Allocating and freeing the pages of a file costs more than copying a model. So the client keeps its
+files open, and the peer lets it overwrite one whose model was dropped. The peer empties a file that
+it no longer needs, which frees the memory and tells the client to close it.
 """
 
 from __future__ import annotations
 
+import mmap
 import os
 import secrets
 import stat
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+import weakref
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Self, overload
 
 from ..errors import WireError
 from ..files import TemporaryFolder
-from ..serialization import Chunk, StoredChunks
+from ..models import Model
+from ..serialization import Chunk, StoredChunks, stream
+from .event_loop import in_thread
 
 MEMORY = "/dev/shm"
+SPARE_BELOW_BYTES = 256 << 20
+"""While all files together are larger, none is kept for a later model: memory matters more."""
+MAX_KEPT_OPEN = 64
+"""The most files that a client keeps open."""
+THREAD_BYTES = 16 << 20
+"""Larger models are written in a thread. Smaller ones hold up the event loop for milliseconds."""
 
 
 class SharedFiles:
@@ -46,25 +62,52 @@ class SharedFiles:
         self._share = share or (lambda path, mode: None)
         self._share(self._folder.path, 0o710)
         soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        # Each model keeps a file open; connections and the store need descriptors as well.
-        self._max_open = 4096 if soft < 0 else soft // 4
+        # Each file takes two descriptors; connections and the store need some as well.
+        self._max_open = 4096 if soft < 0 else soft // 8
         self._files: list[int] = []
+        self._spares: deque[_File] = deque()
+        self._has_writers = False
+        self._keeps_all = False
 
-    def create(self) -> SharedFile | None:
-        """Return a new file, or None if too many are open or it cannot be created."""
-        if len(self._files) >= self._max_open:
-            return None
-        path = self._folder.path / secrets.token_hex(16)
-        flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
+    def keep_spares(self, has_writers: bool) -> None:
+        """Free the files of dropped models; keep later ones if clients are there to reuse them."""
+        self._has_writers = has_writers
+        self._spares.clear()
+
+    @contextmanager
+    def replacing(self) -> Iterator[None]:
+        """Keep the files of all models that are dropped meanwhile, for a call of :meth:`create`."""
+        self._keeps_all = True
         try:
-            file = _Descriptor(os.open(path, flags, 0o600), self._files)
-            self._share(path, 0o620)
+            yield
+        finally:
+            self._keeps_all = False
+            self._limit_spares()
+
+    def create(self, nbytes: int, open_files: Collection[str] = ()) -> SharedFile | None:
+        """Return a file for ``nbytes``, or None if too many are open or it cannot be created.
+
+        It is one of the ``open_files`` of the client if their models are gone, or else a new one.
+        """
+        spares = [one for one in _drained(self._spares) if str(one.path) in open_files]
+        try:
+            if spares:
+                file = min(spares, key=lambda one: abs(one.size - nbytes))
+                self._spares.extend(one for one in spares if one is not file)
+                file.resize(nbytes)
+            elif len(self._files) < self._max_open:
+                path = self._folder.path / secrets.token_hex(16)
+                flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
+                file = _File(path, os.open(path, flags, 0o600), self._files)
+                self._share(path, 0o620)
+            else:
+                return None
         except OSError:
             return None
-        return SharedFile(path, file)
+        return SharedFile(file, self._give_back)
 
     def held_bytes(self) -> int:
-        """Return the size of the open files, which is not in the memory of any process."""
+        """Return the size of the open files."""
         total = 0
         for number in tuple(self._files):
             with suppress(OSError):  # another thread has closed it
@@ -72,39 +115,103 @@ class SharedFiles:
         return total
 
     def close(self) -> None:
-        """Delete the folder; open files stay readable until they are closed."""
+        """Delete the folder; the files of models stay readable until these are dropped."""
+        self.keep_spares(False)
         self._folder.close()
+
+    def _give_back(self, file: _File) -> None:
+        """Keep the file of a dropped model if it may be reused.
+
+        Runs as a finalizer, in any thread and within any other method, so it takes no lock.
+        """
+        if self._keeps_all or self.held_bytes() <= SPARE_BELOW_BYTES:
+            self._spares.append(file)
+        if not self._has_writers:  # checked after the append: the last one may leave in between
+            self._spares.clear()
+
+    def _limit_spares(self) -> None:
+        with suppress(IndexError):
+            while self._spares and self.held_bytes() > SPARE_BELOW_BYTES:
+                self._spares.popleft()
+
+
+def _drained(files: deque[_File]) -> Iterator[_File]:
+    """Yield and remove all files; other threads may add and remove some meanwhile."""
+    with suppress(IndexError):
+        while True:
+            yield files.popleft()
 
 
 class _Descriptor:
     """An open file that is closed when its last user is gone.
 
-    A mailbox may drop a model while it is still being sent to a reader.
+    A mailbox may drop a model while it is still being sent to a reader, and a thread may still be
+    writing one after its call was cancelled.
     """
 
-    def __init__(self, number: int, among: list[int]) -> None:
-        self.number, self._among = number, among
+    def __init__(self, number: int) -> None:
+        self.number = number
+
+    @property
+    def size(self) -> int:
+        return os.fstat(self.number).st_size
+
+    def __del__(self) -> None:
+        os.close(self.number)
+
+
+class _File(_Descriptor):
+    """A file of the peer. It is emptied before it is closed, since a client may have it open."""
+
+    def __init__(self, path: Path, number: int, among: list[int]) -> None:
+        super().__init__(number)
+        self.path = path
+        self._among = among
+        self._mapped: mmap.mmap | None = None
+        self._pid = os.getpid()
         among.append(number)
+
+    def resize(self, nbytes: int) -> None:
+        if self.size != nbytes:
+            self._mapped = None
+            os.ftruncate(self.number, nbytes)
+
+    def read(self, begin: int, end: int) -> bytes:
+        # Reading a mapping beyond the end of its file would kill the process.
+        if (size := self.size) < end:
+            raise WireError(f"the file of a model was truncated to {size} bytes")
+        mapped = self._mapped
+        if mapped is None or len(mapped) < end:  # pread is slower: it looks up each page again
+            mapped = self._mapped = mmap.mmap(self.number, size, access=mmap.ACCESS_READ)
+        return mapped[begin:end]
 
     def __del__(self) -> None:
         self._among.remove(self.number)
-        os.close(self.number)
+        self._mapped = None
+        if self._pid == os.getpid():  # a forked child must not destroy its parent's model
+            with suppress(OSError):
+                os.ftruncate(self.number, 0)
+        super().__del__()
 
 
 class SharedFile:
     """A file that a client is asked to write; its name is deleted at the end of a ``with``."""
 
-    def __init__(self, path: Path, file: _Descriptor) -> None:
-        self.path, self._file = path, file
+    def __init__(self, file: _File, give_back: Callable[[_File], None]) -> None:
+        self.path = file.path
+        self._file = file
+        self._give_back = give_back
 
     def read(self, nbytes: int, chunk_bytes: int, checksums: Sequence[int]) -> FileChunks:
         """Return the chunks in the file; raises ``WireError`` if its size is not as stated."""
-        size = os.fstat(self._file.number).st_size
         if chunk_bytes <= 0 or len(checksums) != -(-nbytes // chunk_bytes):
             raise WireError(f"{nbytes} bytes in a file came with {len(checksums)} checksums")
-        if size != nbytes:
+        if (size := self._file.size) != nbytes:
             raise WireError(f"the file has {size} bytes, the header states {nbytes}")
-        return FileChunks(self._file, nbytes, chunk_bytes, tuple(checksums))
+        chunks = FileChunks(self._file, nbytes, chunk_bytes, tuple(checksums))
+        # Only a complete file is reused: a client whose call has ended may still be writing.
+        weakref.finalize(chunks, self._give_back, self._file).atexit = False
+        return chunks
 
     def __enter__(self) -> Self:
         return self
@@ -123,7 +230,7 @@ class FileChunks(StoredChunks):
     """The chunks of a model in a file, read on access."""
 
     def __init__(
-        self, file: _Descriptor, nbytes: int, chunk_bytes: int, checksums: tuple[int, ...]
+        self, file: _File, nbytes: int, chunk_bytes: int, checksums: tuple[int, ...]
     ) -> None:
         self._file, self._nbytes = file, nbytes
         self._chunk_bytes, self._checksums = chunk_bytes, checksums
@@ -156,38 +263,56 @@ class FileChunks(StoredChunks):
     def joined(self, start: int, stop: int) -> bytes:
         """Return the bytes of the chunks from ``start`` to before ``stop``."""
         begin, end = start * self._chunk_bytes, min(stop * self._chunk_bytes, self._nbytes)
-        data = os.pread(self._file.number, end - begin, begin)
-        if len(data) != end - begin:
-            raise WireError(f"the file of a model was truncated to {begin + len(data)} bytes")
-        return data
+        return self._file.read(begin, end)
 
 
-def write_chunks(path: str, chunks: Iterable[Chunk], owner: int | None = None) -> list[int]:
-    """Write a model into the file that the own peer has created; return the checksums.
+class FileWriter:
+    """Writes a client's models into the files of its own peer, and keeps these open for reuse."""
 
-    ``owner`` is the user id of the peer, by default that of this process.
+    def __init__(self) -> None:
+        self._open: dict[str, _Descriptor] = {}
 
-    Raises
-    ------
-    OSError
-        If the file cannot be reached or written, for example because the peer runs in another
-        container or memory is short.
-    """
-    number = os.open(path, os.O_WRONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
-    try:
-        found = os.fstat(number)
-        owner = os.geteuid() if owner is None else owner
-        # A wrong path must never cost anybody data.
-        if not stat.S_ISREG(found.st_mode) or found.st_uid != owner or found.st_size:
-            raise OSError(f"{path} is not an empty file of the peer's user")
-        return [_write(number, chunk) for chunk in chunks]
-    finally:
-        os.close(number)
+    def open_files(self) -> list[str]:
+        """Return the paths of the files that can be written again."""
+        in_use = [(path, file) for path, file in self._open.items() if file.size]
+        self._open = dict(in_use[-MAX_KEPT_OPEN:])
+        return list(self._open)
+
+    async def write(self, path: str, model: Model, owner: int) -> list[int]:
+        """Write a model into the file that the peer has offered; return the checksums.
+
+        ``owner`` is the user id of the peer.
+
+        Raises
+        ------
+        OSError
+            If the file cannot be reached or written, for example because the peer runs in another
+            container or memory is short.
+        """
+        file = self._open.pop(path, None) or _open_empty(path, owner)
+        _, nbytes, chunks = stream(model)
+        write = partial(_write_chunks, file, chunks)
+        checksums = await in_thread(write) if nbytes > THREAD_BYTES else write()
+        self._open[path] = file
+        return checksums
 
 
-def _write(number: int, chunk: Chunk) -> int:
-    """Write all bytes, since ``os.write`` may write only some; return the checksum."""
-    left = memoryview(chunk.data)
-    while left:
-        left = left[os.write(number, left) :]
-    return chunk.crc32
+def _open_empty(path: str, owner: int) -> _Descriptor:
+    file = _Descriptor(os.open(path, os.O_WRONLY | os.O_NOFOLLOW | os.O_CLOEXEC))
+    found = os.fstat(file.number)
+    # A wrong path must never cost anybody data.
+    if not stat.S_ISREG(found.st_mode) or found.st_uid != owner or found.st_size:
+        raise OSError(f"{path} is not an empty file of the peer's user")
+    return file
+
+
+def _write_chunks(file: _Descriptor, chunks: Iterable[Chunk]) -> list[int]:
+    """Write the chunks from the start of the file; return their checksums."""
+    checksums = []
+    os.lseek(file.number, 0, os.SEEK_SET)
+    for chunk in chunks:
+        left = memoryview(chunk.data)
+        while left:  # os.write may write only some bytes
+            left = left[os.write(file.number, left) :]
+        checksums.append(chunk.crc32)
+    return checksums

@@ -22,9 +22,8 @@ from ...serialization import CHUNK_BYTES, Chunk, stream
 from .. import peer_pb2 as pb
 from .. import wire as frames
 from ..auth import fingerprint
-from ..event_loop import in_thread
 from ..peer_pb2_grpc import LocalPeerStub
-from ..shared_memory import write_chunks
+from ..shared_memory import FileWriter
 from ..types import MAX_HOLD_S, ModelId, PeerInfo, RunContext, Unregistered
 from ..wire import pack, raw_publish, raw_publish_whole
 
@@ -58,6 +57,7 @@ class LocalPeerClient:
         self._stream: Any = None
         self._attachment: int | None = None
         self._takes_files = local.startswith("unix:")
+        self._files = FileWriter()
         self.ended = asyncio.Event()
 
     async def describe(self) -> PeerInfo:
@@ -146,6 +146,7 @@ class LocalPeerClient:
 
     async def _hand_over(self, opening: pb.PublishFrame, model: Model, timeout_s: float) -> bool:
         """Write a model into a file that the peer has created; return whether that worked."""
+        opening.header.open_files.extend(self._files.open_files())
         call = self._stub.HandOver(timeout=timeout_s)
         try:
             await call.write(opening)
@@ -154,9 +155,7 @@ class LocalPeerClient:
                 return False
             try:
                 owner = os.stat(self._local.removeprefix("unix:")).st_uid
-                checksums = await in_thread(
-                    lambda: write_chunks(offer.path, stream(model)[2], owner)
-                )
+                checksums = await self._files.write(offer.path, model, owner)
             except OSError:
                 return False
             await call.write(frames.publish_checksums(checksums))
@@ -216,6 +215,7 @@ class LocalPeerClient:
 
     def abandon(self) -> None:
         """Close the stream after a new connection has replaced this one."""
+        self._files = FileWriter()  # a peer that was killed has not emptied its files
         if self._stream is not None:
             self._stream.cancel()
 

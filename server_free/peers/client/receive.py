@@ -12,6 +12,8 @@ from contextlib import suppress
 import numpy as np
 from numpy.typing import NDArray
 
+from ...platforms import keep_free_memory
+
 WINDOW_BYTES = 64 << 20
 """The limit for all admitted models of one call together."""
 
@@ -80,9 +82,6 @@ class ReceiveWindow:
 LARGE_BYTES = 1 << 20
 """Smaller arrays come from malloc, which is as fast for them."""
 
-MAX_MALLOC_THRESHOLD = (32 << 20) - (1 << 16)
-"""Just below the largest block that changes glibc's thresholds (DEFAULT_MMAP_THRESHOLD_MAX)."""
-
 
 class ReceiveBuffers:
     """Allocates memory for received models and reuses that of the previous ones.
@@ -143,20 +142,10 @@ class ReceiveBuffers:
 
 
 def _new_memory(nbytes: int) -> mmap.mmap:
-    _raise_malloc_threshold()
+    keep_free_memory()
     memory = mmap.mmap(-1, nbytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     _advise(memory, "MADV_HUGEPAGE")
     return memory
-
-
-def _raise_malloc_threshold() -> None:
-    """Make glibc keep freed memory for the next message instead of returning it to the kernel.
-
-    glibc adapts its thresholds to the largest block that was freed so far, up to 32 MiB. Most
-    clients have freed such a block before. In one that has not, every message of a stream would
-    get new pages from the kernel. With other C libraries this has no effect.
-    """
-    np.empty(MAX_MALLOC_THRESHOLD, np.uint8)
 
 
 def _advise(memory: mmap.mmap, name: str) -> None:

@@ -16,7 +16,7 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
 from ...errors import PeerError
 from ...files import TemporaryFolder, private_folder
-from ...platforms import check_peers_can_run
+from ...platforms import check_peers_can_run, keep_free_memory
 from ...versions import plugin_version
 from .. import peer_pb2 as pb
 from ..addresses import (
@@ -186,6 +186,7 @@ class PeerHost(BaseHost):
         """Serve in the background; returns once both servers accept requests."""
         if self._loop is not None:
             raise PeerError("this peer host is already started")
+        keep_free_memory()
         self._loop = LoopThread.acquire()
         try:
             # Before the servers start: a reader that asked earlier would be told that its run is

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, ExitStack
 from dataclasses import replace
 from functools import partial
 
@@ -163,6 +163,7 @@ class LocalService(LocalPeerServicer):
         )
         detached = asyncio.Event()
         self._attachments[attachment.number] = attachment, detached
+        self._keep_spare_files()
         try:
             await context.write(pb.Attached(attachment=attachment.number))
             await detached.wait()
@@ -170,6 +171,11 @@ class LocalService(LocalPeerServicer):
             del self._attachments[attachment.number]
             # After a Detach this has no effect: only the first call for an attachment counts.
             self._mailbox.detach(attachment, CRASHED)
+            self._keep_spare_files()
+
+    def _keep_spare_files(self) -> None:
+        if self._shared_files is not None:
+            self._shared_files.keep_spares(bool(self._attachments))
 
     async def Detach(
         self, request: pb.DetachRequest, context: grpc.aio.ServicerContext
@@ -235,8 +241,11 @@ class LocalService(LocalPeerServicer):
         nbytes = header.header.nbytes
         if self._shared_files is None:
             return
-        with self._reserve(header) as reservation:
-            if (file := self._shared_files.create()) is None:
+        with ExitStack() as stack:
+            with self._shared_files.replacing():
+                reservation = stack.enter_context(self._reserve(header))
+                file = self._shared_files.create(nbytes, header.open_files)
+            if file is None:
                 return
             with file:  # removes its name at the end, so nothing remains if this peer is killed
                 await context.write(pb.PublishReply(path=str(file.path)))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import grp
 import os
 import stat
@@ -13,7 +14,7 @@ from flwr_gossip.server_free.files import TemporaryFolder
 from flwr_gossip.server_free.peers.client.connect import describe
 from flwr_gossip.server_free.peers.server.group import ClientGroup
 from flwr_gossip.server_free.peers.server.host import PeerHost
-from flwr_gossip.server_free.peers.shared_memory import SharedFiles, write_chunks
+from flwr_gossip.server_free.peers.shared_memory import FileWriter, SharedFiles
 from flwr_gossip.server_free.peers.types import PeerInfo, TlsFiles
 
 GROUP = grp.getgrgid(os.getegid()).gr_name
@@ -46,10 +47,10 @@ def test_the_group_reads_copies_that_follow_the_key(tmp_path: Path) -> None:
 
 def test_the_group_can_only_write_shared_memory(tmp_path: Path) -> None:
     files = SharedFiles(str(tmp_path), ClientGroup(GROUP, f"unix:{tmp_path}/s").share)
-    with files.create() as file:
+    with files.create(0) as file:
         assert (mode(file.path.parent), mode(file.path)) == (0o710, 0o620)
         with pytest.raises(OSError, match="not an empty file of the peer's user"):
-            write_chunks(str(file.path), [], owner=os.geteuid() + 1)
+            asyncio.run(FileWriter().write(str(file.path), {}, os.geteuid() + 1))
     files.close()
 
 

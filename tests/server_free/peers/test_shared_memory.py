@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import time
 from collections.abc import Iterator
@@ -21,7 +22,7 @@ from flwr_gossip.server_free.peers.client import local_peer
 from flwr_gossip.server_free.peers.client.connect import PeerClient, connect
 from flwr_gossip.server_free.peers.peer_pb2_grpc import LocalPeerStub
 from flwr_gossip.server_free.peers.server.host import PeerHost
-from flwr_gossip.server_free.peers.shared_memory import SharedFiles, write_chunks
+from flwr_gossip.server_free.peers.shared_memory import FileWriter, SharedFiles
 from flwr_gossip.server_free.peers.types import FetchTimeouts, ModelId, RunContext
 from flwr_gossip.server_free.serialization import Chunk, encode
 
@@ -60,6 +61,10 @@ def files(base: Path) -> list[Path]:
     return [path for path in base.glob("flwr-gossip-*/*") if path.name != ".lock"]
 
 
+def write(writer: FileWriter, path: Path, data: bytes) -> list[int]:
+    return asyncio.run(writer.write(str(path), {"w": np.frombuffer(data, np.uint8)}, os.geteuid()))
+
+
 def check_read(host: PeerHost) -> None:
     with link_to(host, 1) as reader:
         [model] = reader.fetch([FIRST], PATIENT)
@@ -96,7 +101,7 @@ def test_a_file_that_cannot_be_reached_is_streamed_instead(
     def unreachable(*args: Any) -> Any:
         raise FileNotFoundError
 
-    monkeypatch.setattr(local_peer, "write_chunks", unreachable)
+    monkeypatch.setattr(FileWriter, "write", unreachable)
     with link_to(host) as link:
         link.publish(FIRST, BIG, readers=[1])
     assert len(streamed) == 1
@@ -108,7 +113,7 @@ def test_a_peer_that_can_create_no_more_files_gets_a_stream(
     host: PeerHost, base: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     streamed = streams(monkeypatch)
-    monkeypatch.setattr(SharedFiles, "create", lambda self: None)
+    monkeypatch.setattr(SharedFiles, "create", lambda *args: None)
     with link_to(host) as link:
         link.publish(FIRST, BIG, readers=[1])
     assert len(streamed) == 1
@@ -150,11 +155,13 @@ def test_a_file_that_is_changed_later_is_found_by_its_reader(
 ) -> None:
     written: list[int] = []
 
-    def write_and_keep(path: str, chunks: Any, owner: int) -> list[int]:
-        written.append(os.open(path, os.O_RDWR))
-        return write_chunks(path, chunks, owner)
+    open_empty = shared_memory._open_empty
 
-    monkeypatch.setattr(local_peer, "write_chunks", write_and_keep)
+    def open_and_keep(path: str, owner: int) -> Any:
+        written.append(os.open(path, os.O_RDWR))
+        return open_empty(path, owner)
+
+    monkeypatch.setattr(shared_memory, "_open_empty", open_and_keep)
     with link_to(host) as link, link_to(host, 1) as reader:
         link.publish(FIRST, BIG, readers=[1])
         os.pwrite(written[0], b"changed", 1000)
@@ -173,16 +180,16 @@ def test_only_the_offered_empty_file_is_written(tmp_path: Path) -> None:
     (tmp_path / "empty").touch()
     for path in (full, link, tmp_path / "none", tmp_path):
         with pytest.raises(OSError, match=r"."):
-            write_chunks(str(path), [Chunk(b"data", 0)])
+            write(FileWriter(), path, b"data")
     assert full.read_bytes() == b"x"
     assert (tmp_path / "empty").read_bytes() == b""
 
 
 def test_a_file_of_another_size_is_refused(tmp_path: Path) -> None:
     made = SharedFiles(str(tmp_path))
-    offer = made.create()
+    offer = made.create(4)
     assert offer is not None
-    write_chunks(str(offer.path), [Chunk(b"data", 5)])
+    write(FileWriter(), offer.path, b"data")
     for wrong in ((5, 4, [5, 5]), (4, 4, []), (4, 2, [5]), (4, 0, [5])):
         with pytest.raises(WireError):
             offer.read(*wrong)
@@ -195,19 +202,94 @@ def test_a_file_of_another_size_is_refused(tmp_path: Path) -> None:
 
 
 def open_files(base: Path) -> int:
-    """Count the deleted files below ``base`` that this process still has open."""
-    count = 0
+    """Count the deleted files below ``base`` that this process has open, unless they are empty."""
+    found = set()
     for entry in Path("/proc/self/fd").iterdir():
         with suppress(OSError):
             target = os.readlink(entry)
-            count += target.startswith(f"{base}/") and target.endswith("(deleted)")
-    return count
+            if target.startswith(f"{base}/") and target.endswith("(deleted)"):
+                found |= {target} if entry.stat().st_size else set()
+    return len(found)
 
 
 def test_files_of_models_that_were_dropped_are_closed(host: PeerHost, base: Path) -> None:
     with link_to(host) as link:
         for round in range(1, 8):
             link.publish(ModelId(round, 0, 0), BIG, readers=[])
+    deadline = time.monotonic() + 60  # the peer ends the attachment after its answer
+    while open_files(base) > len(host.mailbox.held("t")) and time.monotonic() < deadline:
+        time.sleep(0.01)
     assert open_files(base) == len(host.mailbox.held("t")) <= 3
     host.mailbox.close_training("t")
     assert open_files(base) == 0
+
+
+@pytest.mark.parametrize("spare_bytes", [0, 1 << 30])
+@pytest.mark.parametrize("thread_bytes", [0, 1 << 30])
+def test_later_models_of_any_size_reuse_the_files_of_dropped_ones(
+    host: PeerHost, monkeypatch: pytest.MonkeyPatch, spare_bytes: int, thread_bytes: int
+) -> None:
+    monkeypatch.setattr(shared_memory, "SPARE_BELOW_BYTES", spare_bytes)
+    monkeypatch.setattr(shared_memory, "THREAD_BYTES", thread_bytes)
+    opened, open_empty = [], shared_memory._open_empty
+    monkeypatch.setattr(shared_memory, "_open_empty", lambda *a: opened.append(a) or open_empty(*a))
+    with link_to(host) as link:
+        for round, size in enumerate([300_001, 300_001, 100_000, 400_000, 300_001, 70_000] * 2, 1):
+            weights, id = np.random.default_rng(round).random(size), ModelId(round, 0, 0)
+            link.publish(id, {"w": weights}, readers=[])
+            np.testing.assert_array_equal(link.fetch([id], PATIENT)[0]["w"], weights)
+    assert len(opened) <= 4
+
+
+def handed_over(made: SharedFiles, writer: FileWriter, data: bytes) -> tuple[Path, Any]:
+    with made.create(len(data), writer.open_files()) as offer:
+        return offer.path, offer.read(len(data), 100, write(writer, offer.path, data))
+
+
+@pytest.fixture
+def made(tmp_path: Path) -> Iterator[SharedFiles]:
+    made = SharedFiles(str(tmp_path))
+    made.keep_spares(True)
+    yield made
+    made.close()
+
+
+def test_a_file_is_not_overwritten_while_a_reader_has_its_model(made: SharedFiles) -> None:
+    writer = FileWriter()
+    first, being_sent = handed_over(made, writer, b"first")
+    second, dropped = handed_over(made, writer, b"second")
+    del dropped
+    third, chunks = handed_over(made, writer, b"third")
+    assert first != second == third
+    assert (being_sent[0].data, chunks[0].data) == (b"first", b"third")
+
+
+def test_a_file_whose_writer_has_not_finished_is_not_offered_again(made: SharedFiles) -> None:
+    writer = FileWriter()
+    with made.create(4) as offer:
+        write(writer, offer.path, b"late")
+    abandoned = offer.path
+    del offer
+    assert made.held_bytes() == 0
+    assert handed_over(made, writer, b"next")[0] != abandoned
+
+
+def test_a_client_gets_no_file_of_another_one(made: SharedFiles) -> None:
+    theirs = handed_over(made, FileWriter(), b"theirs")[0]
+    ours, chunks = handed_over(made, FileWriter(), b"ours")
+    assert ours != theirs
+    assert made.held_bytes() == len(chunks[0].data) == 4
+
+
+def test_a_client_keeps_no_memory_that_its_peer_has_freed(
+    made: SharedFiles, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    writer = FileWriter()
+    handed_over(made, writer, b"spare")
+    assert (made.held_bytes(), len(writer.open_files())) == (5, 1)
+    made.keep_spares(False)
+    assert (open_files(tmp_path), writer.open_files()) == (0, [])
+    made.keep_spares(True)
+    monkeypatch.setattr(shared_memory, "SPARE_BELOW_BYTES", 4)
+    handed_over(made, writer, b"large")
+    assert (open_files(tmp_path), writer.open_files()) == (0, [])
