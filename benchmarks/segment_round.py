@@ -43,7 +43,7 @@ from flwr_gossip.server_free import models, topologies
 from flwr_gossip.server_free.messages import ExchangeOptions
 from flwr_gossip.server_free.peers.client.channels import open_channel
 from flwr_gossip.server_free.peers.client.connect import connect
-from flwr_gossip.server_free.peers.server.network_service import MOST_CHUNKS
+from flwr_gossip.server_free.peers.server.network_service import MOST_CHUNKS, SOCKET_CHUNKS
 from flwr_gossip.server_free.peers.server.subprocess import PeerProcess
 from flwr_gossip.server_free.peers.types import RunContext
 from flwr_gossip.server_free.peers.wire import CHANNEL_OPTIONS
@@ -181,8 +181,11 @@ class BareServer:
         return self._zeros[: int(request)]
 
     async def _fetch(self, request: bytes, context: Any) -> None:
-        for left in range(int(request), 0, -MESSAGE_BYTES):
-            await context.write(self._zeros[:left])
+        # A peer uses large messages only after a transfer has shown that the line is fast.
+        size = MESSAGE_BYTES if int(request) > SOCKET_CHUNKS * CHUNK_BYTES else CHUNK_BYTES
+        message = self._zeros[:size]
+        for left in range(int(request), 0, -size):
+            await context.write(message[:left])
 
     def port(self) -> int:
         """Return the port for the neighbours."""
@@ -193,7 +196,7 @@ class BareClient:
     """Fetches as much as a :class:`Node` does: whole models, or parts and then their averages."""
 
     def __init__(self, node: int, ports: list[int], topology: str, parameters: int) -> None:
-        keep_free_memory()
+        keep_free_memory(4 * parameters)
         nodes, is_ring = len(ports), topology == "ring"
         others = {(node + step) % nodes for step in ((-1, 1) if is_ring else range(1, nodes))}
         self._nbytes = 4 * parameters // (1 if is_ring else nodes)

@@ -6,8 +6,8 @@ client process for each message. The train function returns a changed copy of it
 model or optimizer of its own. With "complete", models are weighted by examples, as in FedAvg.
 
 A site's memory is the anonymous memory of its processes, beyond that of an idle peer for each, plus
-the files in shared memory that its peer holds. It is sampled every 20 ms. The SuperNode's own
-process, through which the initial and the mean model pass, is not part of it.
+the files in shared memory, which count as the peer's. It is sampled every 20 ms. The SuperNode's
+own process, through which the initial and the mean model pass, is not part of it.
 
     python benchmarks/site_memory.py [--quick] [--parameters 25000000,100000000] [--topologies ...]
 """
@@ -66,9 +66,9 @@ def make_app() -> ClientApp:
 
 
 def memory(pid: int, idle: int) -> int:
-    """Return the bytes that a process holds beyond ``idle``; 0 if it has ended."""
+    """Return the anonymous bytes of a process beyond ``idle``; 0 if it has ended."""
     with suppress(OSError):
-        return max(0, anonymous_bytes(pid) - idle) + file_bytes(pid)
+        return max(0, anonymous_bytes(pid) - idle)
     return 0
 
 
@@ -80,7 +80,9 @@ def sampled(sites: list[Machine]) -> Iterator[list[list[tuple[int, int]]]]:
     done = threading.Event()
 
     def of(site: Machine) -> tuple[int, int]:
-        return sum(memory(one.pid, idle) for one in site.clients), memory(site.peer_pid, idle)
+        clients = [one.pid for one in site.clients]
+        in_files = file_bytes(site.peer_pid, *clients)
+        return sum(memory(pid, idle) for pid in clients), memory(site.peer_pid, idle) + in_files
 
     def watch() -> None:
         while not done.wait(SAMPLE_S):

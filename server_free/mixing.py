@@ -122,8 +122,9 @@ class Mixture:
             if name in self._placeholders and added.total is None and added.common is None:
                 mixed[name] = self._placeholders[name].copy()
                 continue
-            has_own = name in own and not self.roles.is_placeholder(name, own[name])
             if added.is_averaged and abs(missing := 1.0 - added.weight) > ROUNDING:
+                # Only now, since a large own model has to be fetched again.
+                has_own = name in own and not self.roles.is_placeholder(name, own[name])
                 if has_own and missing > 0.0 and (self.own_gets_rest or not added.weight):
                     added.add(own[name], missing)
                 else:

@@ -17,6 +17,8 @@ import numpy as np
 
 from .errors import PeerError
 
+MESSAGE_BLOCK_BYTES = 6 << 20
+"""More than a message of a stream takes with its copies."""
 MAX_MALLOC_THRESHOLD = (32 << 20) - (1 << 16)
 """Just below the largest block that changes glibc's thresholds (DEFAULT_MMAP_THRESHOLD_MAX)."""
 
@@ -46,14 +48,14 @@ def process_bytes(peak: bool = False) -> int:
     return unit * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
 
 
-def keep_free_memory() -> None:
-    """Make glibc keep freed memory for the next message instead of returning it to the kernel.
+def keep_free_memory(nbytes: int = MESSAGE_BLOCK_BYTES) -> None:
+    """Make glibc keep blocks of ``nbytes`` for reuse instead of returning them to the kernel.
 
-    glibc adapts its thresholds to the largest block that was freed so far, up to 32 MiB. In a
-    process that has not freed such a block, every message of a stream would get new pages from the
-    kernel. With other C libraries this has no effect.
+    glibc adapts its thresholds to the largest block that was freed so far. Without this, every
+    message of a stream would get new pages. In return, each thread may keep twice ``nbytes``
+    unused. With other C libraries this has no effect.
     """
-    np.empty(MAX_MALLOC_THRESHOLD, np.uint8)
+    np.empty(min(nbytes, MAX_MALLOC_THRESHOLD), np.uint8)
 
 
 def return_free_memory() -> None:

@@ -8,7 +8,7 @@ model took from the moment when it was ready. Waiting for slow nodes is in neith
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import median
 
@@ -117,18 +117,18 @@ class Rehearsal:
         most = min(MOST_ROUNDS, self.plan.num_rounds)
         length = min(most - last, int((limit_s - (now - self._first_s)) / round_s))
         scheduler.fix_length(1 if self._sequential else min(length, 2) if is_first else length)
-        evaluates = is_first and length >= _EVALUATED and not self._sequential
-        training.evaluations.every = _EVALUATED if evaluates else None
+        evaluates = not self._sequential and scheduler.last_round(last + 1) == _EVALUATED + 1
+        training.evaluations.every = _EVALUATED if evaluates and length > 0 else None
         return length < 1
 
     def forecast(self) -> Forecast:
         """Return the forecast, once the rehearsal has ended."""
         training, plan, every = self.training, self.plan, self.arguments.evaluate_every
         measured = speed = self._speed()
-        evaluated = _EVALUATED if any(self._evaluation_s(in_segment=True)) else 0
+        evaluated_in = _EVALUATED + 1 if self._evaluations_within({}) else 0
         trained = [
             finish_times(
-                training.plan, speed, first, last, first if first == evaluated else None
+                training.plan, speed, first, last, _EVALUATED if last == evaluated_in else None
             ).values()
             for first, last, _ in self._rounds
         ]
@@ -209,18 +209,31 @@ class Rehearsal:
                     counts[node, holder] += count
                     links_s[node, holder] += seconds
         links = {pair: links_s[pair] / count for pair, count in counts.items()}
-        both = zip(self._evaluation_s(in_segment=True), self._evaluation_s(), strict=True)
-        evaluation_s = [within or final for within, final in both]
+        within = self._evaluations_within(first)
+        evaluation_s = self._of_all(within) if within else self._final_evaluation_s()
         return MeasuredSpeed(
             self._of_all(first), self._of_all(steady), evaluation_s, links, self._sequential
         )
 
-    def _evaluation_s(self, *, in_segment: bool = False) -> list[float]:
-        """Return the seconds of each node's final evaluation, or of that between trainings."""
+    def _evaluations_within(self, first_s: Mapping[int, float]) -> dict[int, float]:
+        """Return node -> the seconds that the evaluation has added to a segment, if it had one.
+
+        In a segment of one round it comes first. The training is then shorter than its usual
+        ``first_s``, since the evaluation has paid for the start of the process.
+        """
         found: dict[int, float] = {}
         for node, reports in self.training.messenger.measured.items():
-            times = (one.evaluation_s for one in reports if bool(one.rounds_s) == in_segment)
-            found[node] = max(times, default=0.0)
+            for one in (one for one in reports if one.rounds_s and one.evaluation_s):
+                saved_s = first_s.get(node, 0.0) - one.rounds_s[0] if len(one.rounds_s) == 1 else 0
+                found[node] = max(0.0, one.evaluation_s - max(0.0, saved_s))
+        return found
+
+    def _final_evaluation_s(self) -> list[float]:
+        """Return the seconds of each node's evaluation in a message of its own."""
+        found = {
+            node: max((one.evaluation_s for one in reports if not one.rounds_s), default=0.0)
+            for node, reports in self.training.messenger.measured.items()
+        }
         return self._of_all(found)
 
     def _of_all(self, found: dict[int, float]) -> list[float]:
@@ -250,7 +263,7 @@ class Rehearsal:
         evaluates_within = None if waits else every
         has_helper = plan.algorithm.overlaps and self.training.planner.runtime.deployed
         message_s = self._message_s + has_helper * _OVERLAP_START_S
-        evaluation_s = self._message_s + max(self._evaluation_s())
+        evaluation_s = self._message_s + max(self._final_evaluation_s())
         last, seconds, num_messages = 0, 0.0, 0
         while last < num_rounds:
             first, last = last + 1, scheduler.last_round(last + 1)
@@ -273,7 +286,7 @@ class Rehearsal:
         seconds, num_messages = self._duration(alone, speed, every, 0.0)
         if settings.compare == "cross-site":
             others = self.plan.num_nodes - 1
-            evaluation_s = (sum if self._sequential else max)(self._evaluation_s())
+            evaluation_s = (sum if self._sequential else max)(self._final_evaluation_s())
             seconds += others * (self._message_s + evaluation_s)
             num_messages += others
         return seconds, num_messages

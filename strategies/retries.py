@@ -28,15 +28,17 @@ class Retries:
         Whether any node has completed a round in this run.
     is_stalled : bool
         Whether no node has completed the latest round.
-    has_lost_nodes : bool
-        Whether a node has dropped out of the latest segment.
+    wants_short_segment : bool
+        Whether the next segment should be short. A node that was lost in the latest one is asked
+        to join during it, and can train only afterwards. Two short ones never follow each other, or
+        a run with unreliable nodes would consist of pauses.
     """
 
     roster: Roster
     failing: dict[int, Backoff] = field(default_factory=dict)
     has_trained: bool = False
     is_stalled: bool = False
-    has_lost_nodes: bool = False
+    wants_short_segment: bool = False
     _invalid: set[int] = field(default_factory=set)  # nodes whose last failure was their model
     _failed: set[int] = field(default_factory=set)  # nodes that have failed in this run
     _logged: dict[int, int] = field(default_factory=dict)  # node -> end of its pause in the log
@@ -51,7 +53,8 @@ class Retries:
         """
         trained: set[int] = set()
         failed: set[int] = set()
-        self.has_lost_nodes = False
+        was_short = self.wants_short_segment
+        self.wants_short_segment = False
         for node in nodes:
             report = reports[node].report if node in reports else None
             rounds, failures = (report.rounds, list(report.failed_rounds)) if report else ([], [])
@@ -59,7 +62,7 @@ class Retries:
             failed.update(failures)
             if has_crashed := node not in self.roster.live:  # it has lost the rest of the segment
                 failures.append(last)
-                self.has_lost_nodes = True
+                self.wants_short_segment = not was_short
             if report and report.is_invalid:
                 self._invalid.add(node)
             elif failures:

@@ -163,8 +163,7 @@ class TrainingRun:
         """
         self.plan_segment(first)
         self.mean = MeanModel(self.planner, self.mean.serves)
-        # A node that was lost is asked to join during this segment, and can train only after it.
-        last = self.scheduler.last_round(first, is_short=self.retries.has_lost_nodes)
+        last = self.scheduler.last_round(first, is_short=self.retries.wants_short_segment)
         last = self.retries.last_round(self.plan, first, last)
         if self.planner.settings.max_epsilon is not None:
             spent, rounds = self.result.privacy, range(first, last + 1)

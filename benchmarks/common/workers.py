@@ -7,6 +7,7 @@ import os
 import re
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
@@ -152,16 +153,16 @@ def reset_peak(pid: int) -> None:
     Path(f"/proc/{pid}/clear_refs").write_text("5")
 
 
-def file_bytes(pid: int) -> int:
-    """Return the memory of the tmpfs files that process ``pid`` holds open, in bytes."""
-    sizes: dict[int, int] = {}  # by inode, since a mapping has a descriptor of its own
-    for entry in Path(f"/proc/{pid}/fd").iterdir():
-        try:
-            target, stat = str(entry.readlink()), entry.stat()
-        except OSError:
-            continue
-        if target.startswith("/dev/shm/"):
-            sizes[stat.st_ino] = stat.st_blocks * 512
+def file_bytes(*pids: int) -> int:
+    """Return the memory of the tmpfs files that these processes hold open, in bytes."""
+    sizes: dict[int, int] = {}  # by inode, since a file may be open several times
+    for pid in pids:
+        with suppress(OSError):  # the process has ended
+            for entry in Path(f"/proc/{pid}/fd").iterdir():
+                with suppress(OSError):  # it has closed the file
+                    if str(entry.readlink()).startswith("/dev/shm/"):
+                        found = entry.stat()
+                        sizes[found.st_ino] = found.st_blocks * 512
     return sum(sizes.values())
 
 

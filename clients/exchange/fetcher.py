@@ -7,7 +7,8 @@ reported to the ServerApp.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import weakref
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
 from ...server_free import models
@@ -28,12 +29,12 @@ from ...server_free.messages import (
     ExchangeOptions,
     MissingModel,
 )
-from ...server_free.models import Model, Signature
+from ...server_free.models import LazyModel, Model, Signature
 from ...server_free.peers.client.connect import PeerClient
 from ...server_free.peers.types import INITIAL, FetchTimeouts, Kind, Missing, ModelId
 from ...server_free.plans import Plan, Source
-from ...server_free.platforms import return_free_memory
-from ...server_free.roles import ALL_WEIGHTS, Handling, Roles
+from ...server_free.platforms import keep_free_memory, return_free_memory
+from ...server_free.roles import ALL_WEIGHTS, Array, Handling, Roles
 from ..records import MIN_COLLECTED_BYTES, join, plain, split
 from .examples import Examples
 from .model_parts import ModelParts
@@ -96,6 +97,28 @@ class Latest:
     parts: dict[ModelId, Model] = field(default_factory=dict)
 
 
+class OwnModel(Model):
+    """A large model that the own peer has too, so the client can free it and fetch it again."""
+
+    def __init__(self, model: Model, fetch: Callable[[], Model]) -> None:
+        self._names = list(model)
+        self._model = model
+        self._fetch = fetch
+
+    def free(self) -> None:
+        """Drop the arrays until one is read."""
+        self._model = LazyModel(self._fetch)
+
+    def __getitem__(self, name: str) -> Array:
+        return self._model[name]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._names)
+
+    def __len__(self) -> int:
+        return len(self._names)
+
+
 @dataclass(slots=True, weakref_slot=True)
 class Fetcher:
     """Fetches models for one node during one message; see :class:`.Exchange` for the arguments.
@@ -148,11 +171,41 @@ class Fetcher:
         """True if a model of another round may replace one that is not there yet."""
         return self.options.max_staleness > 0
 
+    @property
+    def has_large_models(self) -> bool:
+        """True if memory matters more than the time that it takes to get it back."""
+        return models.signature_bytes(self.validator.signature) >= MIN_COLLECTED_BYTES
+
     def free_memory(self) -> None:
         """Return unused memory to the system if models are large; smaller ones reuse theirs."""
-        if models.signature_bytes(self.validator.signature) >= MIN_COLLECTED_BYTES:
+        if self.has_large_models:
             self.link.free_buffers()
             return_free_memory()
+        else:
+            keep_free_memory(models.signature_bytes(self.validator.signature))
+
+    def own_model(self, id: ModelId, model: Model) -> OwnModel:
+        """Return this node's uncompressed ``model`` so that nothing else here keeps its arrays."""
+        weak: Fetcher = weakref.proxy(self)  # a cycle would keep models after the message
+        own = OwnModel(model, lambda: weak._fetch_again(id))
+        if self.latest and self.latest.id == id:
+            self.latest = replace(self.latest, seen=own, parts={})
+        return own
+
+    def _fetch_again(self, id: ModelId) -> Model:
+        """Return a model from the own peer, or an empty one if the peer has lost it."""
+        latest, self.latest = self.latest, None
+        try:
+            model = self.fetch(id, replace(self.timeouts, start_s=0.01, ceiling_s=0.01))
+        finally:
+            self.latest = latest
+        if isinstance(model, Missing):
+            self.log.warning(
+                f"gossip: the own peer has lost the model of round {id.round} ({model.reason}), "
+                "so all models that have arrived share the weight of the missing ones"
+            )
+            return {}
+        return model
 
     def fetch(self, id: ModelId, timeouts: FetchTimeouts | None = None) -> Model | Missing:
         """Return one validated model, or why it is missing."""

@@ -19,6 +19,7 @@ import numpy as np
 
 from ...server_free.compression import Codec
 from ...server_free.compression.choco import with_residual
+from ...server_free.compression.codec import NONE
 from ...server_free.messages import OTHER_MODELS, OWN_MODEL, StaleModel
 from ...server_free.mixing import Mixture, RobustMixture
 from ...server_free.models import Model, with_metadata
@@ -27,7 +28,7 @@ from ...server_free.plans import Source, in_turn
 from ...server_free.weighting import WeightedMixture
 from ..records import shown
 from .averaging import Mixed, Publication
-from .fetcher import ROUND, Fetcher, NotArrived
+from .fetcher import ROUND, Fetcher, NotArrived, OwnModel
 from .frozen import only_rounded
 
 AnyMixture = Mixture | RobustMixture | WeightedMixture
@@ -84,9 +85,15 @@ class WholeModels:
             mixture = RobustMixture(slot, plan.robust, fetcher.options.roles)
         for source in sources:
             answer = next(answers)
-            own = answer if source.slot == slot else own
+            if source.slot == slot:
+                if self._can_free(source, is_exact) and not isinstance(answer, Missing):
+                    answer = fetcher.own_model(ModelId(round, slot, source.node), answer)
+                own = answer
             problem = add_model(mixture, source, round, answer, expected)
             # Before the next one arrives: models may be large. Only robust mixing keeps them all.
+            if isinstance(answer, OwnModel):
+                answer.free()
+                fetcher.free_memory()
             del answer
             if problem is not None:
                 absent.append((source, problem))
@@ -102,6 +109,17 @@ class WholeModels:
         fetcher.record_missing(absent, slot, OWN_MODEL if has_own else OTHER_MODELS)
         mixed = self.completed(mixture.finish(), slot, round, own)
         return Mixed(mixed, next_round, _clipped(mixture, sources), stale)
+
+    def _can_free(self, own: Source, is_exact: bool) -> bool:
+        """Return whether to free the own model after its turn: only missing models need it then."""
+        fetcher = self.fetcher
+        if not fetcher.has_large_models or own.node != fetcher.node:
+            return False
+        gets_rest = fetcher.examples.is_weighted and not is_exact
+        has_frozen = fetcher.validator.frozen.by_slot.get(own.slot)
+        is_needed = gets_rest or has_frozen or fetcher.plan.robust
+        may_differ = fetcher.options.codec != NONE or fetcher.allows_stale or fetcher.arrived
+        return not (is_needed or may_differ)
 
     def replacement(self, slot: int, round: int, absent: NotArrived) -> dict[str, np.ndarray]:
         """Return the model from which ``slot`` continues if all models are ``absent``."""

@@ -4,7 +4,7 @@ The peer creates an empty file, the client writes the model into it, and the pee
 from that file. That saves sending the bytes through a socket.
 
 The peer deletes the name of the file as soon as it is complete. The content stays until the file is
-closed, so the system frees it even if the peer is killed.
+closed, so nothing remains of a peer that is killed, once its clients have noticed.
 
 Allocating and freeing the pages of a file costs more than copying a model. So the client keeps its
 files open, and the peer lets it overwrite one whose model was dropped. The peer empties a file that
@@ -64,7 +64,7 @@ class SharedFiles:
         soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         # Each file takes two descriptors; connections and the store need some as well.
         self._max_open = 4096 if soft < 0 else soft // 8
-        self._files: list[int] = []
+        self._sizes: dict[int, int] = {}  # descriptor of an open file -> its bytes
         self._spares: deque[_File] = deque()
         self._has_writers = False
         self._keeps_all = False
@@ -95,24 +95,21 @@ class SharedFiles:
                 file = min(spares, key=lambda one: abs(one.size - nbytes))
                 self._spares.extend(one for one in spares if one is not file)
                 file.resize(nbytes)
-            elif len(self._files) < self._max_open:
+            elif len(self._sizes) < self._max_open:
                 path = self._folder.path / secrets.token_hex(16)
                 flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
-                file = _File(path, os.open(path, flags, 0o600), self._files)
+                file = _File(path, os.open(path, flags, 0o600), self._sizes)
                 self._share(path, 0o620)
             else:
                 return None
         except OSError:
             return None
+        self._sizes[file.number] = nbytes
         return SharedFile(file, self._give_back)
 
     def held_bytes(self) -> int:
         """Return the size of the open files."""
-        total = 0
-        for number in tuple(self._files):
-            with suppress(OSError):  # another thread has closed it
-                total += os.fstat(number).st_size
-        return total
+        return sum(self._sizes.copy().values())  # a finalizer may change the dict at any time
 
     def close(self) -> None:
         """Delete the folder; the files of models stay readable until these are dropped."""
@@ -124,9 +121,9 @@ class SharedFiles:
 
         Runs as a finalizer, in any thread and within any other method, so it takes no lock.
         """
-        if self._keeps_all or self.held_bytes() <= SPARE_BELOW_BYTES:
+        if self._has_writers and (self._keeps_all or self.held_bytes() <= SPARE_BELOW_BYTES):
             self._spares.append(file)
-        if not self._has_writers:  # checked after the append: the last one may leave in between
+        if not self._has_writers:  # the last one may have left in between
             self._spares.clear()
 
     def _limit_spares(self) -> None:
@@ -163,13 +160,12 @@ class _Descriptor:
 class _File(_Descriptor):
     """A file of the peer. It is emptied before it is closed, since a client may have it open."""
 
-    def __init__(self, path: Path, number: int, among: list[int]) -> None:
+    def __init__(self, path: Path, number: int, sizes: dict[int, int]) -> None:
         super().__init__(number)
         self.path = path
-        self._among = among
+        self._sizes = sizes
         self._mapped: mmap.mmap | None = None
         self._pid = os.getpid()
-        among.append(number)
 
     def resize(self, nbytes: int) -> None:
         if self.size != nbytes:
@@ -186,7 +182,7 @@ class _File(_Descriptor):
         return mapped[begin:end]
 
     def __del__(self) -> None:
-        self._among.remove(self.number)
+        self._sizes.pop(self.number, None)
         self._mapped = None
         if self._pid == os.getpid():  # a forked child must not destroy its parent's model
             with suppress(OSError):

@@ -2,18 +2,22 @@
 
 import os
 import platform
+import weakref
+from contextlib import ExitStack
 
 import numpy as np
 import pytest
 
 from common.workers import anonymous_bytes
-from flwr_gossip.clients.exchange import Exchange
+from flwr_gossip.clients.exchange import Exchange, fetcher
+from flwr_gossip.clients.exchange.validator import ModelValidator
 from flwr_gossip.clients.records import MIN_COLLECTED_BYTES
 from flwr_gossip.server_free import models, topologies
 from flwr_gossip.server_free.messages import ExchangeOptions
 from flwr_gossip.server_free.peers.client.connect import connect
+from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.subprocess import PeerProcess
-from flwr_gossip.server_free.peers.types import ModelId, RunContext
+from flwr_gossip.server_free.peers.types import Missing, ModelId, RunContext
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.schedules import AllActive
 
@@ -42,3 +46,38 @@ def test_neither_a_buffer_nor_a_freed_model_stays_after_the_mixing():
             mixed = exchange.mix(0, 1, trains=True).model
             assert anonymous_bytes(os.getpid()) < before + MIN_COLLECTED_BYTES / 2
     assert (mixed["w0"] == 2).all()
+
+
+@pytest.mark.parametrize("topology", ["ring", "complete"])
+@pytest.mark.parametrize("fault", ["", "neighbour", "neighbour and own peer"])
+def test_the_own_model_is_freed_before_the_next_one_arrives(topology, fault, monkeypatch, caplog):
+    monkeypatch.setattr(fetcher, "MIN_COLLECTED_BYTES", 0)
+    plan = Plan(topologies.from_spec(topology, num_nodes=3), AllActive(3), 1)
+    options = ExchangeOptions(in_parts=topology == "complete")
+    sent = [{"w": np.full(30_000, value), "n": np.array(int(value))} for value in (3.0, 6.0, 12.0)]
+    signature, own = models.signature(sent[0]), weakref.ref(sent[0]["w"])
+    is_freed, accept = [], ModelValidator.accept
+
+    def noted(validator, id, *rest):
+        is_freed.append(own() is None)
+        if id.node == 0 and fault == "neighbour and own peer":
+            return Missing(id, "dropped", "it was restarted")
+        return accept(validator, id, *rest)
+
+    with PeerHost() as host, ExitStack() as stack:
+        exchanges = []
+        for node in range(3):
+            context = RunContext("t", b"k" * 32, node, "s", (host.address,) * 3, 1, 1)
+            link = stack.enter_context(connect(host.local_address, context))
+            exchanges.append(Exchange(plan, link, signature, options))
+            if node == 2 and fault:
+                exchanges[node].publish_failure(node, 1, sent.pop(0), (), "no data")
+            else:
+                exchanges[node].publish(node, 1, sent.pop(0), {})
+        monkeypatch.setattr(ModelValidator, "accept", noted)
+        mixed = exchanges[0].mix(0, 1).model
+    assert is_freed and all(is_freed)
+    expected = {"": 7.0, "neighbour": 4.0, "neighbour and own peer": 4.5}[fault]
+    np.testing.assert_allclose(mixed["w"], expected)
+    assert list(mixed) == ["w", "n"] and mixed["n"] == 3
+    assert ("the own peer has lost the model of round 1" in caplog.text) == ("own peer" in fault)

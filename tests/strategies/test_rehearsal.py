@@ -119,9 +119,22 @@ def test_a_short_run_is_rehearsed_with_as_many_rounds() -> None:
     assert {t for _, t in calls.trained} == {1, 2, 3, 4, 5}
 
 
-@pytest.mark.parametrize("overlap", [False, True])
+class ByRound(Gossip):
+    def configure_train(self, *args: Any, **options: Any) -> Any:
+        return super().configure_train(*args, **options)
+
+
+@pytest.mark.parametrize(
+    ("kind", "options"),
+    [
+        (Gossip, {}),
+        (Gossip, {"overlap": True}),
+        (Gossip, {"fraction_evaluate": 0.5}),
+        (ByRound, {}),
+    ],
+)
 def test_the_start_of_a_process_is_not_charged_to_every_evaluation(
-    overlap: bool, monkeypatch: pytest.MonkeyPatch
+    kind: type[Gossip], options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def reply(report: Any, run: Any, traffic: Any, **seconds: Any) -> RecordDict:
         if "rounds_s" not in seconds:  # the final evaluation, in a message of its own
@@ -129,9 +142,11 @@ def test_the_start_of_a_process_is_not_charged_to_every_evaluation(
         return session.reply_content(report, run, traffic, **seconds)
 
     monkeypatch.setattr(evaluation, "reply_content", reply)
-    strategy = Gossip("complete", rehearsal=True, overlap=overlap, evaluate_every=2)
-    result = play(strategy, quadratic_app(), 4, ROUNDS, grid={"max_workers": 4})
+    strategy, means = kind("complete", rehearsal=True, evaluate_every=2, **options), []
+    start = {"grid": {"max_workers": 4}, "evaluate_fn": lambda round, _: means.append(round)}
+    result = play(strategy, quadratic_app(), 4, ROUNDS, **start)
     assert list(result.evaluate_metrics_clientapp) == [2, rehearsal.MOST_ROUNDS]
+    assert means == [0, rehearsal.MOST_ROUNDS]
     assert result.forecast.seconds < 5000
 
 

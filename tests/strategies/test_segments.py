@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from common.apps import Calls, Crash, play, quadratic_app
+from common.apps import Crash, play, quadratic_app
 from flwr_gossip.strategies import Gossip
 from flwr_gossip.strategies.segments import SegmentScheduler
 
@@ -144,19 +144,18 @@ def test_short_runs_are_one_or_two_segments(num_rounds: int) -> None:
     assert len(ends(SegmentScheduler(num_rounds, None, None, 3600.0), 0.01)) == 1 + (num_rounds > 2)
 
 
-def test_a_node_that_has_crashed_misses_only_a_short_segment_after_its_own(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    def record(scheduler: SegmentScheduler, *_: float) -> None:
+def test_one_short_segment_follows_the_loss_of_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
+    lengths = []
+
+    def record(scheduler: SegmentScheduler, rounds: int, *_: float) -> None:
+        lengths.append(rounds)
         scheduler.seconds_per_round = 6.0  # ten rounds in a segment
 
     def crash(node: int, round: int) -> None:
-        if (node, round) == (1, 5):
+        if (node, round) in ((1, 5), (2, 13)):
             raise Crash("killed")
 
     monkeypatch.setattr(SegmentScheduler, "record_duration", record)
-    calls, strategy = Calls(), Gossip("ring", evaluate_every=1)
-    app = quadratic_app(calls, before_train=crash)
-    play(strategy, app, 4, 30, grid={"max_workers": 4}, timeout=240)
-    trained = {round for node, round in calls.trained if node == 1}
-    assert set(range(6, 31)) - trained == set(range(6, 15))
+    app = quadratic_app(before_train=crash)
+    play(Gossip("ring", evaluate_every=1), app, 4, 30, grid={"max_workers": 4}, timeout=240)
+    assert lengths == [2, 10, 2, 10, 6]

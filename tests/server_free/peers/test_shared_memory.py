@@ -22,6 +22,7 @@ from flwr_gossip.server_free.peers.client import local_peer
 from flwr_gossip.server_free.peers.client.connect import PeerClient, connect
 from flwr_gossip.server_free.peers.peer_pb2_grpc import LocalPeerStub
 from flwr_gossip.server_free.peers.server.host import PeerHost
+from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.peers.shared_memory import FileWriter, SharedFiles
 from flwr_gossip.server_free.peers.types import FetchTimeouts, ModelId, RunContext
 from flwr_gossip.server_free.serialization import Chunk, encode
@@ -202,13 +203,13 @@ def test_a_file_of_another_size_is_refused(tmp_path: Path) -> None:
 
 
 def open_files(base: Path) -> int:
-    """Count the deleted files below ``base`` that this process has open, unless they are empty."""
+    """Count the deleted files below ``base`` that this process still has open."""
     found = set()
     for entry in Path("/proc/self/fd").iterdir():
         with suppress(OSError):
             target = os.readlink(entry)
             if target.startswith(f"{base}/") and target.endswith("(deleted)"):
-                found |= {target} if entry.stat().st_size else set()
+                found.add(target)
     return len(found)
 
 
@@ -288,8 +289,32 @@ def test_a_client_keeps_no_memory_that_its_peer_has_freed(
     handed_over(made, writer, b"spare")
     assert (made.held_bytes(), len(writer.open_files())) == (5, 1)
     made.keep_spares(False)
-    assert (open_files(tmp_path), writer.open_files()) == (0, [])
+    assert (writer.open_files(), open_files(tmp_path)) == ([], 0)
     made.keep_spares(True)
     monkeypatch.setattr(shared_memory, "SPARE_BELOW_BYTES", 4)
     handed_over(made, writer, b"large")
-    assert (open_files(tmp_path), writer.open_files()) == (0, [])
+    assert (writer.open_files(), open_files(tmp_path)) == ([], 0)
+
+
+def test_a_forked_child_does_not_empty_the_files_of_its_parent(
+    made: SharedFiles, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    writer = FileWriter()
+    _, chunks = handed_over(made, writer, b"model")
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "getpid", lambda: -1)
+        del chunks
+        made.keep_spares(False)
+    assert made.held_bytes() == 0
+    assert len(writer.open_files()) == 1
+
+
+def test_the_store_has_the_models_of_reused_files(base: Path, tmp_path_factory: Any) -> None:
+    folder = tmp_path_factory.mktemp("store")
+    sent = {ModelId(t, 0, 0): np.random.default_rng(t).random(100_000) for t in range(1, 7)}
+    with PeerHost(store=Store(folder)) as host, link_to(host) as link:
+        for id, weights in sent.items():
+            link.publish(id, {"w": weights}, readers=[])
+    with PeerHost(store=Store(folder)) as host, link_to(host) as link:
+        for id in list(sent)[-2:]:
+            np.testing.assert_array_equal(link.fetch([id], PATIENT)[0]["w"], sent[id])
