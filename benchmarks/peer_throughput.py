@@ -5,8 +5,8 @@ client fetches it from there. In turn with these transfers, the same number of b
 two processes through
 
 - a bare grpc.aio stream in messages of one chunk (256 KiB), whose reader discards the data,
-- the same in messages of 1 MiB, as a peer sends them on a fast network,
-- the same in messages of 1 MiB, whose reader keeps the data in one buffer, as a model needs it,
+- the same in messages of 2 MiB, as a peer sends them on a fast network,
+- the same in messages of 2 MiB, whose reader keeps the data in one buffer, as a model needs it,
 - a TCP socket into that buffer.
 
 The buffer is reused, as our client reuses its own. Times are medians over the repetitions, and so
@@ -67,7 +67,7 @@ IDLE_S, LEAVE_S = 10.0, 0.5
 UNLIMITED = (("grpc.max_receive_message_length", -1), ("grpc.max_send_message_length", -1))
 METHOD = "/bare.Stream/Get"
 MESSAGE_BYTES = MOST_CHUNKS * CHUNK_BYTES
-BARE, BARE_LARGE, KEPT = "bare gRPC stream", "bare gRPC, 1 MiB", "bare gRPC, kept"
+BARE, BARE_LARGE, KEPT = "bare gRPC stream", "bare gRPC, 2 MiB", "bare gRPC, kept"
 TCP, FIRST = "raw TCP", "first fetch"
 
 

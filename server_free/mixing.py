@@ -123,9 +123,9 @@ class Mixture:
                 mixed[name] = self._placeholders[name].copy()
                 continue
             if added.is_averaged and abs(missing := 1.0 - added.weight) > ROUNDING:
-                # Only now, since a large own model has to be fetched again.
-                has_own = name in own and not self.roles.is_placeholder(name, own[name])
-                if has_own and missing > 0.0 and (self.own_gets_rest or not added.weight):
+                # The own model is read last, since a large one has to be fetched again.
+                gets_rest = missing > 0.0 and (self.own_gets_rest or not added.weight)
+                if gets_rest and name in own and not self.roles.is_placeholder(name, own[name]):
                     added.add(own[name], missing)
                 else:
                     divisor = added.weight

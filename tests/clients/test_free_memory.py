@@ -20,6 +20,7 @@ from flwr_gossip.server_free.peers.server.subprocess import PeerProcess
 from flwr_gossip.server_free.peers.types import Missing, ModelId, RunContext
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.schedules import AllActive
+from flwr_gossip.server_free.weighting import WeightedMixture
 
 NUM_TENSORS = 32
 
@@ -81,3 +82,12 @@ def test_the_own_model_is_freed_before_the_next_one_arrives(topology, fault, mon
     np.testing.assert_allclose(mixed["w"], expected)
     assert list(mixed) == ["w", "n"] and mixed["n"] == 3
     assert ("the own peer has lost the model of round 1" in caplog.text) == ("own peer" in fault)
+
+
+def test_an_exact_average_by_examples_does_not_read_the_own_model_again():
+    mixture = WeightedMixture(0, {0: 1.0, 1: 3.0}.__getitem__, is_exact=True)
+    own = fetcher.OwnModel({"w": np.array([4.0])}, lambda: pytest.fail("it was fetched"))
+    mixture.add(0, own, 0.5)
+    own.free()
+    mixture.add(1, {"w": np.array([8.0])}, 0.5)
+    np.testing.assert_allclose(mixture.finish()["w"], 7.0)
