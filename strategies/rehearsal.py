@@ -125,11 +125,10 @@ class Rehearsal:
         """Return the forecast, once the rehearsal has ended."""
         training, plan, every = self.training, self.plan, self.arguments.evaluate_every
         measured = speed = self._speed()
-        evaluated_in = _EVALUATED + 1 if self._evaluations_within({}) else 0
+        # The segment that has had the evaluation, by its last round.
+        interval = {_EVALUATED + 1: _EVALUATED} if self._with_evaluation() else {}
         trained = [
-            finish_times(
-                training.plan, speed, first, last, _EVALUATED if last == evaluated_in else None
-            ).values()
+            finish_times(training.plan, speed, first, last, interval.get(last)).values()
             for first, last, _ in self._rounds
         ]
         # ``segment_s`` is the time of the node that started last, which ends among the first ones.
@@ -222,11 +221,15 @@ class Rehearsal:
         ``first_s``, since the evaluation has paid for the start of the process.
         """
         found: dict[int, float] = {}
-        for node, reports in self.training.messenger.measured.items():
-            for one in (one for one in reports if one.rounds_s and one.evaluation_s):
-                saved_s = first_s.get(node, 0.0) - one.rounds_s[0] if len(one.rounds_s) == 1 else 0
-                found[node] = max(0.0, one.evaluation_s - max(0.0, saved_s))
+        for node, one in self._with_evaluation().items():
+            saved_s = first_s[node] - one.rounds_s[0] if len(one.rounds_s) == 1 else 0.0
+            found[node] = max(0.0, one.evaluation_s - max(0.0, saved_s))
         return found
+
+    def _with_evaluation(self) -> dict[int, Measured]:
+        """Return node -> its report of the segment in which it has also evaluated."""
+        measured = self.training.messenger.measured.items()
+        return {n: one for n, own in measured for one in own if one.rounds_s and one.evaluation_s}
 
     def _final_evaluation_s(self) -> list[float]:
         """Return the seconds of each node's evaluation in a message of its own."""

@@ -35,6 +35,7 @@ _MAX_FAILED = 5
 """Number of failed nodes that are described; the others are counted."""
 
 _MAX_REASON = 200
+"""Characters of a reason. Its advice comes last, and must not be cut off."""
 
 T = TypeVar("T")
 
