@@ -12,7 +12,7 @@ from ..membership import NO_MEMBERS, Membership
 from ..reachability import RelayAccess, Relayed
 from ..serialization import ModelBuffer
 
-WIRE_VERSION = 12
+WIRE_VERSION = 13
 """Version of the protocol between peers; peers with different versions refuse each other."""
 KEY_BYTES = 32
 MAX_TENSORS = 1 << 17
