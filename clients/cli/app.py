@@ -88,7 +88,7 @@ def convert(
     The exit code is 0 if the app can be converted or already is, and 1 if something stands in the
     way. The command then says what, where, and what to write instead.
     """
-    from .convert import convert_app
+    from .convert_command import convert_app
 
     return convert_app(app_dir, check, apply, server, client or ())
 

@@ -10,16 +10,14 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-import tomlkit
-
 from ...server_free.errors import PlanError
 from ...server_free.files import read_text
 from .conversion import Conversion
 from .modules import Module, importers, project_files, read_modules
 from .script_arguments import infer_commands
+from .script_project import APP, plan_project
 from .verdict import judge
 
-APP = "serverless_app"
 _APP_TEXT = '''\
 """Runs this project's scripts as a Flower app. Their commands are in pyproject.toml."""
 
@@ -43,7 +41,6 @@ _STARTS = {
 }
 _USUAL_NAMES = ("server", "main", "client")
 _NUMBER = r"[_-]?(\d+|(?<=[_-])[A-Za-z]\b|(?<=[a-z])[A-Z]\b)"
-_IN_A_FAB = ("py", "toml", "yaml", "yml", "json", "jsonl")
 
 _RESTARTS = (
     "`flwr-gossip simulate` keeps each client for the whole run. With `flwr run`, a node runs this "
@@ -54,11 +51,6 @@ _RESTARTS = (
 _SIDE_EFFECTS = (
     "The number of nodes must equal num_clients. With `flwr run`, each node also runs this script "
     "up to start_simulation, including what it writes or uploads before that."
-)
-_FILES = (
-    "`flwr run` sends only code and configuration. The scripts find other files by relative paths "
-    "in project-dir; on another machine, start the SuperNode with "
-    "--node-config 'project-dir=\"FOLDER\"'."
 )
 
 
@@ -104,14 +96,12 @@ def plan_scripts(folder: Path, server: str | None, clients: Sequence[str]) -> Co
     if is_pair and not conversion.num_nodes:
         conversion.num_nodes = 2  # what Flower's strategies wait for by default
     config["working-dir"] = _working_directory([main, *paths], modules, folder)
-    config["project-dir"] = str(folder.resolve())
-    conversion.notes[_FILES].append("pyproject.toml")
     file = folder / f"{APP}.py"
     if file.exists() and "Scripts(" not in read_text(file):
         conversion.obstacles["The app needs this file name. Rename the file."].append(file.name)
     elif not file.exists():
         conversion.write(file, _APP_TEXT)
-    conversion.write_project(_project(folder, config, modules))
+    plan_project(conversion, config, modules)
     return conversion
 
 
@@ -254,25 +244,3 @@ def _working_directory(scripts: list[Path], modules: Sequence[Module], folder: P
     inside = [one for one in candidates if one.is_relative_to(folder)]
     best = max(inside, key=lambda one: sum((one / path).exists() for path in paths))
     return "" if best == scripts[-1].parent != common else _name(best, folder)
-
-
-def _project(folder: Path, config: dict[str, str], modules: Sequence[Module]) -> str:
-    """Return the text of pyproject.toml with the app's tables."""
-    file = folder / "pyproject.toml"
-    document = tomlkit.parse(read_text(file).lstrip("\ufeff") if file.exists() else "")
-    project = document.setdefault("project", {})
-    name = re.sub(r"[^A-Za-z0-9]+", "-", project.get("name", folder.resolve().name)).strip("-")
-    project["name"] = (name if name[:1].isalpha() else f"app-{name}")[:32].rstrip("-")
-    if "version" in project.get("dynamic", ()):  # Flower needs it in the file
-        project["dynamic"].remove("version")
-    project.setdefault("version", "1.0.0")
-    tool = document.setdefault("tool", tomlkit.table(is_super_table=True))
-    app = tool.setdefault("flwr", tomlkit.table(is_super_table=True)).setdefault("app", {})
-    app.setdefault("publisher", "local")
-    used = Path(os.path.commonpath([module.path.parent for module in modules]))
-    if used != folder:  # the rest of a repository may be too large for Flower
-        kinds = [kind for kind in _IN_A_FAB if project_files(used, f"*.{kind}")]
-        app["fab-include"] = [f"/{APP}.py", *(f"/{_name(used, folder)}/**/*.{k}" for k in kinds)]
-    app["components"] = {"serverapp": f"{APP}:server_app", "clientapp": f"{APP}:client_app"}
-    app["config"] = config
-    return tomlkit.dumps(document)
