@@ -44,9 +44,8 @@ What this shows:
 - serverless(FedAvg) gives FedAvg's result. Only the initial and the final models go through the
   server, and all others directly from client to client.
 - Teleportation and Gossip also need far less traffic between the clients.
-- With Teleportation every node is as accurate as with FedAvg, after the same number of local
-  updates. Gossip is some points behind on such uneven data; Gossip(momentum=0.9) makes up for most
-  of that.
+- Teleportation's final model is as accurate as FedAvg's, after the same number of local updates.
+  Gossip is some points behind on such uneven data; Gossip(momentum=0.9) makes up for most of that.
 What this does not show:
 - That FedAvg needs more updates. With 4 nodes per round it does as well as Teleportation, which
   saves traffic through the server, not updates.
