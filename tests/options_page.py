@@ -62,7 +62,10 @@ def _matrix(options: Iterable[str], columns: Mapping[str, Sequence[Place]]) -> s
 
 
 def _cell(rules: Sequence[Rule]) -> str:
-    texts = [(f"{_values(rule.only)}: " if rule.only else "") + _result(rule) for rule in rules]
+    # A refused run never gets to a warning about the same values.
+    refused = [rule.only for rule in rules if isinstance(rule, Refused)]
+    shown = [rule for rule in rules if isinstance(rule, Refused) or rule.only not in refused]
+    texts = [(f"{_values(rule.only)}: " if rule.only else "") + _result(rule) for rule in shown]
     return "; ".join(texts) or "yes"
 
 

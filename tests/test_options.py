@@ -210,6 +210,13 @@ def test_the_page_shows_the_table() -> None:
     assert PAGE.read_text("utf-8") == page(), "run: python tests/options_page.py"
 
 
+def test_no_cell_of_the_page_has_two_results_for_a_value() -> None:
+    tables = page().partition("## Other options")[0]
+    for cell in tables.split("|"):
+        values = [entry.rpartition(": ")[0] for entry in cell.strip().split("; ") if ": " in entry]
+        assert len(values) == len(set(values)), cell
+
+
 CHEAP = [name for name in RUNTIMES if name not in ("Flower's simulation", "sharded")]
 
 
