@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import difflib
 import re
+import shutil
 from pathlib import Path
 
 import pytest
 
-from simulated_apps import run_app_in_process
+from code_blocks import blocks_of
+from simulated_apps import run_app_in_process, run_command
 from source_tree import ROOT
 
 FOLDER = ROOT / "examples" / "convert_existing"
@@ -16,13 +18,12 @@ BEFORE, AFTER = FOLDER / "fedavg", FOLDER / "decentralized"
 
 
 def files(folder: Path) -> list[str]:
-    """Return the paths of an app's files, relative to its folder, sorted."""
-    found = [path for kind in ("*.py", "*.toml", "*.md") for path in folder.rglob(kind)]
-    return sorted(str(path.relative_to(folder)) for path in found)
+    """Return the paths of an app's Python files, relative to its folder, sorted."""
+    return sorted(str(path.relative_to(folder)) for path in folder.rglob("*.py"))
 
 
 def true_diff() -> str:
-    """Return the diff of the two projects, in the form of ``diff -u1``."""
+    """Return the diff of the two projects' code, in the form of ``diff -u1``."""
     lines: list[str] = []
     for name in files(BEFORE):
         before, after = ((folder / name).read_text().splitlines() for folder in (BEFORE, AFTER))
@@ -40,7 +41,13 @@ def test_two_lines_change_and_their_imports() -> None:
     removed = [line for line in true_diff().splitlines() if re.match(r"-[^-]", line)]
     added = [line for line in true_diff().splitlines() if re.match(r"\+[^+]", line)]
     assert len(removed) == 3
-    assert len(added) == 5
+    assert len(added) == 4
+
+
+def test_the_dependency_in_the_readme_is_the_one_that_convert_writes(tmp_path: Path) -> None:
+    (shown,) = (block for block in blocks_of(FOLDER / "README.md") if block.language == "toml")
+    app = shutil.copytree(BEFORE, tmp_path / "app")
+    assert shown.code.strip() in run_command(["convert", str(app)])
 
 
 @pytest.mark.parametrize("name", ["fedavg", "decentralized"])
