@@ -8,6 +8,7 @@ GossipError
 ├── ModelError(ValueError)         arrays that cannot be mixed: names, shapes, dtypes, NaN
 ├── RunError(ValueError)           a run folder is missing, damaged or not writable
 ├── CheckpointError                a checkpoint is damaged, in use or belongs to another run
+├── FlowerVersionError             Flower has removed or changed something that a feature needs
 ├── NoNodesLeft                    every node failed or stopped responding
 └── PeerError                      the connections between nodes
     ├── PeerUnreachable            no peer answers at an address
@@ -19,6 +20,7 @@ from __future__ import annotations
 
 __all__ = [
     "CheckpointError",
+    "FlowerVersionError",
     "GossipError",
     "MailboxFull",
     "ModError",
@@ -65,6 +67,10 @@ class RunError(GossipError, ValueError):
 
 class CheckpointError(GossipError):
     """A checkpoint is damaged, in use, or belongs to another run than the one to resume."""
+
+
+class FlowerVersionError(GossipError):
+    """The installed Flower has removed or changed an internal that a feature needs."""
 
 
 class NoNodesLeft(GossipError):

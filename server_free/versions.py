@@ -1,12 +1,16 @@
-"""The version of this package, and the error for two sides with different protocols."""
+"""The versions of this package and of Flower, and the error for different protocols."""
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import lru_cache
 from importlib.metadata import PackageNotFoundError
 from importlib.metadata import version as _installed_version
 
 from .logs import brief
+
+TESTED_FLOWER = ">=1.38,<1.43"
+"""The releases of Flower that the tests have run with."""
 
 
 @lru_cache(maxsize=1)
@@ -16,6 +20,14 @@ def plugin_version() -> str:
         return _installed_version("flwr-gossip")
     except PackageNotFoundError:
         return "unknown"
+
+
+def flower_version() -> str:
+    """Return the installed version of Flower."""
+    for name in ("flwr", "flwr-nightly"):
+        with suppress(PackageNotFoundError):
+            return _installed_version(name)
+    return "of unknown version"
 
 
 def mixed_versions(other: str, version: object, theirs: object, own: str, ours: int) -> str:

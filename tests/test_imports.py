@@ -149,8 +149,9 @@ def test_modules_import_only_what_their_room_may() -> None:
     assert found_in_files(crossings) == {}
 
 
-def test_only_one_module_imports_internals_of_flower() -> None:
-    assert list(found_in_files(internals_of_flower)) == [FLOWER]
+def test_no_import_statement_names_an_internal_of_flower() -> None:
+    """They are listed in flower_internals/lookup.py, and imported when a feature needs them."""
+    assert found_in_files(internals_of_flower) == {}
 
 
 def test_imports_inside_the_package_are_relative() -> None:

@@ -16,7 +16,7 @@ from flwr.serverapp import ServerApp
 
 from ..errors import PlanError
 from ..files import read_saved_text
-from ..flower_internals import flatten_dict, fuse_dicts, parse_config_args
+from ..flower_internals import flatten_dict, parse_config_args
 from ..validation import CONFIG_PAIR
 from .in_process import InProcessGrid
 from .server_runs import recorded_starts
@@ -100,16 +100,18 @@ def _load_object(components: Mapping[str, Any], name: str, kind: type[Any], fold
 
 def _run_config(config: dict[str, Any], overrides: Sequence[str]) -> UserConfig:
     """Return the app's flattened config with the overrides applied."""
-    given = flatten_dict(config)
+    try:
+        given = flatten_dict(config)
+    except ValueError as error:
+        raise PlanError(f"[tool.flwr.app.config]: {error}") from error
     is_file = len(overrides) == 1 and overrides[0].endswith(".toml")
     try:
         if is_file:
-            # Flower's parser stumbles over a byte order mark, without saying so.
             text = read_saved_text(Path(overrides[0]).expanduser(), 1 << 26)
             changed = flatten_dict(tomllib.loads(text))
         else:
-            changed = parse_config_args(list(overrides))
-    except Exception as error:  # click has its own exception class
+            changed = parse_config_args(overrides)
+    except (OSError, ValueError) as error:
         raise PlanError(f"--run-config {' '.join(overrides)!r}: {error}") from error
     # Flower silently skips text that is not a key=value pair; here that is an error.
     for text in () if is_file else overrides:
@@ -126,4 +128,4 @@ def _run_config(config: dict[str, Any], overrides: Sequence[str]) -> UserConfig:
             f"--run-config has {unknown[0]!r}, which is not in [tool.flwr.app.config]; allowed are "
             f"{', '.join(sorted(given)) or 'none'}."
         )
-    return fuse_dicts(given, changed)
+    return given | changed

@@ -7,6 +7,7 @@ import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
+from copy import copy
 from itertools import count
 from logging import ERROR
 from threading import Event, RLock, Thread, get_ident
@@ -18,7 +19,7 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid
 
 from ..errors import PlanError
-from ..flower_internals import ErrorCode, Run, set_message_id, set_task_identity
+from ..flower_internals import ErrorCode, empty_run, set_message_id, set_task_identity
 from ..logs import WaitLog, log
 from ..tracebacks import short_traceback
 from ..validation import check_int, check_number, check_size
@@ -115,7 +116,7 @@ class InProcessGrid(Grid):
             # The caller's thread runs the client itself, so it cannot log that it is waiting.
             watched = (self._running, self._closed)
             Thread(target=_log_slow_clients, args=watched, daemon=True).start()
-        self._run = Run.create_empty(1)
+        self._run = empty_run(1)
         self._run.override_config = self._run_config
         _process_state.acquire()
         # A finalizer also runs if the grid is garbage-collected without having been closed.
@@ -142,14 +143,14 @@ class InProcessGrid(Grid):
         """The time of the last replies to a server's own loop; None without a network."""
         return self._timing.seconds if self._timing else None
 
-    def set_run(self, run: Run) -> None:
+    def set_run(self, run: Any) -> None:
         """Set the run this grid works in."""
         self._run = run
 
     @property
-    def run(self) -> Run:
+    def run(self) -> Any:
         """Return a copy of the run's information."""
-        return Run(**vars(self._run))
+        return copy(self._run)
 
     def create_message(
         self,

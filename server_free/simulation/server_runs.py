@@ -26,12 +26,12 @@ from flwr.serverapp.strategy import Result, Strategy
 from ..aggregation import aggregate
 from ..errors import one_line
 from ..flower_internals import (
-    OLD_LOOPS,
     content_bytes,
     from_record,
     metrics_of,
     old,
     old_evaluation,
+    old_loops,
     old_metrics_of,
     running_server,
     workflow_tensors,
@@ -344,9 +344,9 @@ def wrap_loops() -> None:
         classes += [sub for sub in one.__subclasses__() if sub not in classes]
         if not getattr(one, "records_itself", False):
             _wrap(one, "start", _start)
-    wrappers: list[Callable[..., Any]] = [_serve, _work, take_result]
-    for (owner, name), wrapper in zip(OLD_LOOPS, wrappers, strict=True):
-        _wrap(owner, name, wrapper)
+    wrappers: dict[str, Any] = {"run_fl": _serve, "workflow": _work, "take_result": take_result}
+    for key, (owner, name) in old_loops().items():
+        _wrap(owner, name, wrappers[key])
 
 
 def _wrap(owner: object, name: str, wrapper: Callable[..., Any]) -> None:

@@ -29,8 +29,8 @@ from flwr.serverapp.strategy import Result
 from ..errors import GossipError, NoNodesLeft, PlanError
 from ..flower_internals import (
     content_bytes,
+    is_flowers,
     metrics_of,
-    old,
     unavailable,
 )
 from ..logs import log, warn_once
@@ -373,7 +373,7 @@ def timed(timing: ServerTiming, loop: Callable[[], Any], kind: type, **settings:
         if isinstance(polling := names.get("f_stop"), Event):  # a workflow's thread
             polling.set()
     seconds = timing.elapsed()
-    if isinstance(result, Result | old.History):
+    if isinstance(result, Result) or is_flowers(result, "History"):
         vars(result)["simulated_seconds"] = seconds
     if is_outermost:
         timing.finish(needs_round=True)

@@ -7,11 +7,11 @@ from typing import Any, Unpack
 from flwr.serverapp.strategy import Strategy
 
 from ...server_free.errors import PlanError
-from ...server_free.flower_internals import old
+from ...server_free.flower_internals import is_flowers
 from ...server_free.topologies import Topology
 from ..settings import Options
 from .message_api import MessageApiStrategy
-from .old_api import OldApiStrategy
+from .strategy import Facade
 
 
 def serverless(
@@ -54,11 +54,13 @@ def serverless(
         strategy = serverless(FedAdam(fraction_train=0.5, eta=0.01))
         result = strategy.start(grid=grid, initial_arrays=arrays, num_rounds=100)
     """
-    if isinstance(strategy, MessageApiStrategy | OldApiStrategy):
+    if isinstance(strategy, Facade):
         raise PlanError("strategy is serverless already: call serverless(...) only once.")
     if isinstance(strategy, Strategy):
         return MessageApiStrategy(strategy, topology, options)
-    if isinstance(strategy, old.Strategy):
+    if is_flowers(strategy, "Strategy"):
+        from .old_api import OldApiStrategy  # only now, since Flower may remove its old API
+
         return OldApiStrategy(strategy, topology, options)
     raise PlanError(
         f"strategy is {strategy!r:.80}, allowed is an object of one of Flower's strategies: "

@@ -65,7 +65,9 @@ class Traits:
     @property
     def averaging(self) -> Any:
         """The class of Flower whose methods do the strategy's work, without its optimizer."""
-        kinds = (FedProx, FedAvg, old.FedProx, old.FaultTolerantFedAvg, old.FedAvg)
+        kinds: list[Any] = [FedProx, FedAvg]
+        if self.is_old:
+            kinds = [old.FedProx, old.FaultTolerantFedAvg, old.FedAvg]
         return next(kind for kind in kinds if isinstance(self.strategy, kind))
 
     @property

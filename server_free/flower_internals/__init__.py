@@ -1,0 +1,73 @@
+"""All that leans on Flower's internals, with one file for each feature.
+
+Flower keeps ``flwr.app``, ``flwr.clientapp``, ``flwr.serverapp`` and their public subpackages
+stable. Any release may move or remove the rest, so importing this package imports none of it. A
+feature looks up what it needs when it runs (:mod:`.lookup`), and fails alone if that is gone.
+``make test-flower VERSION=...`` runs the tests with another release.
+"""
+
+from __future__ import annotations
+
+from .grids import announced_replies, empty_run, is_simulation, set_message_id, set_task_identity
+from .lookup import is_flowers
+from .mods import (
+    LOCAL_DP_MODS,
+    ClientAppCallable,
+    Mod,
+    Placement,
+    find_placement,
+    mods_in,
+    with_mods,
+)
+from .old_api import (
+    after_fit,
+    old,
+    old_evaluation,
+    old_loops,
+    old_metrics_of,
+    running_server,
+    start_grid,
+    workflow_tensors,
+)
+from .records import content_of, from_record, metrics_of, record_with, to_record
+from .replies import ErrorCode, unavailable
+from .run_config import flatten_dict, parse_config_args
+from .scripts import client_of, is_installed_app, start_functions
+from .sizes import content_bytes
+
+__all__ = [
+    "LOCAL_DP_MODS",
+    "ClientAppCallable",
+    "ErrorCode",
+    "Mod",
+    "Placement",
+    "after_fit",
+    "announced_replies",
+    "client_of",
+    "content_bytes",
+    "content_of",
+    "empty_run",
+    "find_placement",
+    "flatten_dict",
+    "from_record",
+    "is_flowers",
+    "is_installed_app",
+    "is_simulation",
+    "metrics_of",
+    "mods_in",
+    "old",
+    "old_evaluation",
+    "old_loops",
+    "old_metrics_of",
+    "parse_config_args",
+    "record_with",
+    "running_server",
+    "set_message_id",
+    "set_task_identity",
+    "start_functions",
+    "start_grid",
+    "to_record",
+    "unavailable",
+    "with_mods",
+    "workflow_tensors",
+]

@@ -1,0 +1,97 @@
+"""Flower's grids, and the parts of them that a grid of our own has to imitate."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from types import SimpleNamespace
+from typing import Any
+
+from flwr.app import Message, MessageType, RecordDict
+from flwr.serverapp import Grid
+
+from .lookup import find, full_name, missing, warn_missing
+
+_OWN_GRIDS = "Simulating in this process (InProcessGrid, flwr-gossip simulate)"
+_BROKEN_UPLOADS = "Noticing a broken upload before the timeout"
+_IDENTITY = ("task_id", "run_id", "node_id")
+
+
+def set_message_id(message: Message, message_id: str) -> None:
+    """Set the id of a message, as Flower's grids do when they send it."""
+    metadata = message.metadata
+    metadata.__dict__["_message_id"] = message_id
+    if metadata.message_id != message_id:
+        raise missing("Metadata._message_id", _OWN_GRIDS)
+
+
+def set_task_identity(identity: tuple[Any, Any, Any]) -> tuple[Any, Any, Any]:
+    """Set (task id, run id, node id) of this process and return the previous values.
+
+    A ``Message`` cannot be created without them, and only Flower's own runtimes set them.
+    """
+    task = find("TaskIdentity") or SimpleNamespace()  # a later Message may need none
+    before = _swap_identity(task, identity)
+    if None not in identity:
+        try:
+            Message(RecordDict(), dst_node_id=1, message_type=MessageType.QUERY)
+        except Exception as error:
+            _swap_identity(task, before)
+            raise missing(full_name("TaskIdentity"), _OWN_GRIDS) from error
+    return before
+
+
+def _swap_identity(task: Any, identity: tuple[Any, Any, Any]) -> tuple[Any, Any, Any]:
+    before = []
+    for name, value in zip(_IDENTITY, identity, strict=True):
+        try:
+            before.append(getattr(task, name, None))
+        except RuntimeError:  # it is not set
+            before.append(None)
+        setattr(task, name, value)
+    return before[0], before[1], before[2]
+
+
+def empty_run(run_id: int) -> Any:
+    """Return a value for ``Grid.run``; without Flower's class, one with the fields that we fill."""
+    try:
+        return find("Run").create_empty(run_id)
+    except (AttributeError, TypeError):
+        return SimpleNamespace(run_id=run_id, override_config={})
+
+
+def is_simulation(grid: Grid) -> bool:
+    """Return True for the grid of Flower's simulation, which runs in this process."""
+    return type(grid).__name__ == "InMemoryGrid"
+
+
+@contextmanager
+def announced_replies(grid: Grid) -> Iterator[set[str]]:
+    """Collect the ids of the messages whose replies the SuperLink announces during the block.
+
+    Flower's grid first gets a list of replies, and then their contents. If the upload of one broke,
+    Flower 1.43 drops it and logs only its own id, so nothing but that list tells which message it
+    answers. The set stays empty for a grid without a SuperLink.
+    """
+    announced: set[str] = set()
+    client: Any = getattr(grid, "_runtime_client", None)
+    pull = getattr(client, "PullMessages", None)
+    if pull is None:
+        if type(grid).__module__.startswith("flwr.") and not is_simulation(grid):
+            warn_missing(f"{type(grid).__name__}._runtime_client.PullMessages", _BROKEN_UPLOADS)
+        yield announced
+        return
+
+    def observed(*args: Any, **kwargs: Any) -> Any:
+        response = pull(*args, **kwargs)
+        try:
+            announced.update(one.metadata.reply_to_message_id for one in response.messages_list)
+        except AttributeError:
+            warn_missing("PullMessages(...).messages_list", _BROKEN_UPLOADS)
+        return response
+
+    client.PullMessages = observed
+    try:
+        yield announced
+    finally:
+        client.PullMessages = pull

@@ -1,0 +1,115 @@
+"""The places of Flower's internal names, and the error for one that is gone."""
+
+from __future__ import annotations
+
+from functools import cache
+from importlib import import_module
+from logging import WARNING
+from types import ModuleType
+from typing import Any
+
+from flwr.app import Message
+from flwr.serverapp import Grid
+
+from ..errors import FlowerVersionError
+from ..logs import log
+from ..versions import TESTED_FLOWER, flower_version, plugin_version
+
+# Flower moves its old API into flwr.compat piece by piece, and keeps the names of the modules.
+_OLD_TYPES = ("flwr.common", "flwr.compat.common.typing")
+_OLD_ARRAYS = ("flwr.common", "flwr.compat.common.parameter")
+_OLD_STRATEGIES = ("flwr.server.strategy", "flwr.compat.server.strategy")
+_OLD_SERVER = ("flwr.server.server", "flwr.compat.server.server")
+_OLD_GRID_APP = ("flwr.server.compat.app", "flwr.compat.server.compat.app")
+_OLD_CLIENT_APP = ("flwr.client", "flwr.compat.client.app")
+
+PLACES: dict[str, tuple[str, ...]] = {
+    # The module of the public class that uses one of these has it, wherever it is defined.
+    "TaskIdentity": ("flwr.supercore.task_identity", Message.__module__),
+    "Run": ("flwr.supercore.run", Grid.__module__),
+    "Code": _OLD_TYPES,
+    "EvaluateRes": _OLD_TYPES,
+    "FitRes": _OLD_TYPES,
+    "Parameters": _OLD_TYPES,
+    "Status": _OLD_TYPES,
+    "bytes_to_ndarray": _OLD_ARRAYS,
+    "ndarrays_to_parameters": _OLD_ARRAYS,
+    "parameters_to_ndarrays": _OLD_ARRAYS,
+    "Strategy": _OLD_STRATEGIES,
+    "FedAvg": _OLD_STRATEGIES,
+    "FedProx": _OLD_STRATEGIES,
+    "FaultTolerantFedAvg": _OLD_STRATEGIES,
+    "History": ("flwr.server", "flwr.compat.server.history"),
+    "Server": ("flwr.server", "flwr.compat.server.server"),
+    "SimpleClientManager": ("flwr.server", "flwr.compat.server.client_manager"),
+    "GridClientProxy": (
+        "flwr.server.compat.grid_client_proxy",
+        "flwr.compat.server.grid_client_proxy",
+    ),
+    "DefaultWorkflow": ("flwr.server.workflow", "flwr.compat.server.workflow"),
+    "start_grid": (*_OLD_GRID_APP, "flwr.compat.server.app"),
+    "_handle_finished_future_after_fit": _OLD_SERVER,
+    "start_server": ("flwr.server", "flwr.compat.server.app"),
+    "start_client": _OLD_CLIENT_APP,
+    "start_numpy_client": _OLD_CLIENT_APP,
+    "start_simulation": ("flwr.simulation",),
+}
+"""Each internal name that this package uses -> the modules that may have it, in order."""
+
+
+def find(name: str) -> Any:
+    """Return an internal of Flower from the first of its places that has it, else None."""
+    for place in PLACES[name]:
+        found = getattr(module_at(place), name, None)
+        if found is not None:
+            return found
+    return None
+
+
+def require(name: str, feature: str) -> Any:
+    """Return an internal of Flower; raise ``FlowerVersionError`` for ``feature`` if it is gone."""
+    found = find(name)
+    if found is None:
+        raise missing(full_name(name), feature)
+    return found
+
+
+def full_name(name: str) -> str:
+    """Return the name with its module in the tested releases."""
+    return f"{PLACES[name][0]}.{name}"
+
+
+@cache  # Python searches the disk again for each import that fails
+def module_at(place: str) -> ModuleType | None:
+    """Return a module of Flower, or None if this release does not have it."""
+    try:
+        return import_module(place)
+    except ModuleNotFoundError as error:
+        if not f"{place}.".startswith(f"{error.name}."):
+            raise  # the module is there, but the installation is broken
+        return None
+
+
+def missing(what: str, feature: str) -> FlowerVersionError:
+    """Return the error for a feature that needs something that Flower has removed or changed."""
+    return FlowerVersionError(
+        f"{feature} needs {what}, which Flower {flower_version()} has removed or changed. Upgrade "
+        f"flwr-gossip (this is {plugin_version()}), or install a release of Flower that it was "
+        f"tested with: pip install 'flwr{TESTED_FLOWER}'"
+    )
+
+
+@cache
+def warn_missing(what: str, feature: str) -> None:
+    """Log the text of :func:`missing` once, for a feature without which a run can go on."""
+    log(WARNING, "%s", missing(what, feature))
+
+
+def is_flowers(thing: object, name: str) -> bool:
+    """Return True for an instance of a class of Flower with this name, in whichever module."""
+    return extends(type(thing), name)
+
+
+def extends(kind: type, name: str) -> bool:
+    """Return True for a class of Flower with this name, and for its subclasses."""
+    return any(one.__name__ == name and one.__module__.startswith("flwr.") for one in kind.__mro__)

@@ -1,0 +1,162 @@
+"""The mods of a ClientApp: their order, and which of them are Flower's.
+
+Flower tells a mod neither its app nor the other mods. The checks of their order and of their noise
+need both, so they are read from the functions in which Flower wraps them. If that fails, the run is
+refused: without these checks, a mod could be skipped or miscounted in silence.
+"""
+
+from __future__ import annotations
+
+import sys
+from abc import ABCMeta
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import cache
+from inspect import getclosurevars
+from itertools import islice
+from traceback import walk_stack
+from types import CodeType
+from typing import Any
+
+from flwr.app import Context, Message
+from flwr.clientapp import ClientApp
+
+from .lookup import extends, missing
+
+ClientAppCallable = Callable[[Message, Context], Message]
+Mod = Callable[[Message, Context, ClientAppCallable], Message]
+
+_FEATURE = "gossip_mod, which checks the order and the noise of the app's mods,"
+_MAX_DEPTH = 200
+
+
+class _LocalDpMod(metaclass=ABCMeta):  # noqa: B024
+    """Stands for each ``LocalDpMod`` of Flower in ``isinstance``, without importing any."""
+
+    @classmethod
+    def __subclasshook__(cls, kind: type) -> bool:
+        return extends(kind, "LocalDpMod")
+
+
+LOCAL_DP_MODS: Any = (_LocalDpMod,)
+"""Flower's mods that add noise at the node: for the message API, and for a ``client_fn``."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Wrapper:
+    """The function that Flower puts around a mod: its code, and the names in its closure."""
+
+    code: CodeType
+    mod: str
+    call_next: str
+
+
+@cache
+def _wrapper() -> _Wrapper:
+    """Observe how this release keeps and wraps mods, in an app that is made for that."""
+
+    def mod(msg: Message, ctxt: Context, call_next: ClientAppCallable) -> Message:
+        return call_next(msg, ctxt)
+
+    def train(msg: Message, ctxt: Context) -> Message:
+        return msg
+
+    if getattr(ClientApp(mods=[mod]), "_mods", None) != [mod]:
+        raise missing("ClientApp._mods", _FEATURE)
+    wrapped = _wrapped(train, [mod])
+    try:
+        names = {id(value): name for name, value in getclosurevars(wrapped).nonlocals.items()}
+        return _Wrapper(wrapped.__code__, names[id(mod)], names[id(train)])
+    except (TypeError, KeyError):
+        raise missing("the closures of make_ffn", _FEATURE) from None
+
+
+def _wrapped(function: ClientAppCallable, mods: list[Mod]) -> ClientAppCallable:
+    """Return the function inside the mods, as a ClientApp calls it."""
+    app = ClientApp(mods=mods)
+    app.train()(function)
+    try:
+        return app._registered_funcs["train.default"]
+    except (AttributeError, KeyError, TypeError):
+        raise missing("ClientApp._registered_funcs", _FEATURE) from None
+
+
+@dataclass(frozen=True, slots=True)
+class Placement:
+    """Position of a running mod in its ClientApp.
+
+    Attributes
+    ----------
+    num_mods_before : int
+        Number of mods that were called before it.
+    legacy : bool
+        Whether the app was created with ``client_fn``.
+    app : ClientApp or None
+        The app, or None if the mod was called outside one.
+    """
+
+    num_mods_before: int
+    legacy: bool
+    app: ClientApp | None = None
+
+    @property
+    def mods(self) -> list[Mod] | None:
+        """The app's ``mods``, without those of single functions; None if unknown."""
+        return getattr(self.app, "_mods", None)
+
+    def has_function(self, category: str) -> bool:
+        """Return True if the app has, or may have, a function for ``category``, such as "train"."""
+        functions = getattr(self.app, "_registered_funcs", None)
+        return self.legacy or functions is None or f"{category}.default" in functions
+
+    def evaluate_function(self, call_next: ClientAppCallable) -> ClientAppCallable:
+        """Return the app's evaluate function, for a mod that was called with ``call_next``.
+
+        It includes the app's mods. A ``client_fn`` handles all messages in one function.
+        """
+        functions = getattr(self.app, "_registered_funcs", {})
+        found: ClientAppCallable = functions.get("evaluate.default", call_next)
+        return found
+
+
+def find_placement() -> Placement:
+    """Return the placement of the calling mod.
+
+    This counts Flower's mod wrappers on the call stack, up to the nearest ``ClientApp.__call__``.
+    A mod that is called outside an app, for instance in a test, is treated as the first mod of an
+    app without ``client_fn``.
+    """
+    wrapper = _wrapper().code
+    wrappers = 0
+    for frame, _ in islice(walk_stack(sys._getframe(1)), _MAX_DEPTH):
+        if frame.f_code is wrapper:
+            wrappers += 1
+        elif frame.f_code.co_name == "__call__":
+            app = frame.f_locals.get("self")
+            if isinstance(app, ClientApp):
+                legacy = not app._registered_funcs  # Flower allows them or a client_fn
+                return Placement(max(0, wrappers - 1), legacy, app)
+    return Placement(num_mods_before=0, legacy=False)
+
+
+def mods_in(call_next: ClientAppCallable) -> list[Mod]:
+    """Return the mods that run in ``call_next``, the outermost one first.
+
+    Unlike :attr:`Placement.mods`, they include those of a single function.
+    """
+    return _unwrapped(call_next)[1]
+
+
+def with_mods(call_next: ClientAppCallable, mods: list[Mod]) -> ClientAppCallable:
+    """Return ``call_next`` with ``mods`` in place of those that :func:`mods_in` finds."""
+    return _wrapped(_unwrapped(call_next)[0], mods)
+
+
+def _unwrapped(function: ClientAppCallable) -> tuple[ClientAppCallable, list[Mod]]:
+    wrapper = _wrapper()
+    mods = []
+    while getattr(function, "__code__", None) is wrapper.code:
+        closure = getclosurevars(function).nonlocals
+        mods.append(closure[wrapper.mod])
+        function = closure[wrapper.call_next]
+    return function, mods

@@ -1,0 +1,96 @@
+"""Models and metrics in Flower's records.
+
+Flower stores each array as the bytes of an .npy file. Apart from the training itself, reading and
+writing them is the largest cost of a round. So it is done here with fewer copies than in Flower.
+"""
+
+from __future__ import annotations
+
+from functools import cache, lru_cache
+from io import BytesIO
+from typing import Any
+
+import numpy as np
+from flwr.app import Array, ArrayRecord, MetricRecord, RecordDict
+
+from ..models import Model
+from .lookup import missing
+
+_NUMPY = "numpy.ndarray"
+"""The ``stype`` of an array whose data are an .npy file."""
+
+
+def metrics_of(content: RecordDict) -> dict[str, Any]:
+    """Return the metrics of all records in a reply."""
+    records = [record for record in content.values() if isinstance(record, MetricRecord)]
+    return {key: value for record in records for key, value in record.items()}
+
+
+def record_with(content: Any) -> ArrayRecord:
+    """Return a record that keeps its arrays in the mapping ``content``, without reading it."""
+    record = ArrayRecord()
+    record.__dict__[_content_attribute()] = content
+    return record
+
+
+def content_of(record: ArrayRecord) -> Any:
+    """Return the mapping in which a record keeps its arrays."""
+    return record.__dict__[_content_attribute()]
+
+
+@cache
+def _content_attribute() -> str:
+    """Observe in which attribute a record keeps its arrays."""
+    arrays = {"probe": Array(np.zeros(1))}
+    for name, value in getattr(ArrayRecord(arrays), "__dict__", {}).items():
+        if isinstance(value, dict) and value.get("probe") is arrays["probe"]:
+            return str(name)
+    raise missing("ArrayRecord._data", "serverless(...)")
+
+
+def from_record(record: ArrayRecord) -> dict[str, np.ndarray]:
+    """Return read-only views of a record's arrays by name, in the record's order.
+
+    They equal ``array.numpy()``, but nothing is copied, and the headers are cached.
+    """
+    model = {}
+    for name, array in record.items():
+        data = array.data
+        if array.stype != _NUMPY or data[:8] != b"\x93NUMPY\x01\x00":
+            model[name] = array.numpy()  # not an .npy file of version 1.0
+            continue
+        start = 10 + int.from_bytes(data[8:10], "little")
+        shape, fortran, dtype = _parsed(data[:start])
+        flat = np.frombuffer(data, dtype=dtype, offset=start)
+        model[name] = flat.reshape(shape, order="F" if fortran else "C")
+    return model
+
+
+def to_record(model: Model) -> ArrayRecord:
+    """Return a record of the model's arrays by name, in the model's order.
+
+    Its entries equal ``Array(array)``, but the data are copied only once.
+    """
+    record = ArrayRecord()  # its constructor would create every Array a second time
+    for name, array in model.items():
+        array = np.asarray(array)
+        dtype, header = _header(array.dtype, array.shape)
+        content = np.ascontiguousarray(array).data.cast("B") if array.size else b""
+        record[name] = Array(dtype, array.shape, _NUMPY, b"".join((header, content)))
+    return record
+
+
+@lru_cache(maxsize=4096)
+def _parsed(header: bytes) -> tuple[tuple[int, ...], bool, np.dtype[Any]]:
+    stream = BytesIO(header)
+    np.lib.format.read_magic(stream)
+    return np.lib.format.read_array_header_1_0(stream)
+
+
+@lru_cache(maxsize=4096)
+def _header(dtype: np.dtype[Any], shape: tuple[int, ...]) -> tuple[str, bytes]:
+    """Return the name of the dtype, and the header of an .npy file."""
+    stream = BytesIO()
+    description = {"descr": dtype.str, "fortran_order": False, "shape": shape}
+    np.lib.format.write_array_header_1_0(stream, description)
+    return dtype.name, stream.getvalue()

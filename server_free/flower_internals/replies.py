@@ -1,0 +1,27 @@
+"""Flower's error replies."""
+
+from __future__ import annotations
+
+from flwr.app import Error, Message
+
+
+class ErrorCode:
+    """The codes of ``Error``. They travel between Flower's releases, so they cannot change."""
+
+    UNKNOWN = 0
+    LOAD_CLIENT_APP_EXCEPTION = 1
+    CLIENT_APP_RAISED_EXCEPTION = 2
+    MESSAGE_UNAVAILABLE = 3
+    REPLY_MESSAGE_UNAVAILABLE = 4
+    NODE_UNAVAILABLE = 5
+    MOD_FAILED_PRECONDITION = 6
+    INVALID_FAB = 7
+    CLIENT_APP_CRASHED = 8
+
+
+def unavailable(message: Message, reason: str = "the node is offline") -> Message:
+    """Return an error reply to a message that its node cannot get.
+
+    Up to Flower 1.42, the SuperLink creates the same reply itself.
+    """
+    return Message(Error(ErrorCode.NODE_UNAVAILABLE, reason), reply_to=message)
