@@ -41,9 +41,10 @@ def content_of(record: ArrayRecord) -> Any:
 @cache
 def _content_attribute() -> str:
     """Observe in which attribute a record keeps its arrays."""
-    arrays = {"probe": Array(np.zeros(1))}
-    for name, value in getattr(ArrayRecord(arrays), "__dict__", {}).items():
-        if isinstance(value, dict) and value.get("probe") is arrays["probe"]:
+    record, array = ArrayRecord(), Array(np.zeros(1))
+    record["probe"] = array
+    for name, value in getattr(record, "__dict__", {}).items():
+        if isinstance(value, dict) and value.get("probe") is array:
             return str(name)
     raise missing("ArrayRecord._data", "serverless(...)")
 
