@@ -145,6 +145,17 @@ def _same_log_level() -> Iterator[None]:
 
 
 @pytest.fixture(scope="session", autouse=True)
+def _no_package_index() -> Iterator[None]:
+    """Keep ``convert`` from asking a package index; test_resolution.py has one of its own."""
+    from flwr_gossip.clients.cli import resolution
+
+    unknown = resolution.Resolution(None, "this test has no package index.")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(resolution, "resolve", lambda text, with_us=True: unknown)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
 def _runs_thrown_away(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """Write all run folders to a temporary folder, also those of processes that tests start."""
     folder = tmp_path_factory.mktemp("runs")

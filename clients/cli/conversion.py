@@ -5,14 +5,16 @@ from __future__ import annotations
 import ast
 from codecs import BOM_UTF8
 from collections import defaultdict
+from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from ...server_free.errors import PlanError
 from ...server_free.files import read_text, write_whole
-from .dependency import VENDORED, conflicts, with_dependency
+from .dependency import VENDORED, conflicts, raised_limits, with_dependency
 from .modules import Module
+from .project_table import with_project_table
 
 
 @dataclass(slots=True)
@@ -30,6 +32,7 @@ class Conversion:
     notes: dict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
     num_nodes: int | None = None  # if the project expects a certain number
     is_loose: bool = False  # True if scripts start the app, and no pyproject.toml does
+    own_project: str = ""  # pyproject.toml before this package is added and limits are raised
 
     def name(self, path: Path) -> str:
         """Return the name under which the user sees a file."""
@@ -48,16 +51,27 @@ class Conversion:
         if text != old or not path.exists():
             self.changes[path] = old, text
 
-    def write_project(self, text: str) -> None:
-        """Plan to give pyproject.toml this text, and a dependency on this package."""
+    def text(self, name: str) -> str:
+        """Return the text that a file of the project has once the changes are applied."""
+        path = self.folder / name
+        return self.changes[path][1] if path in self.changes else read_text(path)
+
+    def write_project(self, text: str, near: Sequence[Path] = ()) -> None:
+        """Plan to give pyproject.toml this text, the project's requirements and this package.
+
+        ``near`` are the folders of the project's scripts, if it has any.
+        """
         file = self.folder / "pyproject.toml"
         try:
-            files = with_dependency(text.replace("\r\n", "\n"))
+            text, notes = with_project_table(text.replace("\r\n", "\n"), self.folder, near)
+            files = with_dependency(text)
         except ValueError as error:
             raise PlanError(f"{file}: {' '.join(str(error).split())}; correct this.") from error
+        self.own_project = text
         for name, new in files.items():
             self.write(self.folder / name, new)
-        for advice in conflicts(text) if file in self.changes else ():
+        notes += raised_limits(text, files[file.name])
+        for advice in [*(notes if file in self.changes else ()), *conflicts(text)]:
             self.notes[advice].append(file.name)
         if self.folder / VENDORED / "setup.py" in self.changes:
             self.notes[

@@ -12,6 +12,7 @@ import shlex
 import tomllib
 from collections.abc import Sequence
 from contextlib import suppress
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +22,7 @@ from .conversion import Conversion
 from .modules import find_module, importers, project_files, read_modules
 from .project_code import Code
 from .script_apps import APP, plan_scripts
+from .script_project import plan_repair
 from .verdict import SCRIPTS, is_none, judge, strategy_places, uses
 
 _NO_STRATEGY = (
@@ -37,12 +39,10 @@ _HIDDEN = "The source does not show the argument {0}. Write {0}=... in this call
 
 
 def __getattr__(name: str) -> Any:
-    """Keep ``convert_app`` importable from here, although its module imports this one."""
+    """Keep the old place of ``convert_app`` working. Planning itself never needs it."""
     if name != "convert_app":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from .convert_command import convert_app
-
-    return convert_app
+    return import_module(".convert_command", __package__).convert_app
 
 
 def plan_conversion(
@@ -68,7 +68,7 @@ def plan_conversion(
             raise PlanError(f"--server and --client are for scripts, but {file} has an app.")
         return plan_scripts(file.parent, server, clients)
     if has_scripts:
-        return conversion
+        return plan_repair(file.parent)
     roots = (file.parent, file.parent / "src")
     paths = []
     for key in ("serverapp", "clientapp"):

@@ -3,14 +3,25 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Sequence
+import tomllib
+from collections.abc import Mapping, Sequence
 from difflib import unified_diff
 from pathlib import Path
 
+import tomlkit
 import typer
 
+from ...server_free.errors import FlowerVersionError
+from ...server_free.logs import printable
+from . import resolution
+from .bundle import Bundle, build_bundle, list_files, plan_gitignore
+from .conversion import Conversion
 from .convert import plan_conversion
 from .dependency import VENDORED
+from .script_project import has_scripts
+
+_PROJECT = "pyproject.toml"
+_BY_HAND = "To check them yourself: uv sync --dry-run --no-install-project"
 
 
 def convert_app(
@@ -18,38 +29,113 @@ def convert_app(
 ) -> int:
     """Show or apply the changes that make a project decentralized, and return the exit code.
 
-    The code is 1 if something stands in the way. Raises ``PlanError`` if ``folder`` has no project
-    or several, or if a file cannot be parsed or written.
+    The code is 1 if something stands in the way, or if Flower cannot build the converted app. A dry
+    run makes the same checks as ``apply``. Raises ``PlanError`` if ``folder`` has no project or
+    several, or if a file cannot be parsed or written.
     """
     conversion = plan_conversion(folder, server, clients)
-    if not check and not conversion.obstacles:
-        for path, (old, new) in conversion.changes.items():
-            if path.parent.name != VENDORED:
-                _print_diff(conversion.name(path), old, new)
-    notes = {} if conversion.obstacles else conversion.notes
-    for kind, color, advice in (
-        ("In the way", typer.colors.RED, conversion.obstacles),
-        ("Note", typer.colors.YELLOW, notes),
-    ):
-        for text, places in advice.items():
-            typer.secho(f"{kind}: {', '.join(dict.fromkeys(places))}", fg=color)
-            print(f"{text}\n")
     name = shlex.quote(str(conversion.folder))
     if conversion.obstacles:
+        _print_advice("In the way", conversion.obstacles)
         print(f"Nothing was changed. Once this is solved: flwr-gossip convert {name}")
         return 1
+    bundle = None if conversion.is_loose else _plan_bundle(conversion)
+    for path, (old, new) in {} if check else conversion.changes.items():
+        if path.parent.name != VENDORED:
+            _print_diff(conversion.name(path), old, new)
+    _print_advice("Note", conversion.notes)
+    is_ready = True
+    if bundle:
+        _print_advice("Note", bundle.notes)
+        _print_advice("Stops `flwr run`", bundle.problems)
+        if bundle.is_built:
+            print(printable(bundle.summary(), "\n"), end="\n\n")
+        is_ready = not bundle.problems
+    if not conversion.is_loose:
+        is_ready &= _check_requirements(conversion)
+    code = 1 if bundle and not bundle.is_built else 0
     if conversion.changes and (check or not apply):
         print(f"Nothing was changed yet. To apply the changes: flwr-gossip convert {name} --apply")
-        return 0
+        return code
     existing = [str(path) for path in conversion.changes if path.exists()]
     conversion.apply()
-    print("Done." if conversion.changes else "Nothing is left to do.")
+    if is_ready:
+        print("Done." if conversion.changes else "Nothing is left to do.")
+    else:
+        state = "The changes are written" if conversion.changes else "The project is converted"
+        print(f"{state}, but `flwr run` needs the corrections above. `simulate` does not.")
     if existing:
         files = shlex.join(existing)
         print(f"In a Git repository, this returns to your last commit: git checkout {files}")
     if not conversion.is_loose:
-        print(f"To run the app: flwr-gossip simulate {name} --nodes {conversion.num_nodes or 8}")
-    return 0
+        _print_commands(conversion)
+    return code
+
+
+def _plan_bundle(conversion: Conversion) -> Bundle | None:
+    """Add .gitignore to the plan, and return the app's bundle; None if Flower cannot tell."""
+    try:
+        files = list_files(conversion)
+        text, notes = plan_gitignore(conversion, files)
+        if text:
+            conversion.write(conversion.folder / ".gitignore", text)
+        for note in notes:
+            conversion.notes[note].append(".gitignore")
+        return build_bundle(conversion, files)
+    except FlowerVersionError as error:
+        advice = f"Could not check what `flwr run` sends; `flwr build` shows it. {error}"
+        conversion.notes[advice].append(_PROJECT)
+        return None
+
+
+def _check_requirements(conversion: Conversion) -> bool:
+    """Say whether the sites can install the requirements; return False if they certainly cannot."""
+    print(
+        f"Waiting for uv to resolve the requirements (at most {resolution.DEADLINE_S} s; nothing "
+        "is installed).",
+        flush=True,
+    )
+    after = resolution.resolve(conversion.text(_PROJECT))
+    if after.is_solved:
+        others = f" Not checked, since they have their own source: {', '.join(after.skipped)}."
+        print(f"The requirements resolve.{others if after.skipped else ''}\n")
+        return True
+    if after.is_solved is None:
+        advice = f"Could not check that the requirements resolve: {after.reason}\n{_BY_HAND}"
+        _print_advice("Note", {advice: [_PROJECT]})
+        return True
+    print("They do not. Waiting for uv to try them without flwr-gossip.\n", flush=True)
+    before = resolution.resolve(conversion.own_project, with_us=False)
+    if before.is_solved:
+        cause = "The requirements resolve without flwr-gossip, but not with it."
+    elif before.is_solved is None:
+        cause = "The requirements do not resolve. Whether they did before could not be checked."
+    else:
+        cause = "The requirements do not resolve, and did not without flwr-gossip either."
+    advice = (
+        f"{cause} Raise or remove the pins that uv names, and run this command again. "
+        f"{after.reason}"
+    )
+    _print_advice("Stops `flwr run`", {advice: [_PROJECT]})
+    return False
+
+
+def _print_commands(conversion: Conversion) -> None:
+    name = shlex.quote(str(conversion.folder))
+    nodes = conversion.num_nodes or 8
+    print(f"To run the app: flwr-gossip simulate {name} --nodes {nodes}")
+    command = f"flwr run {name} --stream --federation-config num-supernodes={nodes}"
+    if has_scripts(tomllib.loads(conversion.text(_PROJECT))["tool"]["flwr"]["app"]):
+        path = tomlkit.string(conversion.folder.resolve().as_posix()).as_string()
+        command += f" --run-config {shlex.quote(f'project-dir={path}')}"
+    print(f"With Flower's own simulation: {command}")
+
+
+def _print_advice(kind: str, advice: Mapping[str, Sequence[str]]) -> None:
+    color = typer.colors.YELLOW if kind == "Note" else typer.colors.RED
+    for text, places in advice.items():
+        typer.secho(printable(f"{kind}: {', '.join(dict.fromkeys(places))}"), fg=color)
+        print(printable(text, "\n"), end="\n\n")
 
 
 def _print_diff(name: str, old: str, new: str) -> None:

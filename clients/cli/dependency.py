@@ -1,8 +1,8 @@
 """Make an app depend on this package, in a way that works on other machines too.
 
-``flwr run`` installs an app's dependencies with ``uv sync``, on each machine. This package is on no
-index, and the bare name could be a stranger's there, so the requirement names a URL, or a copy
-of the package inside the app.
+Flower installs an app's dependencies with ``uv sync``, at the SuperLink and at each SuperNode that
+allows it. This package is on no index, and the bare name could be a stranger's there, so the
+requirement names a URL, or a copy of the package inside the app.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import base64
 import io
 import json
 import re
+import tomllib
 import zipfile
 from importlib import resources
 from importlib.metadata import distribution
@@ -23,15 +24,19 @@ from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
 from packaging.version import Version
 
+from .poetry import specifier
+
 NAME = "flwr-gossip"
 
 VENDORED = "vendored-flwr-gossip"
 """The app's folder for a copy of this package. No build backend takes this name for a package."""
 
+_COPY_URL = f"{{root:uri}}/{VENDORED}"
+
 # One Python file, because Flower leaves wheels and inner pyproject.toml files out of an app, and
 # whatever its .gitignore names, such as every folder `runs`.
 _SETUP = '''\
-"""A copy of flwr-gossip {version}, from which `flwr run` installs it on each machine.
+"""A copy of flwr-gossip {version}, from which `flwr run` installs it on other machines.
 
 Generated; keep it with the app. After an upgrade, `flwr-gossip convert --apply` renews it.
 """
@@ -69,22 +74,19 @@ def with_dependency(text: str) -> dict[str, str]:
     names is kept. Raises ``ValueError`` for invalid TOML or an invalid requirement.
     """
     document: Any = tomlkit.parse(text)
-    project = _table(document, "project")
-    # uv resolves for every version of Python that the app allows, so the oldest one counts.
-    python = SpecifierSet(project.get("requires-python", ""))
-    if _is_too_old(python, "3.11"):
-        project["requires-python"] = ">=3.11"
-    elif python and "3.10.99" in python:
-        caps = sorted(str(limit) for limit in python if limit.operator in ("<", "<=", "!="))
-        project["requires-python"] = ",".join([">=3.11", *caps])
+    project = table_at(document, "project")
+    if python := _raised_python(project.get("requires-python", "")):
+        project["requires-python"] = python
     poetry = document.get("tool", {}).get("poetry", {}).get("dependencies")
     if poetry and "dependencies" not in project:
         has_copy = _add_for_poetry(poetry)
     else:
         has_copy = _add(document)
+        if poetry:  # Poetry 1 reads only its own table, and Poetry 2 wants both to agree
+            has_copy |= _add_for_poetry(poetry)
     copy = {f"{VENDORED}/setup.py": _setup_script()} if has_copy else {}
     included = document.get("tool", {}).get("flwr", {}).get("app", {}).get("fab-include")
-    if included:
+    if included and "**/*.py" not in included:
         included.extend([name for name in copy if name not in included])
     return {"pyproject.toml": tomlkit.dumps(document), **copy}
 
@@ -93,22 +95,57 @@ def conflicts(text: str) -> list[str]:
     """Return advice on the requirements in a pyproject.toml that are too old for this package."""
     lines = tomlkit.parse(text).get("project", {}).get("dependencies", [])
     given = {canonicalize_name(one.name): one for one in map(Requirement, lines)}
-    return [
-        f'Raise "{given[name]}": flwr-gossip needs "{ours}", so `flwr run` cannot install both.'
+    pins = [
+        f'"{given[name]}" to "{ours}"'
         for ours in map(Requirement, distribution(NAME).requires or [])
         if not ours.marker and (name := canonicalize_name(ours.name)) in given.keys() - {"flwr"}
         for limit in ours.specifier
         if limit.operator == ">=" and _is_too_old(given[name].specifier, limit.version)
     ]
+    advice = f"Raise {', '.join(pins)}. These pins are too old to be installed with flwr-gossip."
+    return [advice] if pins else []
+
+
+def raised_limits(old: str, new: str) -> list[str]:
+    """Return a note on the limits for Python and Flower that differ in two pyproject.toml."""
+
+    def limits(text: str) -> dict[str, str]:
+        project = tomllib.loads(text).get("project", {})
+        given = map(Requirement, project.get("dependencies", []))
+        flower = [str(one.specifier) for one in given if canonicalize_name(one.name) == "flwr"]
+        return {"Python": project.get("requires-python", ""), "flwr": ",".join(flower)}
+
+    after = limits(new)
+    raised = [
+        f'{name} "{limit}" is raised to "{after[name]}"'
+        for name, limit in limits(old).items()
+        if limit != after[name]
+    ]
+    return [f"{' and '.join(raised)}, since flwr-gossip needs that."] if raised else []
+
+
+def _raised_python(allowed: str) -> str:
+    """Return a range of Python without the versions before 3.11; "" if it has none of them."""
+    python = SpecifierSet(allowed)
+    if _is_too_old(python, "3.11"):
+        return ">=3.11"
+    # uv resolves for every version of Python that the app allows, so the oldest one counts.
+    if python and "3.10.99" in python:
+        caps = sorted(str(limit) for limit in python if limit.operator in ("<", "<=", "!="))
+        return ",".join([">=3.11", *caps])
+    return ""
 
 
 def _add(document: Any) -> bool:
     """Add this package to the dependencies, and return whether they refer to the app's copy."""
     project = document["project"]
     if "dependencies" in project.get("dynamic", []):  # uv installs this group too
-        lines = _table(document, "dependency-groups").setdefault("dev", [])
+        lines = table_at(document, "dependency-groups").setdefault("dev", [])
     else:
         lines = project.setdefault("dependencies", [])
+        group = document.get("dependency-groups", {}).get("dev", [])
+        for line in [line for line in group if str(line).endswith("+vendored")]:
+            group.remove(line)  # from the time when they were dynamic; its version would conflict
     ours = Requirement(NAME)
     place = None
     for index, line in enumerate(lines):
@@ -118,24 +155,25 @@ def _add(document: Any) -> bool:
         elif canonicalize_name(given.name) == "flwr" and _is_too_old(given.specifier, "1.38"):
             given.specifier = SpecifierSet(">=1.38")
             lines[index] = str(given)
+            _raise_target(document.get("tool", {}).get("flwr", {}).get("app", {}))
     tool = document.get("tool", {})
     source = tool.get("uv", {}).get("sources", {}).get(NAME)
     is_copy = source == {"path": VENDORED}
+    is_whole = _has_whole_metadata(project, tool.get("flwr", {}).get("app", {}))
+    if ours.url == _COPY_URL and not is_whole:
+        ours.url = None
     if ours.url or (source and not is_copy and place is not None):
         return VENDORED in (ours.url or "")
     has_hatch = document.get("build-system", {}).get("build-backend") == "hatchling.build"
-    # With {root:uri}, uv asks Hatch for the metadata, which fails if Flower left out the readme.
-    is_whole = "fab-include" not in tool.get("flwr", {}).get("app", {})
-    is_whole &= str(project.get("readme", ".md")).endswith(".md") and "dynamic" not in project
     url = "" if source else _public_url()
     if not url and not source and has_hatch and is_whole:
-        url = f"{{root:uri}}/{VENDORED}"
+        url = _COPY_URL
     if url and has_hatch:
-        _table(document, "tool", "hatch", "metadata")["allow-direct-references"] = True
+        table_at(document, "tool", "hatch", "metadata")["allow-direct-references"] = True
     if not url and not source:
         if "uv" in tool:  # below a dotted key, tomlkit would misplace a table that is not inline
-            tool["uv"].setdefault("sources", _inline())
-        _table(document, "tool", "uv", "sources")[NAME] = _inline(path=VENDORED)
+            tool["uv"].setdefault("sources", inline_table())
+        table_at(document, "tool", "uv", "sources")[NAME] = inline_table(path=VENDORED)
     is_copy = VENDORED in url or (not url and (is_copy or not source))
     line = f"{NAME}[{','.join(sorted(ours.extras))}]" if ours.extras else NAME
     if url:
@@ -149,24 +187,49 @@ def _add(document: Any) -> bool:
     return is_copy
 
 
+def _has_whole_metadata(project: Any, app: Any) -> bool:
+    """Return True if the bundle has each file that Hatch reads for ``[project]``.
+
+    With {root:uri} in a requirement, uv asks Hatch for the metadata, which fails without them.
+    """
+    if "dynamic" in project:
+        return False
+    if "fab-include" in app:
+        has_license_file = "license-files" in project or isinstance(project.get("license"), dict)
+        return "readme" not in project and not has_license_file
+    return str(project.get("readme", ".md")).endswith(".md")
+
+
+def _raise_target(app: Any) -> None:
+    """Raise flwr-version-target with the requirement, since Flower refuses one below it."""
+    if Version(str(app.get("flwr-version-target", "1.38"))) < Version("1.38"):
+        app["flwr-version-target"] = "1.38.0"
+
+
 def _add_for_poetry(dependencies: Any) -> bool:
     """Do the same as ``_add`` in [tool.poetry.dependencies]."""
-    for name, least, new in (("flwr", "1.38", ">=1.38"), ("python", "3.11", ">=3.11,<4")):
+    for name in ("flwr", "python"):
         table, key = dependencies, name
         if isinstance(table.get(name), dict):
             table, key = table[name], "version"
-        first = re.search(r"\d+(\.\d+)*", str(table.get(key, "")))
-        if first and Version(first[0]) < Version(least):
-            table[key] = new
+        try:
+            allowed = specifier(table.get(key, "*"))
+        except ValueError:  # alternatives, which the user has to sort out
+            continue
+        if name == "flwr" and _is_too_old(SpecifierSet(allowed), "1.38"):
+            table[key] = ">=1.38"
+        elif name == "python" and (python := _raised_python(allowed)):
+            table[key] = python if "<" in python else f"{python},<4"  # as Flower's own range
     if not isinstance(dependencies.get(NAME), dict):
         url = _public_url()
         git = re.fullmatch(r"git\+(?P<git>.*)@(?P<rev>\w+)(#\w+=(?P<subdirectory>.*))?", url)
         source = git.groupdict() if git else {"url": url} if url else {"path": VENDORED}
-        dependencies[NAME] = _inline(**source)
+        dependencies[NAME] = inline_table(**source)
     return bool(dependencies[NAME].get("path") == VENDORED)
 
 
-def _inline(**values: str | None) -> Any:
+def inline_table(**values: Any) -> Any:
+    """Return a table for one line, without the values that are empty."""
     table = tomlkit.inline_table()
     table.update({key: value for key, value in values.items() if value})
     return table
@@ -183,7 +246,7 @@ def _is_too_old(allowed: SpecifierSet, least: str) -> bool:
     return not any(Version(v) >= Version(least) and v in allowed for v in tried)
 
 
-def _table(table: Any, *keys: str) -> Any:
+def table_at(table: Any, *keys: str) -> Any:
     """Return an inner table, which is made if it is missing."""
     for key in keys:
         if key not in table:
@@ -207,6 +270,16 @@ def _public_url() -> str:
     return f"{url}#{'&'.join(parts)}" if parts else url
 
 
+def our_requirements() -> tuple[list[str], dict[str, list[str]]]:
+    """Return the requirements of the installed release of this package, and its extras."""
+    required: list[str] = []
+    extras: dict[str, list[str]] = {}
+    for line in distribution(NAME).requires or []:
+        plain, _, extra = line.replace("'", '"').partition('; extra == "')
+        (extras.setdefault(extra.rstrip('"'), []) if extra else required).append(plain)
+    return required, extras
+
+
 def _setup_script() -> str:
     """Return a setup.py that installs the files of this package, which it contains."""
     installed = distribution(NAME)
@@ -220,11 +293,7 @@ def _setup_script() -> str:
         ):
             undated = zipfile.ZipInfo(path.relative_to(root.parent).as_posix())
             archive.writestr(undated, path.read_bytes(), zipfile.ZIP_DEFLATED)
-    required: list[str] = []
-    extras: dict[str, list[str]] = {}
-    for line in installed.requires or []:
-        plain, _, extra = line.replace("'", '"').partition('; extra == "')
-        (extras.setdefault(extra.rstrip('"'), []) if extra else required).append(plain)
+    required, extras = our_requirements()
     return _SETUP.format(
         version=_version_of_copy(),
         archive=base64.encodebytes(content.getvalue()).decode(),

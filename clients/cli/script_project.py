@@ -1,55 +1,186 @@
-"""The pyproject.toml that ``flwr-gossip convert`` writes for a project of scripts."""
+"""The pyproject.toml that ``flwr-gossip convert`` writes for a project of scripts.
+
+As scripts, such a project sent no file anywhere. By default, Flower would send its JSON, YAML, TOML
+and Markdown files to every site, so ``fab-include`` limits the bundle to code.
+"""
 
 from __future__ import annotations
 
+import ast
 import os
 import re
-from collections.abc import Sequence
-from pathlib import Path
+import shlex
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path, PurePosixPath, PureWindowsPath
+from typing import Any
 
 import tomlkit
 
+from ...server_free.errors import PlanError
 from ...server_free.files import read_text
 from .conversion import Conversion
-from .modules import Module, project_files
+from .dependency import NAME, table_at
+from .modules import Module, read_modules
+from .project_table import FIRST_VERSION, flower_name
 
 APP = "serverless_app"
-_IN_A_FAB = ("py", "toml", "yaml", "yml", "json", "jsonl")
+
+_ONLY_CODE = "`flwr run` sends these to every site"
+_OLD_KINDS = ("toml", "yaml", "yml", "json", "jsonl")
 _FILES = (
-    "`flwr run` sends only code and configuration. The scripts find other files by relative paths "
-    "in project-dir; on another machine, start the SuperNode with "
+    "The scripts find their data by relative paths in project-dir. `simulate` uses this folder. "
+    "`flwr run` needs it in --run-config, as shown below, and a SuperNode in "
     "--node-config 'project-dir=\"FOLDER\"'."
+)
+_LEAKED = (
+    "An earlier release converted this project, and `flwr run` has sent its .json, .jsonl, .yaml "
+    "and .toml files to the SuperLink and every site, unless .gitignore hid them. fab-include now "
+    "allows only code. If such a file holds data or a password, have the copies in ~/.flwr/apps "
+    "of those machines and in the SuperLink's storage deleted, and change the password."
+)
+_ABSOLUTE = 'project-dir was "{}", a path on one machine. It is empty now.'
+_RESTORED = (
+    "An earlier release gave the project its folder's name and no requirements. If the project's "
+    "own files state them, [project] has them now."
 )
 
 
 def plan_project(conversion: Conversion, config: dict[str, str], modules: Sequence[Module]) -> None:
-    """Plan the pyproject.toml of an app with this run config, whose scripts need ``modules``."""
+    """Plan the pyproject.toml of an app with this run config, whose scripts need ``modules``.
+
+    If the project was converted before, the mistakes of earlier releases are repaired, and the
+    user's own entries stay.
+    """
     folder = conversion.folder
-    config = config | {"project-dir": str(folder.resolve())}
-    conversion.notes[_FILES].append("pyproject.toml")
-    conversion.write_project(_project(folder, config, modules))
-
-
-def _project(folder: Path, config: dict[str, str], modules: Sequence[Module]) -> str:
-    """Return the text of pyproject.toml with the app's tables."""
     file = folder / "pyproject.toml"
-    document = tomlkit.parse(read_text(file).lstrip("\ufeff") if file.exists() else "")
-    project = document.setdefault("project", {})
-    name = re.sub(r"[^A-Za-z0-9]+", "-", project.get("name", folder.resolve().name)).strip("-")
-    project["name"] = (name if name[:1].isalpha() else f"app-{name}")[:32].rstrip("-")
-    if "version" in project.get("dynamic", ()):  # Flower needs it in the file
-        project["dynamic"].remove("version")
-    project.setdefault("version", "1.0.0")
-    tool = document.setdefault("tool", tomlkit.table(is_super_table=True))
-    app = tool.setdefault("flwr", tomlkit.table(is_super_table=True)).setdefault("app", {})
+    document: Any = tomlkit.parse(read_text(file).lstrip("\ufeff") if file.exists() else "")
+    if not file.exists():
+        document["project"] = tomlkit.table()  # so that it comes first
+    app = table_at(document, "tool", "flwr", "app")
+    notes = _repair(document, app) if has_scripts(app) else []
     app.setdefault("publisher", "local")
-    used = Path(os.path.commonpath([module.path.parent for module in modules]))
-    if used != folder:  # the rest of a repository may be too large for Flower
-        kinds = [kind for kind in _IN_A_FAB if project_files(used, f"*.{kind}")]
-        app["fab-include"] = [
-            f"/{APP}.py",
-            *(f"/{used.relative_to(folder).as_posix()}/**/*.{k}" for k in kinds),
-        ]
-    app["components"] = {"serverapp": f"{APP}:server_app", "clientapp": f"{APP}:client_app"}
-    app["config"] = config
-    return tomlkit.dumps(document)
+    if "fab-include" not in app:
+        app["fab-include"] = [f"/{APP}.py"]
+        app["fab-include"].comment(_ONLY_CODE)
+    if config or len(app["fab-include"]) == 1:
+        _include_code(app["fab-include"], folder, modules)
+    app.setdefault(
+        "components", {"serverapp": f"{APP}:server_app", "clientapp": f"{APP}:client_app"}
+    )
+    settings = table_at(app, "config")
+    if config and "client-command" not in config:
+        settings.pop("client-command", None)
+    settings.update(config)
+    settings.setdefault("project-dir", "")
+    scripts = _scripts(folder, settings)
+    conversion.write_project(tomlkit.dumps(document), [script.parent for script in scripts])
+    for note in [*notes, _FILES] if file in conversion.changes else ():
+        conversion.notes[note].append(file.name)
+
+
+def plan_repair(folder: Path) -> Conversion:
+    """Return the changes for scripts that are converted already, whose commands stay."""
+    conversion = Conversion(folder)
+    app = tomlkit.parse(read_text(folder / "pyproject.toml")).unwrap()["tool"]["flwr"]["app"]
+    plan_project(conversion, {}, script_modules(folder, app.get("config", {})))
+    return conversion
+
+
+def has_scripts(app: Mapping[str, Any]) -> bool:
+    """Return True if ``[tool.flwr.app]`` is that of converted scripts."""
+    return bool(app.get("components", {}).get("serverapp") == f"{APP}:server_app")
+
+
+def script_modules(folder: Path, config: Mapping[str, Any]) -> list[Module]:
+    """Return the scripts in the commands of a run config, and the modules that they import."""
+    modules: dict[Path, Module] = {}
+    for script in _scripts(folder, config):
+        roots = [parent for parent in script.parents if parent.is_relative_to(folder)]
+        with suppress(PlanError):  # a script with a syntax error says so when it runs
+            modules |= {one.path: one for one in read_modules([script], [*roots, folder / "src"])}
+    return list(modules.values())
+
+
+def hydra_patterns(modules: Sequence[Module], folder: Path, left_out: Sequence[str]) -> list[str]:
+    """Return the patterns for fab-include that cover the left-out files which Hydra reads."""
+    patterns = []
+    for module in modules:
+        for call in module.calls:
+            if module.full_name(call.func) not in ("hydra.main", "hydra.initialize"):
+                continue
+            given = module.argument(call, "config_path", 0)
+            inner = given.value if isinstance(given, ast.Constant) else None
+            place = os.path.relpath(module.path.parent / str(inner or "."), folder)
+            prefix = "" if place == "." else f"{Path(place).as_posix()}/"
+            found = [name for name in left_out if name.startswith(prefix)]
+            found = [name for name in found if name.endswith(".yaml")]
+            if inner and prefix and found:
+                patterns.append(f"{escaped(prefix)}**/*.yaml")
+                continue
+            # The folder is the script's own or unknown, so other YAML files in it may be data.
+            name = module.argument(call, "config_name", 1)
+            stem = PurePosixPath(str(name.value)).stem if isinstance(name, ast.Constant) else ""
+            patterns += [f"/{escaped(one)}" for one in found if PurePosixPath(one).stem == stem]
+    return list(dict.fromkeys(patterns))
+
+
+def escaped(name: str) -> str:
+    """Return the pattern of .gitignore and fab-include that matches only this name."""
+    return re.sub(r"([\\*?\[\]]|^[!#])", r"\\\1", name)
+
+
+def _scripts(folder: Path, config: Mapping[str, Any]) -> list[Path]:
+    found = []
+    for key in ("server-command", "client-command"):
+        for command in str(config.get(key, "")).split(" ; "):
+            with suppress(ValueError):
+                name = next((word for word in shlex.split(command) if word.endswith(".py")), "")
+                if name and not Path(name).anchor:
+                    found += sorted(folder.glob(re.sub(r"\{.*?\}", "*", name.replace("[", "[[]"))))
+    return list(dict.fromkeys(found))
+
+
+def _include_code(included: Any, folder: Path, modules: Sequence[Module]) -> None:
+    """Add the folder of the scripts' code; the rest of a repository may be too large for Flower."""
+    places = [os.path.relpath(module.path.parent, folder) for module in modules]
+    used = Path(os.path.commonpath(places or ["."]))
+    prefix = "" if used == Path() or ".." in used.parts else f"{escaped(used.as_posix())}/"
+    patterns = [f"{prefix}**/*.py"]
+    if prefix:
+        packages = [parent / "__init__.py" for parent in used.parents[:-1]]
+        patterns += [f"/{escaped(one.as_posix())}" for one in packages if (folder / one).is_file()]
+    if "**/*.py" not in included:
+        included.extend([pattern for pattern in patterns if pattern not in included])
+
+
+def _repair(document: Any, app: Any) -> list[str]:
+    """Take back what releases before 0.9 wrote, and return the notes about it."""
+    notes = []
+    included = app.get("fab-include", [])
+    # They wrote "/FOLDER/**/*.KIND". Without the first slash, a pattern is the user's or newer.
+    old = [one.removesuffix("py") for one in included if re.fullmatch(r"/.+/\*\*/\*\.py", one)]
+    leaking = [start + kind for start in old for kind in _OLD_KINDS if start + kind in included]
+    if leaking or "fab-include" not in app:
+        notes.append(_LEAKED)
+    for pattern in leaking:
+        included.remove(pattern)
+    for start in old:
+        included[included.index(f"{start}py")] = f"{start[1:]}py"
+    directory = str(app.get("config", {}).get("project-dir", ""))
+    if not (PurePosixPath(directory).is_absolute() or PureWindowsPath(directory).is_absolute()):
+        return notes
+    app["config"]["project-dir"] = ""
+    notes.append(_ABSOLUTE.format(directory))
+    if _is_generated(document.get("project", {}), PureWindowsPath(directory).name):
+        document["project"].clear()  # it is filled in again, like that of a new project
+        notes.append(_RESTORED)
+    return notes
+
+
+def _is_generated(project: Mapping[str, Any], folder_name: str) -> bool:
+    """Return True for a ``[project]`` table that has only what an earlier release made up."""
+    is_plain = project.keys() <= {"name", "version", "dependencies"}
+    is_plain &= all(re.match(rf"{NAME}(==| @)", line) for line in project.get("dependencies", ()))
+    made_up = (flower_name(folder_name), FIRST_VERSION)
+    return is_plain and (project.get("name"), project.get("version")) == made_up

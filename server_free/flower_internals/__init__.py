@@ -8,6 +8,7 @@ feature looks up what it needs when it runs (:mod:`.lookup`), and fails alone if
 
 from __future__ import annotations
 
+from .bundles import app_files, bundled_names
 from .grids import announced_replies, empty_run, is_simulation, set_message_id, set_task_identity
 from .lookup import is_flowers
 from .mods import (
@@ -43,6 +44,8 @@ __all__ = [
     "Placement",
     "after_fit",
     "announced_replies",
+    "app_files",
+    "bundled_names",
     "client_of",
     "content_bytes",
     "content_of",

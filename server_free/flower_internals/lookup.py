@@ -53,6 +53,8 @@ PLACES: dict[str, tuple[str, ...]] = {
     "start_client": _OLD_CLIENT_APP,
     "start_numpy_client": _OLD_CLIENT_APP,
     "start_simulation": ("flwr.simulation",),
+    "build_fab_from_files": ("flwr.cli.build",),
+    "collect_files": ("flwr.cli.build", "flwr.cli.utils"),
 }
 """Each internal name that this package uses -> the modules that may have it, in order."""
 

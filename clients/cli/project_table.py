@@ -1,0 +1,214 @@
+"""Fill in the ``[project]`` table that Flower needs from the files that a project has.
+
+That table overrules setup.py, setup.cfg and Poetry's table, and it is all that uv reads at a site:
+Flower sends no requirements.txt. So whatever these files state is copied, or named in a note.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import tomlkit
+from packaging.requirements import Requirement
+from packaging.specifiers import InvalidSpecifier, SpecifierSet
+from packaging.utils import canonicalize_name
+from packaging.version import InvalidVersion, Version
+
+from .dependency import NAME, inline_table, table_at
+from .poetry import read_poetry
+from .requirements import Declared, read_requirements
+from .setup_files import read_dynamic, read_setup_cfg, read_setup_py
+
+FIRST_VERSION = "1.0.0"
+_UNREAD = ("*equirements*.txt", "requirements/*.txt", "environment*.y*ml", "Pipfile")
+_MAX_LISTED = 12
+
+
+def with_project_table(text: str, folder: Path, near: Sequence[Path] = ()) -> tuple[str, list[str]]:
+    """Return a pyproject.toml with the project's name, version and requirements, and notes.
+
+    Fields that the table has already stay. ``near`` are the folders of the project's scripts, from
+    which the nearest requirements.txt is searched. Raises ``ValueError`` for invalid TOML.
+    """
+    document: Any = tomlkit.parse(text)
+    tool = document.unwrap().get("tool", {})
+    packaged = _packaging_files(tool, folder, has_table=bool(document.get("project")))
+    listed = read_requirements(_nearest_lists(folder, near), folder)
+    project = table_at(document, "project")
+    notes = _set_name(document, packaged, folder)
+    notes += _set_version(project, packaged)
+    if "dependencies" not in project:
+        notes += _set_requirements(document, packaged, listed, folder)
+    else:
+        notes += _not_listed(project["dependencies"], listed)
+    supplied = [field for one in packaged for field in one.dynamic if field not in project]
+    dynamic = [field for field in project.get("dynamic", ()) if field not in project]
+    dynamic = list(dict.fromkeys([*dynamic, *supplied]))
+    if not dynamic:
+        project.pop("dynamic", None)
+    elif dynamic != project.get("dynamic"):
+        project["dynamic"] = dynamic
+    return tomlkit.dumps(document), notes
+
+
+def flower_name(name: str) -> str:
+    """Return the nearest name that Flower allows: 32 letters, digits and hyphens."""
+    name = re.sub(r"[^A-Za-z0-9]+", "-", name).strip("-")
+    return (name if name[:1].isalpha() else f"app-{name}")[:32].rstrip("-")
+
+
+def some_of(names: Sequence[str], separator: str = ", ") -> str:
+    """Return the first few of a list that may be long, and the number of the others."""
+    shown = separator.join(names[:_MAX_LISTED])
+    more = len(names) - _MAX_LISTED
+    return f"{shown}{separator}and {more} more" if more > 0 else shown
+
+
+def _packaging_files(tool: Mapping[str, Any], folder: Path, has_table: bool) -> list[Declared]:
+    """Return what the project's packaging files state, the one with the highest rank first."""
+    found = [read_dynamic(tool, folder)]
+    if "poetry" in tool:
+        found.append(read_poetry(tool["poetry"]))
+    if (folder / "setup.py").is_file():
+        found.append(read_setup_py(folder))
+    if (folder / "setup.cfg").is_file():
+        found.append(read_setup_cfg(folder))
+    for declared in found if has_table else ():
+        declared.dynamic.clear()  # the owner has decided on those
+    return found
+
+
+def _nearest_lists(folder: Path, near: Sequence[Path]) -> list[Path]:
+    """Return for each of the folders the requirements.txt in it or nearest above it."""
+    found = []
+    for start in near or [folder]:
+        places = [one for one in (start, *start.parents) if one.is_relative_to(folder)]
+        files = [file for place in places for file in sorted(place.glob("[Rr]equirements.txt"))]
+        found += files[:1]
+    return list(dict.fromkeys(found))
+
+
+def _set_name(document: Any, packaged: Sequence[Declared], folder: Path) -> list[str]:
+    project = document["project"]
+    own = str(project.get("name") or next((one.name for one in packaged if one.name), ""))
+    name = flower_name(own or folder.resolve().name)
+    if project.get("name") != name:
+        project["name"] = name
+    if not own or canonicalize_name(own) == canonicalize_name(name):  # the same to pip
+        return []
+    poetry = document.get("tool", {}).get("poetry")
+    package = canonicalize_name(own).replace("-", "_")
+    if poetry is not None and "packages" not in poetry:  # Poetry would look for the new name
+        if (folder / package).is_dir():
+            poetry["packages"] = [inline_table(include=package)]
+        elif (folder / "src" / package).is_dir():
+            poetry["packages"] = [inline_table(**{"include": package, "from": "src"})]
+    return [
+        f'The project "{own}" is now called "{name}": Flower allows up to 32 letters, digits and '
+        "hyphens, with a letter first."
+    ]
+
+
+def _set_version(project: Any, packaged: Sequence[Declared]) -> list[str]:
+    if "version" in project:
+        return []
+    version = next((one.version for one in packaged if one.version), "")
+    try:
+        Version(version)
+    except InvalidVersion:
+        project["version"] = FIRST_VERSION
+        if version or "version" in project.get("dynamic", ()) or any(p.name for p in packaged):
+            return [
+                "Flower needs the version as a number in [project], and the project's files show "
+                f"none. It is now {FIRST_VERSION}; correct it there."
+            ]
+        return []
+    project["version"] = version
+    return []
+
+
+def _set_requirements(
+    document: Any, packaged: Sequence[Declared], listed: Declared, folder: Path
+) -> list[str]:
+    """Copy the requirements of the first file that has some, and return the notes about it."""
+    project = document["project"]
+    candidates = [*packaged, listed]
+    chosen = next((one for one in candidates if one.requirements), None)
+    notes = [
+        f"Not carried over from {one.file}: {some_of(one.lost, '; ')}. Add to [project] what the "
+        "sites need."
+        for one in candidates
+        if one.lost and (one is not listed or chosen in (listed, None))
+    ]
+    python = next((one.python for one in packaged if one.python), "")
+    try:
+        if SpecifierSet(python):
+            project.setdefault("requires-python", python)
+    except InvalidSpecifier:
+        notes.append(f'Not carried over: the Python version "{python}", which is no valid range.')
+    extras = next((one.extras for one in packaged if one.extras), {})
+    if extras:
+        project.setdefault("optional-dependencies", extras)
+    if chosen is None:
+        unread = [path.relative_to(folder).as_posix() for p in _UNREAD for path in folder.glob(p)]
+        hint = f" {some_of(sorted(unread))} may tell which." if unread else ""
+        if "dependencies" in project.get("dynamic", ()):
+            return notes
+        return [
+            *notes,
+            "The project has no list of requirements that can be copied. Add the packages that "
+            f"it imports to dependencies in [project], or install them at each site.{hint}",
+        ]
+    lines = _with_one_flower(chosen.requirements or [])
+    project["dependencies"] = tomlkit.item(lines).multiline(True)
+    _set_sources(document, chosen)
+    notes.append(
+        f"The requirements of {chosen.file} are now also in [project], where `flwr run` reads "
+        "them. From now on, change them there too."
+    )
+    return notes + _not_listed(lines, listed)
+
+
+def _with_one_flower(lines: Sequence[str]) -> list[str]:
+    """Return the requirements with one line for Flower, which refuses an app that has two."""
+    flowers = [line for line in lines if _package(line) == "flwr"]
+    if len(flowers) < 2:
+        return list(lines)
+    merged = Requirement("flwr")
+    for requirement in map(Requirement, flowers):
+        merged.extras |= requirement.extras
+        merged.specifier &= requirement.specifier
+    return [str(merged), *(line for line in lines if line not in flowers)]
+
+
+def _set_sources(document: Any, declared: Declared) -> None:
+    """Tell uv where the packages come from; on PyPI, the same name may be another package."""
+    if declared.indexes and "index" not in document.get("tool", {}).get("uv", {}):
+        indexes = [inline_table(**index) for index in declared.indexes]
+        table_at(document, "tool", "uv")["index"] = tomlkit.array().multiline(True)
+        document["tool"]["uv"]["index"].extend(indexes)
+    for name, index in declared.sources.items():
+        sources = table_at(document, "tool", "uv").setdefault("sources", inline_table())
+        sources.setdefault(name, inline_table(index=index))
+    has_url = any(Requirement(line).url for line in declared.requirements or ())
+    if has_url and document.get("build-system", {}).get("build-backend") == "hatchling.build":
+        table_at(document, "tool", "hatch", "metadata")["allow-direct-references"] = True
+
+
+def _not_listed(lines: Sequence[str], listed: Declared) -> list[str]:
+    """Return a note on the packages that only requirements.txt has."""
+    known = {NAME, "flwr", *map(_package, lines)}
+    missing = [name for name in map(_package, listed.requirements or ()) if name not in known]
+    if not missing:
+        return []
+    return [
+        f"Only {listed.file} lists {some_of(list(dict.fromkeys(missing)))}, and `flwr run` does "
+        "not read that file. Add to dependencies in [project] what the sites need."
+    ]
+
+
+def _package(line: str) -> str:
+    return canonicalize_name(Requirement(line).name)

@@ -1,0 +1,185 @@
+"""Check that uv finds versions for an app's requirements, as it must at each site.
+
+uv gets a project of its own with only the requirements, and may neither build nor install. So no
+code of the project or of a package runs, and only lists of versions and their metadata are fetched.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+import tomllib
+from collections.abc import Mapping
+from dataclasses import dataclass
+from importlib.metadata import version
+from importlib.util import find_spec
+from pathlib import Path
+from platform import python_version
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import tomlkit
+from packaging.requirements import Requirement
+from packaging.specifiers import SpecifierSet
+from packaging.utils import canonicalize_name
+
+from .dependency import NAME, our_requirements
+from .requirements import without_login
+
+DEADLINE_S = 60
+_INDEX_KEYS = ("index-url", "extra-index-url", "find-links", "no-index")
+_RESOLVER_KEYS = (
+    "conflicts",
+    "constraint-dependencies",
+    "environments",
+    "exclude-newer",
+    "override-dependencies",
+    "prerelease",
+    "required-environments",
+    "resolution",
+)
+_MAX_LINES = 14
+
+
+@dataclass(frozen=True, slots=True)
+class Resolution:
+    """The answer of uv: ``is_solved`` is None if there is none, and ``reason`` explains a "no".
+
+    ``skipped`` are the packages with a URL, a path or an index of their own. They are left out,
+    since their metadata may take a build or a large download.
+    """
+
+    is_solved: bool | None
+    reason: str = ""
+    skipped: tuple[str, ...] = ()
+
+
+def resolve(text: str, with_us: bool = True) -> Resolution:
+    """Return whether the requirements in a pyproject.toml can be installed, within the deadline.
+
+    This package counts with the requirements of the installed release, or not at all.
+    """
+    content = tomllib.loads(text)
+    if reason := _obstacle(content):
+        return Resolution(None, reason)
+    project, skipped = _requirements_only(content, with_us)
+    python = SpecifierSet(project["project"].get("requires-python", ""))
+    is_other_python = not with_us and python_version() not in python
+    if is_other_python:  # uv insists on an interpreter in the range, so this one is let in
+        oldest = next((f"3.{minor}" for minor in range(7, 30) if f"3.{minor}.99" in python), "3.7")
+        project["project"]["requires-python"] = f">={oldest}"
+    with TemporaryDirectory() as name:
+        folder = Path(name)
+        (folder / "pyproject.toml").write_text(tomlkit.dumps(project), "utf-8")
+        (folder / NAME).mkdir()
+        (folder / NAME / "pyproject.toml").write_text(tomlkit.dumps(_our_project()), "utf-8")
+        try:
+            done = _run_uv(folder, is_for_this_machine=not is_other_python)
+        except subprocess.TimeoutExpired:
+            return Resolution(None, f"uv gave no answer within {DEADLINE_S} seconds.")
+    return _judge(done, skipped)
+
+
+def _obstacle(content: Mapping[str, Any]) -> str:
+    """Return why uv is not asked at all; "" if it is."""
+    uv = content.get("tool", {}).get("uv", {})
+    if not find_spec("uv"):
+        return "uv is not installed."
+    if "dependencies" in content.get("project", {}).get("dynamic", ()):
+        return "they are dynamic, so only running the project's build would tell them."
+    has_index = any(not index.get("explicit") for index in uv.get("index", ()))
+    if has_index or any(key in uv for key in _INDEX_KEYS):
+        return "the project names a package index of its own, which this command does not contact."
+    return ""
+
+
+def _requirements_only(
+    content: Mapping[str, Any], with_us: bool
+) -> tuple[dict[str, Any], tuple[str, ...]]:
+    """Return a project that has the app's requirements, and the names of those that it lacks."""
+    given = content.get("project", {})
+    uv = content.get("tool", {}).get("uv", {})
+    with_source = {canonicalize_name(name) for name in uv.get("sources", {})}
+    skipped = set()
+
+    def plain(lines: list[Any]) -> list[Any]:
+        kept = []
+        for line in lines:
+            if not isinstance(line, str):  # another group
+                kept.append(line)
+                continue
+            requirement = Requirement(line)
+            name = canonicalize_name(requirement.name)
+            if name == NAME:
+                extras = f"[{','.join(sorted(requirement.extras))}]" if requirement.extras else ""
+                kept += [f"{NAME}{extras}"] if with_us else []
+            elif requirement.url or name in with_source:
+                skipped.add(name)
+            else:
+                kept.append(line)
+        return kept
+
+    extras = given.get("optional-dependencies", {})
+    project = {key: given[key] for key in ("name", "version", "requires-python") if key in given}
+    project["dependencies"] = plain(given.get("dependencies", []))
+    project["optional-dependencies"] = {name: plain(lines) for name, lines in extras.items()}
+    groups = {name: plain(lines) for name, lines in content.get("dependency-groups", {}).items()}
+    settings = {key: uv[key] for key in _RESOLVER_KEYS if key in uv}
+    if "dev-dependencies" in uv:
+        groups["dev"] = [*groups.get("dev", ()), *plain(uv["dev-dependencies"])]
+    settings["sources"] = {NAME: {"path": NAME}}
+    stand_in = {"project": project, "dependency-groups": groups, "tool": {"uv": settings}}
+    return stand_in, tuple(sorted(skipped))
+
+
+def _our_project() -> dict[str, Any]:
+    """Return a pyproject.toml with the requirements of this package, which needs no build."""
+    required, extras = our_requirements()
+    project = {"name": NAME, "version": version(NAME), "requires-python": ">=3.11"}
+    return {"project": project | {"dependencies": required, "optional-dependencies": extras}}
+
+
+def _run_uv(folder: Path, is_for_this_machine: bool) -> subprocess.CompletedProcess[str]:
+    """Run uv as Flower does, but as a dry run."""
+    command = [sys.executable, "-m", "uv"]
+    if is_for_this_machine:
+        command += ["sync", "--no-install-project", "--no-install-package", "flwr"]
+        command += ["--no-install-package", NAME]
+    else:
+        command += ["lock"]
+    command += ["--dry-run", "--no-build", "--python", sys.executable, "--color", "never"]
+    settings = {"UV_PROJECT_ENVIRONMENT": str(folder / "environment"), "UV_NO_WRAP": "1"}
+    return subprocess.run(
+        command,
+        cwd=folder,
+        env=os.environ | settings,
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        encoding="utf-8",
+        errors="replace",
+        timeout=DEADLINE_S,
+    )
+
+
+def _judge(done: subprocess.CompletedProcess[str], skipped: tuple[str, ...]) -> Resolution:
+    """Tell a proof that no versions fit from a failure to find out."""
+    if done.returncode == 0:
+        return Resolution(True, skipped=skipped)
+    error = re.search(r"(?ms)^\s*(error:|\xd7).*", done.stderr)
+    lines = without_login(error[0] if error else done.stderr).strip().splitlines()
+    if len(lines) > _MAX_LINES:
+        lines = [*lines[:2], "  ...", *lines[3 - _MAX_LINES :]]
+    said = "uv says:\n" + "\n".join(f"    {line}" for line in lines if line.strip())
+    words = " ".join(done.stderr.split())
+    if "has no binary distribution" in words:  # solved, and a site builds that package
+        return Resolution(True, skipped=skipped)
+    if "network was disabled" in words or "Network connectivity is disabled" in words:
+        return Resolution(None, "uv is set to work offline.")
+    if "building from source is disabled" in words:
+        return Resolution(None, f"a package has no wheel, and this command builds none. {said}")
+    is_impossible = "No solution found" in words or "for the current platform" in words
+    is_unreachable = "Failed to fetch" in words or "could not be queried" in words
+    return Resolution(False if is_impossible and not is_unreachable else None, said, skipped)
