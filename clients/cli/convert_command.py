@@ -17,7 +17,7 @@ from . import resolution
 from .bundle import Bundle, build_bundle, list_files, plan_gitignore
 from .conversion import Conversion
 from .convert import plan_conversion
-from .dependency import VENDORED
+from .dependency import VENDORED, conflicts
 from .script_project import has_scripts
 
 _PROJECT = "pyproject.toml"
@@ -97,13 +97,13 @@ def _check_requirements(conversion: Conversion) -> bool:
     )
     after = resolution.resolve(conversion.text(_PROJECT))
     if after.is_solved:
-        others = f" Not checked, since they have their own source: {', '.join(after.skipped)}."
+        others = f" Left out, since they have no wheel on the index: {', '.join(after.skipped)}."
         print(f"The requirements resolve.{others if after.skipped else ''}\n")
-        return True
+        return not conflicts(conversion.own_project)  # such a pin may be among those left out
     if after.is_solved is None:
         advice = f"Could not check that the requirements resolve: {after.reason}\n{_BY_HAND}"
         _print_advice("Note", {advice: [_PROJECT]})
-        return True
+        return not conflicts(conversion.own_project)
     print("They do not. Waiting for uv to try them without flwr-gossip.\n", flush=True)
     before = resolution.resolve(conversion.own_project, with_us=False)
     if before.is_solved:
@@ -113,8 +113,7 @@ def _check_requirements(conversion: Conversion) -> bool:
     else:
         cause = "The requirements do not resolve, and did not without flwr-gossip either."
     advice = (
-        f"{cause} Raise or remove the pins that uv names, and run this command again. "
-        f"{after.reason}"
+        f"{cause} Change the requirements that uv names, and run this command again. {after.reason}"
     )
     _print_advice("Stops `flwr run`", {advice: [_PROJECT]})
     return False

@@ -11,7 +11,7 @@ from packaging.version import Version
 
 from .requirements import Declared, has_login, portable, without_login
 
-_LIMIT = re.compile(r"(\^|~=|~|===?|=|!=|<=?|>=?)?\s*([\w.*+!-]+)")
+_LIMIT = re.compile(r"(\^|~=|~|===?|=|!=|<=?|>=?)?\s*(\*|v?\d[\w.*+!-]*)")
 
 
 def read_poetry(table: Mapping[str, Any]) -> Declared:

@@ -10,6 +10,7 @@ import os
 import re
 import subprocess
 import sys
+import time
 import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -40,6 +41,7 @@ _RESOLVER_KEYS = (
     "required-environments",
     "resolution",
 )
+_AS_FLOWER = ("--no-install-project", "--no-install-package", "flwr")
 _MAX_LINES = 14
 
 
@@ -47,7 +49,7 @@ _MAX_LINES = 14
 class Resolution:
     """The answer of uv: ``is_solved`` is None if there is none, and ``reason`` explains a "no".
 
-    ``skipped`` are the packages with a URL, a path or an index of their own. They are left out,
+    ``skipped`` are the packages with a source of their own, or without a wheel. They are left out,
     since their metadata may take a build or a large download.
     """
 
@@ -70,16 +72,41 @@ def resolve(text: str, with_us: bool = True) -> Resolution:
     if is_other_python:  # uv insists on an interpreter in the range, so this one is let in
         oldest = next((f"3.{minor}" for minor in range(7, 30) if f"3.{minor}.99" in python), "3.7")
         project["project"]["requires-python"] = f">={oldest}"
+    deadline = time.monotonic() + DEADLINE_S
     with TemporaryDirectory() as name:
         folder = Path(name)
-        (folder / "pyproject.toml").write_text(tomlkit.dumps(project), "utf-8")
         (folder / NAME).mkdir()
         (folder / NAME / "pyproject.toml").write_text(tomlkit.dumps(_our_project()), "utf-8")
         try:
-            done = _run_uv(folder, is_for_this_machine=not is_other_python)
+            # Flower's `uv sync` in two steps. In one, --no-build would hide why a package
+            # cannot be installed here.
+            done, unbuilt = _lock(folder, project, deadline)
+            if done.returncode == 0 and not is_other_python:
+                done = _run_uv(folder, ["sync", "--frozen", "--dry-run", *_AS_FLOWER], deadline)
         except subprocess.TimeoutExpired:
             return Resolution(None, f"uv gave no answer within {DEADLINE_S} seconds.")
-    return _judge(done, skipped)
+    return _judge(done, (*skipped, *unbuilt))
+
+
+def _lock(
+    folder: Path, project: Mapping[str, Any], deadline: float
+) -> tuple[subprocess.CompletedProcess[str], list[str]]:
+    """Return uv's last answer, and the packages that were left out since they have no wheel.
+
+    Such packages are common: each project with Hydra has one.
+    """
+    settings = project["tool"]["uv"]
+    unbuilt: list[str] = []
+    while True:
+        never = [f"{name}; sys_platform == 'none'" for name in unbuilt]
+        overrides = {"override-dependencies": [*settings.get("override-dependencies", ()), *never]}
+        text = tomlkit.dumps({**project, "tool": {"uv": settings | overrides}})
+        (folder / "pyproject.toml").write_text(text, "utf-8")
+        done = _run_uv(folder, ["lock", "--no-build"], deadline)
+        more = set(re.findall(r"Wheels are required for `([\w.-]+)`", done.stderr)) - set(unbuilt)
+        if done.returncode == 0 or not more:
+            return done, unbuilt
+        unbuilt += sorted(more)
 
 
 def _obstacle(content: Mapping[str, Any]) -> str:
@@ -141,15 +168,10 @@ def _our_project() -> dict[str, Any]:
     return {"project": project | {"dependencies": required, "optional-dependencies": extras}}
 
 
-def _run_uv(folder: Path, is_for_this_machine: bool) -> subprocess.CompletedProcess[str]:
-    """Run uv as Flower does, but as a dry run."""
-    command = [sys.executable, "-m", "uv"]
-    if is_for_this_machine:
-        command += ["sync", "--no-install-project", "--no-install-package", "flwr"]
-        command += ["--no-install-package", NAME]
-    else:
-        command += ["lock"]
-    command += ["--dry-run", "--no-build", "--python", sys.executable, "--color", "never"]
+def _run_uv(
+    folder: Path, arguments: list[str], deadline: float
+) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-m", "uv", *arguments, "--python", sys.executable, "--color=never"]
     settings = {"UV_PROJECT_ENVIRONMENT": str(folder / "environment"), "UV_NO_WRAP": "1"}
     return subprocess.run(
         command,
@@ -160,7 +182,7 @@ def _run_uv(folder: Path, is_for_this_machine: bool) -> subprocess.CompletedProc
         text=True,
         encoding="utf-8",
         errors="replace",
-        timeout=DEADLINE_S,
+        timeout=deadline - time.monotonic(),
     )
 
 
@@ -174,8 +196,6 @@ def _judge(done: subprocess.CompletedProcess[str], skipped: tuple[str, ...]) -> 
         lines = [*lines[:2], "  ...", *lines[3 - _MAX_LINES :]]
     said = "uv says:\n" + "\n".join(f"    {line}" for line in lines if line.strip())
     words = " ".join(done.stderr.split())
-    if "has no binary distribution" in words:  # solved, and a site builds that package
-        return Resolution(True, skipped=skipped)
     if "network was disabled" in words or "Network connectivity is disabled" in words:
         return Resolution(None, "uv is set to work offline.")
     if "building from source is disabled" in words:

@@ -19,6 +19,7 @@ import tomlkit
 
 from ...server_free.errors import PlanError
 from ...server_free.files import read_text
+from ..scripts.old_bundles import old_code_patterns, old_data_patterns
 from .conversion import Conversion
 from .dependency import NAME, table_at
 from .modules import Module, read_modules
@@ -27,7 +28,6 @@ from .project_table import FIRST_VERSION, flower_name
 APP = "serverless_app"
 
 _ONLY_CODE = "`flwr run` sends these to every site"
-_OLD_KINDS = ("toml", "yaml", "yml", "json", "jsonl")
 _FILES = (
     "The scripts find their data by relative paths in project-dir. `simulate` uses this folder. "
     "`flwr run` needs it in --run-config, as shown below, and a SuperNode in "
@@ -158,15 +158,13 @@ def _repair(document: Any, app: Any) -> list[str]:
     """Take back what releases before 0.9 wrote, and return the notes about it."""
     notes = []
     included = app.get("fab-include", [])
-    # They wrote "/FOLDER/**/*.KIND". Without the first slash, a pattern is the user's or newer.
-    old = [one.removesuffix("py") for one in included if re.fullmatch(r"/.+/\*\*/\*\.py", one)]
-    leaking = [start + kind for start in old for kind in _OLD_KINDS if start + kind in included]
+    leaking = old_data_patterns(included)
     if leaking or "fab-include" not in app:
         notes.append(_LEAKED)
     for pattern in leaking:
         included.remove(pattern)
-    for start in old:
-        included[included.index(f"{start}py")] = f"{start[1:]}py"
+    for pattern in old_code_patterns(included):  # so that the user may add those patterns again
+        included[included.index(pattern)] = pattern.removeprefix("/")
     directory = str(app.get("config", {}).get("project-dir", ""))
     if not (PurePosixPath(directory).is_absolute() or PureWindowsPath(directory).is_absolute()):
         return notes

@@ -33,6 +33,7 @@ from ...server_free.flower_internals import (
 from ...server_free.logs import WaitLog, log
 from ...server_free.runs.writer import RUNS_VARIABLE
 from ...server_free.simulation.in_process import InProcessGrid
+from .old_bundles import warn_of_old_bundle
 from .process import Process, copied, seed_generators
 
 _STARTED = "script-started"
@@ -127,6 +128,7 @@ _nodes = _Nodes()
 
 
 def _serve(root: Path, wrap: Callable[[Any], Any], grid: Grid, context: Context) -> None:
+    warn_of_old_bundle(root)
     is_sharded = any(one.__name__ == "ShardedGrid" for one in type(grid).__mro__)  # it needs Ray
     is_local = isinstance(grid, InProcessGrid) and not is_sharded
     calls: list[str] = []
