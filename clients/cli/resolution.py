@@ -98,7 +98,7 @@ def _lock(
     settings = project["tool"]["uv"]
     unbuilt: list[str] = []
     while True:
-        never = [f"{name}; sys_platform == 'none'" for name in unbuilt]
+        never = [f"{name}; python_version < '0'" for name in unbuilt]
         overrides = {"override-dependencies": [*settings.get("override-dependencies", ()), *never]}
         text = tomlkit.dumps({**project, "tool": {"uv": settings | overrides}})
         (folder / "pyproject.toml").write_text(text, "utf-8")

@@ -146,9 +146,9 @@ def _defines(statement: ast.stmt, name: str) -> bool:
 
 def read_setup_cfg(folder: Path) -> Declared:
     """Return what setup.cfg states."""
-    parser = configparser.ConfigParser(interpolation=None)
+    parser = configparser.ConfigParser(interpolation=None, inline_comment_prefixes=["#"])
     try:
-        parser.read_string(read_saved_text(folder / "setup.cfg", _MAX_BYTES))
+        parser.read_file(read_saved_text(folder / "setup.cfg", _MAX_BYTES).splitlines())
     except (PlanError, configparser.Error):
         return Declared("setup.cfg", lost=["all of it (the file cannot be parsed)"])
     values: dict[str, Any] = {}
@@ -204,7 +204,7 @@ def _declared(file: str, values: Mapping[str, Any], folder: Path) -> Declared:
     """Return the facts in the arguments of ``setup()``; a list may consist of files."""
     declared = Declared(file)
     declared.name = str(values.get("name") or "")
-    declared.version = str(values.get("version") or "")
+    declared.version = str(values.get("version") or "").strip("\"'")
     declared.python = str(values.get("python_requires") or "")
     declared.dynamic = [field for key in values for field in _DYNAMIC.get(key, ())]
     if values.get("install_requires") is not None:

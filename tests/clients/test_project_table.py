@@ -134,6 +134,8 @@ def test_a_note_says_what_is_missing(tmp_path, files, said):
             "setup.cfg": "[metadata]\nname = heart\nversion = attr: heart.__version__\n"
             "[options]\ninstall_requires =\n  a  # why\n",
         },
+        {"setup.cfg": "[metadata]\rname = heart # ours\rversion = '2.3'\r[options]\r"
+         "install_requires = file: needs.txt"},
         {
             "pyproject.toml": "[project]\nname = 'heart'\ndynamic = ['version', 'dependencies']\n"
             "[tool.setuptools.dynamic]\nversion.attr = 'heart.__version__'\n"
