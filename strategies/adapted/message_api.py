@@ -25,6 +25,7 @@ from ...server_free.flower_internals import ErrorCode, content_of, metrics_of, r
 from ..results import METRICS
 from ..startup import EvaluateFn, OnRound, ShouldStop
 from .models import Deferred
+from .polling import PolledGrid
 from .rounds import Rounds
 from .strategy import Facade
 
@@ -250,6 +251,7 @@ def _stand_in(run: _Run) -> type[Any]:
         given = dict(zip(_START, args, strict=False)) | kwargs
         if (own := given.get("evaluate_fn")) not in (None, run.evaluate):  # from a subclass
             given["evaluate_fn"] = lambda round, arrays: own(round, run.handed(arrays))
+        given["grid"] = PolledGrid(given["grid"])
         return Strategy.start(named(self, run), **given)
 
     def configure_train(self: Any, server_round: int, *args: Any, **kwargs: Any) -> list[Message]:
