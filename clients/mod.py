@@ -13,13 +13,14 @@ from __future__ import annotations
 import os
 import socket
 import sys
+from contextlib import suppress
 from functools import cache
 from logging import ERROR, INFO
 from typing import Any
 
 from flwr.app import ConfigRecord, Context, Message, MessageType, RecordDict
 
-from ..server_free.errors import GossipError, ModError, PlanMismatch
+from ..server_free.errors import FlowerVersionError, GossipError, ModError, PlanMismatch
 from ..server_free.flower_internals import ClientAppCallable, Placement, find_placement
 from ..server_free.logs import log
 from ..server_free.messages import (
@@ -55,8 +56,9 @@ def _log_if_other_strategy(msg: Message) -> None:
     which calls the user's function with ordinary train messages.
     """
     is_first = msg.metadata.message_type == MessageType.TRAIN and _round_of(msg) <= 1
-    if is_first and find_placement().num_mods_before == 0:
-        _log_once()
+    with suppress(FlowerVersionError):  # other strategies do not need this package to work
+        if is_first and find_placement().num_mods_before == 0:
+            _log_once()
 
 
 def _round_of(msg: Message) -> int:

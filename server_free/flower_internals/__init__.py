@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from .bundles import app_files, bundled_names
 from .grids import announced_replies, empty_run, is_simulation, set_message_id, set_task_identity
-from .lookup import is_flowers
+from .lookup import is_flowers, missing, warn_missing
 from .mods import (
     LOCAL_DP_MODS,
     ClientAppCallable,
@@ -22,6 +22,9 @@ from .mods import (
 )
 from .old_api import (
     after_fit,
+    is_old,
+    is_protocol_step,
+    lost_old_loop,
     old,
     old_evaluation,
     old_loops,
@@ -55,8 +58,12 @@ __all__ = [
     "from_record",
     "is_flowers",
     "is_installed_app",
+    "is_old",
+    "is_protocol_step",
     "is_simulation",
+    "lost_old_loop",
     "metrics_of",
+    "missing",
     "mods_in",
     "old",
     "old_evaluation",
@@ -71,6 +78,7 @@ __all__ = [
     "start_grid",
     "to_record",
     "unavailable",
+    "warn_missing",
     "with_mods",
     "workflow_tensors",
 ]

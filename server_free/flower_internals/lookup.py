@@ -20,7 +20,6 @@ _OLD_TYPES = ("flwr.common", "flwr.compat.common.typing")
 _OLD_ARRAYS = ("flwr.common", "flwr.compat.common.parameter")
 _OLD_STRATEGIES = ("flwr.server.strategy", "flwr.compat.server.strategy")
 _OLD_SERVER = ("flwr.server.server", "flwr.compat.server.server")
-_OLD_GRID_APP = ("flwr.server.compat.app", "flwr.compat.server.compat.app")
 _OLD_CLIENT_APP = ("flwr.client", "flwr.compat.client.app")
 
 PLACES: dict[str, tuple[str, ...]] = {
@@ -47,7 +46,8 @@ PLACES: dict[str, tuple[str, ...]] = {
         "flwr.compat.server.grid_client_proxy",
     ),
     "DefaultWorkflow": ("flwr.server.workflow", "flwr.compat.server.workflow"),
-    "start_grid": (*_OLD_GRID_APP, "flwr.compat.server.app"),
+    "start_grid": ("flwr.server.compat.app", "flwr.compat.server.app"),
+    "run_fl": _OLD_SERVER,
     "_handle_finished_future_after_fit": _OLD_SERVER,
     "start_server": ("flwr.server", "flwr.compat.server.app"),
     "start_client": _OLD_CLIENT_APP,

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Mapping
-from inspect import getmodule, isfunction, signature, unwrap
+from inspect import isfunction, signature, unwrap
 from itertools import islice
 from traceback import walk_stack
+from types import FunctionType
 from typing import Any
 
-from flwr.app import RecordDict
+from flwr.app import Message, MessageType, RecordDict
 from flwr.serverapp import Grid
 
 from .lookup import PLACES, find, full_name, missing, require
@@ -18,6 +19,13 @@ from .records import metrics_of
 _FEATURE = "Running a strategy of Flower's old API (server_fn, start_server)"
 _MAX_DEPTH = 200
 _WORKFLOW_MODEL = "parameters"
+_SECAGG_RECORD = "secaggplus_configs"
+_RECORDS = ("fitins.", "fitres.", "evaluateins.", "evaluateres.")
+_LOOPS = {
+    "run_fl": ["server", "config"],
+    "DefaultWorkflow": ["self", "grid", "context"],
+    "_handle_finished_future_after_fit": ["future", "results", "failures"],
+}
 
 
 class _OldNames:
@@ -42,23 +50,39 @@ def start_grid(**arguments: Any) -> Any:
     return start(**arguments)
 
 
-def old_loops() -> dict[str, tuple[Any, str]]:
-    """Return the owners and names of the old API's loops, of those that this release has.
-
-    The keys are "run_fl", "workflow", and "take_result" for the function that takes a result.
-    """
-    take = "_handle_finished_future_after_fit"
-    wanted = {
-        "run_fl": (getmodule(find("start_grid")), "run_fl", ["server", "config"]),
-        "workflow": (find("DefaultWorkflow"), "__call__", ["self", "grid", "context"]),
-        "take_result": (getmodule(find(take)), take, ["future", "results", "failures"]),
-    }
+def old_loops() -> dict[str, FunctionType]:
+    """Return the functions of the old API that a simulation wraps, unless they have changed."""
     loops = {}
-    for key, (owner, name, parameters) in wanted.items():
-        function = getattr(owner, name, None)
+    for name, parameters in _LOOPS.items():
+        found = find(name)
+        function = found.__call__ if isinstance(found, type) else found
         if isfunction(function) and list(signature(function).parameters) == parameters:
-            loops[key] = owner, name
+            loops[name] = function
     return loops
+
+
+def lost_old_loop() -> str:
+    """Return the name of a function of the old API that a simulation cannot wrap, else ""."""
+    found = old_loops()
+    lost = (f"{full_name(name)}({', '.join(_LOOPS[name])})" for name in _LOOPS if name not in found)
+    return next(lost, "")
+
+
+def is_old(message: Message) -> bool:
+    """Return True for the messages of the old API, whose records have fixed names."""
+    return message.has_content() and any(name.startswith(_RECORDS) for name in message.content)
+
+
+def is_protocol_step(message: Message, in_old_run: bool) -> bool:
+    """Return True for a message of the type "train" that asks for no training.
+
+    Workflows use that type for each step of a round, as SecAgg+ does to exchange keys. In the old
+    API, a training is always asked for with a model. A strategy of the message API needs none.
+    """
+    if not message.has_content() or message.metadata.message_type != MessageType.TRAIN:
+        return False
+    content = message.content
+    return (in_old_run or _SECAGG_RECORD in content) and not content.array_records
 
 
 def running_server() -> tuple[Any, Any, Grid] | None:

@@ -7,6 +7,7 @@ import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import ExitStack
 from copy import copy
 from itertools import count
 from logging import ERROR
@@ -18,14 +19,14 @@ from flwr.app import ArrayRecord, Context, Error, Message, RecordDict, UserConfi
 from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid
 
-from ..errors import PlanError
+from ..errors import FlowerVersionError, PlanError
 from ..flower_internals import ErrorCode, empty_run, set_message_id, set_task_identity
 from ..logs import WaitLog, log
 from ..tracebacks import short_traceback
 from ..validation import check_int, check_number, check_size
 from .network.networks import Network
 from .network.server_clock import OutOfTime
-from .server_runs import ServerRunRecorder, wrap_loops
+from .server_runs import ServerRunRecorder, check_unrecorded, wrapped_loops
 from .timed_runs import ServerTiming, timing_of
 from .warm_up import CALL, TimedCall
 
@@ -73,7 +74,8 @@ class InProcessGrid(Grid):
     -----
     Flower's ``Message`` needs a task identity, which only Flower's own runtimes set. The grid sets
     one while it is open. When the last open grid is closed (``close`` or ``with``), the previous
-    identity is restored.
+    identity is restored. Likewise, Flower's loops are wrapped only while a grid with a network is
+    open. A grid that is no longer referenced closes itself.
     """
 
     _recorder: ServerRunRecorder | None = None  # set by server_runs.py during a run
@@ -99,8 +101,6 @@ class InProcessGrid(Grid):
         self.max_seconds = max_seconds
         self._node_ids = range(FIRST_NODE_ID, FIRST_NODE_ID + self.num_nodes)
         self._timing = network and ServerTiming(self, self._node_ids)
-        if network:
-            wrap_loops()
         self._run_config: UserConfig = dict(run_config or {})
         self._node_config = node_config or (lambda _: {})
         self._contexts: dict[int, Context] = {}  # only of nodes that hold state
@@ -118,12 +118,18 @@ class InProcessGrid(Grid):
             Thread(target=_log_slow_clients, args=watched, daemon=True).start()
         self._run = empty_run(1)
         self._run.override_config = self._run_config
-        _process_state.acquire()
+        undo = ExitStack()
+        undo.callback(self._closed.set)
         # A finalizer also runs if the grid is garbage-collected without having been closed.
-        self._release = weakref.finalize(self, _release, self._closed)
+        self._release = weakref.finalize(self, undo.close)
+        _process_state.acquire()
+        undo.callback(_process_state.release)
+        if self._timing:
+            undo.enter_context(wrapped_loops())
+            undo.callback(self._timing.restore_sleep)
 
     def close(self) -> None:
-        """Wait for running clients and restore the task identity."""
+        """Wait for running clients and undo the changes to this process."""
         if self._timing:
             self._timing.finish()
         self._pool.shutdown(wait=True, cancel_futures=True)
@@ -183,6 +189,8 @@ class InProcessGrid(Grid):
             if recorder := self._recorder:
                 with recorder.lock:
                     recorder.sent(message)
+            else:
+                check_unrecorded(self, message)
             yield message
 
     def _answer(self, messages: list[Message]) -> dict[str, Message]:
@@ -316,11 +324,6 @@ def _log_slow_clients(running: dict[int, WaitLog], closed: Event) -> None:
             waiting.update(f"still waiting for the ClientApp of node {node}")
 
 
-def _release(closed: Event) -> None:
-    closed.set()
-    _process_state.release()
-
-
 def _copied(content: RecordDict) -> RecordDict:
     """Return a copy that the receiver may change, as if the records had been sent over a network.
 
@@ -359,7 +362,11 @@ class _ProcessState:
             self._num_grids += 1
             if self._num_grids > 1:
                 return
-            self._identity = set_task_identity((1, 1, _SERVER_NODE_ID))
+            try:
+                self._identity = set_task_identity((1, 1, _SERVER_NODE_ID))
+            except FlowerVersionError:
+                self._num_grids -= 1
+                raise
             # If other code has frozen objects, leave freezing and unfreezing to it.
             self._froze = gc.get_freeze_count() <= _FROZEN_BY_PYTHON
             if self._froze:

@@ -2,14 +2,15 @@
 
 The strategies of this package write a run folder themselves. All others get one on a grid with a
 network, and in ``flwr-gossip simulate``. Flower has no hook for the start and the end of a run, so
-its loops are wrapped, to record and to time them. On other grids the wrappers pass the call on.
+its loops are wrapped while such a grid is open, to record and to time them. On other grids the
+wrappers pass the call on.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial, wraps
 from inspect import getattr_static, isfunction, signature
@@ -28,12 +29,17 @@ from ..errors import one_line
 from ..flower_internals import (
     content_bytes,
     from_record,
+    is_old,
+    is_protocol_step,
+    lost_old_loop,
     metrics_of,
+    missing,
     old,
     old_evaluation,
     old_loops,
     old_metrics_of,
     running_server,
+    warn_missing,
     workflow_tensors,
 )
 from ..logs import log
@@ -55,12 +61,14 @@ from ..versions import plugin_version
 from .network.recording import described
 from .network.server_clock import OutOfTime
 from .timed_runs import ServerTiming, kind_of, take_result, timed, timed_old, timing_of
+from .wrapping import wrapped
 
 EvaluateFn = Callable[[int, ArrayRecord], MetricRecord | None]
 
 _START = signature(Strategy.start).parameters
 
-_OLD_RECORDS = ("fitins.", "fitres.", "evaluateins.", "evaluateres.")
+_STEP = "step"
+"""In place of a message type: a "train" message that asks for no training."""
 
 _always_recorded: list[Any] = []
 """The grid of ``flwr-gossip simulate``, while its app runs."""
@@ -100,6 +108,7 @@ class ServerRunRecorder:
 
     The rows have the positions of the Flower node ids in ``nodes``. ``weighted_by_key`` is the
     metric with a node's number of examples. A ``timing`` gives simulated times and traffic.
+    ``in_old_run`` is True for a strategy of Flower's old API.
     """
 
     def __init__(
@@ -108,10 +117,13 @@ class ServerRunRecorder:
         nodes: Iterable[int],
         weighted_by_key: str,
         timing: ServerTiming | None = None,
+        in_old_run: bool = False,
     ) -> None:
         self.writer = writer
         self.lock = RLock()  # for sent and received: an old server calls them from several threads
         self._timing = timing
+        self._in_old_run = in_old_run
+        self._steps: set[str] = set()  # the ids of those in the current round
         self._nodes = {node_id: node for node, node_id in enumerate(nodes)}
         self._weighted_by_key = weighted_by_key
         self._began = time.monotonic()
@@ -121,26 +133,31 @@ class ServerRunRecorder:
 
     def sent(self, message: Message) -> None:
         """Record a message to a node. The first one of a round completes the round before."""
-        kind = kind_of(message)
-        if message.has_content() and kind in (MessageType.TRAIN, MessageType.EVALUATE):
+        kind = _STEP if is_protocol_step(message, self._in_old_run) else kind_of(message)
+        if message.has_content() and kind in (MessageType.TRAIN, MessageType.EVALUATE, _STEP):
             node = self._nodes.get(message.metadata.dst_node_id, -1)
             number = self._number_of(message, kind, node)
             if number != self._round.number:
                 self._complete_round()
                 self._round = _Round(number)
+                self._steps.clear()
+            if kind == _STEP:
+                self._steps.add(message.metadata.message_id)
             self._round.asked.setdefault(kind, set()).add(node)
         self._bytes += content_bytes(message.content) if message.has_content() else 0
 
     def received(self, reply: Message) -> None:
         """Record the reply of a node."""
         kind, node = kind_of(reply), self._nodes.get(reply.metadata.src_node_id, -1)
+        if reply.metadata.reply_to_message_id in self._steps:
+            kind = _STEP
         self._round.seconds[kind] = self._seconds()
         if reply.has_error():
             self._round.failures.setdefault(node, reply.error.reason or "no reason given")
             self._round.metrics.get(kind, {}).pop(node, None)  # the clock may withdraw a reply
             return
         self._bytes += content_bytes(reply.content)
-        metrics = (old_metrics_of if _is_old(reply) else metrics_of)(reply.content)
+        metrics = (old_metrics_of if is_old(reply) else metrics_of)(reply.content)
         if isinstance(metrics, str):
             self._round.failures.setdefault(node, metrics)
         else:
@@ -164,10 +181,8 @@ class ServerRunRecorder:
 
         return evaluate
 
-    def last_round(self, planned: int) -> int:
-        """Return the round of the final model: the ``planned`` one, unless the time has run out."""
-        if not (self._timing and self._timing.clock.is_out_of_time):
-            return planned
+    def last_round(self) -> int:
+        """Return the round of the final model. A run may end before its planned last round."""
         return self._round.number - self._is_cut_short()
 
     def _is_cut_short(self) -> bool:
@@ -202,7 +217,7 @@ class ServerRunRecorder:
 
     def _number_of(self, message: Message, kind: str, node: int) -> int:
         """Return the round of a message, which Flower's strategies write into the config."""
-        if _is_old(message) and message.metadata.group_id.isdecimal():
+        if (self._in_old_run or is_old(message)) and message.metadata.group_id.isdecimal():
             return int(message.metadata.group_id)
         for config in message.content.config_records.values():
             if isinstance(told := config.get("server-round"), int):
@@ -247,11 +262,6 @@ class ServerRunRecorder:
         mean = round(sum(self._num_trained) / max(1, len(self._num_trained)))
         if mean != self.writer.config.num_slots:
             self.writer.configure(num_slots=mean)
-
-
-def _is_old(message: Message) -> bool:
-    """Return True for the messages of Flower's old API, whose records have fixed names."""
-    return any(name.startswith(_OLD_RECORDS) for name in message.content)
 
 
 def server_run_config(
@@ -312,7 +322,8 @@ def _recording(
     key = getattr(strategy, "weighted_by_key", "num-examples")
     if timing := timing_of(grid):
         timing.states = DeviceStates(grid.num_nodes, timing.network.online)
-    run = ServerRunRecorder(RunWriter(folder.path, about), grid._node_ids, key, timing)
+    in_old_run = not isinstance(strategy, Strategy)
+    run = ServerRunRecorder(RunWriter(folder.path, about), grid._node_ids, key, timing, in_old_run)
     grid._recorder = run
     failure = None
     try:
@@ -329,32 +340,44 @@ def _recording(
 @contextmanager
 def recorded_starts(grid: Any) -> Iterator[None]:
     """Write a run folder for each run on this grid in the block, also without a network."""
-    wrap_loops()
     _always_recorded.append(grid)
     try:
-        yield
+        with wrapped_loops():
+            yield
     finally:
         _always_recorded.pop()
 
 
-def wrap_loops() -> None:
+@contextmanager
+def wrapped_loops() -> Iterator[None]:
     """Wrap the loops of the old API, and ``start`` of each strategy class that exists by now."""
-    classes: list[type[Any]] = [Strategy]
-    for one in classes:  # grows meanwhile
-        classes += [sub for sub in one.__subclasses__() if sub not in classes]
-        if not getattr(one, "records_itself", False):
-            _wrap(one, "start", _start)
-    wrappers: dict[str, Any] = {"run_fl": _serve, "workflow": _work, "take_result": take_result}
-    for key, (owner, name) in old_loops().items():
-        _wrap(owner, name, wrappers[key])
+    wrappers: dict[str, Callable[..., Any]] = {
+        "run_fl": _serve,
+        "DefaultWorkflow": _work,
+        "_handle_finished_future_after_fit": take_result,
+    }
+    with ExitStack() as stack:
+        classes: list[type[Any]] = [Strategy]
+        for one in classes:  # grows meanwhile
+            classes += [sub for sub in one.__subclasses__() if sub not in classes]
+            start = vars(one).get("start")
+            if isfunction(start) and not getattr(one, "records_itself", False):
+                stack.enter_context(wrapped(start, _start))
+        for name, function in old_loops().items():
+            stack.enter_context(wrapped(function, wrappers[name]))
+        yield
 
 
-def _wrap(owner: object, name: str, wrapper: Callable[..., Any]) -> None:
-    inner = vars(owner).get(name)
-    if isfunction(inner) and not hasattr(inner, "is_wrapped"):
-        outer = wraps(inner)(lambda *args, **kwargs: wrapper(inner, *args, **kwargs))
-        vars(outer)["is_wrapped"] = True
-        setattr(owner, name, outer)
+def check_unrecorded(grid: Any, message: Message) -> None:
+    """Tell the user if a message is not recorded because Flower's old loops have changed."""
+    is_timed = timing_of(grid) is not None
+    if not ((is_timed or _always_recorded) and is_old(message)):
+        return
+    if lost := lost_old_loop():
+        feature = f"{'Timing' if is_timed else 'Recording'} a strategy of Flower's old API"
+        warn_missing(lost, feature)  # Flower's threads only count an exception as a failure
+        if is_timed:
+            raise missing(lost, feature)
 
 
 def _start(start: Callable[..., Any], strategy: Any, *args: Any, **kwargs: Any) -> Any:
@@ -375,7 +398,7 @@ def _start(start: Callable[..., Any], strategy: Any, *args: Any, **kwargs: Any) 
             result = loop()
         if run and isinstance(result, Result):
             vars(result)[RUN_FOLDER] = run.writer.folder
-            run.writer.model(lambda: from_record(result.arrays), run.last_round(num_rounds))
+            run.writer.model(lambda: from_record(result.arrays), run.last_round())
         return result
 
 
@@ -421,7 +444,7 @@ def _recording_old(
         if all(tensor.startswith(np.lib.format.MAGIC_PREFIX) for tensor in tensors()):
             model = {str(place): np.load(BytesIO(one)) for place, one in enumerate(tensors())}
             run.writer.configure(**_size_of(model))
-            run.writer.model(lambda: model, run.last_round(num_rounds))
+            run.writer.model(lambda: model, run.last_round())
 
 
 def _size_of(model: Model) -> dict[str, Any]:
@@ -429,7 +452,3 @@ def _size_of(model: Model) -> dict[str, Any]:
         "parameters": sum(array.size for array in model.values()),
         "model_bytes": sum(array.nbytes for array in model.values()),
     }
-
-
-# Already now: in FedAvg().start(InProcessGrid(...)), Python looks up start before the grid exists.
-_wrap(Strategy, "start", _start)

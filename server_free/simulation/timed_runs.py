@@ -30,6 +30,7 @@ from ..errors import GossipError, NoNodesLeft, PlanError
 from ..flower_internals import (
     content_bytes,
     is_flowers,
+    is_protocol_step,
     metrics_of,
     unavailable,
 )
@@ -230,6 +231,10 @@ class ServerTiming:
             )
             log(WARNING, text, f"{self.clock.waited_s:,.0f}")
 
+    def restore_sleep(self) -> None:
+        """Give ``sleep`` back to a caller that has polled, but has not slept since."""
+        self._sleep_patch.close()
+
     def _in_pool(self) -> bool:
         return self.old_thread not in (None, get_ident())
 
@@ -244,7 +249,8 @@ class ServerTiming:
 
     def _exchange(self, message: Message, size: int, reply: Message | None) -> RoundTrip:
         self._awaited[_id(message)] = message, reply
-        trains = kind_of(message) == MessageType.TRAIN
+        is_step = is_protocol_step(message, in_old_run=self.old_thread is not None)
+        trains = kind_of(message) == MessageType.TRAIN and not is_step
         exchange = RoundTrip(_id(message), self._node_of(message), size, trains)
         if reply is not None and reply.has_content():
             exchange.reply_bytes = content_bytes(reply.content)
@@ -291,9 +297,11 @@ class ServerTiming:
         if poller is None:
             return
         real_sleep = time.sleep
+        expected = id(poller), poller.f_code  # the frame itself would keep the grid alive
 
         def sleep(seconds: float) -> None:
-            if sys._getframe(1) is not poller:
+            caller = sys._getframe(1)
+            if (id(caller), caller.f_code) != expected:
                 return real_sleep(seconds)
             self._sleep_patch.close()
             if self._has_slept and not self._awaited:  # it waits for nodes, and needs more

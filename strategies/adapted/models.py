@@ -12,6 +12,7 @@ from collections import UserDict, UserList
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, partial
+from inspect import unwrap
 from typing import Any, NoReturn
 
 import numpy as np
@@ -139,7 +140,7 @@ class Models:
 
     def stop(self, deed: str) -> NoReturn:
         """End the run, because the strategy does something that needs a server."""
-        files = {getattr(f, "__code__", None) for f in self.traits.overridden.values()}
+        files = {getattr(unwrap(f), "__code__", None) for f in self.traits.overridden.values()}
         names = {code.co_filename for code in files if code}
         frames = [one for one in traceback.extract_stack() if one.filename in names]
         place = (

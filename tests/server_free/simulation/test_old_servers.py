@@ -7,19 +7,22 @@ import time
 
 import numpy as np
 import pytest
-from flwr.app import Context, RecordDict
+from flwr.app import ConfigRecord, Context, Message, RecordDict
 from flwr.client import NumPyClient
+from flwr.client.mod import secaggplus_mod
 from flwr.clientapp import ClientApp
+from flwr.common import ndarrays_to_parameters
 from flwr.server import LegacyContext, ServerAppComponents, ServerConfig
 from flwr.server.strategy import FedAvg
-from flwr.server.workflow import DefaultWorkflow
+from flwr.server.workflow import DefaultWorkflow, SecAggPlusWorkflow
+from flwr.server.workflow.default_workflows import default_fit_workflow
 from flwr.serverapp import ServerApp
 from safetensors.numpy import load_file
 
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.report import read_all
 from flwr_gossip.server_free.runs import read_run
-from flwr_gossip.server_free.simulation import InProcessGrid
+from flwr_gossip.server_free.simulation import InProcessGrid, Network
 from flwr_gossip.server_free.simulation.server_runs import recorded_starts
 from flwr_gossip.strategies import serverless
 
@@ -143,3 +146,38 @@ def test_a_serverless_run_has_one_folder_with_the_same_numbers(runs):
                 if k.endswith("-weighted") or rows != "evaluations"
             }
             assert {key: new.metrics[key] for key in shared} == pytest.approx(shared)
+
+
+def greeting_first(grid, context):
+    """A workflow of a project, with a step of its own before each training."""
+    round = str(context.state.config_records["config"]["current_round"])
+    hello = RecordDict({"hello": ConfigRecord({"key": b"public"})})
+    grid.send_and_receive([Message(hello, n, "train", group_id=round) for n in grid.get_node_ids()])
+    default_fit_workflow(grid, context)
+
+
+def greeting_mod(message, context, call_next):
+    if "hello" in message.content:
+        return Message(message.content, reply_to=message)
+    return call_next(message, context)
+
+
+@pytest.mark.parametrize(
+    ("workflow", "mod"),
+    [(SecAggPlusWorkflow(3, 2), secaggplus_mod), (greeting_first, greeting_mod)],
+    ids=["SecAgg+", "own"],
+)
+def test_the_other_steps_of_a_workflow_take_messages_but_are_no_trainings(runs, workflow, mod):
+    app = ClientApp(lambda c: Node(c.node_config["partition-id"]).to_client(), mods=[mod])
+    strategy = FedAvg(initial_parameters=ndarrays_to_parameters([np.zeros(3)]))
+    context = LegacyContext(Context(1, 1, {}, RecordDict(), {}), ServerConfig(2), strategy)
+    with InProcessGrid(app, NODES, network=Network(compute_s=10, message_s=1)) as grid:
+        DefaultWorkflow(fit_workflow=workflow)(grid, context)
+    round_s = 10 + (4 if mod is secaggplus_mod else 2)
+    (folder,) = runs.iterdir()
+    rounds = read_run(folder).rounds
+    assert [(row.round, row.simulated_seconds) for row in rounds] == [
+        (1, round_s),
+        (2, 2 * round_s),
+    ]
+    assert [row.train["node-weighted"] for row in rounds] == [STEP, STEP]

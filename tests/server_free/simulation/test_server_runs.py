@@ -21,6 +21,7 @@ from flwr.app import (
 from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAdam, FedAvg, Result, Strategy
+from safetensors import safe_open
 from safetensors.numpy import load_file
 
 from common.apps import initial, quadratic_app, to_vector
@@ -260,3 +261,17 @@ def test_strategies_of_this_package_are_recorded_once(runs: Path) -> None:
     simulated(lambda grid: Gossip("ring").start(grid, initial(), 1))
     assert only_run(runs).config.strategy["name"] == "Gossip"
     assert (Strategy.start, OwnStart.start, Gossip.start) == before
+
+
+class StopsEarly(FedAvg):
+    """Ends after round 2, as ``should_stop`` does from Flower 1.43 on."""
+
+    def start(self, grid: Grid, initial_arrays: ArrayRecord, num_rounds: int) -> Result:
+        return super().start(grid, initial_arrays, 2)
+
+
+def test_the_model_of_a_run_that_stops_early_has_the_round_in_which_it_did(runs: Path) -> None:
+    simulated(lambda grid: StopsEarly().start(grid, initial(), 40))
+    (file,) = only_run(runs).folder.glob("*.safetensors")
+    with safe_open(file, "numpy") as model:
+        assert model.metadata()["round"] == "2"
