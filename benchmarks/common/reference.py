@@ -144,7 +144,8 @@ def with_algorithm(
 ) -> Vector:
     """Return Z as :func:`dense` does, by the formula of ``plan.algorithm``.
 
-    Except with D-SGD, at least one model of each row must arrive.
+    Except with D-SGD, at least one model of each row must arrive. The formulas are those for dense
+    models: a weight that a training returns as zero is pruned, and is published as zero.
     """
     formula = {
         "d-sgd": dense,
@@ -165,7 +166,8 @@ def momentum(
     v = np.zeros_like(z)
     for round in range(1, num_rounds + 1):
         w = weights(plan, round, missing)
-        mixed = w @ (_trained(plan, z, train, round) + beta * v)
+        h = _trained(plan, z, train, round)
+        mixed = w @ np.where(h == 0, 0, h + beta * v)
         v, z = _has_own(w) * (beta * v + (1 - beta) * (mixed - z)), mixed
     return z
 
@@ -182,18 +184,21 @@ def overlap(
     """Return Z with overlap: u = train(s) - s; p = z + b v + u; s <- z + b v + u / 2; z' = W p.
 
     v is that of :func:`momentum`. A slot without its own model starts anew, from s = z'. With
-    ``sizes``, (n,) or (rounds, n), models are weighted by examples, on a complete graph.
+    ``sizes``, (n,) or (rounds, n), models are weighted by examples, on a complete graph. A zero
+    that the training has only kept counts as pruned if it is new, or if z has it too.
     """
     z = s = np.tile(np.asarray(x0, np.float64), (plan.num_slots, 1))
-    v = np.zeros_like(z)
+    v, was_new = np.zeros_like(z), np.zeros(z.shape, bool)
     for round in range(1, num_rounds + 1):
-        w, u = weights(plan, round, missing), _trained(plan, s, train, round) - s
+        w, h = weights(plan, round, missing), _trained(plan, s, train, round)
+        u, is_new, is_shared = h - s, (h == 0) & (s != 0), (h == 0) & (z == 0)
         has_own = _has_own(w)
         if sizes is not None:
             w = (w > 0) * np.broadcast_to(sizes, (plan.num_rounds, plan.num_slots))[round - 1]
             w = w / w.sum(axis=1, keepdims=True)
-        mixed = w @ (z + beta * v + u)
-        s = np.where(has_own, z + beta * v + u / 2, mixed)
+        mixed = w @ np.where(is_new | is_shared | (h == 0) & was_new, 0, z + beta * v + u)
+        s = np.where(has_own, np.where(is_new | is_shared, 0, z + beta * v + u / 2), mixed)
+        was_new = is_new & has_own
         v, z = has_own * (beta * v + (1 - beta) * (mixed - z)), mixed
     return z
 
@@ -219,8 +224,8 @@ def exact_diffusion(
     c = np.zeros_like(z)
     for round in range(1, num_rounds + 1):
         w, h = weights(plan, round, missing), _trained(plan, z, train, round)
-        z = w @ (h + c)
-        c = _has_own(w) * keep * (z - h)
+        z = w @ np.where(h == 0, 0, h + c)
+        c = _has_own(w) * keep * (z - np.where(h == 0, -c, h))
     return z
 
 
@@ -236,8 +241,9 @@ def gradient_tracking(
     z = np.tile(np.asarray(x0, np.float64), (plan.num_slots, 1))
     c = np.zeros_like(z)
     for round in range(1, num_rounds + 1):
-        w, u = weights(plan, round, missing), _trained(plan, z, train, round) - z
-        z, c = w @ (z + u + c), keep * (w @ (c + u) - _has_own(w) * u)
+        w, h = weights(plan, round, missing), _trained(plan, z, train, round)
+        u = h - z
+        z, c = w @ np.where(h == 0, 0, h + c), keep * (w @ (c + u) - _has_own(w) * u)
     return z
 
 
@@ -258,7 +264,7 @@ def push_sum(
         if VACANT in plan.active(round):
             x = (split @ w) * (plain @ h)
         else:
-            p, arrived = x + h - x / w, split * (plain > 0)
+            p, arrived = np.where(h == 0, 0, x + h - x / w), split * (plain > 0)
             instead = np.where(_has_own(plain), p / w, (arrived @ p) / (arrived @ w))
             x = arrived @ p + ((split - arrived) @ w) * instead
         w = split @ w

@@ -132,6 +132,21 @@ class Algorithm(ABC):
         return state.model
 
 
+def zero_where(vector: Vector, zeros: Vector) -> Vector:
+    """Return ``vector``, with a zero for each weight that is exactly zero in ``zeros``.
+
+    A weight that a training returns as zero is pruned. A correction would bring it back.
+    """
+    return elementwise(lambda one, other: one * (other != 0), vector, zeros)
+
+
+def elementwise(function: Callable[..., Any], first: Vector, *others: Vector) -> Vector:
+    """Apply a function of numpy arrays or torch tensors to the weights of some vectors."""
+    if isinstance(first, Tensors):
+        return first._combined(function, *others)
+    return function(first, *others)
+
+
 class Tensors(dict[str, NDArray[Any]]):
     """The tensors of a model by name, with elementwise arithmetic on its weights.
 
@@ -158,12 +173,12 @@ class Tensors(dict[str, NDArray[Any]]):
     __mul__ = __rmul__
 
     def _combined(
-        self, operation: Callable[..., NDArray[Any]], other: Mapping[str, NDArray[Any]]
+        self, operation: Callable[..., NDArray[Any]], *others: Mapping[str, NDArray[Any]]
     ) -> Self:
         changed = {
-            name: operation(array, other[name])
+            name: operation(array, *(other[name] for other in others))
             for name, array in self.items()
-            if self._roles.is_trained(name, array) and name in other
+            if self._roles.is_trained(name, array) and all(name in other for other in others)
         }
         return self._with(changed)
 

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from ..validation import check_number
-from .algorithm import Algorithm, State, Vector
+from .algorithm import Algorithm, State, Vector, zero_where
 
 
 @dataclass(frozen=True)
@@ -50,9 +50,9 @@ class Momentum(Algorithm):
         return state.model, (carried, carried - z)
 
     def after_training(self, trained: Vector, kept: tuple[Vector, Vector]) -> State:
-        """Publish the trained model, moved by beta v."""
+        """Publish the trained model, moved by beta v, except for its pruned weights."""
         carried, own = kept
-        return State(trained + carried, own={"momentum": own})
+        return State(zero_where(trained + carried, trained), own={"momentum": own})
 
     def after_rounding(self, own: Mapping[str, Vector], error: State) -> Mapping[str, Vector]:
         """Leave the error out of the movement z' - z."""

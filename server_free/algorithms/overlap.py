@@ -9,6 +9,10 @@ and Computation in DiLoCo", arXiv:2502.12996. With s = z = the initial arrays an
 The start s does not depend on z', so a runtime may train before it mixes, or the other way round.
 All of u in s would overshoot, since the next mixed model has the others' updates for the same
 error; none of it would repeat the last training. Half of it is stable for the longest trainings.
+
+A weight that the training has pruned is published as zero, and the next training starts from zero.
+A zero that the training has merely kept is no such sign: other nodes may have begun to train that
+weight meanwhile. It counts as pruned only if it was so a round ago, or if it is zero in z' too.
 """
 
 from __future__ import annotations
@@ -24,7 +28,7 @@ import numpy as np
 from ..errors import PlanError
 from ..logs import log
 from ..topologies import Topology, resized
-from .algorithm import State, Vector
+from .algorithm import State, Vector, elementwise
 from .momentum import Momentum
 
 START = "start"
@@ -79,7 +83,15 @@ class Overlap(Momentum):
         return state.own[START], state
 
     def after_training(self, trained: Vector, kept: Any) -> State:
-        """Publish the mixed model, moved by the momentum and the update."""
+        """Publish the mixed model, moved by the momentum and the update; pruned weights stay."""
+        state = self._moved(trained, kept)
+        inputs = trained, kept.own[START], kept.model
+        start = elementwise(_next_start, state.own[START], *inputs)
+        published = elementwise(_published, state.model, *inputs)
+        return State(published, own={**state.own, START: start})
+
+    def _moved(self, trained: Vector, kept: State) -> State:
+        """Return the state after a training by the linear rule, which knows no pruning."""
         base, own = kept.model, {}
         if self.beta:
             carried, own["momentum"] = super().before_training(kept)[1]
@@ -91,6 +103,30 @@ class Overlap(Momentum):
     def after_rounding(self, own: Mapping[str, Vector], error: State) -> Mapping[str, Vector]:
         """Leave the error out of the momentum."""
         return {**own, **super().after_rounding(own, error)} if self.beta else own
+
+
+def _published(p: Any, trained: Any, s: Any, z: Any) -> Any:
+    """Return p with zeros for pruned weights. In s, those of the last round are -0.0."""
+    is_zero = trained == 0
+    if not is_zero.any():
+        return p
+    is_marked = np.signbit(s) if isinstance(s, np.ndarray | np.generic) else s.signbit()
+    return p * ~(is_zero & ((s != 0) | is_marked | (z == 0)))
+
+
+def _next_start(start: Any, trained: Any, s: Any, z: Any) -> Any:
+    """Return the next start, with zeros for pruned weights; a negative one if that is new.
+
+    If the others keep a weight, the start after that has it again, and the training decides anew.
+    """
+    is_zero = trained == 0
+    if not is_zero.any():
+        return start
+    start = start * ~(is_zero & (z == 0)) + 0.0  # which turns negative zeros into positive ones
+    is_new = is_zero & (s != 0)
+    if isinstance(start, np.ndarray | np.generic):
+        return np.where(is_new, start.dtype.type(-0.0), start)
+    return start.masked_fill(is_new, -0.0)
 
 
 def warn_if_unstable(topology: Topology | None, beta: float, round: int) -> None:
@@ -125,7 +161,7 @@ def is_stable(topology: Topology, beta: float = 0.0) -> bool:
 def _next(rule: Overlap, w: Any, state: Any) -> Any:
     """Return the rows z and ``rule.own`` after a round with the sparse matrix ``w``."""
     before = State(state[0], own=dict(zip(rule.own, state[1:], strict=True)))
-    after = rule.after_training((1 - _STEP) * before.own[START], before)
+    after = rule._moved((1 - _STEP) * before.own[START], before)
     return np.array([w @ after.model, *after.own.values()])
 
 

@@ -24,7 +24,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ..topologies import Topology
-from .algorithm import Algorithm, State, Vector
+from .algorithm import Algorithm, State, Vector, zero_where
 
 _STRIDE = 64
 """Number of rounds between stored masses. The others are recomputed."""
@@ -89,5 +89,6 @@ class PushSum(Algorithm):
         return state.model, state
 
     def after_training(self, trained: Vector, kept: State) -> State:
-        """Publish z + (h - z) / w; everything except the weights comes from ``trained``."""
-        return State(trained + (1.0 / kept.mass - 1.0) * (trained - kept.model))
+        """Publish z + (h - z) / w; pruned weights and other arrays are those of ``trained``."""
+        published = trained + (1.0 / kept.mass - 1.0) * (trained - kept.model)
+        return State(zero_where(published, trained))
