@@ -3,6 +3,9 @@
 It follows T. Dettmers et al., "8-bit Optimizers via Block-wise Quantization", ICLR 2022,
 arXiv:2110.02861, but with evenly spaced levels. The encoded array has the float32 scales of all
 blocks, followed by the integers.
+
+These levels lose the small numbers of a block, so the codecs use :mod:`.tapered` for all but short
+arrays of similar numbers. Models that earlier releases have stored are in these formats.
 """
 
 from __future__ import annotations
@@ -41,14 +44,22 @@ class BlockInt8:
 
     def size(self, count: int) -> int:
         """Return the size of scales and numbers in bytes."""
-        return 4 * _num_blocks(count) + -(-count // self._per_byte)
+        return 4 * num_blocks(count) + -(-count // self._per_byte)
 
-    def encode(self, values: Array, bits: Words | None) -> Array:
+    def allows_size(self, size: int, count: int) -> bool:
+        """Return whether that is the size of ``count`` numbers."""
+        return size == self.size(count)
+
+    def for_values(self, values: Array) -> BlockInt8:
+        """Return this format."""
+        return self
+
+    def encode(self, values: Array, bits: Words | None, weights: Array | None = None) -> Array:
         """Return scales and numbers as bytes."""
         coded = np.empty(self.size(len(values)), np.uint8)
         scales, codes = _parts(coded, len(values))
         for piece in pieces(len(values)):
-            found, levels = _scaled(_in_blocks(values[piece]), self._top)
+            found, levels = scaled(in_blocks(values[piece]), self._top)
             scales[piece.start // BLOCK : piece.stop // BLOCK] = found
             target = codes[piece.start // self._per_byte : piece.stop // self._per_byte]
             target[:] = self._packed(levels, bits)[: len(target)]
@@ -60,7 +71,7 @@ class BlockInt8:
         decoded = np.empty(count, dtype)
         for piece in pieces(count):
             packed = codes[piece.start // self._per_byte : piece.stop // self._per_byte]
-            levels = _in_blocks(self._unpacked(packed))
+            levels = in_blocks(self._unpacked(packed))
             levels *= scales[piece.start // BLOCK : piece.stop // BLOCK, None]
             decoded[piece] = levels.reshape(-1)[: count - piece.start]
         return decoded
@@ -112,33 +123,39 @@ class BlockInt4(BlockInt8):
         return spread.view(np.int8) >> 4  # the shift to the right keeps the sign
 
 
-def _num_blocks(count: int) -> int:
+def num_blocks(count: int) -> int:
+    """Return the number of blocks for ``count`` numbers."""
     return -(-count // BLOCK)
 
 
 def _parts(coded: Array, count: int) -> tuple[NDArray[np.float32], NDArray[np.int8]]:
     """Return views of the scales and of the levels in an encoded array."""
-    split = 4 * _num_blocks(count)
+    split = 4 * num_blocks(count)
     return coded[:split].view("<f4"), coded[split:].view(np.int8)
 
 
-def _in_blocks(values: Array) -> NDArray[np.float32]:
+def in_blocks(values: Array) -> NDArray[np.float32]:
     """Return the values as rows of ``BLOCK`` float32; the last row is padded with zeros."""
     with np.errstate(over="ignore"):
         if len(values) % BLOCK == 0:
             return values.astype(np.float32, copy=False).reshape(-1, BLOCK)
-        blocks = np.zeros(_num_blocks(len(values)) * BLOCK, np.float32)
+        blocks = np.zeros(num_blocks(len(values)) * BLOCK, np.float32)
         blocks[: len(values)] = values
     return blocks.reshape(-1, BLOCK)
 
 
-def _scaled(
+def peaks_of(blocks: NDArray[np.float32]) -> NDArray[np.float32]:
+    """Return the largest magnitude of each of b blocks, (b,)."""
+    # Magnitudes have the order of their bits, and numpy compares integers faster.
+    magnitudes = np.abs(blocks).reshape(-1).view(np.int32)
+    return np.maximum.reduceat(magnitudes, np.arange(0, blocks.size, BLOCK)).view(np.float32)
+
+
+def scaled(
     blocks: NDArray[np.float32], top: np.float32
 ) -> tuple[NDArray[np.float32], NDArray[np.float32]]:
     """Return the scales, (b,), and the unrounded levels, (b, BLOCK) in -top..top, of b blocks."""
-    # Magnitudes have the order of their bits, and numpy compares integers faster.
-    magnitudes = np.abs(blocks).reshape(-1).view(np.int32)
-    peaks = np.maximum.reduceat(magnitudes, np.arange(0, blocks.size, BLOCK)).view(np.float32)
+    peaks = peaks_of(blocks)
     if not np.isfinite(peaks).all():
         raise OverflowError("3.4e38")
     tiny = peaks <= _TINY

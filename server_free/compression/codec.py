@@ -13,17 +13,17 @@ from ..errors import PlanError
 from ..models import Model
 from ..roles import BY_NAME, Roles
 from .encoding import coded_bytes
-from .quantizers import NAMES, Quantizer, get_quantizer
+from .quantizers import FOR_MODELS, TAPERED_INT4, TAPERED_INT8, Quantizer
 
 NONE, AUTO = "none", "auto"
 FEEDBACK, ACCEPTED = "choco:", ":lossy"
-UPDATES = {"update:int8": "block-int8", "update:int4": "block-int4"}
+UPDATES = {"update:int8": TAPERED_INT8, "update:int4": TAPERED_INT4}
 """The codecs that send updates, with their quantizers."""
 
 CODECS = (
     NONE,
-    *(name if not get_quantizer(name).has_error_floor else f"{name}{ACCEPTED}" for name in NAMES),
-    *(f"{FEEDBACK}{name}" for name in NAMES),
+    *(f"{name}{ACCEPTED}" if one.has_error_floor else name for name, one in FOR_MODELS.items()),
+    *(f"{FEEDBACK}{name}" for name in FOR_MODELS),
     *UPDATES,
     AUTO,
 )
@@ -49,12 +49,12 @@ class Codec(OldCodec):
     text : str (default: "none")
         - "none": no compression.
         - "fp16", "bf16": two bytes per number.
-        - "block-int8:lossy": one byte per number. With ":lossy", the user accepts that training
-          ends at an error floor.
+        - "block-int8:lossy": about one byte per number. With ":lossy", the user accepts that
+          training ends at an error floor.
         - "choco:fp16", "choco:bf16", "choco:block-int8": compressed differences with error
           feedback, for Gossip over a fixed topology. There is no error floor.
-        - "update:int8", "update:int4": a byte or half a byte for each number of the change that a
-          training has made, for nodes that average exactly.
+        - "update:int8", "update:int4": about a byte or half a byte for each number of the change
+          that a training has made, for nodes that average exactly.
         - "auto": the ServerApp chooses a codec for each segment; see
           :func:`choose_codec`. Until then, there is no compression.
 
@@ -67,9 +67,9 @@ class Codec(OldCodec):
     text: str = NONE
 
     def __post_init__(self) -> None:
-        if self.text in NAMES and get_quantizer(self.text).has_error_floor:
+        if self.text in FOR_MODELS and FOR_MODELS[self.text].has_error_floor:
             raise PlanError(
-                f"codec is {self.text!r}: {get_quantizer(self.text).description} in every "
+                f"codec is {self.text!r}: {FOR_MODELS[self.text].description} in every "
                 "exchange, so that training ends at an error floor (mean squared error on "
                 "quadratics: about 1e-4 of the optimum's squared norm; docs/codecs.md). Write "
                 f"codec={FEEDBACK + self.text!r} for Gossip over a fixed topology, which has no "
@@ -94,13 +94,13 @@ class Codec(OldCodec):
         if self.text in (NONE, AUTO):
             return None
         name = self.text.removeprefix(FEEDBACK).removesuffix(ACCEPTED)
-        return get_quantizer(UPDATES.get(name, name))
+        return UPDATES[name] if self.sends_updates else FOR_MODELS[name]
 
 
 def coded_sizes(
     model: Model, roles: Roles = BY_NAME, codecs: Iterable[str] = CHOICE
 ) -> dict[str, int]:
-    """Return the bytes of a model with each of the codecs."""
+    """Return the usual bytes of a model with each of the codecs."""
     return {codec: coded_bytes(model, Codec(codec).quantizer, roles) for codec in codecs}
 
 

@@ -3,13 +3,18 @@
 A compressed model has the same tensor names as the original, and the metadata ``COMPRESSION``. This
 is JSON with an entry for each tensor: its quantizer, original dtype and shape, or null if the
 tensor is not compressed.
+
+A rounded difference would not take a weight to exactly zero. So if weights were pruned, the
+compressed tensor consists of bytes, and ends with a deflated bit for each number, which is set for
+those weights. The size of that mask is a fourth element of the entry.
 """
 
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 from typing import Any, Protocol
 
@@ -32,6 +37,7 @@ from ..models import (
 from ..rng import Words, random_words
 from ..roles import ALL_WEIGHTS, BY_NAME, Handling, Roles
 from ..serialization import MAX_DIMENSIONS
+from .deflate import deflate, inflate
 from .half import WORD
 from .quantizers import Quantizer, get_quantizer
 
@@ -50,6 +56,15 @@ class NoBase(WireError):
     """A model is a difference, and the model to which it must be added is missing."""
 
 
+class _Stated(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+    """An entry as it is in a message. The ``label`` of a difference begins with a plus."""
+
+    label: str
+    dtype: str
+    shape: tuple[int, ...]
+    mask_bytes: int = 0
+
+
 @dataclass(frozen=True, slots=True)
 class _Entry:
     """The quantizer of a compressed tensor, and the original dtype and shape."""
@@ -58,10 +73,25 @@ class _Entry:
     is_difference: bool
     dtype: np.dtype[np.generic]
     shape: tuple[int, ...]
+    mask_bytes: int = 0
 
     @property
     def count(self) -> int:
         return math.prod(self.shape)
+
+    def stated(self) -> tuple[object, ...]:
+        """Return the fields of :class:`_Stated`."""
+        label = f"+{self.quantizer.name}" if self.is_difference else self.quantizer.name
+        fields = (label, self.dtype.name, self.shape)
+        return (*fields, self.mask_bytes) if self.mask_bytes else fields
+
+    def fits(self, array: Array) -> bool:
+        """Return whether a compressed tensor has a dtype and a size that go with this entry."""
+        dtype = self.quantizer.dtype
+        if array.ndim != 1 or array.dtype != (np.uint8 if self.mask_bytes else dtype):
+            return False
+        size, rest = divmod(array.nbytes - self.mask_bytes, dtype.itemsize)
+        return not rest and self.quantizer.allows_size(size, self.count)
 
 
 def is_compressed(model: Model) -> bool:
@@ -77,6 +107,8 @@ def compress(
     handling: Handling = ALL_WEIGHTS,
 ) -> ReadOnlyModel:
     """Compress the float tensors of a model, except for those that would not get smaller.
+
+    The quantizer may choose another format for a tensor. Zeros stay exact in all of them.
 
     Parameters
     ----------
@@ -96,38 +128,67 @@ def compress(
     ModelError
         If a number is too large for the quantizer.
     """
-    entries: dict[str, tuple[str, str, tuple[int, ...]] | None] = dict.fromkeys(model)
+    entries: dict[str, _Entry | None] = dict.fromkeys(model)
     tensors = dict(model)
     for name, array in model.items():
-        if name in handling.exact or not _would_shrink(array, quantizer):
+        if name in handling.exact or not _is_supported(array):
             continue
         if name in handling.tied and (base is None or bits):  # other random bits would untie it
             first = handling.tied[name]
             tensors[name], entries[name] = tensors[first], entries[first]
             continue
+        is_checked = name in handling.fragile or name in handling.unchanged
         old = _counterpart(base, name, array.shape, array.dtype)
-        values = array.ravel() if old is None else _wide(array) - _wide(old)
-        if name in handling.fragile or name in handling.unchanged:
-            try:
-                coded = quantizer.encode(values, bits)
-            except OverflowError:
+        try:
+            compressed = _compress_tensor(array, old, quantizer, bits)
+        except OverflowError as error:
+            if is_checked:
                 continue
-            if name in handling.initial:  # only now, so that the others keep their random bits
-                continue
-            entry = _Entry(quantizer, old is not None, array.dtype, array.shape)
-            seen = _decompress_tensor(name, coded, entry, base)
+            raise _too_large(name, error) from None
+        # An initial array is skipped only now, so that the others keep their random bits.
+        if compressed is None or name in handling.initial:
+            continue
+        if is_checked:
+            seen = _decompress_tensor(name, *compressed, base)
             if not (same_bits if name in handling.unchanged else _is_close)(seen, array):
                 continue
-            tensors[name] = coded
-        else:
-            tensors[name] = _encoded(name, values, quantizer, bits)
-        label = quantizer.name if old is None else f"+{quantizer.name}"
-        entries[name] = (label, array.dtype.name, array.shape)
-    return with_metadata(tensors, **{COMPRESSION: to_json([*entries.values()]).decode()})
+        tensors[name], entries[name] = compressed
+    stated = [entry and entry.stated() for entry in entries.values()]
+    return with_metadata(tensors, **{COMPRESSION: to_json(stated).decode()})
+
+
+def _compress_tensor(
+    array: Array, old: Array | None, quantizer: Quantizer, bits: Words | None
+) -> tuple[Array, _Entry] | None:
+    """Return an array, or its difference to ``old``, in compressed form; None to send it as is."""
+    values = weights = array.ravel()
+    pruned = None
+    if old is not None:
+        values = _wide(array) - _wide(old)
+        pruned = _pruned(weights, values)
+        if pruned is not None:
+            values[pruned] = 0  # they would also make the levels coarse for all others
+    chosen = quantizer.for_values(values)
+    if chosen is None or not _would_shrink(array, chosen):
+        return None
+    coded = chosen.encode(values, bits, weights)
+    entry = _Entry(chosen, old is not None, array.dtype, array.shape)
+    if pruned is None:
+        return coded, entry
+    mask = deflate(np.packbits(pruned))
+    return np.concatenate([coded.view(np.uint8), mask]), replace(entry, mask_bytes=len(mask))
+
+
+def _pruned(weights: Array, changes: Array) -> NDArray[np.bool_] | None:
+    """Return which of the weights have changed to zero, or None if none has."""
+    pruned: NDArray[np.bool_] = weights == 0
+    if pruned.any():
+        pruned &= changes != 0
+    return pruned if pruned.any() else None
 
 
 def coded_bytes(model: Model, quantizer: Quantizer | None, roles: Roles = BY_NAME) -> int:
-    """Return the size of a model whose weights are compressed; without a quantizer, none is."""
+    """Return the usual size of a model whose weights are compressed, if there is a quantizer."""
     return sum(
         quantizer.size(array.size) * quantizer.dtype.itemsize
         if quantizer and roles.is_trained(name, array) and _would_shrink(array, quantizer)
@@ -164,15 +225,28 @@ def as_decoded(name: str, rows: Array, quantizer: Quantizer, streams: Sequence[W
     The result is that of :func:`compress` and :func:`decompress` for each row. For many small
     tensors it is much faster.
     """
-    count, unit = rows.shape[1], quantizer.unit
-    if not _would_shrink(rows[0], quantizer):
-        return rows
-    padded = np.zeros((len(rows), -(-count // unit) * unit), rows.dtype)
-    padded[:, :count] = rows
-    words = [stream(padded.shape[1] // WORD) for stream in streams]
-    coded = _encoded(name, padded.reshape(-1), quantizer, _joined(words))
-    decoded = quantizer.decode(coded, padded.size, rows.dtype)
-    return decoded.reshape(padded.shape)[:, :count]
+    by_format = defaultdict[str, list[int]](list)
+    formats: dict[str, Quantizer] = {}
+    for place, row in enumerate(rows):
+        if (chosen := quantizer.for_values(row)) is not None:
+            formats[chosen.name] = chosen
+            by_format[chosen.name].append(place)
+    seen, count = rows.copy(), rows.shape[1]
+    for label, places in by_format.items():
+        chosen = formats[label]
+        if not _would_shrink(rows[0], chosen):
+            continue
+        padded = np.zeros((len(places), -(-count // chosen.unit) * chosen.unit), rows.dtype)
+        padded[:, :count] = rows[places]
+        words = [streams[place](padded.shape[1] // WORD) for place in places]
+        try:
+            coded = chosen.encode(padded.reshape(-1), _joined(words))
+        except OverflowError as error:
+            raise _too_large(name, error) from None
+        seen[places] = chosen.decode(coded, padded.size, rows.dtype).reshape(padded.shape)[
+            :, :count
+        ]
+    return seen
 
 
 def decompress(model: Model, base: Model | None = None) -> ReadOnlyModel:
@@ -183,7 +257,7 @@ def decompress(model: Model, base: Model | None = None) -> ReadOnlyModel:
     NoBase
         If a tensor is a difference and ``base`` lacks its counterpart.
     WireError
-        If the description is invalid or does not match the tensors.
+        If the description or a tensor is invalid, or if they do not match.
     """
     return ReadOnlyModel(
         (name, array if entry is None else _decompress_tensor(name, array, entry, base))
@@ -198,24 +272,20 @@ def _described(model: Model) -> list[tuple[str, Array, _Entry | None]]:
         raise WireError(f"a compressed model describes {len(entries)} tensors but has {len(model)}")
     described = [(*item, entry) for item, entry in zip(model.items(), entries, strict=True)]
     for name, array, entry in described:
-        wanted = None if entry is None else (entry.quantizer.size(entry.count),)
-        if entry and (array.shape, array.dtype) != (wanted, entry.quantizer.dtype):
+        if entry and not entry.fits(array):
             raise WireError(
                 f"tensor {name!r} of shape {entry.shape}, compressed by {entry.quantizer.name}, "
-                f"has shape {array.shape} and dtype {array.dtype}, expected are {wanted} and "
-                f"{entry.quantizer.dtype}"
+                f"has shape {array.shape} and dtype {array.dtype}, expected are about "
+                f"{entry.quantizer.size(entry.count)} numbers of dtype {entry.quantizer.dtype}"
             )
     return described
 
 
-def _encoded(name: str, values: Array, quantizer: Quantizer, bits: Words | None) -> Array:
-    try:
-        return quantizer.encode(values, bits)
-    except OverflowError as error:
-        raise ModelError(
-            f"tensor {name!r} has numbers above {error}, the maximum of codec {quantizer.name}. "
-            "Use another codec, or a smaller learning rate if the training diverges."
-        ) from None
+def _too_large(name: str, error: OverflowError) -> ModelError:
+    return ModelError(
+        f"tensor {name!r} has numbers above {error}, the maximum of the codec. "
+        "Leave codec out, or use a smaller learning rate if the training diverges."
+    )
 
 
 def _is_close(seen: Array, array: Array) -> bool:
@@ -235,13 +305,19 @@ def _joined(words: Sequence[NDArray[np.uint64]]) -> Words:
 
 
 def _would_shrink(array: Array, quantizer: Quantizer) -> bool:
-    if array.dtype.name not in FLOATS or array.ndim > MAX_DIMENSIONS:
-        return False
-    return quantizer.size(array.size) * quantizer.dtype.itemsize < array.nbytes
+    size = quantizer.size(array.size) * quantizer.dtype.itemsize
+    return _is_supported(array) and size < array.nbytes
+
+
+def _is_supported(array: Array) -> bool:
+    return array.dtype.name in FLOATS and array.ndim <= MAX_DIMENSIONS
 
 
 def _decompress_tensor(name: str, array: Array, entry: _Entry, base: Model | None) -> Array:
     quantizer, dtype = entry.quantizer, entry.dtype
+    if entry.mask_bytes:
+        mask = array[-entry.mask_bytes :]
+        array = array[: -entry.mask_bytes].view(quantizer.dtype)
     if not entry.is_difference:
         values = quantizer.decode(array, entry.count, dtype)
     else:
@@ -251,6 +327,9 @@ def _decompress_tensor(name: str, array: Array, entry: _Entry, base: Model | Non
         start = _wide(old)
         change = quantizer.decode(array, entry.count, start.dtype)
         values = np.add(start, change, out=change).astype(dtype, copy=False)
+    if entry.mask_bytes:
+        bits = np.unpackbits(inflate(mask, -(-entry.count // 8)), count=entry.count)
+        values[bits.view(bool)] = 0
     values.flags.writeable = False
     return values.reshape(entry.shape)
 
@@ -270,19 +349,22 @@ def _counterpart(
 @lru_cache(maxsize=16)
 def _parsed(text: str) -> tuple[_Entry | None, ...]:
     try:
-        described = msgspec.json.decode(text, type=list[tuple[str, str, tuple[int, ...]] | None])
+        described = msgspec.json.decode(text, type=list[_Stated | None])
     except (msgspec.MsgspecError, UnicodeError, RecursionError) as error:
         raise WireError(f"the description of a compressed model cannot be read: {error}") from error
-    return tuple(None if one is None else _entry(*one) for one in described)
+    return tuple(None if one is None else _entry(one) for one in described)
 
 
-def _entry(label: str, dtype: str, shape: tuple[int, ...]) -> _Entry:
+def _entry(stated: _Stated) -> _Entry:
+    label, dtype, shape, mask_bytes = msgspec.structs.astuple(stated)
     if dtype not in FLOATS:
         raise WireError(f"a compressed tensor has dtype {dtype!r}, allowed are {FLOATS}")
     if len(shape) > MAX_DIMENSIONS or not all(0 < size < 2**63 for size in shape):
         raise WireError(f"a compressed tensor has the impossible shape {shape!r:.100}")
+    if mask_bytes < 0:
+        raise WireError(f"a compressed tensor has a mask of {mask_bytes} bytes")
     quantizer = get_quantizer(label.removeprefix("+"))
-    return _Entry(quantizer, label.startswith("+"), np.dtype(dtype), shape)
+    return _Entry(quantizer, label.startswith("+"), np.dtype(dtype), shape, mask_bytes)
 
 
 class Compressor(Protocol):

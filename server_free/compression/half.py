@@ -23,6 +23,9 @@ PIECE = 1 << 15
 WORD = 4
 """Numbers that are rounded with the bits of one random word."""
 
+_FP16_SMALL = 2.0**-20
+"""Below this magnitude, half precision has errors of more than 3 %."""
+
 
 class Float16:
     """IEEE binary16: 11 significant bits, magnitudes up to 65504.
@@ -41,7 +44,24 @@ class Float16:
         """Return ``count``."""
         return count
 
-    def encode(self, values: Array, bits: Words | None) -> Array:
+    def allows_size(self, size: int, count: int) -> bool:
+        """Return whether there is one element for each number."""
+        return size == count
+
+    def for_values(self, values: Array) -> Float16 | BFloat16:
+        """Return bfloat16 if a number is too large, or if more than one in 1000 is too small.
+
+        Ordinary weights have a few that small by chance.
+        """
+        num_small = 0
+        for piece in pieces(len(values)):
+            magnitudes = np.abs(values[piece])
+            if magnitudes.max() > np.finfo(np.float16).max:
+                return BFloat16()
+            num_small += np.count_nonzero((magnitudes < _FP16_SMALL) & (magnitudes > 0))
+        return BFloat16() if 1000 * num_small > len(values) else self
+
+    def encode(self, values: Array, bits: Words | None, weights: Array | None = None) -> Array:
         """Return the numbers as float16; raises ``OverflowError`` for magnitudes above 65504."""
         coded = np.empty(len(values), self.dtype)
         for piece in pieces(len(values)):
@@ -79,7 +99,15 @@ class BFloat16:
         """Return ``count``."""
         return count
 
-    def encode(self, values: Array, bits: Words | None) -> Array:
+    def allows_size(self, size: int, count: int) -> bool:
+        """Return whether there is one element for each number."""
+        return size == count
+
+    def for_values(self, values: Array) -> BFloat16:
+        """Return this format, which is equally precise for all magnitudes."""
+        return self
+
+    def encode(self, values: Array, bits: Words | None, weights: Array | None = None) -> Array:
         """Return the rounded upper halves of the numbers' float32 representation."""
         coded = np.empty(len(values), self.dtype)
         for piece in pieces(len(values)):

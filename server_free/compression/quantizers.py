@@ -10,6 +10,7 @@ from ..errors import WireError
 from ..rng import Words
 from .block_int8 import BlockInt4, BlockInt8
 from .half import Array, BFloat16, Float16
+from .tapered import Tapered
 
 
 class Quantizer(Protocol):
@@ -31,32 +32,51 @@ class Quantizer(Protocol):
         The size of the rounding errors, as part of a sentence.
     """
 
-    name: ClassVar[str]
     dtype: ClassVar[np.dtype[np.generic]]
     unit: ClassVar[int]
     has_error_floor: ClassVar[bool]
-    description: ClassVar[str]
+
+    @property
+    def name(self) -> str: ...
+
+    @property
+    def description(self) -> str: ...
 
     def size(self, count: int) -> int:
-        """Return the number of elements of the encoded array for ``count`` numbers."""
+        """Return the number of elements of the encoded array for ``count`` ordinary numbers."""
 
-    def encode(self, values: Array, bits: Words | None) -> Array:
-        """Encode (count,) floats as an array of shape (size(count),) and dtype ``dtype``.
+    def allows_size(self, size: int, count: int) -> bool:
+        """Return whether an encoded array of ``size`` elements can hold ``count`` numbers."""
+
+    def for_values(self, values: Array) -> Quantizer | None:
+        """Return the format for these (count,) floats: this one, another, or None to send them."""
+
+    def encode(self, values: Array, bits: Words | None, weights: Array | None = None) -> Array:
+        """Encode (count,) floats as a vector of dtype ``dtype``.
 
         Without ``bits``, numbers are rounded to nearest. With it, a stream of random words, they
         are rounded stochastically, so that the expected value is exact. Raises ``OverflowError``
-        with the largest allowed magnitude if a value exceeds it.
+        with the largest allowed magnitude if a value exceeds it. If the values are changes,
+        ``weights`` are their (count,) results, by which a format may judge its errors.
         """
 
     def decode(self, coded: Array, count: int, dtype: np.dtype[np.generic]) -> Array:
-        """Return the (count,) numbers in a floating ``dtype``. No input raises an error."""
+        """Return the (count,) numbers in a floating ``dtype``. Raises only ``WireError``."""
 
+
+TAPERED_INT8 = Tapered("tapered-int8", refinements=1)
+TAPERED_INT4 = Tapered("tapered-int4", refinements=0)
+
+FOR_MODELS: dict[str, Quantizer] = {
+    "fp16": Float16(),
+    "bf16": BFloat16(),
+    "block-int8": TAPERED_INT8,
+}
+"""The quantizers that are precise enough for whole models, by their names in the option codec."""
 
 _ALL: dict[str, Quantizer] = {
-    one.name: one for one in (Float16(), BFloat16(), BlockInt8(), BlockInt4())
+    one.name: one for one in (*FOR_MODELS.values(), TAPERED_INT4, BlockInt8(), BlockInt4())
 }
-NAMES = tuple(name for name in _ALL if name != BlockInt4.name)
-"""The quantizers that are precise enough for whole models."""
 
 
 def get_quantizer(name: str) -> Quantizer:

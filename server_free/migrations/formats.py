@@ -107,7 +107,12 @@ CHECKPOINT = Format(
         5: checkpoints.journal_5_to_6,
     },
 )
-MODEL_FILE = Format("model file", 4, PeerError, {1: stores.model_1_to_3, 3: stores.model_3_to_4})
+MODEL_FILE = Format(
+    "model file",
+    5,
+    PeerError,
+    {1: stores.model_1_to_3, 3: stores.model_3_to_4, 4: stores.model_4_to_5},
+)
 STORE = Format(
     "store", 3, PeerError, {1: stores.record_1_to_2, 2: stores.record_2_to_3}, stores.record_number
 )

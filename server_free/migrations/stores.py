@@ -59,6 +59,11 @@ def model_3_to_4(file: ModelFile) -> ModelFile:
     return header | {"about": header["about"] | {"has_kind": False}}, chunks
 
 
+def model_4_to_5(file: ModelFile) -> ModelFile:
+    """Change nothing: format 5 adds encodings of compressed tensors, and keeps the former ones."""
+    return file
+
+
 def with_kind(round: int, slot: int, node: int, num_slots: int) -> tuple[int, str] | None:
     """Return the slot and the kind that the slot number in a model file of format 3 stands for.
 

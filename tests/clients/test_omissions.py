@@ -138,7 +138,9 @@ def test_tied_and_private_arrays_cost_nothing_on_a_simulated_network(codec: str)
     network = Network(upload_bytes_per_s=1e6, server_bytes_per_s=1e6, compute_s=1.0)
     found = run({**options, "private": ["own.*"]}, model, network=network)
     head = run(options, HEAD, network=network)
-    assert found.traffic.bytes_between_clients == head.traffic.bytes_between_clients
+    # With other random bits, the Huffman codes have a slightly different size.
+    expected = pytest.approx(head.traffic.bytes_between_clients, rel=1e-3 * (codec != "none"))
+    assert found.traffic.bytes_between_clients == expected
     arrays = from_record(found.arrays)
     assert models.same_bits(arrays["embedding.weight"], arrays["head.weight"])
 

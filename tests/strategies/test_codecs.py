@@ -319,11 +319,11 @@ def test_integers_stay_exact() -> None:
 
 def test_numbers_too_large_for_the_codec_are_named() -> None:
     def update(z: Vector, node: int, round: int) -> Vector:
-        return z * 1e30
+        return np.full_like(z, 3.4e38)
 
     app = {"update": update}
     strategy = Gossip("ring", codec="fp16", fraction_evaluate=0.0, peer_timeout=1.0)
-    with pytest.raises(Exception, match=r"'w' has numbers above 65504.*fp16"):
+    with pytest.raises(Exception, match=r"'w' has numbers above 3\.38e38.*Leave codec out"):
         run(strategy, 3, app=app)
 
 

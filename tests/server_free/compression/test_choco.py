@@ -41,8 +41,8 @@ def choco(name: str, count: int, dtype: str = "float64") -> list[Compressor]:
 @pytest.mark.parametrize(
     ("spec", "name"),
     [
-        *(("ring", name) for name in ("fp16", "bf16", "block-int8")),
-        *((spec, "block-int8") for spec in ("chain", "star", "exponential", "directed-ring")),
+        *(("ring", name) for name in ("fp16", "bf16", "tapered-int8")),
+        *((spec, "tapered-int8") for spec in ("chain", "star", "exponential", "directed-ring")),
     ],
 )
 @pytest.mark.slow_but_first
@@ -61,7 +61,7 @@ def test_lossy_models_without_feedback_do_not_agree_on_the_mean() -> None:
         from_spec("ring", num_nodes=8),
         np.random.default_rng(0).normal(size=(8, SIZE)),
     )
-    plain: list[Compressor] = [Direct(get_quantizer("block-int8"), seed=1) for _ in range(8)]
+    plain: list[Compressor] = [Direct(get_quantizer("tapered-int8"), seed=1) for _ in range(8)]
     end = gossip(topology, plain, start, 600)
     assert np.abs(end - start.mean(axis=0)).max() > 1e-2
 
@@ -69,7 +69,7 @@ def test_lossy_models_without_feedback_do_not_agree_on_the_mean() -> None:
 @pytest.mark.parametrize("dtype", ["float16", "float32"])
 def test_models_keep_their_dtype_and_their_mean(dtype: str) -> None:
     start = np.random.default_rng(0).normal(size=(6, SIZE)).astype(dtype)
-    end = gossip(from_spec("ring", num_nodes=6), choco("block-int8", 6, dtype), start, 150)
+    end = gossip(from_spec("ring", num_nodes=6), choco("tapered-int8", 6, dtype), start, 150)
     assert end.dtype == dtype
     atol = {"float16": 1e-2, "float32": 1e-5}[dtype]
     np.testing.assert_allclose(end, np.tile(start.mean(axis=0), (6, 1)), atol=atol)
@@ -79,7 +79,7 @@ def test_models_keep_their_dtype_and_their_mean(dtype: str) -> None:
 def test_a_large_ring_agrees_as_fast_as_with_exact_models() -> None:
     topology, n = from_spec("ring", num_nodes=48), 48
     start = np.random.default_rng(0).normal(size=(n, SIZE))
-    end = gossip(topology, choco("block-int8", n), start, 200)
+    end = gossip(topology, choco("tapered-int8", n), start, 200)
     exact = np.linalg.matrix_power(topology.matrix(1), 200) @ start
     spread = np.linalg.norm(exact - start.mean(axis=0))
     assert np.linalg.norm(end - exact) < 0.05 * spread
@@ -101,7 +101,7 @@ def test_a_difference_needs_the_previous_copy() -> None:
 
 def test_a_whole_copy_equals_the_result_of_the_differences() -> None:
     zeros = {"w": np.zeros(SIZE)}
-    whole, pieces = (Choco(get_quantizer("block-int8"), lambda: zeros) for _ in range(2))
+    whole, pieces = (Choco(get_quantizer("tapered-int8"), lambda: zeros) for _ in range(2))
     for t in range(1, 6):
         model = {"w": np.random.default_rng(t).normal(size=SIZE)}
         sent, copy = whole.encode(0, t, model, whole=True)
@@ -112,7 +112,7 @@ def test_a_whole_copy_equals_the_result_of_the_differences() -> None:
 
 
 def test_a_slot_without_a_copy_starts_again_with_its_exact_model() -> None:
-    copies = Choco(get_quantizer("block-int8"), lambda: {"w": np.zeros(SIZE)})
+    copies = Choco(get_quantizer("tapered-int8"), lambda: {"w": np.zeros(SIZE)})
     model = {"w": np.random.default_rng(0).normal(size=SIZE)}
     assert copies.encode(0, 5, model, whole=False) == (model, model)
 

@@ -18,7 +18,7 @@ from flwr_gossip.server_free.errors import ModelError, WireError
 from flwr_gossip.server_free.models import Model, num_bytes, signature, with_metadata
 from flwr_gossip.server_free.rng import random_words
 
-NAMES = ["fp16", "bf16", "block-int8"]
+NAMES = ["fp16", "bf16", "block-int8", "tapered-int8"]
 arrays = st.sampled_from(
     ["bool", "int8", "int64", "uint16", "float16", "float32", "float64"]
 ).flatmap(
@@ -79,7 +79,7 @@ def test_a_difference_is_added_to_the_base(name: str, dtype: str) -> None:
     rng = np.random.default_rng(0)
     base = {"w": rng.normal(size=600).astype(dtype), "n": np.arange(2)}
     model = {"w": (base["w"] + rng.normal(size=600) * 1e-3).astype(dtype), "n": np.arange(1, 3)}
-    if dtype == "float16" and name != "block-int8":
+    if dtype == "float16" and "int8" not in name:
         pytest.skip("would not get smaller")
     message = on_the_wire(compress(model, get_quantizer(name), base=base))
     back = decompress(message, base)
@@ -93,8 +93,8 @@ def test_a_difference_is_added_to_the_base(name: str, dtype: str) -> None:
 
 
 def test_too_large_numbers_are_refused() -> None:
-    with pytest.raises(ModelError, match=r"'layer' has numbers above 65504.*fp16"):
-        compress({"layer": np.array([1e5, 0.0])}, get_quantizer("fp16"))
+    with pytest.raises(ModelError, match=r"'layer' has numbers above 3\.38e38"):
+        compress({"layer": np.array([1e39, 0.0])}, get_quantizer("fp16"))
 
 
 def test_plain_models_pass_through() -> None:
@@ -150,6 +150,11 @@ W = np.zeros(4, np.uint16)
         (described([["bf16", "float64", [2**40]]], w=W), r"'w' of shape \(1099511627776,\)"),
         (described([["bf16", "float32", [4]]], w=W.astype(np.float32)), "expected are"),
         (described([["bf16", "float32", [4]]], w=W.reshape(2, 2)), "expected are"),
+        (described([["bf16", "float32", [4], -1]], w=W), "mask of -1 bytes"),
+        (described([["bf16", "float32", [4], 9]], w=W.view(np.uint8)), "expected are"),
+        (described([["bf16", "float32", [3], 2]], w=W), "expected are"),
+        (described([["bf16", "float32", [3], 2]], w=W.view(np.uint8)), "compressed numbers"),
+        (described([["tapered-int4", "float32", [2**40]]], w=W.view(np.uint8)), "expected are"),
         (described([["+bf16", "float32", [4]]], w=W), "previous model is missing"),
     ],
 )
@@ -159,7 +164,7 @@ def test_invalid_descriptions_are_refused(model: Model, says: str) -> None:
 
 
 entries = st.none() | st.tuples(
-    st.sampled_from(["bf16", "fp16", "block-int8", "+bf16", "", "zip"]),
+    st.sampled_from(["bf16", "fp16", "block-int8", "+bf16", "+tapered-int4", "", "zip"]),
     st.sampled_from(["float16", "float32", "float64", "int8", ""]),
     st.lists(st.integers(-2, 2**64), max_size=3) | st.just([4]) | st.just([8]),
 )
@@ -188,6 +193,9 @@ def test_many_models_at_once_are_rounded_like_single_ones(name: str, dtype: str)
     rng, quantizer = np.random.default_rng(0), get_quantizer(name)
     sizes = (1, 0, 7, 256, 40_001, 300)
     tensors = {str(size): rng.normal(size=(3, size)).astype(dtype) for size in sizes}
+    for rows in tensors.values():  # so that the rows need different formats
+        rows[1] *= np.logspace(-9, 0, rows.shape[1])
+        rows[2] = np.sign(rows[2]) + rows[2] / 8
     streams = [coding_words(5, 2, slot) for slot in range(3)]
     together = {key: as_decoded(key, rows, quantizer, streams) for key, rows in tensors.items()}
     for slot in range(3):

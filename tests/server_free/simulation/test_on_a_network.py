@@ -145,7 +145,7 @@ def test_compressed_models_are_mixed_and_sent(codec: str) -> None:
         seen = [compressor.encode(i, round, {"x": h[i]}, whole=True)[1]["x"] for i in range(N)]
         z = weights(plan, round) @ np.array(seen)
     np.testing.assert_allclose(result.models.numpy(), z, rtol=0, atol=1e-12)
-    size = {"bf16": 6, "block-int8:lossy": 7}[codec]  # int8 has a scale of 4 bytes
+    size = {"bf16": 6, "block-int8:lossy": 24}[codec]  # so short an array counts as exact
     assert all(record["bytes"] == 2 * N * size for record in result.history)
 
 

@@ -1,0 +1,40 @@
+"""Lossless compression of bytes, as raw DEFLATE (RFC 1951), whose Huffman codes do the work."""
+
+from __future__ import annotations
+
+import zlib
+
+import numpy as np
+from numpy.typing import NDArray
+
+from ..errors import WireError
+
+try:
+    from isal import isal_zlib as _library
+except ImportError:  # isal is three times as fast, but not built for all platforms
+    _library = zlib  # type: ignore[no-redef]
+
+Bytes = NDArray[np.uint8]
+
+_RAW = -9
+"""No header, and the smallest window: repetitions in noise are chance, and cost bits."""
+
+
+def deflate(data: Bytes) -> Bytes:
+    """Return contiguous bytes in compressed form. Its size depends on the library."""
+    if _library is zlib:
+        packer = zlib.compressobj(1, wbits=_RAW, strategy=zlib.Z_RLE)
+        return np.frombuffer(packer.compress(data.data) + packer.flush(), np.uint8)
+    return np.frombuffer(_library.compress(data.data, 1, _RAW), np.uint8)
+
+
+def inflate(packed: Bytes, size: int) -> Bytes:
+    """Return the ``size`` bytes in ``packed``; raises ``WireError`` if it has any other content."""
+    unpacker = _library.decompressobj(-zlib.MAX_WBITS)
+    try:
+        data = unpacker.decompress(packed.tobytes(), size + 1)  # so that a bomb does not unpack
+    except _library.error as error:
+        raise WireError(f"its compressed numbers cannot be read: {error}") from None
+    if len(data) != size or not unpacker.eof:
+        raise WireError(f"its compressed numbers do not unpack to {size} bytes")
+    return np.frombuffer(data, np.uint8)

@@ -1,0 +1,219 @@
+"""Quantizers with about four or eight bits per number, which lose no small number.
+
+Evenly spaced levels are precise only for the large numbers of a block. But a small weight may
+multiply a large feature, and nothing in a model tells which ones do. So here the levels are evenly
+spaced down to one step, and go on as powers of two below it::
+
+    0, ..., 1/8, 1/4, 1/2, 1, 2, 3, 4, 5, 6, 7    times the scale of the block
+
+Each number thus keeps its sign and its size, whatever the others are. The powers of two are those
+of S. Horvath et al., "Natural Compression for Distributed Deep Learning", arXiv:1905.10988. A level
+and its sign are one byte, which a Huffman code shortens to four bits for normally distributed
+numbers. Each *refinement* of a block costs four more bits, and divides all gaps by 16.
+
+An encoded array is a sequence of pieces of up to ``PIECE`` numbers. Each has the float32 scales of
+its blocks, a byte with the refinements of each block, the size of the deflated levels as uint32,
+these levels, and then the bits of the first, second and third refinement of the blocks with one.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import ClassVar
+
+import numpy as np
+from numpy.typing import NDArray
+
+from ..errors import WireError
+from ..rng import Words
+from .block_int8 import BLOCK, BlockInt8, in_blocks, num_blocks, peaks_of, scaled
+from .deflate import Bytes, deflate, inflate
+from .half import PIECE, Array, pieces, sixteen_bits
+
+Floats = NDArray[np.float32]
+
+_MOST_REFINEMENTS = 3
+
+_SHORT = 4 * BLOCK
+"""Shorter arrays get two refinements. They cost little, and their errors do not average out."""
+
+_LEAST_STEPS = 10
+"""Four bits suffice if the largest weight of a block has at least this many steps."""
+
+_ONE = 120
+"""The number of the level 1. Those below it are powers of two, except that number 0 is zero."""
+
+_MAGNITUDES = np.concatenate([[0], np.ldexp(1.0, np.arange(1 - _ONE, 0)), np.arange(1, 10)])
+_LEVELS = np.outer([1, -1], _MAGNITUDES[:-1]).astype(np.float32).ravel()
+_GAPS = np.outer([1, -1], np.diff(_MAGNITUDES)).astype(np.float32).ravel()
+
+
+@dataclass(frozen=True, slots=True)
+class Tapered:
+    """Levels in blocks of 256 numbers, with at least this many ``refinements``.
+
+    With r refinements, a number moves by less than 16^-r of itself, and by less than 16^-r / 7 of
+    the block's largest magnitude (/ 8 if r > 0), plus up to 2^-100. Stochastic rounding is unbiased
+    up to 2^-17 of the gap between two levels. Magnitudes can be up to 3.4e38, as in float32.
+    """
+
+    name: str
+    refinements: int
+
+    dtype: ClassVar[np.dtype[np.generic]] = np.dtype(np.uint8)
+    unit: ClassVar[int] = BLOCK
+    has_error_floor: ClassVar[bool] = True
+
+    @property
+    def description(self) -> str:
+        """The size of the rounding errors, as part of a sentence."""
+        share = "0.8" if self.refinements else "15"
+        return f"each number moves by up to {share} % of the largest of the {BLOCK} in its block"
+
+    def size(self, count: int) -> int:
+        """Return the usual size in bytes; for less than a block, that of float64."""
+        if count < BLOCK:
+            return 8 * count
+        refinements = 2 if count < _SHORT else self.refinements
+        return 5 * num_blocks(count) + count * (1 + refinements) // 2
+
+    def allows_size(self, size: int, count: int) -> bool:
+        """Return whether there is room for the scales; :meth:`decode` checks the rest."""
+        return size > 5 * num_blocks(count)
+
+    def for_values(self, values: Array) -> Tapered | BlockInt8 | None:
+        """Return a finer format for a short array. Less than a block is not worth a Huffman code.
+
+        Such an array is sent exactly, unless evenly spaced bytes keep the bounds of this format.
+        """
+        if len(values) >= _SHORT:
+            return self
+        if len(values) >= BLOCK:
+            return replace(self, refinements=2)
+        magnitudes = np.abs(values[values != 0])
+        is_even = magnitudes.min(initial=np.inf) >= magnitudes.max(initial=0) * (16 / 127)
+        return BlockInt8() if self.refinements and is_even else None
+
+    def encode(self, values: Array, bits: Words | None, weights: Array | None = None) -> Array:
+        """Return the pieces as bytes."""
+        top = np.float32(8 if self.refinements else 7)
+        sections = [np.empty(0, np.uint8)]
+        for piece in pieces(len(values)):
+            scales, levels = scaled(in_blocks(values[piece]), top)
+            signs = (levels < 0).view(np.uint8) * np.uint8(128)
+            magnitudes = np.abs(levels, out=levels)
+            results = in_blocks((values if weights is None else weights)[piece])
+            is_coarse = self._is_coarse(magnitudes, results, scales)
+            refinements = is_coarse.astype(np.uint8) + np.uint8(self.refinements)
+            numbers = _positions(magnitudes)
+            numbers += self._addends(refinements, bits)
+            packed = deflate(((numbers >> 16).astype(np.uint8) | signs).reshape(-1))
+            size = np.array([len(packed)], "<u4")
+            sections += [scales.astype("<f4").view(np.uint8), refinements]
+            sections += [size.view(np.uint8), packed, *_refining_bits(numbers, refinements)]
+        return np.concatenate(sections)
+
+    def decode(self, coded: Array, count: int, dtype: np.dtype[np.generic]) -> Array:
+        """Return the numbers, computed in float32; raises ``WireError`` if they are invalid."""
+        reader = _Reader(coded.view(np.uint8))
+        decoded = np.empty(count, dtype)
+        for piece in pieces(count):
+            length = min(PIECE, count - piece.start)
+            with np.errstate(all="ignore"):  # a reader refuses models that are not finite
+                decoded[piece] = _read_piece(reader, num_blocks(length)).reshape(-1)[:length]
+        if len(reader.rest):
+            raise WireError(f"its compressed numbers are followed by {len(reader.rest)} bytes")
+        return decoded
+
+    def _addends(self, refinements: Bytes, bits: Words | None) -> NDArray[np.uint16]:
+        """Return what rounds the positions of b blocks, if their unsent bits are then cut off."""
+        unsent = (0xFFFF >> 4 * refinements.astype(np.uint16))[:, None]
+        if bits is None:
+            return unsent // 2 + 1
+        if self.refinements:
+            return sixteen_bits(bits, len(unsent) * BLOCK).reshape(-1, BLOCK) & unsent
+        # Any two of these are independent, so the errors are uncorrelated. That is faster than
+        # random bits for each number, but a block then cannot be encoded apart from its piece.
+        drawn = sixteen_bits(bits, BLOCK + len(unsent))
+        return (drawn[:BLOCK] ^ drawn[BLOCK:, None]) & unsent
+
+    def _is_coarse(self, magnitudes: Floats, weights: Floats, scales: Floats) -> NDArray[np.bool_]:
+        """Return the blocks, (b,), whose errors would be large for the weights, (b, BLOCK).
+
+        A number far below one step gets the largest relative error, which matters unless it changes
+        a much larger weight. Of 256 normally distributed numbers, about 6 are that small. Many more
+        mean that their scales differ. Four bits are also too few for changes that are about as
+        large as the weights, as those of a solver that forgets its start.
+        """
+        limit = np.float32(1 / 64 if self.refinements else 1 / 16)
+        is_small = (magnitudes < limit) & (magnitudes > 0)
+        if _has_many(is_small).any():
+            is_small &= np.abs(weights) < (4 * limit * scales)[:, None]
+        if self.refinements:
+            return _has_many(is_small)
+        return _has_many(is_small) | (scales > peaks_of(weights) / _LEAST_STEPS)
+
+
+def _has_many(is_small: NDArray[np.bool_]) -> NDArray[np.bool_]:
+    # The largest number of a block is never small, so a byte holds the count.
+    counts: NDArray[np.uint8] = is_small.view(np.uint8).sum(axis=1, dtype=np.uint8)
+    return counts > BLOCK // 8
+
+
+def _positions(magnitudes: Floats) -> NDArray[np.int32]:
+    """Return the number of the level below each magnitude, with 16 bits for the way to the next."""
+    # The bits of a float are its exponent, followed by the way to the next power of two.
+    below = np.clip(magnitudes, np.float32(0), np.float32(1))
+    above = magnitudes - below
+    above *= np.float32(1 << 23)
+    below *= np.float32(2.0 ** (_ONE - 127))
+    positions: NDArray[np.int32] = above.astype(np.int32)
+    positions += below.view(np.int32)
+    positions += 1 << 6  # rounds to nearest
+    positions >>= 7
+    return positions
+
+
+def _refining_bits(numbers: NDArray[np.int32], refinements: Bytes) -> list[Bytes]:
+    """Return the bits of each refinement. A byte has them for two numbers, half a block apart."""
+    sections = []
+    for done in range(int(refinements.max())):
+        fours = (numbers[refinements > done] >> 12 - 4 * done).astype(np.uint8) & 0x0F
+        sections.append((fours[:, : BLOCK // 2] | fours[:, BLOCK // 2 :] * 16).reshape(-1))
+    return sections
+
+
+@dataclass(slots=True)
+class _Reader:
+    """Hands out the sections of an encoded array."""
+
+    rest: Bytes
+
+    def take(self, size: int) -> Bytes:
+        if size > len(self.rest):
+            raise WireError(f"its compressed numbers end {size - len(self.rest)} bytes too early")
+        taken = self.rest[:size]
+        self.rest = self.rest[size:]
+        return taken
+
+
+def _read_piece(reader: _Reader, blocks: int) -> Floats:
+    """Return the numbers of the next piece, (blocks, BLOCK)."""
+    scales = reader.take(4 * blocks).view("<f4")
+    refinements = reader.take(blocks)
+    most = int(refinements.max())
+    if most > _MOST_REFINEMENTS:
+        raise WireError(f"a block has {most} refinements, allowed are {_MOST_REFINEMENTS}")
+    size = int(reader.take(4).view("<u4")[0])
+    numbers = inflate(reader.take(size), blocks * BLOCK).reshape(blocks, BLOCK).astype(np.intp)
+    levels: Floats = _LEVELS.take(numbers, mode="wrap")  # faster than a check of the bounds
+    gaps = _GAPS.take(numbers, mode="wrap") if most else levels
+    for done in range(most):
+        refined = refinements > done
+        pairs = reader.take(int(refined.sum()) * BLOCK // 2).reshape(-1, BLOCK // 2)
+        fours = np.zeros(levels.shape, np.uint8)
+        fours[refined] = np.hstack([pairs & 0x0F, pairs >> 4])
+        gaps *= np.float32(1 / 16)
+        levels += gaps * fours
+    levels *= scales[:, None]
+    return levels
