@@ -53,6 +53,7 @@ nav:
   - Tutorial: tutorial.md
   - How to:
       - Convert a project: convert.md
+      - Send and install an app: packaging.md
       - Keep your own server code: server-code.md
       - Simulate: simulate.md
       - Simulate edge devices: edge.md

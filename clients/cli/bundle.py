@@ -22,7 +22,7 @@ from ...server_free.flower_internals import app_files, bundled_names
 from .conversion import Conversion
 from .modules import Module, find_module, read_modules
 from .project_table import some_of
-from .script_project import escaped, has_scripts, hydra_patterns, script_modules
+from .script_project import escaped, has_scripts, hydra_patterns, named_beside_code, script_modules
 
 Files = Mapping[str, Path | bytes]
 
@@ -41,6 +41,24 @@ _RESULTS = {
     "checkpoint/run.jsonl": "run.jsonl",
 }
 _RESULT_FILES = ("config.json", "metrics.jsonl", "pending.json", "run.jsonl")
+
+_HYDRA = (
+    "Hydra looks for its configuration next to the script, and only code is sent. If every site "
+    "may see these files, add to fab-include: {}"
+)
+_BESIDE = (
+    "A path that starts from __file__ leads into the bundle, not into project-dir. If the scripts "
+    "read one of these files that way, and every site may see it, add to fab-include: {}"
+)
+_NOT_SENT = (
+    "Not sent: {}. The scripts find such files by relative paths in project-dir. To send one to "
+    "every site, add its path to fab-include."
+)
+_NOT_CODE = (
+    "The bundle has files that are not code; they are listed below. If one holds data or a "
+    "password, name it in .gitignore, or list only what the sites need in fab-include of "
+    "[tool.flwr.app]."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,30 +168,18 @@ def build_bundle(conversion: Conversion, on_disk: Files) -> Bundle:
     needed += _packages(needed, files)
     lacking = [name for name in dict.fromkeys(needed) if name not in names]
     problems = _why_lacking(lacking, files)
-    notes = {}
+    notes = []
     if has_scripts(app):
-        left_out = [name for name in _passing(_settings(files), files) if name not in names]
+        left_out = [name for name in _passing(_settings(files), {}) if name not in names]
         if patterns := hydra_patterns(modules, conversion.folder, left_out):
-            advice = (
-                "Hydra looks for its configuration next to the script, and only code is sent. If "
-                f"every site may see these files, add to fab-include: {_quoted(patterns)}"
-            )
-            problems[advice] = [_PROJECT]
+            problems[_HYDRA.format(_quoted(patterns))] = [_PROJECT]
+        if beside := named_beside_code(modules, left_out):
+            notes.append(_BESIDE.format(_quoted(f"/{escaped(name)}" for name in beside)))
         if left_out:
-            advice = (
-                f"Not sent: {some_of(left_out)}. The scripts find such files by relative paths in "
-                "project-dir. To send one to every site, add it to fab-include, as in "
-                f"{_quoted([f'/{escaped(left_out[0])}'])}."
-            )
-            notes[advice] = [_PROJECT]
+            notes.append(_NOT_SENT.format(some_of(left_out)))
     elif any(name.endswith(_SETTINGS) and name != _PROJECT for name in names):
-        advice = (
-            "The bundle has files that are not code; they are listed below. If one holds data or "
-            f"a password, name it in {_IGNORE}, or list only what the sites need in fab-include "
-            "of [tool.flwr.app]."
-        )
-        notes[advice] = [_PROJECT]
-    return Bundle(True, names, problems, notes)
+        notes.append(_NOT_CODE)
+    return Bundle(True, names, problems, {note: [_PROJECT] for note in notes})
 
 
 def _refusal(error: Exception, conversion: Conversion, files: Files) -> str:

@@ -74,6 +74,7 @@ def convert_app(
 
 def _plan_bundle(conversion: Conversion) -> Bundle | None:
     """Add .gitignore to the plan, and return the app's bundle; None if Flower cannot tell."""
+    print("Building the app's bundle, as `flwr run` does.\n", flush=True)  # slow beside much data
     try:
         files = list_files(conversion)
         text, notes = plan_gitignore(conversion, files)

@@ -15,7 +15,14 @@ _LIMIT = re.compile(r"(\^|~=|~|===?|=|!=|<=?|>=?)?\s*(\*|v?\d[\w.*+!-]*)")
 
 
 def read_poetry(table: Mapping[str, Any]) -> Declared:
-    """Return what ``[tool.poetry]`` states. Groups such as ``dev`` stay with Poetry."""
+    """Return what ``[tool.poetry]`` states. Groups such as ``dev`` stay with Poetry.
+
+    Raises ``ValueError`` if a key has a form that Poetry refuses too.
+    """
+    for key, kind in (("dependencies", Mapping), ("extras", Mapping), ("source", list)):
+        if key in table and not isinstance(table[key], kind):
+            form = "a list of tables" if kind is list else "a table"
+            raise ValueError(f"{key} in [tool.poetry] is {table[key]!r}, allowed is {form}")
     declared = Declared("[tool.poetry]", str(table.get("name", "")), str(table.get("version", "")))
     required = []
     optional: dict[str, list[str]] = {}

@@ -37,7 +37,9 @@ def with_project_table(text: str, folder: Path, near: Sequence[Path] = ()) -> tu
     tool = document.unwrap().get("tool", {})
     packaged = _packaging_files(tool, folder, has_table=bool(document.get("project")))
     listed = read_requirements(_nearest_lists(folder, near), folder)
-    project = table_at(document, "project")
+    if "project" not in document:  # tomlkit leaves no blank line after some kinds of tables
+        document = tomlkit.parse(f"{text.rstrip()}\n\n[project]\n".lstrip())
+    project = document["project"]
     notes = _set_name(document, packaged, folder)
     notes += _set_version(project, packaged)
     if "dependencies" not in project:
@@ -135,7 +137,9 @@ def _set_requirements(
 ) -> list[str]:
     """Copy the requirements of the first file that has some, and return the notes about it."""
     project = document["project"]
-    candidates = [*packaged, listed]
+    is_dynamic = "dependencies" in project.get("dynamic", ())
+    # A plugin of the build may read requirements.txt, and would refuse a fixed list.
+    candidates = [*packaged] if is_dynamic else [*packaged, listed]
     chosen = next((one for one in candidates if one.requirements), None)
     notes = [
         f"Not carried over from {one.file}: {some_of(one.lost, '; ')}. Add to [project] what the "
@@ -152,11 +156,15 @@ def _set_requirements(
     extras = next((one.extras for one in packaged if one.extras), {})
     if extras:
         project.setdefault("optional-dependencies", extras)
+    if chosen is None and is_dynamic:
+        return [
+            *notes,
+            "The dependencies are dynamic, and Flower sends no .txt files from which a site could "
+            "read them. For `flwr run`, list them in [project] instead.",
+        ]
     if chosen is None:
         unread = [path.relative_to(folder).as_posix() for p in _UNREAD for path in folder.glob(p)]
         hint = f" {some_of(sorted(unread))} may tell which." if unread else ""
-        if "dependencies" in project.get("dynamic", ()):
-            return notes
         return [
             *notes,
             "The project has no list of requirements that can be copied. Add the packages that "

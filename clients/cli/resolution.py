@@ -22,7 +22,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import tomlkit
-from packaging.requirements import Requirement
+from packaging.requirements import InvalidRequirement, Requirement
 from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
 
@@ -66,7 +66,10 @@ def resolve(text: str, with_us: bool = True) -> Resolution:
     content = tomllib.loads(text)
     if reason := _obstacle(content):
         return Resolution(None, reason)
-    project, skipped = _requirements_only(content, with_us)
+    try:
+        project, skipped = _requirements_only(content, with_us)
+    except InvalidRequirement as error:
+        return Resolution(False, f"One of them is invalid: {error}")
     python = SpecifierSet(project["project"].get("requires-python", ""))
     is_other_python = not with_us and python_version() not in python
     if is_other_python:  # uv insists on an interpreter in the range, so this one is let in

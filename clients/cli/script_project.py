@@ -58,12 +58,14 @@ def plan_project(conversion: Conversion, config: dict[str, str], modules: Sequen
     if not file.exists():
         document["project"] = tomlkit.table()  # so that it comes first
     app = table_at(document, "tool", "flwr", "app")
+    if not isinstance(app.get("fab-include", []), list):
+        raise PlanError(f"fab-include in {file} is {app['fab-include']!r}, allowed is a list.")
     notes = _repair(document, app) if has_scripts(app) else []
     app.setdefault("publisher", "local")
     if "fab-include" not in app:
         app["fab-include"] = [f"/{APP}.py"]
         app["fab-include"].comment(_ONLY_CODE)
-    if config or len(app["fab-include"]) == 1:
+    if config or app["fab-include"] == [f"/{APP}.py"]:
         _include_code(app["fab-include"], folder, modules)
     app.setdefault(
         "components", {"serverapp": f"{APP}:server_app", "clientapp": f"{APP}:client_app"}
@@ -123,6 +125,16 @@ def hydra_patterns(modules: Sequence[Module], folder: Path, left_out: Sequence[s
             stem = PurePosixPath(str(name.value)).stem if isinstance(name, ast.Constant) else ""
             patterns += [f"/{escaped(one)}" for one in found if PurePosixPath(one).stem == stem]
     return list(dict.fromkeys(patterns))
+
+
+def named_beside_code(modules: Sequence[Module], left_out: Sequence[str]) -> list[str]:
+    """Return the left-out files whose names occur in a module that uses ``__file__``."""
+    names = set()
+    for module in modules:
+        if any(isinstance(node, ast.Name) and node.id == "__file__" for node in module.nodes):
+            constants = [node.value for node in module.nodes if isinstance(node, ast.Constant)]
+            names |= {text.rpartition("/")[2] for text in constants if isinstance(text, str)}
+    return [name for name in left_out if name.rpartition("/")[2] in names]
 
 
 def escaped(name: str) -> str:

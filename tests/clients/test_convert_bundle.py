@@ -146,6 +146,11 @@ def test_the_line_for_hydra_sends_its_files_and_no_others(tmp_path, convert, arg
     assert "Hydra looks" not in convert({})
 
 
+def test_a_file_that_is_read_beside_the_code_is_named(convert):
+    client = f"{CLIENT}open(os.path.dirname(__file__) + '/db.yaml')"
+    assert 'add to fab-include: "/db.yaml"\n' in convert(SCRIPTS | PRIVATE | {"client.py": client})
+
+
 def test_only_the_printed_command_has_the_folder(tmp_path, convert):
     command = shlex.split(convert(SCRIPTS).splitlines()[-1].partition(": ")[2])
     assert command[:3] == ["flwr", "run", str(tmp_path)]

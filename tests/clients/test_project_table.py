@@ -109,6 +109,10 @@ def test_each_script_has_the_nearest_list(tmp_path):
             "install_requires (only running",
         ),
         ({"setup.py": "setup(name='a', version=ask_git())"}, "It is now 1.0.0"),
+        (
+            {"pyproject.toml": "[project]\ndynamic = ['dependencies']", "requirements.txt": "a"},
+            "The dependencies are dynamic",
+        ),
         ({"setup.py": "print 'old'"}, "cannot be parsed"),
         ({"setup.py": "setup(name='3d')"}, 'is now called "app-3d"'),
     ],
@@ -208,6 +212,11 @@ def test_poetry_is_read(tmp_path):
         "sources": {"torch": {"index": "cpu"}},
     }
     assert 'near (a path on this machine); either ("1.0 || 2.0"' in notes
+
+
+def test_a_list_in_place_of_poetrys_table_is_refused(tmp_path):
+    with pytest.raises(ValueError, match=r"dependencies in .* allowed is a table"):
+        with_project_table("[tool.poetry]\ndependencies = ['a']", tmp_path)
 
 
 def test_poetrys_table_agrees_with_the_new_one(tmp_path, monkeypatch):
