@@ -1,4 +1,4 @@
-"""Simulate bad networks: a proxy that cuts off or slows down answers, and a silent server."""
+"""Simulate bad networks: proxies that cut off, slow down or forget, and a silent server."""
 
 from __future__ import annotations
 
@@ -73,6 +73,73 @@ class Proxy:
             sock.close()
         for thread in self._threads:
             thread.join(5)
+
+
+class Nat:
+    """A TCP forwarder that can forget its connections, as a NAT does: it tells neither end.
+
+    ``target`` is ``host:port``; it may be set later. ``rate`` limits the bytes of answers per
+    second, and ``forget_after`` is the number of them after which it forgets once by itself. While
+    ``is_down``, new connections are forgotten at once.
+    """
+
+    def __init__(self, target: str = "") -> None:
+        self.target = target
+        self.rate = math.inf
+        self.forget_after = math.inf
+        self.is_down = False
+        self.connections = 0
+        self.forwarded = 0  # bytes, in both directions
+        self._known: set[socket.socket] = set()
+        self._server = socket.create_server(("127.0.0.1", 0))
+        self.address = f"127.0.0.1:{self._server.getsockname()[1]}"
+        self._sockets: list[socket.socket] = []
+        self._threads = [threading.Thread(target=self._accept)]
+        self._threads[0].start()
+
+    def forget(self) -> None:
+        """Swallow everything on the connections that exist now, also their ends."""
+        self._known.clear()
+
+    def close(self) -> None:
+        """Close all sockets and wait for the threads to end."""
+        for sock in [self._server, *self._sockets]:
+            with suppress(OSError):
+                sock.shutdown(socket.SHUT_RDWR)
+            sock.close()
+        for thread in self._threads:
+            thread.join(5)
+
+    def _accept(self) -> None:
+        with suppress(OSError):
+            while True:
+                client, _ = self._server.accept()
+                self.connections += 1
+                self._sockets.append(client)
+                if self.is_down:
+                    continue
+                host, port = self.target.rsplit(":", 1)
+                upstream = socket.create_connection((host, int(port)))
+                self._sockets.append(upstream)
+                self._known |= {client, upstream}
+                for call in ((client, upstream, False), (upstream, client, True)):
+                    self._threads.append(threading.Thread(target=self._copy, args=call))
+                    self._threads[-1].start()
+
+    def _copy(self, source: socket.socket, sink: socket.socket, is_answer: bool) -> None:
+        with suppress(OSError):
+            while (data := source.recv(16384)) and source in self._known:
+                sink.sendall(data)
+                self.forwarded += len(data)
+                if is_answer:
+                    time.sleep(len(data) / self.rate)
+                    self.forget_after -= len(data)
+                    if self.forget_after <= 0:
+                        self.forget_after = math.inf
+                        self.forget()
+        if source in self._known:
+            with suppress(OSError):
+                sink.shutdown(socket.SHUT_WR)
 
 
 def _pump(source: socket.socket, target: socket.socket, limit: int | None, rate: float) -> None:

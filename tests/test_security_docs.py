@@ -15,6 +15,7 @@ from scipy.stats import norm
 from flwr_gossip.clients.privacy import local_noise, total_epsilon
 from flwr_gossip.server_free import logs
 from flwr_gossip.server_free.peers import auth as tokens
+from flwr_gossip.server_free.peers import wire
 from flwr_gossip.server_free.peers.server import limits, network_service
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.tls import check_files
@@ -62,7 +63,7 @@ def test_the_limits_are_those_of_the_code() -> None:
     stated = dict(rows(MODEL, "limit"))
     assert stated["connections"].startswith(f"{limits.MAX_CONNECTIONS}, and at most half")
     assert stated["handshake, also of TLS"] == f"{limits.HANDSHAKE_MS // 1000} s"
-    idle, ping = limits.IDLE_MS, limits.KEEPALIVE_MS + limits.KEEPALIVE_TIMEOUT_MS
+    idle, ping = limits.IDLE_MS, wire.KEEPALIVE_MS + wire.KEEPALIVE_TIMEOUT_MS
     assert stated["a connection without a request"] == f"closed after {idle // 1000} s"
     assert stated["a connection that answers no ping"] == f"closed after {ping // 1000} s"
     silent = f"ended after {limits.MESSAGE_TIMEOUT_S:.0f} s, or when {limits.MAX_SILENT} newer ones"

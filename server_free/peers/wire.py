@@ -7,7 +7,6 @@ that, which is why clients and handlers for these methods are made here.
 
 from __future__ import annotations
 
-import asyncio
 import math
 import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -58,6 +57,26 @@ CHANNEL_OPTIONS = (
     ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
     ("grpc.http2.lookahead_bytes", LOOKAHEAD_BYTES),
 )
+KEEPALIVE_MS = 20_000
+"""Both ends ping a quiet connection this often, so that a NAT or a proxy on the way keeps it."""
+KEEPALIVE_TIMEOUT_MS = 400_000
+"""The time to answer a ping. It waits behind up to ``LOOKAHEAD_BYTES`` of a model, which take 320 s
+on the slowest line that the default deadline allows. So pings only clean up after a power failure.
+Readers notice a dead connection much sooner: see :mod:`.client.redial`."""
+
+
+def keepalive_options() -> tuple[tuple[str, int], ...]:
+    """Return the gRPC options for both ends of a connection between machines."""
+    return (
+        ("grpc.keepalive_time_ms", KEEPALIVE_MS),
+        ("grpc.keepalive_timeout_ms", KEEPALIVE_TIMEOUT_MS),
+        # With keepalive, gRPC also limits the time for any ping, by default to a minute.
+        ("grpc.http2.ping_timeout_ms", KEEPALIVE_TIMEOUT_MS),
+        ("grpc.keepalive_permit_without_calls", 1),
+        ("grpc.http2.max_pings_without_data", 0),  # no limit
+        # By default, a server hangs up on a client that pings more often than every five minutes.
+        ("grpc.http2.min_ping_interval_without_data_ms", KEEPALIVE_MS // 4),
+    )
 
 
 def to_id(id: ModelId) -> pb.ModelId:
@@ -321,12 +340,6 @@ class Methods(NamedTuple):
 
     fetch: Callable[..., Any]
     ask: Callable[..., Any] | None
-
-
-async def read(call: Any, timeout_s: float) -> Any:
-    """Return the next message of a call, or ``grpc.aio.EOF``; raises ``TimeoutError``."""
-    async with asyncio.timeout(timeout_s):
-        return await call.read()
 
 
 def parse(kind: type[M], message: bytes) -> M:

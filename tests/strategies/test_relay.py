@@ -45,7 +45,7 @@ from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
 from flwr_gossip.strategies.joining import Member, assemble
 from flwr_gossip.strategies.relays import Relays, open_relays
 from flwr_gossip.strategies.roster import Roster
-from proxies import free_port
+from proxies import Nat, free_port
 
 pytestmark = pytest.mark.usefixtures("patient_probes", "running_clock")
 Start = Callable[..., PeerHost]
@@ -173,6 +173,25 @@ def test_a_restart_of_the_relay_costs_no_model(relay: TappedRelay, start: Start)
 
     strategy = Gossip("ring", relay=relay.address, peer_timeout=3.0, rounds_per_message=ROUNDS)
     assert_is_reference(deployed(strategy, sites(start, 0), None, ROUNDS, before_train=restart))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("overlap", [False, True])
+def test_a_nat_that_forgets_all_connections_costs_no_model(
+    relay: TappedRelay, start: Start, overlap: bool
+) -> None:
+    def forget(node: int, round: int) -> None:
+        if (node, round) == (0, 3):
+            nat.forget()
+
+    with closing(Nat(relay.address)) as nat:
+        options = {"relay": nat.address, "rounds_per_message": ROUNDS, "overlap": overlap}
+        result = deployed(
+            Gossip("complete", **options), sites(start, 0, 3), None, ROUNDS, before_train=forget
+        )
+    assert (result.missing_models, result.failures, str(result.verdict)) == ([], {}, "")
+    if not overlap:
+        assert_is_reference(result)
 
 
 @pytest.mark.slow

@@ -13,14 +13,15 @@ from ..own_keys import name_of
 from ..tls import channel_credentials
 from ..tunnel.site import gateway_channel
 from ..types import PeerInfo, RunContext, TlsFiles
-from ..wire import CHANNEL_OPTIONS
+from ..wire import CHANNEL_OPTIONS, keepalive_options
 
 CLIENT_OPTIONS = (
     *CHANNEL_OPTIONS,
     # Peers are dialled directly: an http_proxy in the environment is not meant for them.
     ("grpc.enable_http_proxy", 0),
-    # Clients do not share a broken connection, and find a restarted peer again soon.
+    # Otherwise all channels to an address share one connection, and a redial gets the dead one.
     ("grpc.use_local_subchannel_pool", 1),
+    # A restarted peer is found again soon.
     ("grpc.initial_reconnect_backoff_ms", 50),
     ("grpc.max_reconnect_backoff_ms", 1000),
     # Despite its name, this is how long an attempt to connect may take, with all handshakes.
@@ -63,9 +64,9 @@ def open_node_channel(target: Target, tls: TlsFiles | None) -> Any:
     A site with its own key trusts the pin and nothing else. Other sites ignore the pin. Raises
     ``PeerError`` if the files cannot be read, or if the pin is needed and not valid.
     """
+    options: dict[str, int | str] = dict((*CLIENT_OPTIONS, *keepalive_options()))
     if tls is None:
-        return open_channel(target.address)
-    options: dict[str, int | str] = dict(CLIENT_OPTIONS)
+        return grpc.aio.insecure_channel(grpc_target(target.address), tuple(options.items()))
     address = target.address
     if target.gateway:
         address, through_gateway = gateway_channel(target.gateway, target.node)

@@ -2,7 +2,8 @@
 
 The holder's peer answers a request with heartbeats until it has the model. So a fetch can tell a
 dead peer, which it gives up after ``FetchTimeouts.silence_s``, from one that is alive and whose
-client is still training.
+client is still training. If only the connection is dead, the fetch moves to the one that
+:mod:`.redial` has opened meanwhile.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import asyncio
 import time
 from collections import Counter
 from dataclasses import dataclass, field
+from functools import partial
 from math import inf
 from typing import Any
 
@@ -22,17 +24,20 @@ from ...models import Model
 from ...serialization import Decoder
 from .. import peer_pb2 as pb
 from ..types import MAX_REASON, Absent, Missing, NotReady, RunContext, TlsFiles
-from ..wire import Methods, ModelHeader, chunks_of, fetch_request, from_frame, parse, unpack
+from ..wire import ModelHeader, chunks_of, fetch_request, from_frame, parse, unpack
 from .channels import Target
 from .deadlines import FetchDeadline
 from .missing import MISSING_REPLY_S, MissingNodes
 from .probe import awaits_members
 from .receive import ReceiveBuffers, ReceiveWindow
+from .redial import Line, RedialingChannel
 
 FIRST_RETRY_S, LAST_RETRY_S = 0.05, 1.0
 MAX_CHALLENGES = 3
 """How often in a row a peer may demand another token. An honest one does so once, when its
 challenge has changed; without a limit a faulty one could keep a client busy forever."""
+MAX_STALLS = 2
+"""How often a transfer that has fallen silent begins anew on another connection."""
 MIN_ASK_CEILING_S = 1.0
 """Fetches with a lower ceiling do not use Ask: the peer may hold its answer back for a moment."""
 REFUSALS = {
@@ -101,8 +106,8 @@ class Fetch:
     ----------
     shared : FetchState
         The state that all fetches of the client share.
-    methods : Methods
-        The gRPC methods of the holder's peer, or of the peer that relays its models.
+    channel : RedialingChannel
+        The way to the holder's peer, or to the peer that relays its models.
     deadline : FetchDeadline
         The requested model, its address and the limits of the wait.
     window, position : ReceiveWindow, int
@@ -114,16 +119,20 @@ class Fetch:
     """
 
     shared: FetchState
-    methods: Methods
+    channel: RedialingChannel
     deadline: FetchDeadline
     window: ReceiveWindow
     position: int
     oldest: int = 0
     target: Target | None = None
+    _line: Line | None = None  # of the latest request
     _requests: int = 0
     _room: int = 0  # of the latest request; see ReceiveWindow.room
     _challenges: int = 0
+    _needs: int = 0  # bytes for which the window must have room before the next request
     _transfers: int = 0
+    _stalls: int = 0
+    _moved_at: float = -inf  # when it first took another connection since it last heard the peer
     _max_transfer_s: float = 0.0  # for the latest transfer
     _ends: float = inf  # the loop's time at which the current request's transfer is given up
     _waits_from: float = 0.0  # when the peer first said that it has no model yet
@@ -136,7 +145,13 @@ class Fetch:
         id, silence_s, was_damaged = deadline.id, deadline.timeouts.silence_s, False
         running = self.shared.running.setdefault(id.node, {})
         while True:
-            limit_s = max(0.01, deadline.last_heard + silence_s - time.monotonic())
+            if self._needs:
+                await self.window.acquire(self.position, self._needs)
+                self._needs = 0
+                deadline.last_heard = time.monotonic()  # it was not asked, so this was no silence
+            # A new connection gets some time, however late it has taken over.
+            ends = max(deadline.last_heard + silence_s, self._moved_at + silence_s / 2)
+            limit_s = max(0.01, ends - time.monotonic())
             if (reason := missing.reason(id)) is not None:
                 if missing.is_skipped(id.node):
                     return deadline.known(reason)
@@ -149,7 +164,8 @@ class Fetch:
                     missing.waiting[id.node].add(timer)
                     running[timer], self._ends = self, inf
                     try:
-                        answer = await self._request(timer)
+                        with self.channel.use(silence_s, partial(self._interrupt, timer)) as line:
+                            answer = await self._request(line, timer)
                     finally:
                         del running[timer]
                         missing.waiting[id.node].discard(timer)
@@ -157,8 +173,12 @@ class Fetch:
                     return answer
                 continue
             except TimeoutError:
+                if self._move_on(line):
+                    continue
                 failure = self._timed_out(timer)
             except WireError as error:
+                if line.is_replaced and self._move_on(line):  # the other end has given it up
+                    continue
                 # After a first broken transfer there is one more attempt.
                 if was_damaged or not self._transfers:
                     failure = deadline.missing("damaged", f"sent a damaged model: {error}")
@@ -180,14 +200,47 @@ class Fetch:
             await asyncio.sleep(retry_s)
             retry_s = min(2 * retry_s, LAST_RETRY_S)
 
-    async def _request(self, timer: asyncio.Timeout) -> Model | Missing | None:
+    def _interrupt(self, timer: asyncio.Timeout) -> None:
+        """End a request whose line was replaced, unless a transfer on it may be merely slow."""
+        if self._ends == inf and not timer.expired():
+            timer.reschedule(asyncio.get_running_loop().time())
+
+    def _move_on(self, line: Line) -> bool:
+        """Return whether to repeat a request that has ended in silence, on another connection."""
+        if self._ends == inf:
+            if not line.is_replaced:
+                return False
+        else:
+            is_overdue = asyncio.get_running_loop().time() >= self._ends
+            # A member that relays may have replaced its own connection to the holder.
+            if (
+                is_overdue
+                or self._stalls == MAX_STALLS
+                or not (line.is_replaced or self._is_relayed)
+            ):
+                return False
+            self._stalls += 1
+        if self._moved_at < self.deadline.last_heard:
+            self._moved_at = time.monotonic()
+        # A peer that answers only probes must not keep its reader for ever.
+        return time.monotonic() < self._moved_at + self.deadline.timeouts.silence_s
+
+    @property
+    def _is_relayed(self) -> bool:
+        """True if another member's peer relays the model."""
+        context, id = self.shared.context, self.deadline.id
+        return not context.is_own(id) and context.relay_to(id.node) is not None
+
+    async def _request(self, line: Line, timer: asyncio.Timeout) -> Model | Missing | None:
         """Send one request and follow its answers; return None to send another one at once."""
         shared, deadline = self.shared, self.deadline
         timeouts, address = deadline.timeouts, deadline.address
+        self._line = line
+        methods = line.relayed if self._is_relayed else line.direct
         # Ask is a single request and reply. With small models that saves a quarter of the processor
         # time of a round. If it does not settle the matter, for example because the model is not
         # ready, Fetch follows.
-        ask = None if self._requests or address not in shared.small else self.methods.ask
+        ask = None if self._requests or address not in shared.small else methods.ask
         if timeouts.ceiling_s < MIN_ASK_CEILING_S:
             ask = None
         self._requests += 1
@@ -196,7 +249,7 @@ class Fetch:
         request = fetch_request(
             shared.context, deadline.id, timeouts.silence_s, challenge, self.oldest, self._room
         )
-        call = (ask or self.methods.fetch)(request)
+        call = (ask or methods.fetch)(request)
         try:
             while True:
                 data: memoryview | None = None
@@ -206,6 +259,7 @@ class Fetch:
                     frame = parse(pb.FetchFrame, message)
                 else:
                     raise WireError("the peer ended the stream without an answer")
+                line.hear()
                 self._problem, now = "", time.monotonic()
                 answer = from_frame(frame, shared.max_bytes, shared.context.max_tensors)
                 if isinstance(answer, bytes):
@@ -226,7 +280,7 @@ class Fetch:
                         since = max(self._waits_from or now, shared.waited_until)
                         shared.waited_s += max(0.0, now - since)
                         shared.waited_until = now
-                    return await self._receive(call, answer, data, timer)
+                    return await self._receive(line, call, answer, data, timer)
                 self._waits_from = self._waits_from or now
                 if ask is not None:
                     return None
@@ -245,8 +299,9 @@ class Fetch:
 
     async def _awaits_members(self, error: grpc.aio.AioRpcError) -> bool:
         """Return whether the peer that was called is alive, but does not know this node yet."""
-        is_relayed = self.shared.context.relay_to(self.deadline.id.node) is not None
-        if is_relayed and error.code() == grpc.StatusCode.ABORTED:  # the relaying member says so
+        if (
+            self._is_relayed and error.code() == grpc.StatusCode.ABORTED
+        ):  # the relaying member says so
             return True
         return self.target is not None and await awaits_members(error, self.target, self.shared.tls)
 
@@ -270,7 +325,12 @@ class Fetch:
         self.shared.challenges[self.deadline.address] = challenge
 
     async def _receive(
-        self, call: Any, header: ModelHeader, data: memoryview | None, timer: asyncio.Timeout
+        self,
+        line: Line,
+        call: Any,
+        header: ModelHeader,
+        data: memoryview | None,
+        timer: asyncio.Timeout,
     ) -> Model | None:
         """Receive the content, from ``call`` or already in ``data``; None to request it again."""
         shared, deadline = self.shared, self.deadline
@@ -283,10 +343,7 @@ class Fetch:
         if only_header or not self.window.try_acquire(self.position, header.nbytes):
             # The caller must first take other models. Until then the request is cancelled, because
             # a peer does not wait long for a reader that reads nothing.
-            call.cancel()
-            timer.reschedule(None)
-            await self.window.acquire(self.position, header.nbytes)
-            deadline.last_heard = time.monotonic()  # it was not asked, so this was no silence
+            self._needs = header.nbytes
             return None
         # Bytes that arrive prove that the holder is alive, whatever others report about it now.
         shared.missing.waiting[deadline.id.node].discard(timer)
@@ -300,6 +357,7 @@ class Fetch:
             message = await call.read() if data is None else data
             while message is not grpc.aio.EOF:
                 timer.reschedule(min(clock() + silence_s, ends))
+                line.hear()
                 deadline.last_heard = time.monotonic()
                 for chunk in chunks_of(message, header.chunk_bytes, checksums):
                     decoder.feed(chunk)
@@ -316,7 +374,7 @@ class Fetch:
                 seconds += time.monotonic() - self._ready_at
                 shared.links[deadline.id.node] = number + 1, seconds
             is_tunnelled = self.target is not None and self.target.gateway
-            if is_tunnelled or shared.context.relay_to(deadline.id.node) is not None:
+            if is_tunnelled or self._is_relayed:
                 shared.relayed[deadline.id.node] += header.nbytes
         return model
 
@@ -329,6 +387,8 @@ class Fetch:
         for timer, other in self.shared.running[self.deadline.id.node].items():
             when = timer.when()
             if when is None or when > now + 0.9 * silence_s or timer.expired():
+                continue
+            if other._line is not self._line:
                 continue
             if other._ends < inf or missing.reason(other.deadline.id) is None:
                 other.deadline.last_heard = self.deadline.last_heard

@@ -18,6 +18,7 @@ from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator
 from concurrent.futures import wait
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any, TypeVar
 
 from ...errors import PeerError, PeerUnreachable, one_line
@@ -36,7 +37,6 @@ from ..types import (
     Traffic,
     Unregistered,
 )
-from ..wire import Methods, fetch_methods, relay_methods
 from .channels import Target, check_own_peer, open_channel, open_node_channel, target_of
 from .fetch import Fetch, FetchState
 from .interface import PeerClient
@@ -44,6 +44,7 @@ from .local_peer import CLOSE_S, LocalPeerClient
 from .missing import MissingNodes
 from .probe import PROBE_S, Prober, with_proxy_note
 from .receive import ReceiveWindow
+from .redial import RedialingChannel
 from .routes import DIAGNOSE_S, DIRECT_S, RECONNECT_S, Routes
 
 T = TypeVar("T")
@@ -92,8 +93,7 @@ class GrpcPeerClient(PeerClient):
         self._own: LocalPeerClient | None = None  # None until connected
         self._lost_at: float | None = None  # since when the own peer has been unavailable
         self._connecting = asyncio.Lock()
-        self._channels: dict[Target | None, Any] = {}  # None: to the own peer
-        self._methods: dict[tuple[Target | None, int | None], Methods] = {}
+        self._channels: dict[Target | None, RedialingChannel] = {}  # None: to the own peer
         self._missing = MissingNodes(context, self._pass_on)
         self._fetches = FetchState(context, self._missing)
         self._routes = Routes(
@@ -291,7 +291,6 @@ class GrpcPeerClient(PeerClient):
         for channel in self._channels.values():
             await channel.close()
         self._channels.clear()
-        self._methods.clear()
         # A lock belongs to the loop that used it; after a fork there is a new loop.
         self._connecting, self._own = asyncio.Lock(), None
 
@@ -312,7 +311,7 @@ class GrpcPeerClient(PeerClient):
                 now = time.monotonic()
                 self._lost_at = self._lost_at or now
                 within_s = max(0.0, self._lost_at + self._return_s - now)
-            own = LocalPeerClient(self._channel(None), self._local, self._timeout_s)
+            own = LocalPeerClient(self._channel(None).line.channel, self._local, self._timeout_s)
             reply = await own.open(self.context, within_s)
             self.info = frames.from_description(reply.peer)
             check_own_peer(self.info, self.context)
@@ -451,15 +450,12 @@ class GrpcPeerClient(PeerClient):
         if id.node in self.context.cut:
             return deadline.known(self.context.cut[id.node])
         called = target if relay is None else target_of(self.context, relay)
-        if (methods := self._methods.get((target, relay))) is None:
-            try:
-                channel = self._channel(called)
-            except PeerError as error:
-                return deadline.missing("refused", f"is not asked: {error}")
-            methods = fetch_methods(channel) if relay is None else relay_methods(channel)
-            self._methods[target, relay] = methods
         try:
-            fetch = Fetch(self._fetches, methods, deadline, window, position, oldest, called)
+            channel = self._channel(called)
+        except PeerError as error:
+            return deadline.missing("refused", f"is not asked: {error}")
+        try:
+            fetch = Fetch(self._fetches, channel, deadline, window, position, oldest, called)
             answer = await fetch.run()
         except Exception as error:
             # Whatever another machine sends, this node must not fail for it.
@@ -481,7 +477,14 @@ class GrpcPeerClient(PeerClient):
     async def _probe_peer(self, target: Target, node: int) -> Unreachable | None:
         try:
             prober = Prober(self.context, self.info.tls_files, PROBE_S, target)
-            return await prober.probe(self._channel(target), node)
+            for _ in range(2):  # once more if the connection was dead, and another one works
+                with self._channel(target).use(PROBE_S) as line:
+                    failed = await prober.probe(line.channel, node)
+                    if failed is None:
+                        line.hear()
+                if failed is None or not line.is_replaced:
+                    break
+            return failed
         except Exception as error:  # nothing that another node says may end this client's work
             return Unreachable(self.context.node, node, target.address, "failed", one_line(error))
 
@@ -493,11 +496,12 @@ class GrpcPeerClient(PeerClient):
         self._missing.add(reasons, only_here=True)
         return found
 
-    def _channel(self, target: Target | None) -> Any:
+    def _channel(self, target: Target | None) -> RedialingChannel:
         if target not in self._channels:
             # The own peer listens on a local address, where it does not use TLS.
             if target is None:
-                self._channels[target] = open_channel(self._local)
+                dial = partial(open_channel, self._local)
             else:
-                self._channels[target] = open_node_channel(target, self.info.tls_files)
+                dial = partial(open_node_channel, target, self.info.tls_files)
+            self._channels[target] = RedialingChannel(dial, redials=target is not None)
         return self._channels[target]

@@ -16,7 +16,6 @@ from dataclasses import dataclass, replace
 from http.client import HTTPConnection
 from typing import Any
 from urllib.parse import urlsplit
-from urllib.request import getproxies_environment
 
 import grpc
 
@@ -28,6 +27,7 @@ from ..auth import fingerprint, make_nonce, make_token
 from ..own_keys import name_of
 from ..peer_pb2_grpc import PeerStub
 from ..tls import check_files
+from ..tunnel.proxies import proxy_variable
 from ..tunnel.site import gateway_channel
 from ..types import WIRE_VERSION, ModelId, RunContext, TlsFiles
 from .channels import Target
@@ -299,10 +299,11 @@ class Prober:
 
 
 def with_proxy_note(failed: Unreachable) -> Unreachable:
-    """Add to the reason of a failed direct connection that it has ignored ``https_proxy``."""
-    if failed.kind not in NO_WAY or "https" not in getproxies_environment():
+    """Add to the reason of a failed direct connection that it has ignored the site's proxy."""
+    variable = proxy_variable()
+    if failed.kind not in NO_WAY or not variable:
         return failed
-    note = 'https_proxy is set, but is used only to reach a relay (relay="HOST:PORT")'
+    note = f'{variable} is set, but is used only to reach a relay (relay="HOST:PORT")'
     return replace(failed, reason=f"{failed.reason}; {note}")
 
 

@@ -15,6 +15,7 @@ from google.protobuf.message import DecodeError
 
 from ...errors import WireError, one_line
 from ...logs import RateLimitedLog
+from ..wire import keepalive_options
 
 MAX_CONNECTIONS = 4096
 MAX_FILES = 4 * MAX_CONNECTIONS
@@ -38,9 +39,6 @@ HANDSHAKE_MS = 20_000
 """TLS and HTTP/2 take three round trips, each of which may take seconds on a full uplink."""
 IDLE_MS = 120_000
 """A connection without a request is closed after this time; the next request opens a new one."""
-KEEPALIVE_MS, KEEPALIVE_TIMEOUT_MS = 30_000, 20_000
-"""Ping interval, and time to answer. After a power failure the other side never closes its end, so
-only a ping can tell that it is gone."""
 IDENTITY_ONLY = 1
 """gRPC's bit set for "no compression". It prevents decompression bombs: a few bytes that unpack to
 many."""
@@ -87,8 +85,7 @@ def network_options() -> tuple[tuple[str, int], ...]:
         ("grpc.max_allowed_incoming_connections", max_connections()),
         ("grpc.server_handshake_timeout_ms", HANDSHAKE_MS),
         ("grpc.max_connection_idle_ms", IDLE_MS),
-        ("grpc.keepalive_time_ms", KEEPALIVE_MS),
-        ("grpc.keepalive_timeout_ms", KEEPALIVE_TIMEOUT_MS),
+        *keepalive_options(),
         ("grpc.compression_enabled_algorithms_bitset", IDENTITY_ONLY),
     )
 

@@ -162,7 +162,7 @@ WRITE_TIMEOUT_S = 60.0
 MIN_HEARTBEAT_S, MAX_HEARTBEAT_S = 0.05, 1.0
 ASK_WAIT_S = 0.1
 """How long an Ask waits for a model that is not here yet."""
-MAX_RETRY_S = 60.0
+MAX_RETRY_S = 600.0
 """How long a model that was sent is kept at most, in case the connection broke on the way."""
 
 

@@ -11,16 +11,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Any
+from functools import partial
 
 import grpc
 
-from ...errors import PeerError
+from ...errors import PeerError, WireError
 from .. import peer_pb2 as pb
 from ..client.channels import Target, open_node_channel
 from ..client.probe import awaits_members
+from ..client.redial import Line, RedialingChannel
 from ..peer_pb2_grpc import RelayServicer
-from ..wire import raw_fetch, read
+from ..wire import parse
 from .credentials import Served, ServerCredentials
 from .limits import Refusal
 from .network_service import Admission, NetworkService
@@ -46,7 +47,7 @@ class RelayService(RelayServicer):
 
     def __init__(self, network: NetworkService, tls: ServerCredentials | None) -> None:
         self._network, self._tls = network, tls
-        self._channels: dict[tuple[Target, Served | None], Any] = {}
+        self._channels: dict[tuple[Target, Served | None], RedialingChannel] = {}
         self._relayed = 0
 
     async def Fetch(self, request: pb.FetchRequest, context: grpc.aio.ServicerContext) -> None:
@@ -59,20 +60,20 @@ class RelayService(RelayServicer):
                 raise Refusal(grpc.StatusCode.RESOURCE_EXHAUSTED, reason)
             self._relayed += 1
             try:
-                event.nbytes = await relayed.forward(self._call)
+                event.nbytes = await relayed.forward(self._channel)
             finally:
                 self._relayed -= 1
             event.outcome = "relayed"
 
-    def _call(self, target: Target, request: pb.FetchRequest, timeout_s: float) -> Any:
-        """Send ``request`` to a peer; the answers are raw bytes."""
+    def _channel(self, target: Target) -> RedialingChannel:
         key = target, self._tls.served() if self._tls else None  # a channel keeps its certificate
         if key not in self._channels:
             try:
-                self._channels[key] = open_node_channel(target, self._network.tls)
+                dial = partial(open_node_channel, target, self._network.tls)
+                self._channels[key] = RedialingChannel(dial)
             except PeerError as error:
                 raise Refusal(grpc.StatusCode.FAILED_PRECONDITION, str(error)) from None
-        return raw_fetch(self._channels[key])(request, timeout=timeout_s)
+        return self._channels[key]
 
     async def close(self) -> None:
         """Close the connections to other peers."""
@@ -82,6 +83,8 @@ class RelayService(RelayServicer):
 
 class _RelayedFetch(Admission):
     """A request for a model of another peer."""
+
+    _waiting: asyncio.Timeout | None = None  # the timer of the wait for the next heartbeat
 
     async def wait_until_allowed(self) -> None:
         """Send heartbeats until the run and the pair are registered here."""
@@ -93,7 +96,7 @@ class _RelayedFetch(Admission):
             if not self._is_admitted():
                 await self._wait_for_registration(changed)
 
-    async def forward(self, ask: Callable[[Target, pb.FetchRequest, float], Any]) -> int:
+    async def forward(self, channel_to: Callable[[Target], RedialingChannel]) -> int:
         """Forward the request to the holder's peer and its answer to the reader.
 
         Returns the size of the answer in bytes. Errors name this relay and the holder's address, so
@@ -104,17 +107,18 @@ class _RelayedFetch(Admission):
         if not request.id.node < len(addresses):
             raise Refusal(grpc.StatusCode.INVALID_ARGUMENT, f"there is no node {request.id.node}")
         address = addresses[request.id.node]
-        prefix, nbytes = f"node {request.via}, which relays, got", 0
+        prefix = f"node {request.via}, which relays, got"
         remaining_s = self._context.time_remaining()
         timeout_s = MAX_RELAY_S if remaining_s is None else min(remaining_s, MAX_RELAY_S)
         members = self._mailbox.trainings.members(request.training)
         target = Target(address, members.certificate_of(request.id.node))
-        call = ask(target, request, timeout_s)
         try:
-            while (frame := await read(call, READ_TIMEOUT_S)) is not grpc.aio.EOF:
-                await self.write_to_member(frame)
-                nbytes += len(frame)
+            with channel_to(target).use(4 * self._heartbeat_s, self._interrupt) as line:
+                return await self._copy(line, timeout_s)
         except TimeoutError:
+            if line.is_replaced:  # a token is valid only once, so the reader has to ask again
+                reason = f"{prefix} nothing from {address}, and has connected anew"
+                raise Refusal(grpc.StatusCode.UNAVAILABLE, reason) from None
             reason = f"{prefix} nothing from {address} for {READ_TIMEOUT_S:g} s"
             raise Refusal(grpc.StatusCode.DEADLINE_EXCEEDED, reason) from None
         except grpc.aio.AioRpcError as error:
@@ -122,9 +126,33 @@ class _RelayedFetch(Admission):
             if await awaits_members(error, target, self._service.tls):  # the reader waits then
                 raise Refusal(grpc.StatusCode.ABORTED, reason) from None
             raise Refusal(error.code(), reason) from None
+
+    async def _copy(self, line: Line, timeout_s: float) -> int:
+        """Send the request on ``line``, pass its answers on, and return their size in bytes."""
+        call = line.direct.fetch(self._request, timeout=timeout_s)
+        nbytes, is_transfer = 0, False
+        try:
+            while True:
+                async with asyncio.timeout(READ_TIMEOUT_S) as timer:
+                    # A transfer may be merely slow. If it is not, its reader asks again.
+                    self._waiting = None if is_transfer else timer
+                    try:
+                        frame = await call.read()
+                    finally:
+                        self._waiting = None
+                if frame is grpc.aio.EOF:
+                    return nbytes
+                line.hear()
+                is_transfer = is_transfer or not _is_heartbeat(frame)
+                await self.write_to_member(frame)
+                nbytes += len(frame)
         finally:
             call.cancel()  # if the reader has gone, the holder's peer must not go on sending
-        return nbytes
+
+    def _interrupt(self) -> None:
+        """Stop waiting for a heartbeat on a line that was replaced."""
+        if self._waiting is not None and not self._waiting.expired():
+            self._waiting.reschedule(0)
 
     def _check_token(self, key: bytes) -> None:
         """Check that the reader has the key of the run.
@@ -136,3 +164,10 @@ class _RelayedFetch(Admission):
     def _caller(self) -> int:
         # Here the caller is the reader itself; only the holder sees the relay's certificate.
         return self._request.requester
+
+
+def _is_heartbeat(frame: bytes) -> bool:
+    try:
+        return parse(pb.FetchFrame, frame).HasField("not_ready")
+    except WireError:  # the reader reports that
+        return False

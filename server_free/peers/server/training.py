@@ -33,9 +33,10 @@ KEPT_ROUNDS = 2
 """Number of newest rounds whose models stay, even if all readers have them."""
 KEPT_SEGMENTS = 2
 """Number of latest segments whose readers are waited for."""
-RETRY_ROUNDS = 8
+RETRY_ROUNDS = 64
 RETRY_BYTES = 64 << 20
-"""Limits for delivered models that are kept only because a reader may ask for them again."""
+"""Limits for delivered models that are kept only because a reader may ask for them again.
+In a directed graph, a holder gets many rounds ahead of a reader that has to redial."""
 
 
 @dataclass(slots=True)

@@ -17,8 +17,11 @@ from .connection import Connection
 from .tickets import Node, Ticket
 
 MAX_MESSAGE_BYTES = 1024
-PING_S = 15.0
-SILENCE_S = 3 * PING_S
+PING_S = 2.0
+REDIAL_S = 5.0
+"""A site registers anew if nothing has arrived for so long. Nobody can call it through a NAT that
+has forgotten the connection, so it has to notice that well within its readers' deadline."""
+SILENCE_S = 45.0
 """Both ends give up a control connection on which nothing has arrived for so long."""
 
 CallId = Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import ipaddress
 import urllib.request
@@ -37,6 +38,9 @@ class Proxy:
         request = h11.Request(method="CONNECT", target=str(target), headers=headers)
         await connection.send(http.send(request) or b"")
         response = await _next_event(http, connection)
+        while isinstance(response, h11.InformationalResponse):  # RFC 9110, section 15.2
+            await asyncio.sleep(0)  # endless ones must not keep the caller's deadline from passing
+            response = await _next_event(http, connection)
         if not isinstance(response, h11.Response):
             raise WireError("the proxy's answer is not HTTP")
         # Only the number is shown: a proxy's own words could repeat the password.
@@ -48,32 +52,45 @@ class Proxy:
         if response.status_code >= 300:
             raise TunnelError(
                 f"the proxy cannot or may not connect to it (status {response.status_code}). Many "
-                "proxies allow only port 443"
+                "proxies, such as Squid, allow only port 443: let the relay listen there"
             )
 
 
-def find_proxy(target: HostPort) -> Proxy | None:
-    """Return the proxy that ``https_proxy`` and ``no_proxy`` choose for ``target``, if any."""
+def proxy_variable() -> str:
+    """Return the variable that names the proxy for relays, in lower case, or "" if none does."""
     settings = urllib.request.getproxies_environment()
-    url = settings.get("https")
-    if not url or _is_exempt(target, settings.get("no", "")):
+    if settings.get("https"):
+        return "https_proxy"
+    # all_proxy often names a SOCKS proxy for other programs. The direct way may work all the same.
+    url = settings.get("all", "")
+    return "all_proxy" if url and not url.lower().startswith("socks") else ""
+
+
+def find_proxy(target: HostPort) -> Proxy | None:
+    """Return the proxy for ``target``, if any, from the variables that Flower's httpx reads."""
+    settings = urllib.request.getproxies_environment()
+    variable = proxy_variable()
+    if not variable or _is_exempt(target, settings.get("no", "")):
         return None
+    url = settings[variable.removesuffix("_proxy")]
     with suppress(ValueError):  # its message could show a part of the password
         parts = urlsplit(url if "://" in url else f"http://{url}")
         # With an unescaped "/" in the password, its first part would be taken for the port.
         if parts.scheme == "http" and parts.hostname and url.count("@") == parts.netloc.count("@"):
-            login = unquote_to_bytes(parts.netloc.rpartition("@")[0])
-            return Proxy(HostPort(parts.hostname, parts.port or 80), login)
+            user, password = parts.username or "", parts.password or ""
+            login = f"{user}:{password}" if user or password else ""  # RFC 7617 needs the colon
+            return Proxy(HostPort(parts.hostname, parts.port or 80), unquote_to_bytes(login))
     raise TunnelError(
-        "https_proxy must be http://HOST:PORT or http://USER:PASSWORD@HOST:PORT, with special "
-        "characters percent-encoded"
+        f"{variable} must be http://HOST:PORT or http://USER:PASSWORD@HOST:PORT, with special "
+        "characters percent-encoded. To use no proxy for the relay, add its host to no_proxy"
     )
 
 
 def _is_exempt(target: HostPort, no_proxy: str) -> bool:
     """Match names with their subdomains, and also networks as gRPC does, which urllib does not."""
     host = target.host.lower()
-    for entry in no_proxy.lower().replace(",", " ").split():
+    for written in no_proxy.lower().replace(",", " ").split():
+        entry = written.removeprefix("https://").removeprefix("all://").rstrip("/")  # as in httpx
         if entry in ("*", str(target).lower()) or f".{host}".endswith(f".{entry.lstrip('*.')}"):
             return True
         with suppress(ValueError):

@@ -218,6 +218,9 @@ class RelayServer:
                     raise TunnelError(f"node {ticket.node} is registered with a newer ticket")
                 former.replaced.set()
             self._holders[member] = holder
+            for called, call in self._calls:  # they may have been lost with the former connection
+                if called == member:
+                    holder.calls.put_nowait(call)
             try:
                 async with self._registered:
                     self._registered.notify_all()

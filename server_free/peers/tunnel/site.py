@@ -26,6 +26,7 @@ from ..addresses import HostPort, parse_host_port
 from .connection import Connection, cancel, forward, serve
 from .protocol import (
     FAULTS,
+    REDIAL_S,
     SILENCE_S,
     Accepted,
     Answer,
@@ -140,36 +141,59 @@ class _Run:
         return task
 
     async def _hold(self, relay: str) -> None:
-        """Stay registered at a relay, also across its restarts."""
+        """Stay registered at a relay, also across its restarts and if a connection is forgotten.
+
+        A silent connection may be merely slow, so it takes calls until a new one is registered.
+        """
         pause_s = FIRST_PAUSE_S
         reported = ""
-        while True:
-            try:
-                with closing(await _dial(Hold(self.tickets[relay]))) as connection:
+        listening: list[asyncio.Task[None]] = []
+        try:
+            while True:
+                try:
+                    connection = await _dial(Hold(self.tickets[relay]))
+                except TunnelError as error:
+                    if str(error) != reported:
+                        reported = str(error)
+                        self._log.warning(f"No connection to {reported}. Retrying.")
+                else:
                     if reported:
                         log(logging.INFO, "Connected to the relay %s.", relay)
-                    reported = ""
+                    reported, pause_s = "", FIRST_PAUSE_S
+                    for former in listening:
+                        former.cancel()
+                    is_lost = asyncio.Event()
+                    listening = [self._listen(relay, connection, is_lost)]
                     self._connected.add(relay)
-                    await self._take_calls(relay, connection)
-            except TunnelError as error:
-                if str(error) != reported:
-                    reported = str(error)
-                    self._log.warning(f"No connection to {reported}. Retrying.")
-            except FAULTS:
-                pause_s = FIRST_PAUSE_S  # it was connected; the next attempt tells what is wrong
-            finally:
-                self._connected.discard(relay)
-            await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
+                    await is_lost.wait()
+                    self._connected.discard(relay)
+                await asyncio.sleep(pause_s)
+                pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
+        finally:
+            self._connected.discard(relay)
+            await cancel(listening)
 
-    async def _take_calls(self, relay: str, connection: Connection) -> None:
-        while True:
-            async with asyncio.timeout(SILENCE_S):
-                message: Call | Ping = await receive(connection, Call, Ping)
-                await send(connection, Ping())
-            if isinstance(message, Call) and len(self._tasks) < MAX_ANSWERS:
-                self._start(self._answer(Answer(self.tickets[relay], message.call)))
-            await asyncio.sleep(0)  # a flood must not starve the peer
+    def _listen(
+        self, relay: str, connection: Connection, is_lost: asyncio.Event
+    ) -> asyncio.Task[None]:
+        """Start to take calls on ``connection``; set ``is_lost`` when it ends or falls silent."""
+
+        async def take_calls() -> None:
+            with suppress(*FAULTS):  # the next attempt to connect tells what is wrong
+                while True:
+                    alarm = asyncio.get_running_loop().call_later(REDIAL_S, is_lost.set)
+                    async with asyncio.timeout(SILENCE_S):
+                        message: Call | Ping = await receive(connection, Call, Ping)
+                        alarm.cancel()
+                        await send(connection, Ping())
+                    if isinstance(message, Call) and len(self._tasks) < MAX_ANSWERS:
+                        self._start(self._answer(Answer(self.tickets[relay], message.call)))
+                    await asyncio.sleep(0)  # a flood must not starve the peer
+
+        task = self._start(take_calls())
+        task.add_done_callback(lambda _: connection.close())  # also if it never began
+        task.add_done_callback(lambda _: is_lost.set())
+        return task
 
     async def _answer(self, answer: Answer) -> None:
         # The peer is dialled last, since it allows only a short time for the TLS handshake.

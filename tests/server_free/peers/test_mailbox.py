@@ -81,7 +81,10 @@ def test_a_reader_whose_connection_broke_may_ask_again(box: Mailbox) -> None:
     assert box.held("t") == (at(4), at(5))
 
 
-def test_a_retry_is_possible_only_for_a_while(box: Mailbox) -> None:
+def test_a_retry_is_possible_only_for_a_while(
+    box: Mailbox, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("flwr_gossip.server_free.peers.server.training.RETRY_ROUNDS", 8)
     for round in range(1, 13):
         box.put("t", at(round), MODEL, readers=[7])
         box.delivered("t", at(round), 7, retry_s=60.0 if round != 10 else 1e-9)

@@ -24,7 +24,7 @@ import fuzz_relay
 from common.tunnels import RUN, Relay, echo_site, open_tunnel, running_relay, who_answers
 from flwr_gossip.server_free.errors import PlanError, WireError
 from flwr_gossip.server_free.peers.addresses import HostPort, parse_host_port
-from flwr_gossip.server_free.peers.tunnel import connection, protocol, site, tickets
+from flwr_gossip.server_free.peers.tunnel import connection, protocol, server, site, tickets
 from flwr_gossip.server_free.peers.tunnel.protocol import (
     Accepted,
     Answer,
@@ -35,16 +35,17 @@ from flwr_gossip.server_free.peers.tunnel.protocol import (
     Refused,
     TunnelError,
 )
-from flwr_gossip.server_free.peers.tunnel.proxies import find_proxy
+from flwr_gossip.server_free.peers.tunnel.proxies import Proxy, find_proxy
 from flwr_gossip.server_free.peers.tunnel.server import Limits, RelayServer
 from flwr_gossip.server_free.peers.tunnel.tickets import TOKEN_VARIABLE, Ticket, Token, find_token
+from proxies import Nat
 
 IMPATIENT = Limits(register_s=0.05)
 
 
 @pytest.fixture(autouse=True)
 def environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    for name in ("https_proxy", "HTTPS_PROXY", "no_proxy", "NO_PROXY", TOKEN_VARIABLE):
+    for name in [TOKEN_VARIABLE, *(name for name in os.environ if name.lower().endswith("_proxy"))]:
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("FLWR_HOME", str(tmp_path / "home"))
 
@@ -138,15 +139,16 @@ async def test_grpc_runs_with_mutual_tls_whatever_no_proxy_says(
     async def shout(request: bytes, _context: Any) -> bytes:
         return request.upper()
 
-    monkeypatch.setenv("no_proxy", "localhost,127.0.0.1,*")
+    # Older releases of gRPC take the blank entry for one that matches every name.
+    monkeypatch.setenv("no_proxy", "localhost, ,127.0.0.1,*")
     ca = trustme.CA()
     leaf = ca.issue_cert("holder")
     root = ca.cert_pem.bytes()
     pair = leaf.private_key_pem.bytes(), leaf.cert_chain_pems[0].bytes()
     handlers = {"Shout": grpc.unary_unary_rpc_method_handler(shout)}
-    server = grpc.aio.server(handlers=[grpc.method_handlers_generic_handler("s", handlers)])
-    port = server.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([pair], root, True))
-    await server.start()
+    peer = grpc.aio.server(handlers=[grpc.method_handlers_generic_handler("s", handlers)])
+    port = peer.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([pair], root, True))
+    await peer.start()
     holder = site.Site(HostPort("0.0.0.0", port))
     async with running_relay(tmp_path) as relay, echo_site(relay.ticket(0)) as (_, gateway):
         await holder.join([relay.ticket(1)])
@@ -156,7 +158,7 @@ async def test_grpc_runs_with_mutual_tls_whatever_no_proxy_says(
         async with grpc.aio.secure_channel(target, credentials, options) as channel:
             assert await channel.unary_unary("/s/Shout")(b"model") == b"MODEL"
         await holder.close()
-    await server.stop(None)
+    await peer.stop(None)
 
 
 @in_loop
@@ -190,6 +192,59 @@ async def test_a_relay_can_be_restarted(tmp_path: Path) -> None:
         meanwhile = asyncio.create_task(who_answers(gateway, 1))
         async with running_relay(tmp_path, address=parse_host_port(relay.address, "relay")):
             assert await meanwhile == 1
+
+
+@pytest.fixture
+def quick_pings(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shorten the time to notice a forgotten connection, and no other: nothing else must help."""
+    monkeypatch.setattr(server, "PING_S", 0.05)
+    monkeypatch.setattr(site, "REDIAL_S", 0.3)
+    for module in (server, site):
+        monkeypatch.setattr(module, "SILENCE_S", 600.0)
+
+
+@pytest.mark.usefixtures("quick_pings")
+@pytest.mark.parametrize("has_proxy", [False, True])
+def test_a_holder_whose_connection_is_forgotten_still_gets_the_call(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: Any, has_proxy: bool
+) -> None:
+    if has_proxy:  # the NAT is beyond it, so the site's own connection stays healthy
+        proxy = request.getfixturevalue("tinyproxy")
+        monkeypatch.setenv("https_proxy", f"http://me:hush-1@{proxy}")
+
+    @in_loop
+    async def run() -> None:
+        async with running_relay(tmp_path, Limits(answer_s=600)) as relay:
+            with closing(Nat(relay.address)) as nat:
+                behind = Relay(nat.address, relay.token)
+                async with echo_site(relay.ticket(0)) as (_, gateway), echo_site(behind.ticket(1)):
+                    for _ in range(3):
+                        assert await who_answers(gateway, 1) == 1
+                        nat.forget()
+
+    run()
+
+
+@pytest.mark.usefixtures("quick_pings")
+@in_loop
+async def test_a_quiet_connection_takes_calls_until_there_is_another(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(server, "PING_S", 600.0)
+    dial, holds, is_redialling = site._dial, [], asyncio.Event()
+
+    async def hangs_the_second_time(hello: Any) -> connection.Connection:
+        if isinstance(hello, Hold):
+            holds.append(hello)
+            if len(holds) > 1:
+                is_redialling.set()
+                await asyncio.Future()
+        return await dial(hello)
+
+    monkeypatch.setattr(site, "_dial", hangs_the_second_time)
+    async with running_relay(tmp_path) as relay, echo_site(relay.ticket(0)) as (_, gateway):
+        await is_redialling.wait()
+        assert await who_answers(gateway, 0) == 0
 
 
 @in_loop
@@ -390,6 +445,9 @@ async def test_the_fuzzer_notices_an_admission(tmp_path: Path) -> None:
         ("10.0.0.0/8", "10.1.2.3", True),
         ("10.0.0.0/16", "10.1.2.3", False),
         ("[::1]", "::1", True),
+        ("localhost, ", "relay.example", False),
+        ("https://relay.example", "relay.example", True),
+        ("http://relay.example", "relay.example", False),
     ],
 )
 def test_no_proxy(
@@ -398,6 +456,40 @@ def test_no_proxy(
     monkeypatch.setenv("HTTPS_PROXY", "proxy.example:3128")
     monkeypatch.setenv("no_proxy", no_proxy)
     assert (find_proxy(HostPort(host, 443)) is None) == is_direct
+
+
+@pytest.mark.parametrize(
+    "variables, expected",
+    [
+        ({"ALL_PROXY": "http://me:a%40b@all:1"}, ("all:1", b"me:a@b")),
+        ({"all_proxy": "all:1", "https_proxy": "own:2"}, ("own:2", b"")),
+        ({"https_proxy": "http://token@own:2"}, ("own:2", b"token:")),
+        ({"https_proxy": "http://:word@own:2"}, ("own:2", b":word")),
+        ({"https_proxy": "http://@own:2"}, ("own:2", b"")),
+        ({"all_proxy": "all:1", "no_proxy": "example"}, None),
+        ({"all_proxy": "socks5://all:1"}, None),
+    ],
+)
+def test_the_proxy_is_that_of_flower(
+    monkeypatch: pytest.MonkeyPatch, variables: dict[str, str], expected: Any
+) -> None:
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    proxy = find_proxy(HostPort("relay.example", 443))
+    assert (proxy and (str(proxy.address), proxy.login)) == expected
+
+
+@in_loop
+async def test_interim_replies_of_a_proxy_are_skipped() -> None:
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        interim = b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 103 Early Hints\r\n\r\n"
+        proxy, relay = Proxy(HostPort("proxy", 1), b""), HostPort("relay.example", 443)
+        theirs.sendall(interim + b"HTTP/1.1 200 OK\r\n\r\n")
+        await proxy.connect(connection.Connection(ours), relay)
+        theirs.sendall(interim + b"HTTP/1.1 403 Forbidden\r\n\r\n")
+        with pytest.raises(TunnelError, match=r"status 403.*port 443"):
+            await proxy.connect(connection.Connection(ours), relay)
 
 
 @pytest.mark.parametrize(

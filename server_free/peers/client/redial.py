@@ -1,0 +1,175 @@
+"""A gRPC channel to another peer that is dialled again when it falls silent.
+
+A NAT or a firewall that has forgotten a connection drops its packets, and tells neither end. To the
+caller that looks the same as a dead peer, a slow line or a busy machine. So silence alone never
+ends a connection here. It opens a second one beside the first, which takes over only if the peer
+answers on it while the first is still silent. A dead peer answers on neither, and its caller gives
+up no later than it would have otherwise.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Any
+
+import grpc
+
+from ...errors import PeerError
+from .. import peer_pb2 as pb
+from ..peer_pb2_grpc import PeerStub
+from ..tunnel.connection import cancel
+from ..wire import Methods, fetch_methods, relay_methods
+
+REDIAL_S = 3.0
+"""The silence after which a second connection is opened: three heartbeats, and at most a third of
+the caller's deadline. Further attempts follow whenever the silence has doubled."""
+ATTEMPT_S = 40.0
+"""How long a new connection may take to bring an answer; it may outlive the call that caused it."""
+_RETRY_S = 0.5
+
+
+@dataclass(eq=False)
+class Line:
+    """One gRPC channel, and the calls on it.
+
+    ``silent_since`` leaves out the time without calls, in which the peer had nothing to answer.
+    """
+
+    channel: Any
+    is_replaced: bool = False
+    calls: dict[object, Callable[[], None]] = field(default_factory=dict)  # -> its on_replaced
+    silent_since: float = field(default_factory=lambda: time.monotonic())
+    idle_since: float = field(default_factory=lambda: time.monotonic())
+    heard_at: float = 0.0
+    dialled_at: float = 0.0  # of the latest attempt to replace it
+    gap_s: float = 0.0  # from then to the next attempt, if it stays silent
+
+    @cached_property
+    def direct(self) -> Methods:
+        """The methods for the peer's own models."""
+        return fetch_methods(self.channel)
+
+    @cached_property
+    def relayed(self) -> Methods:
+        """The methods for the models that it relays."""
+        return relay_methods(self.channel)
+
+    def hear(self) -> None:
+        """Take note that something has arrived."""
+        self.heard_at = self.silent_since = time.monotonic()
+
+
+class RedialingChannel:
+    """The way to one peer. All methods must be called in one event loop.
+
+    Parameters
+    ----------
+    dial : Callable[[], grpc.aio.Channel]
+        Returns a new channel, which must not share its connection with earlier ones.
+    redials : bool (default: True)
+        False for a peer on this machine: nothing on the way can forget that connection.
+    """
+
+    def __init__(self, dial: Callable[[], Any], redials: bool = True) -> None:
+        self.line = Line(dial())
+        self._dial = dial
+        self._redials = redials
+        self._pause_s = REDIAL_S
+        self._watch: asyncio.Task[None] | None = None
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._open = {self.line}
+
+    @contextmanager
+    def use(
+        self, silence_s: float, on_replaced: Callable[[], None] = lambda: None
+    ) -> Iterator[Line]:
+        """Yield the line for one call, whose caller gives up after ``silence_s`` without an answer.
+
+        The caller reports every answer with :meth:`Line.hear`. If another line takes over,
+        ``on_replaced`` is called. The old one stays open until its last call has ended.
+        """
+        line, call = self.line, object()
+        if not line.calls:
+            # Silence adds up over calls: a node that counts as missing gets only short ones.
+            line.silent_since += time.monotonic() - line.idle_since
+        line.calls[call] = on_replaced
+        self._pause_s = min(REDIAL_S, silence_s / 3)
+        if self._redials and (self._watch is None or self._watch.done()):
+            self._watch = self._start(self._redial_while_silent())
+        try:
+            yield line
+        finally:
+            del line.calls[call]
+            line.idle_since = time.monotonic()
+            self._close_if_unused(line)
+
+    async def close(self) -> None:
+        """End all attempts and close all lines."""
+        self._redials = False
+        lines, self._open = self._open, set()
+        await cancel(self._tasks)
+        self._watch = None  # its traceback would keep gRPC alive during a fork
+        for line in lines:
+            await line.channel.close()
+
+    async def _redial_while_silent(self) -> None:
+        while (line := self.line).calls:
+            now = time.monotonic()
+            is_repeated = line.dialled_at > line.heard_at
+            due = line.dialled_at + line.gap_s if is_repeated else line.silent_since + self._pause_s
+            if now < due:
+                await asyncio.sleep(min(due - now, self._pause_s))
+                continue
+            line.dialled_at = now
+            line.gap_s = min(2 * line.gap_s, ATTEMPT_S) if is_repeated else self._pause_s
+            # Earlier attempts go on meanwhile, since a handshake on a full line takes long.
+            self._start(self._try_to_replace(line))
+
+    async def _try_to_replace(self, old: Line) -> None:
+        began = time.monotonic()
+        try:
+            new = Line(self._dial())
+        except PeerError:  # the TLS files cannot be read at the moment
+            return
+        self._open.add(new)
+
+        def is_needed() -> bool:
+            return not old.is_replaced and old.heard_at < began
+
+        if await _answers(new.channel, is_needed) and is_needed():
+            self.line, old.is_replaced = new, True
+            for on_replaced in list(old.calls.values()):
+                on_replaced()
+            self._close_if_unused(old)
+        else:
+            await self._close(new)
+
+    def _close_if_unused(self, line: Line) -> None:
+        if line.is_replaced and not line.calls and line in self._open:
+            self._start(self._close(line))
+
+    async def _close(self, line: Line) -> None:
+        await line.channel.close()
+        self._open.discard(line)
+
+    def _start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+
+async def _answers(channel: Any, is_needed: Callable[[], bool]) -> bool:
+    """Return whether a peer answers in time. Any peer answers an empty probe with its version."""
+    ends = time.monotonic() + ATTEMPT_S
+    while is_needed() and time.monotonic() < ends:
+        with suppress(grpc.aio.AioRpcError):
+            await PeerStub(channel).Probe(pb.ProbeRequest(), timeout=ends - time.monotonic())
+            return True
+        await asyncio.sleep(_RETRY_S)
+    return False

@@ -1,0 +1,192 @@
+"""A connection that a NAT has forgotten costs a stall and no model, on every way between peers."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
+from typing import Any
+
+import numpy as np
+import pytest
+
+from flwr_gossip.server_free.peers import wire
+from flwr_gossip.server_free.peers.client import redial
+from flwr_gossip.server_free.peers.client.connect import connect
+from flwr_gossip.server_free.peers.server.host import PeerHost
+from flwr_gossip.server_free.peers.types import FetchTimeouts, Missing, ModelId, RunContext
+from flwr_gossip.server_free.reachability import Relayed
+from proxies import Nat
+
+pytestmark = pytest.mark.usefixtures("running_clock")
+
+READER, HOLDER, MEMBER = 0, 1, 2
+SMALL = {"w": np.arange(10.0)}
+LARGE = {"w": np.arange(150_000.0)}
+PATIENT = FetchTimeouts(silence_s=60.0)
+HASTY = FetchTimeouts(silence_s=1.5)
+
+
+class Sites:
+    """A reader and a holder, and perhaps a member that relays. A NAT is in front of each peer."""
+
+    def __init__(self, stack: ExitStack, is_relayed: bool, **reading: Any) -> None:
+        hosts = [stack.enter_context(PeerHost()) for _ in range(2 + is_relayed)]
+        self.nats = [stack.enter_context(closing(Nat(host.address))) for host in hosts]
+        addresses = tuple(nat.address for nat in self.nats)
+        relayed = (Relayed(READER, HOLDER, MEMBER),) * is_relayed
+        self.links = []
+        for node, host in enumerate(hosts):
+            context = RunContext("t", b"k" * 32, node, "s", addresses, relayed=relayed)
+            options = reading if node == READER else {}
+            self.links.append(stack.enter_context(connect(host.local_address, context, **options)))
+        self._round = 0
+        np.testing.assert_equal(self.exchange(SMALL, PATIENT), SMALL)
+
+    def publish(self, model: Any) -> ModelId:
+        self._round += 1
+        id = ModelId(self._round, HOLDER, HOLDER)
+        self.links[HOLDER].publish(id, model, [READER])
+        return id
+
+    def exchange(self, model: Any, timeouts: FetchTimeouts) -> Any:
+        return self.links[READER].fetch([self.publish(model)], timeouts)[0]
+
+
+@pytest.fixture
+def sites(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Sites]]:
+    monkeypatch.setattr(redial, "REDIAL_S", 0.2)
+    with ExitStack() as stack:
+        yield lambda is_relayed=False, **reading: Sites(stack, is_relayed, **reading)
+
+
+def wait_until(is_true: Callable[[], Any]) -> None:
+    ends = time.monotonic() + 60.0
+    while not is_true():
+        assert time.monotonic() < ends
+        time.sleep(0.01)
+
+
+WAYS = {
+    "direct": (False, [HOLDER]),
+    "to the member": (True, [MEMBER]),
+    "from the member": (True, [HOLDER]),
+    "to and from the member": (True, [MEMBER, HOLDER]),
+}
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_a_connection_is_forgotten_between_two_models(sites: Any, way: str) -> None:
+    is_relayed, forgetful = WAYS[way]
+    run = sites(is_relayed)
+    for model in (SMALL, LARGE):
+        for node in forgetful:
+            run.nats[node].forget()
+        np.testing.assert_equal(run.exchange(model, PATIENT), model)
+    assert run.links[READER].known_missing == {}
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_a_connection_is_forgotten_while_the_holder_trains(
+    sites: Any, way: str, in_background: Any
+) -> None:
+    is_relayed, forgetful = WAYS[way]
+    run = sites(is_relayed)
+    before = run.nats[HOLDER].forwarded
+    fetched = in_background(lambda: run.links[READER].fetch([ModelId(2, HOLDER, HOLDER)], PATIENT))
+    wait_until(lambda: run.nats[HOLDER].forwarded > before)
+    for node in forgetful:
+        run.nats[node].forget()
+    run.publish(SMALL)
+    np.testing.assert_equal(fetched(), [SMALL])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("way", WAYS)
+def test_a_connection_is_forgotten_in_the_middle_of_a_model(sites: Any, way: str) -> None:
+    is_relayed, forgetful = WAYS[way]
+    run = sites(is_relayed)
+    for place, node in enumerate(forgetful):
+        run.nats[node].forget_after = 400_000 * (1 + place)
+    np.testing.assert_equal(run.exchange(LARGE, HASTY), LARGE)
+    assert all(run.nats[node].connections > 1 for node in forgetful)
+
+
+def test_a_holder_that_has_gone_on_still_has_the_swallowed_model(
+    sites: Any, in_background: Any
+) -> None:
+    run = sites()
+    nat = run.nats[HOLDER]
+    nat.is_down, nat.forget_after = True, 300_000
+    model = {"w": np.arange(50_000.0)}
+    first = run.publish(model)
+    fetched = in_background(lambda: run.links[READER].fetch([first], HASTY))
+    wait_until(lambda: nat.connections > 1)
+    nat.is_down = False
+    for _ in range(20):  # as in a directed ring
+        run.publish(SMALL)
+    np.testing.assert_equal(fetched(), [model])
+
+
+@pytest.mark.slow
+def test_the_child_process_of_overlap_redials(sites: Any) -> None:
+    run = sites(overlaps=True)
+    run.nats[HOLDER].forget()
+    np.testing.assert_equal(run.exchange(SMALL, PATIENT), SMALL)
+    assert run.nats[HOLDER].connections > 1
+
+
+@pytest.mark.parametrize("is_relayed", [False, True])
+def test_a_death_costs_one_deadline(sites: Any, is_relayed: bool) -> None:
+    run = sites(is_relayed)
+    run.nats[HOLDER].is_down = True
+    run.nats[HOLDER].forget()
+    began = time.monotonic()  # this clock stands still while the process does
+    assert run.exchange(SMALL, HASTY).kind == "silent"
+    assert HASTY.silence_s <= time.monotonic() - began < 1.9 * HASTY.silence_s
+
+
+def test_a_node_that_counts_as_missing_is_found_again(sites: Any) -> None:
+    run = sites()
+    nat, brief = run.nats[HOLDER], FetchTimeouts(silence_s=0.3)
+    nat.is_down = True
+    nat.forget()
+    assert isinstance(run.exchange(SMALL, brief), Missing)
+    run.links[READER].report_missing({HOLDER: "it was silent"})
+    nat.is_down = False
+    wait_until(lambda: not isinstance(run.exchange(SMALL, brief), Missing))
+    assert run.links[READER].known_missing == {}
+
+
+def test_a_slow_transfer_is_not_begun_anew(sites: Any) -> None:
+    run, model = sites(), {"w": np.arange(65_536.0)}
+    nat = run.nats[HOLDER]
+    nat.rate = 400_000  # a chunk takes three times as long as the silence before a redial
+    np.testing.assert_equal(run.exchange(model, PATIENT), model)
+    assert nat.connections > 1 and nat.forwarded < 1.1 * model["w"].nbytes
+
+
+def test_heartbeats_keep_the_connection(sites: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(redial, "REDIAL_S", 60.0)
+    run, waiting = sites(), FetchTimeouts(silence_s=3.0, ceiling_s=1.6)
+    assert run.links[READER].fetch([ModelId(2, HOLDER, HOLDER)], waiting)[0].kind == "late"
+    assert run.nats[HOLDER].connections == 1
+
+
+@pytest.mark.slow
+def test_pings_keep_an_idle_connection_and_the_peer_permits_them(
+    sites: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(wire, "KEEPALIVE_MS", 200)
+    # Only the reader pings here. By default, a peer would hang up after the third one.
+    permitting = [one for one in wire.keepalive_options() if one[0] != "grpc.keepalive_time_ms"]
+    monkeypatch.setattr(
+        "flwr_gossip.server_free.peers.server.limits.keepalive_options", lambda: permitting
+    )
+    monkeypatch.setattr(redial, "REDIAL_S", 60.0)
+    run = sites()
+    nat = run.nats[HOLDER]
+    before = nat.forwarded
+    wait_until(lambda: nat.forwarded > before + 6 * 34)  # a ping and its answer have 34 bytes
+    np.testing.assert_equal(run.exchange(SMALL, PATIENT), SMALL)
+    assert nat.connections == 1
