@@ -81,6 +81,18 @@ def test_members_are_served_and_nobody_under_their_name(start: Start) -> None:
     assert read(outsider, run_of(holder, outsider, version=9), 1, HASTY).startswith("not-started")
 
 
+@pytest.mark.slow
+def test_a_run_may_have_more_members_than_a_handshake_can_name(start: Start) -> None:
+    """Older releases of gRPC list all trusted names, for which TLS has only 65,535 bytes."""
+    holder, reader = start(), start()
+    run = run_of(holder, reader)
+    others = tuple(own_keys.make_key()[1].decode() for _ in range(1500))
+    members = Membership(1, run.members.certificates + others, frozenset())
+    run = replace(run, members=members, addresses=run.addresses + ("127.0.0.1:1",) * len(others))
+    publish(holder, run)
+    assert read(reader, run, 1, FetchTimeouts(silence_s=10, start_s=10)) == "served"
+
+
 def test_a_channel_accepts_only_the_pinned_peer(start: Start) -> None:
     holder, reader, other = start(), start(), start()
     run = run_of(holder, reader, other)
