@@ -59,6 +59,11 @@ def test_peers_are_started_with_options_that_exist(file: str, command: str) -> N
     assert supernode.superlink.endswith(":8000")
 
 
+def test_the_relay_may_listen_on_the_port_that_proxies_allow() -> None:
+    lines = (HERE / "systemd" / "flwr-gossip-relay.service").read_text().splitlines()
+    assert "User=flower" in lines and "AmbientCapabilities=CAP_NET_BIND_SERVICE" in lines
+
+
 def test_superlinks_listen_on_loopback_and_authenticate_supernodes() -> None:
     from flwr.superlink.cli.flower_superlink import _parse_args_run_superlink  # takes seconds
 
