@@ -223,7 +223,11 @@ def test_a_connection_that_stalls_once_is_used_again(
             await asyncio.sleep(stalls.pop())
         await fetch(self, request, context)
 
+    async def never(*_: Any) -> None:
+        await asyncio.Future()
+
     monkeypatch.setattr(network_service.NetworkService, "Fetch", stalling)
+    monkeypatch.setattr(network_service.NetworkService, "Probe", never)  # so no redial succeeds
     with PeerHost() as host:
         holder = open_link(host, member(0, host.address, own.address))
         reader = open_link(own, member(1, host.address, own.address))

@@ -79,7 +79,9 @@ def test_an_expired_ca_beside_its_renewal_is_no_error(tmp_path: Path, order: int
 
 
 @pytest.mark.slow
-def test_a_handshake_may_take_seconds(tmp_path: Path) -> None:
+def test_a_handshake_may_take_seconds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    # Without a redial, a second connection means that the first was given up.
+    monkeypatch.setattr("flwr_gossip.server_free.peers.client.redial.REDIAL_S", 60.0)
     office = Office(tmp_path)
     files = office.issue("127.0.0.1", ca=office.ca)
     with PeerHost(tls=files) as holder, PeerHost(tls=files) as reader:
