@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
+from itertools import pairwise
 from logging import WARNING
 
 from flwr.app import Message, MetricRecord
@@ -15,7 +16,7 @@ from ..server_free.logs import brief, log
 from ..server_free.messages import FOR_ALL_NODES, MAX_TEXT, MissingModel
 from ..server_free.models import content_digest
 from ..server_free.plans import VACANT, Plan
-from ..server_free.runs.verdict import Verdict
+from ..server_free.runs.verdict import MissingTally, Verdict
 from ..server_free.weighting import EXAMPLES
 from .results import GossipResult, SearchResult
 from .run import TrainingRun
@@ -105,12 +106,17 @@ class Provenance:
     def judge(self) -> None:
         """Add the verdict to the result if the run is over; call this after the evaluation."""
         training, result = self._training, self._training.result
-        if not training.is_over:
-            return
+        if training.is_over:
+            # Nodes that were removed, or have spent their privacy budget, are away on purpose.
+            failed = result.failures.keys() - training.roster.removed - result.without_budget
+            tally = _missing_rounds(training.plan, training.last, result.missing_models, failed)
+            result.verdict = tally.added_to(self._judge_final_model(), training.last)
+
+    def _judge_final_model(self) -> Verdict:
+        training, result = self._training, self._training.result
         num_compared = len(training.evaluations.sketches.get(training.last, ()))
         if not (training.mean.has_final_model or isinstance(result, SearchResult)):
-            result.verdict = Verdict(num_compared=num_compared)
-            return
+            return Verdict(num_compared=num_compared)
         trained = {node: round for node, round in self._first.items() if round > 0}
         reached: set[int] = set()
         for round, nodes in _contributors(training.plan, result):
@@ -125,7 +131,7 @@ class Provenance:
         initial = content_digest(from_record(training.planner.initial.shared))
         reports = training.messenger.reports
         is_cut_off = training.clock is not None and not training.clock.totals.has_arrivals
-        result.verdict = Verdict(
+        return Verdict(
             no_exchange=is_cut_off and any(m.holder != m.reader for m in result.missing_models),
             is_untrained=not reached or result.digest == initial,
             older_round=result.served_round if result.served_round < training.last else 0,
@@ -133,6 +139,32 @@ class Provenance:
             without_final_model=tuple(n for n in sorted(reports) if reports[n].report.lacks_mean),
             num_compared=num_compared,
         )
+
+
+def _missing_rounds(
+    plan: Plan, last: int, missing: Iterable[MissingModel], failed: set[int]
+) -> MissingTally:
+    """Count the rounds up to ``last`` that lacked models.
+
+    Once the plan goes on without a node that has ``failed``, nobody reports its models as missing
+    any more. These rounds lack them all the same.
+    """
+    holders: defaultdict[int, set[int]] = defaultdict(set)
+    for one in missing:
+        holders[one.round].add(one.holder)
+    newcomers = range(plan.num_nodes - len(plan.joined), plan.num_nodes)
+    joined = dict(zip(newcomers, plan.joined, strict=True))
+    firsts = [first for first, _ in plan.live if first <= last] or [1]
+    tally = MissingTally()
+    for first, end in pairwise([*firsts, last + 1]):
+        live = plan.live_in(first)
+        away = set() if live is None else failed.difference(live)
+        away = {node for node in away if joined.get(node, 1) <= first}
+        reported = [holders[round] for round in range(first, end) if round in holders]
+        for nodes in reported:
+            tally.add(nodes | away)
+        tally.add(away, end - first - len(reported))
+    return tally
 
 
 def _contributors(plan: Plan, result: GossipResult) -> Iterator[tuple[int, list[int]]]:

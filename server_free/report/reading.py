@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
@@ -19,7 +19,7 @@ from ..plans import Plan
 from ..reachability import relayed_text
 from ..runs.reader import ALONE, CONFIG, Run, RunConfig, read_run
 from ..runs.single_file import read_single_file
-from ..runs.verdict import Verdict
+from ..runs.verdict import MissingTally, Verdict
 from ..schedules import Teleport
 from ..topologies.live import num_parts
 from ..weighting import EXAMPLES
@@ -78,8 +78,9 @@ class Reading:
 
     @property
     def verdict(self) -> Verdict:
-        """The run's own verdict on its final model."""
-        return _verdict(self.run)
+        """The run's own verdict on its final model, with the missing models that its rows have."""
+        verdict = _verdict(self.run)
+        return verdict if verdict.incomplete_rounds else _with_missing_rows(verdict, self.run)
 
     @property
     def compared(self) -> str:
@@ -360,6 +361,21 @@ def _verdict(run: Run) -> Verdict:
     is_cut_off = bool(run.end and run.segments and not run.segments[-1].bytes_between_clients)
     no_exchange = is_cut_off and any(one.holder != one.reader for one in run.missing_models)
     return Verdict(no_exchange=no_exchange, num_compared=run.config.num_slots)
+
+
+def _with_missing_rows(verdict: Verdict, run: Run) -> Verdict:
+    """Add the rounds that lacked models, for a run that is unfinished or of an earlier release."""
+    holders: defaultdict[int, set[int]] = defaultdict(set)
+    for one in run.missing_models:
+        holders[one.round].add(one.holder)
+    # The rows tell nothing of the rounds before a resume, nor of those after the last row that fit.
+    is_cut = run.end is not None and run.end.missing_left_out > 0
+    last = max(holders, default=0) if is_cut else run.last_round
+    tally = MissingTally()
+    for round, nodes in holders.items():
+        if run.config.resumed_after < round <= last:
+            tally.add(nodes)
+    return tally.added_to(verdict, last - run.config.resumed_after)
 
 
 def _distance(run: Run) -> float:

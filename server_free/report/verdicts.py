@@ -23,7 +23,9 @@ MOST_COUNTED = 10_000  # more examples of a node would show differences that do 
 AXES = {"updates": "local updates", "bytes": "MB sent", "seconds": "seconds", "round": "rounds"}
 """Costs in an ``Evaluation``, and their names."""
 
-BELOW, OTHER_DATA = "below the others", "other data"
+BELOW, OTHER_DATA, NOT_REACHED = "below the others", "other data", "not always reached"
+_OF_THE_NODE = frozenset({"failed", "gone"})
+"""Kinds of missing models with which a node says itself that it has failed."""
 _SOURCE = re.compile(
     r"^(node \d+'s peer at \S+ |is known to be missing: |says about [^:]+: |round \d+: "
     "|RuntimeError: )+"
@@ -32,7 +34,7 @@ _SIMULATED = re.compile("^simulated: |(the node is offline|was lost)$")
 
 
 class Failure(NamedTuple):
-    """Failures of a node with the same cause, and the rounds in which they occurred."""
+    """Failures or missing models of a node with the same cause, and their rounds."""
 
     node: int
     cause: str
@@ -74,6 +76,28 @@ def failures(reading: Reading) -> list[Failure]:
     return sorted(every, key=lambda one: (-len(one.rounds), one.node))
 
 
+def _working_nodes(reading: Reading) -> set[int]:
+    """Return the nodes whose models were missing although they went on working.
+
+    Such a node has reported on every segment with a missing model of its own, and none of these
+    says that it has failed. The fault may be anywhere between it and its readers.
+    """
+    run = reading.run
+    failed = {one.holder for one in run.missing_models if one.kind in _OF_THE_NODE}
+    failed |= {one.holder for one in run.missing_models if one.holder == one.reader}
+    reasons = {(one.holder, one.reason) for one in run.missing_models}
+    is_cut = run.end is not None and run.end.missing_left_out > 0
+    named = set()
+    for segment in run.segments:
+        named |= segment.missing.keys()
+        for node, reason in segment.missing.items():
+            # A reason that no reader gave is that of a failure which the ServerApp has seen.
+            is_of_a_reader = is_cut or (node, reason) in reasons
+            if node not in segment.node_seconds or not is_of_a_reader:
+                failed.add(node)
+    return named - failed
+
+
 def problems(readings: Sequence[Reading]) -> list[str]:
     """Return what went wrong, in a sentence for each cause."""
     found: dict[str, list[str]] = {}
@@ -93,17 +117,23 @@ def _problems(reading: Reading) -> Iterator[str]:
     training = run.rounds[-1].train if run.rounds else next(reversed(run.simulated), {})
     if any(is_loss(name) and value != value for name, value in training.items()):
         yield "The training loss is not a number any more: try a smaller learning rate."
-    groups: dict[str, list[Failure]] = {}
+    working = _working_nodes(reading)
+    groups: dict[tuple[str, bool], list[Failure]] = {}
     for failure in failures(reading):
-        groups.setdefault(failure.cause.partition(". ")[0], []).append(failure)
-    for cause, group in groups.items():
-        nodes = node_list(one.node for one in group).capitalize()
+        key = failure.cause.partition(". ")[0], failure.node in working
+        groups.setdefault(key, []).append(failure)
+    for (cause, is_working), group in groups.items():
+        nodes = node_list(one.node for one in group)
         if len({one.cause for one in group}) == 1:
             cause = group[0].cause  # with the details, such as the line of code
         times = sum(len(one.rounds) for one in group)
         first, last = min(one.rounds[0] for one in group), max(one.rounds[-1] for one in group)
         when = f"rounds {first} to {last}" if last > first else f"round {first}"
-        yield f"{nodes} failed {f'{times:,} times' if times > 1 else 'once'}, in {when}: {cause}"
+        if is_working:
+            yield f"Models of {nodes} did not reach all their readers, in {when}: {cause}"
+        else:
+            often = f"{times:,} times" if times > 1 else "once"
+            yield f"{nodes.capitalize()} failed {often}, in {when}: {cause}"
     for node, counts in reading.outliers.items():
         yield outlier_text(node, *counts)
 
@@ -115,7 +145,9 @@ def odd_nodes(reading: Reading, metric: str) -> dict[int, str]:
     # If all nodes evaluated the same model, only their data can make the difference.
     odd = dict.fromkeys(below, OTHER_DATA if reading.has_one_model else BELOW)
     odd |= dict.fromkeys(_slow_nodes(reading), "slow") | dict.fromkeys(reading.outliers, "clipped")
-    return odd | {failure.node: "failed" for failure in failures(reading)}
+    working = _working_nodes(reading)
+    affected = (failure.node for failure in failures(reading))
+    return odd | {node: NOT_REACHED if node in working else "failed" for node in affected}
 
 
 def odd_nodes_text(reading: Reading, metric: str) -> str:

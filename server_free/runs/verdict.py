@@ -2,9 +2,17 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Collection
+from dataclasses import dataclass, field
+
 import msgspec
 
-from ..logs import node_list
+from ..logs import counted, node_list
+
+FEW_ROUNDS = 3
+"""So many rounds may lack a model without a word in the verdict, unless they are most of a run."""
+_MOST_NAMED = 6
 
 
 class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -25,6 +33,11 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         The nodes that did not get the final model, and evaluated or saved another one.
     num_compared : int
         The number of models in the consensus distance of the last round.
+    incomplete_rounds, num_rounds : int
+        The rounds that lacked a model, and all rounds; both are 0 if none did. A round lacks a
+        model that any node did not get, and that of a node that is left out since it has failed.
+    missing_nodes : tuple of int
+        The nodes whose models they lacked, those with the most rounds first.
     """
 
     no_exchange: bool = False
@@ -33,6 +46,14 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     left_out: tuple[int, ...] = ()
     without_final_model: tuple[int, ...] = ()
     num_compared: int = 0
+    incomplete_rounds: int = 0
+    num_rounds: int = 0
+    missing_nodes: tuple[int, ...] = ()
+
+    @property
+    def has_gaps(self) -> bool:
+        """True if more than a few rounds lacked a model."""
+        return self.incomplete_rounds > min(FEW_ROUNDS, self.num_rounds / 2)
 
     def __str__(self) -> str:
         """Return a sentence for each reason to distrust the final model."""
@@ -40,7 +61,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             return "No model was exchanged, so there is no common model."
         if self.is_untrained:
             return "The final model is the untrained one."
-        texts = []
+        texts = [self._gaps_text()] if self.has_gaps else []
         if self.left_out:
             nodes = node_list(self.left_out)
             texts.append(f"The training of {nodes} never reached the final model.")
@@ -50,3 +71,37 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             nodes = node_list(self.without_final_model).capitalize()
             texts.append(f"{nodes} did not get the final model.")
         return " ".join(texts)
+
+    def _gaps_text(self) -> str:
+        nodes, whose = self.missing_nodes, node_list(self.missing_nodes)
+        is_one_range = bool(nodes) and max(nodes) - min(nodes) < len(nodes)
+        if len(nodes) > _MOST_NAMED and not is_one_range:
+            whose = f"{len(nodes):,} nodes, most often of {node_list(nodes[:3])}"
+        rounds = counted(f"{self.num_rounds:,}", "round")
+        return f"{self.incomplete_rounds:,} of {rounds} lacked the models of {whose}."
+
+
+@dataclass(slots=True)
+class MissingTally:
+    """Counts the rounds that lacked models, in all and for each node."""
+
+    _rounds: int = 0
+    _by_node: Counter[int] = field(default_factory=Counter)
+
+    def add(self, nodes: Collection[int], rounds: int = 1) -> None:
+        """Count further ``rounds``, each of which lacked the models of ``nodes``."""
+        if nodes and rounds:
+            self._rounds += rounds
+            self._by_node.update(dict.fromkeys(nodes, rounds))
+
+    def added_to(self, verdict: Verdict, num_rounds: int) -> Verdict:
+        """Return ``verdict`` with these counts, for a run of ``num_rounds``."""
+        if not self._rounds:
+            return verdict
+        nodes = sorted(self._by_node, key=lambda node: (-self._by_node[node], node))
+        return msgspec.structs.replace(
+            verdict,
+            incomplete_rounds=self._rounds,
+            num_rounds=num_rounds,
+            missing_nodes=tuple(nodes),
+        )

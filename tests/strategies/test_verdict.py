@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,7 @@ import numpy as np
 import pytest
 from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
+from msgspec import structs
 
 from common.apps import over_grpc, play, quadratic_app
 from flwr_gossip.clients import gossip_mod
@@ -21,7 +23,8 @@ from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import Missing, ModelId
 from flwr_gossip.server_free.report import page, read_all
-from flwr_gossip.server_free.report.verdicts import headline
+from flwr_gossip.server_free.report.verdicts import headline, odd_nodes_text, problems
+from flwr_gossip.server_free.runs.verdict import MissingTally, Verdict
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, TeleportationSearch
 from flwr_gossip.strategies.provenance import Provenance
 from flwr_gossip.strategies.strategy import Decentralized
@@ -108,7 +111,10 @@ def test_the_log_the_result_and_the_report_name_a_closed_site(
 ) -> None:
     with three_sites(closed=[2]) as grid, caplog.at_level(logging.INFO, logger="flwr"):
         result = run(Gossip(folder=tmp_path / "run", peer_timeout=1.0), nodes=3, grid=grid)
-    said = "The training of node 2 never reached the final model."
+    said = (
+        "4 of 4 rounds lacked the models of node 2. "
+        "The training of node 2 never reached the final model."
+    )
     assert result.verdict.left_out == without_mark(result) == (2,)
     assert caplog.messages[-1] == result.problems()[-1] == repr(result).splitlines()[-1] == said
     assert caplog.messages.count(said) == 1
@@ -228,11 +234,70 @@ def test_a_resumed_run_remembers_who_has_trained(tmp_path: Path) -> None:
     assert run(Gossip(resume=tmp_path), rounds=2).verdict == first.verdict
     second = run(Gossip(resume=tmp_path), rounds=4, failing=[1, 2])
     assert second.verdict.left_out == without_mark(second) == (1,)
-    assert str(run(Gossip(resume=tmp_path), rounds=6, failing=[2]).verdict) == ""
+    third = run(Gossip(resume=tmp_path), rounds=6, failing=[2])
+    assert str(third.verdict) == "6 of 6 rounds lacked the models of nodes 1 and 2."
+
+
+@pytest.mark.parametrize("segment", [3, 20])
+def test_the_verdict_counts_the_rounds_in_which_sites_trained_apart(
+    segment: int, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    cut_links(monkeypatch, lambda reader, id: id.node in (1, 2) and 4 <= id.round < 16)
+    strategy = Gossip("complete", folder=tmp_path / "run", rounds_per_message=segment)
+    result = run(strategy, rounds=20, nodes=4)
+    said = "12 of 20 rounds lacked the models of nodes 1 and 2."
+    assert str(result.verdict) == caplog.messages[-1] == said
+    (reading,) = read_all([tmp_path / "run"])
+    assert headline([reading], "loss") == f"{said} The loss is 1."
+    assert problems([reading]) == [
+        "Models of nodes 1 and 2 did not reach all their readers, in rounds 4 to 15: "
+        "the link is cut"
+    ]
+    assert odd_nodes_text(reading, "loss") == "nodes 1 and 2 not always reached"
+    assert ">Yes<" not in page([reading])
+    # The same from the rows alone, as for a run of an earlier release or one that was killed.
+    assert reading.run.end is not None
+    for end in (structs.replace(reading.run.end, verdict=Verdict(num_compared=4)), None):
+        assert str(replace(reading, run=replace(reading.run, end=end)).verdict) == said
+
+
+def test_a_few_missing_models_are_counted_but_raise_no_alarm(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    cut_links(monkeypatch, lambda reader, id: id.node == 1 and 2 <= id.round <= 4)
+    verdict = run(Gossip("ring"), rounds=8).verdict
+    assert (str(verdict), verdict.incomplete_rounds, verdict.missing_nodes) == ("", 3, (1,))
+
+
+def test_missing_rounds_are_counted_across_a_resume(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    cut_links(monkeypatch, lambda reader, id: id.node == 1 and id.round in (2, 3, 4, 8, 9))
+    run(Gossip("ring", checkpoint=tmp_path / "saved"), rounds=6)
+    result = run(Gossip(resume=tmp_path / "saved", folder=tmp_path / "run"), rounds=12)
+    assert str(result.verdict) == "5 of 12 rounds lacked the models of node 1."
+    assert headline_of(tmp_path / "run").startswith(str(result.verdict))
+
+
+def test_rounds_that_are_planned_without_a_failed_node_lack_its_model(tmp_path: Path) -> None:
+    result = run(Gossip("ring", folder=tmp_path / "run"), rounds=30, failing=[2])
+    assert len({one.round for one in result.missing_models}) < 20
+    assert str(result.verdict).startswith("30 of 30 rounds lacked the models of node 2.")
+    assert odd_nodes_text(read_all([tmp_path / "run"])[0], "loss") == "node 2 failed"
+
+
+def test_the_verdict_stays_short_with_thousands_of_nodes() -> None:
+    tally = MissingTally()
+    tally.add(range(0, 5000, 2), rounds=1200)
+    tally.add([44, 4000, 8])
+    assert str(tally.added_to(Verdict(), 2000)) == (
+        "1,201 of 2,000 rounds lacked the models of 2,500 nodes, "
+        "most often of nodes 8, 44 and 4000."
+    )
 
 
 def test_agreement_is_claimed_only_for_models_that_were_compared(
-    tmp_path: Path,
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run(Gossip(folder=tmp_path / "all"))
     assert headline_of(tmp_path / "all") == "The loss is 1, and the nodes agree."
@@ -240,4 +305,7 @@ def test_agreement_is_claimed_only_for_models_that_were_compared(
     assert headline_of(tmp_path / "one") == "The loss is 1."
     run(Gossip(checkpoint=tmp_path / "saved"), rounds=2)
     run(Gossip(resume=tmp_path / "saved", folder=tmp_path / "some"), rounds=12, failing=[4, 5])
+    said = "10 of 12 rounds lacked the models of nodes 4 and 5."
+    assert headline_of(tmp_path / "some") == f"{said} The loss is 1."
+    monkeypatch.setattr(Verdict, "has_gaps", False)  # as if they had been lost only at the end
     assert headline_of(tmp_path / "some").endswith("and the 4 nodes that were compared agree.")

@@ -379,12 +379,13 @@ def _verdict(training: Trainer, history: Sequence[Record]) -> Verdict:
     # Of idle nodes it is not known whether they would have had a turn.
     asked = range(plan.num_nodes) if usage and not plan.has_idle_nodes else ()
     is_missing = any(record.get("missing") for record in history)
-    return Verdict(
+    verdict = Verdict(
         no_exchange=is_missing and not any(one.received for one in usage.values()),
         is_untrained=bool(history) and not training.has_learned,
         left_out=tuple(node for node in asked if node not in usage or not usage[node].rounds),
         num_compared=plan.num_slots,
     )
+    return training.missing.added_to(verdict, len(history))
 
 
 def _rounds_within(max_seconds: float, plan: Plan, new_timeline: Callable[[Plan], Timeline]) -> int:

@@ -15,6 +15,7 @@ from torch import Tensor
 
 from ...algorithms import State
 from ...plans import VACANT, Plan
+from ...runs.verdict import MissingTally
 from ...schedules import check_seed
 from ...validation import check_int
 from ..network.distributions import Floats, Ints, Words
@@ -139,6 +140,7 @@ class Trainer:
         self._seconds = self._median_s = 0.0
         self._step = self.timeline.play(1) if self.timeline and plan.num_rounds else None
         self.usage = defaultdict[int, NodeUsage](NodeUsage)  # on a simulated network
+        self.missing = MissingTally()
         self._momenta = None
         # The mixed model that each node has had last, also if it is idle now.
         self._newest = model.start.repeat(plan.num_nodes, 1) if self.keeps_all else None
@@ -211,6 +213,9 @@ class Trainer:
         untrained = frozenset() if self.timeline.max_staleness else absent_in_topology(before)
         missing = untrained | step.missing.keys()
         self._mix(round, missing)
+        if missing:
+            holders = step.plan.active(round)
+            self.missing.add({holders[slot] for _, _, slot in missing} - {VACANT})
         if step.stale:
             self._mix_older(step.stale, round, missing)
         if self.compression and not (is_last or missing or self.plan.algorithm.keeps_errors):

@@ -248,6 +248,15 @@ def test_the_verdict_is_in_the_result_the_log_and_the_record(
     assert read_all([tmp_path / "run"])[0].verdict == cut_off.verdict
 
 
+def test_the_verdict_counts_the_rounds_with_lost_models(tmp_path: Path) -> None:
+    network = Network(loss_probability=0.1)
+    result = run(Gossip("ring"), 30, network=network, folder=tmp_path / "run")
+    count = sum(bool(record["missing"]) for record in result.history)
+    assert 3 < count < 30
+    assert str(result.verdict).startswith(f"{count} of 30 rounds lacked the models of node")
+    assert read_all([tmp_path / "run"])[0].verdict == result.verdict
+
+
 def test_parameters_that_torch_would_train_otherwise_are_named(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
