@@ -2,24 +2,31 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing
+from contextlib import AsyncExitStack, ExitStack, closing
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 
+from common.tunnels import running_relay
+from flwr_gossip.server_free.membership import Membership
 from flwr_gossip.server_free.peers import wire
-from flwr_gossip.server_free.peers.client import redial
-from flwr_gossip.server_free.peers.client.connect import connect
+from flwr_gossip.server_free.peers.client import link, redial
+from flwr_gossip.server_free.peers.client.connect import PeerClient, connect
+from flwr_gossip.server_free.peers.event_loop import LoopThread
 from flwr_gossip.server_free.peers.server.host import PeerHost
+from flwr_gossip.server_free.peers.tunnel import server, site
 from flwr_gossip.server_free.peers.types import FetchTimeouts, Missing, ModelId, RunContext
-from flwr_gossip.server_free.reachability import Relayed
+from flwr_gossip.server_free.reachability import RelayAccess, Relayed
 from proxies import Nat
 
 pytestmark = pytest.mark.usefixtures("running_clock")
 
+KEY = b"k" * 32
 READER, HOLDER, MEMBER = 0, 1, 2
 SMALL = {"w": np.arange(10.0)}
 LARGE = {"w": np.arange(150_000.0)}
@@ -28,18 +35,11 @@ HASTY = FetchTimeouts(silence_s=1.5)
 
 
 class Sites:
-    """A reader and a holder, and perhaps a member that relays. A NAT is in front of each peer."""
+    """The clients of a reader, a holder and perhaps a member that relays, and a NAT for each."""
 
-    def __init__(self, stack: ExitStack, is_relayed: bool, **reading: Any) -> None:
-        hosts = [stack.enter_context(PeerHost()) for _ in range(2 + is_relayed)]
-        self.nats = [stack.enter_context(closing(Nat(host.address))) for host in hosts]
-        addresses = tuple(nat.address for nat in self.nats)
-        relayed = (Relayed(READER, HOLDER, MEMBER),) * is_relayed
-        self.links = []
-        for node, host in enumerate(hosts):
-            context = RunContext("t", b"k" * 32, node, "s", addresses, relayed=relayed)
-            options = reading if node == READER else {}
-            self.links.append(stack.enter_context(connect(host.local_address, context, **options)))
+    def __init__(self, links: list[PeerClient], nats: list[Nat]) -> None:
+        self.links = links
+        self.nats = nats
         self._round = 0
         np.testing.assert_equal(self.exchange(SMALL, PATIENT), SMALL)
 
@@ -53,11 +53,55 @@ class Sites:
         return self.links[READER].fetch([self.publish(model)], timeouts)[0]
 
 
+def with_open_ports(stack: ExitStack, is_relayed: bool, **reading: Any) -> Sites:
+    """Return sites whose NATs are in front of their peers' ports."""
+    hosts = [stack.enter_context(PeerHost()) for _ in range(2 + is_relayed)]
+    nats = [stack.enter_context(closing(Nat(host.address))) for host in hosts]
+    addresses = tuple(nat.address for nat in nats)
+    relayed = (Relayed(READER, HOLDER, MEMBER),) * is_relayed
+    links = []
+    for node, host in enumerate(hosts):
+        context = RunContext("t", KEY, node, "s", addresses, relayed=relayed)
+        options = reading if node == READER else {}
+        links.append(stack.enter_context(connect(host.local_address, context, **options)))
+    return Sites(links, nats)
+
+
+def behind_a_relay(stack: ExitStack, folder: Path) -> Sites:
+    """Return sites that accept no connections, and dial a relay through their NATs."""
+    loop, running = LoopThread.acquire(), AsyncExitStack()
+    stack.callback(loop.release)
+    relay = loop.run(running.enter_async_context(running_relay(folder)))
+    stack.callback(lambda: loop.run(running.aclose()))
+    nats = [stack.enter_context(closing(Nat(relay.address))) for _ in range(2)]
+    hosts = [stack.enter_context(PeerHost(own_key=True)) for _ in nats]
+    addresses = tuple(host.address for host in hosts)
+    members = Membership(1, tuple(host.info.certificate for host in hosts), frozenset())
+    links = []
+    for node, host in enumerate(hosts):
+        ticket = relay.token.ticket(nats[node].address, "t", node)
+        access = RelayAccess((ticket.encode(),), closed=(READER, HOLDER))
+        context = RunContext("t", KEY, node, "s", addresses, members=members, relays=access)
+        links.append(stack.enter_context(connect(host.local_address, context)))
+    return Sites(links, nats)
+
+
 @pytest.fixture
 def sites(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Sites]]:
     monkeypatch.setattr(redial, "REDIAL_S", 0.2)
     with ExitStack() as stack:
-        yield lambda is_relayed=False, **reading: Sites(stack, is_relayed, **reading)
+        yield lambda is_relayed=False, **reading: with_open_ports(stack, is_relayed, **reading)
+
+
+@pytest.fixture
+def closed_sites(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Sites]:
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    monkeypatch.setattr(redial, "REDIAL_S", 0.2)
+    monkeypatch.setattr(link, "RECONNECT_S", 1.5)
+    monkeypatch.setattr(server, "PING_S", 0.1)
+    monkeypatch.setattr(site, "REDIAL_S", 0.5)
+    with ExitStack() as stack:
+        yield behind_a_relay(stack, tmp_path)
 
 
 def wait_until(is_true: Callable[[], Any]) -> None:
@@ -110,6 +154,31 @@ def test_a_connection_is_forgotten_in_the_middle_of_a_model(sites: Any, way: str
         run.nats[node].forget_after = 400_000 * (1 + place)
     np.testing.assert_equal(run.exchange(LARGE, HASTY), LARGE)
     assert all(run.nats[node].connections > 1 for node in forgetful)
+
+
+@pytest.mark.slow_but_first
+@pytest.mark.parametrize("forgetful", [[READER, HOLDER], [READER], [HOLDER]], ids=str)
+def test_a_tunnel_is_forgotten_between_two_models(closed_sites: Sites, forgetful: Any) -> None:
+    for model in (SMALL, LARGE):
+        for node in forgetful:
+            closed_sites.nats[node].forget()
+        np.testing.assert_equal(closed_sites.exchange(model, PATIENT), model)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("forgetful", [[READER, HOLDER], [READER], [HOLDER]], ids=str)
+def test_a_tunnel_is_forgotten_in_the_middle_of_a_model(
+    closed_sites: Sites, forgetful: Any, in_background: Any
+) -> None:
+    nats, model = closed_sites.nats, {"w": np.arange(4_000_000.0)}  # more than all buffers take
+    nats[READER].rate = 1e6
+    fetched = in_background(lambda: closed_sites.exchange(model, HASTY))
+    wait_until(lambda: nats[READER].forwarded > 400_000)
+    for node in forgetful:
+        nats[node].forget()
+    nats[READER].rate = math.inf
+    np.testing.assert_equal(fetched(), model)
+    assert nats[READER].forwarded > model["w"].nbytes + 400_000
 
 
 def test_a_holder_that_has_gone_on_still_has_the_swallowed_model(
