@@ -87,7 +87,7 @@ def _working_nodes(reading: Reading) -> set[int]:
     failed |= {one.holder for one in run.missing_models if one.holder == one.reader}
     reasons = {(one.holder, one.reason) for one in run.missing_models}
     is_cut = run.end is not None and run.end.missing_left_out > 0
-    named = set()
+    named: set[int] = set()
     for segment in run.segments:
         named |= segment.missing.keys()
         for node, reason in segment.missing.items():

@@ -168,6 +168,6 @@ class _RelayedFetch(Admission):
 
 def _is_heartbeat(frame: bytes) -> bool:
     try:
-        return parse(pb.FetchFrame, frame).HasField("not_ready")
+        return bool(parse(pb.FetchFrame, frame).HasField("not_ready"))
     except WireError:  # the reader reports that
         return False
