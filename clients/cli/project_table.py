@@ -45,6 +45,7 @@ def with_project_table(text: str, folder: Path, near: Sequence[Path] = ()) -> tu
     if "dependencies" not in project:
         notes += _set_requirements(document, packaged, listed, folder)
     else:
+        _merge_flower(project["dependencies"])
         notes += _not_listed(project["dependencies"], listed)
     supplied = [field for one in packaged for field in one.dynamic if field not in project]
     dynamic = [field for field in project.get("dynamic", ()) if field not in project]
@@ -170,7 +171,8 @@ def _set_requirements(
             "The project has no list of requirements that can be copied. Add the packages that "
             f"it imports to dependencies in [project], or install them at each site.{hint}",
         ]
-    lines = _with_one_flower(chosen.requirements or [])
+    lines = list(chosen.requirements or ())
+    _merge_flower(lines)
     project["dependencies"] = tomlkit.item(lines).multiline(True)
     _set_sources(document, chosen)
     notes.append(
@@ -180,16 +182,18 @@ def _set_requirements(
     return notes + _not_listed(lines, listed)
 
 
-def _with_one_flower(lines: Sequence[str]) -> list[str]:
-    """Return the requirements with one line for Flower, which refuses an app that has two."""
+def _merge_flower(lines: list[str]) -> None:
+    """Leave one line for Flower, which refuses an app that has two; comments in TOML stay."""
     flowers = [line for line in lines if _package(line) == "flwr"]
     if len(flowers) < 2:
-        return list(lines)
+        return
     merged = Requirement("flwr")
     for requirement in map(Requirement, flowers):
         merged.extras |= requirement.extras
         merged.specifier &= requirement.specifier
-    return [str(merged), *(line for line in lines if line not in flowers)]
+    for line in flowers[1:]:
+        lines.remove(line)
+    lines[lines.index(flowers[0])] = str(merged)
 
 
 def _set_sources(document: Any, declared: Declared) -> None:
