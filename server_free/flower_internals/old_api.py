@@ -34,7 +34,10 @@ class _OldNames:
     def __getattr__(self, name: str) -> Any:
         if name not in PLACES:
             raise AttributeError(name)
-        return require(name, _FEATURE)
+        found = require(name, _FEATURE)
+        if name == "GridClientProxy":  # the only one of these that was never public
+            _check_call(name, node_id=0, grid=None, run_id=0)
+        return found
 
 
 old = _OldNames()
@@ -42,12 +45,15 @@ old = _OldNames()
 
 def start_grid(**arguments: Any) -> Any:
     """Run a server of the old API on a grid, as ``ServerApp(server_fn=...)`` does."""
-    start = old.start_grid
+    _check_call("start_grid", **arguments)
+    return old.start_grid(**arguments)
+
+
+def _check_call(name: str, /, **arguments: Any) -> None:
     try:
-        signature(start).bind(**arguments)
+        signature(require(name, _FEATURE)).bind(**arguments)
     except TypeError:
-        raise missing(f"{full_name('start_grid')}({', '.join(arguments)})", _FEATURE) from None
-    return start(**arguments)
+        raise missing(f"{full_name(name)}({', '.join(arguments)})", _FEATURE) from None
 
 
 def old_loops() -> dict[str, FunctionType]:

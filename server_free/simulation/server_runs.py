@@ -393,13 +393,21 @@ def _start(start: Callable[..., Any], strategy: Any, *args: Any, **kwargs: Any) 
         loop = partial(start, strategy, *args, **kwargs)
         if timing := timing_of(grid):
             key = getattr(strategy, "weighted_by_key", "num-examples")
-            result = timed(timing, loop, Result, examples_key=key)
+            timeout = given.get("timeout", _START["timeout"].default) if _polls(start) else None
+            with timing.pull_timeout(timeout):
+                result = timed(timing, loop, Result, examples_key=key)
         else:
             result = loop()
         if run and isinstance(result, Result):
             vars(result)[RUN_FOLDER] = run.writer.folder
             run.writer.model(lambda: from_record(result.arrays), run.last_round())
         return result
+
+
+def _polls(start: Callable[..., Any]) -> bool:
+    """Return True for a loop of Flower that waits for replies itself, as it may from 1.43 on."""
+    is_flowers = start.__module__ == Strategy.__module__
+    return is_flowers and "send_and_receive" not in start.__code__.co_names
 
 
 def _serve(run_fl: Callable[..., Any], server: Any, config: Any) -> Any:

@@ -66,6 +66,7 @@ class ServerTiming:
         self.network: Network = grid.network
         self.is_paused = False
         self.is_running = False
+        self._pull_timeout: float | None = None
         self.states: DeviceStates | None = None
         self._node_ids = node_ids
         self._max_seconds = grid.max_seconds or inf
@@ -161,6 +162,8 @@ class ServerTiming:
     def pull(self, ids: Sequence[str] | None) -> list[Message]:
         """Return the replies that have arrived; if there are none, wait for the next."""
         wanted = [*self._ready, *self._awaited] if ids is None else ids
+        if self._pull_timeout is not None:
+            self._wait_or_fail(wanted, self._pull_timeout)
         if not self._in_pool() and not self._awaited.keys().isdisjoint(wanted):
             known = set(wanted)
             self.clock.run_until(inf, lambda: not self._ready.keys().isdisjoint(known))
@@ -168,6 +171,24 @@ class ServerTiming:
             if not self._awaited.keys().isdisjoint(wanted):
                 self._simulate_sleep()
         return [self._ready.pop(one) for one in wanted if one in self._ready]
+
+    @contextmanager
+    def pull_timeout(self, seconds: float | None) -> Iterator[None]:
+        """Let each pull in the block wait for all its replies, at most ``seconds``, unless None.
+
+        A loop that polls measures its timeout in real time, in which a simulation hardly advances.
+        """
+        before, self._pull_timeout = self._pull_timeout, seconds
+        try:
+            yield
+        finally:
+            self._pull_timeout = before
+
+    def _wait_or_fail(self, ids: Sequence[str], timeout: float) -> None:
+        sent = {one: self._awaited[one][0] for one in ids if one in self._awaited}
+        self.wait(sent, timeout)
+        for one in sent.keys() - self._ready.keys():
+            self._ready[one] = unavailable(sent[one], "it was too late")
 
     def settle(self, can_withdraw: bool = False) -> None:
         """Play the messages that the threads of an old server have sent, as if sent at once."""

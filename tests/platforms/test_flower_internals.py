@@ -12,7 +12,7 @@ from types import ModuleType, SimpleNamespace
 import flwr
 import numpy as np
 import pytest
-from flwr.app import ArrayRecord, Message, MetricRecord
+from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
 from flwr.clientapp import ClientApp
 from flwr.clientapp.mod import LocalDpMod
 from flwr.server import ServerConfig
@@ -199,6 +199,15 @@ def test_start_grid_with_other_parameters_is_an_error():
     assert_explains(caught.value, "old API", "start_grid")
 
 
+def test_a_proxy_with_other_parameters_is_an_error(hide):
+    changed = SimpleNamespace(GridClientProxy=lambda node_id, grid: None)
+    hide(moved={lookup.PLACES["GridClientProxy"][0]: changed})
+    with pytest.raises(FlowerVersionError) as caught:
+        serverless(old_strategies.FedAvg())
+    assert_explains(caught.value, "old API", "GridClientProxy(node_id, grid, run_id)")
+
+
+@pytest.mark.slow
 def test_scripts_need_one_start_function(hide):
     hide("flwr.simulation", "flwr.server")
     assert "start_client" in {name for _, name in internals.start_functions()}
@@ -276,8 +285,8 @@ class Polling:
     def __init__(self, grid):
         self.grid = grid
 
-    def get_node_ids(self):
-        return self.grid.get_node_ids()
+    def __getattr__(self, name):
+        return getattr(self.grid, name)
 
     def send_and_receive(self, messages, timeout):
         messages = list(messages)
@@ -307,6 +316,19 @@ def test_serverless_works_if_flowers_loop_polls(fraction_evaluate, monkeypatch):
     ours = project().start(strategy)
     assert_close(ours.arrays, theirs.arrays)
     assert ours.evaluate_metrics_clientapp.keys() == theirs.evaluate_metrics_clientapp.keys()
+
+
+def test_the_timeout_counts_simulated_seconds_if_flowers_loop_polls(monkeypatch):
+    def start(self, grid, initial_arrays, num_rounds, timeout):
+        messages = self.configure_train(1, initial_arrays, ConfigRecord(), grid)
+        ids = list(grid.push_messages(messages))
+        return sorted(reply.has_error() for reply in grid.pull_messages(ids))
+
+    start.__module__ = Strategy.__module__
+    monkeypatch.setattr(Strategy, "start", start)
+    with InProcessGrid(quadratic_app(), 3, network=Network(compute_s=[1, 2, 100])) as grid:
+        assert FedAvg().start(grid, initial(), 1, timeout=5) == [False, False, True]
+        assert grid.simulated_seconds == 5
 
 
 # ----- what this package has copied
