@@ -44,7 +44,10 @@ LOCAL_DP_MODS: Any = (_LocalDpMod,)
 
 @dataclass(frozen=True, slots=True)
 class _Wrapper:
-    """The function that Flower puts around a mod: its code, and the names in its closure."""
+    """The function that Flower puts around a mod: its code, and the names in its closure.
+
+    Compare the code by value: an app that Ray has sent to another process has a copy of it.
+    """
 
     code: CodeType
     mod: str
@@ -129,7 +132,7 @@ def find_placement() -> Placement:
     wrapper = _wrapper().code
     wrappers = 0
     for frame, _ in islice(walk_stack(sys._getframe(1)), _MAX_DEPTH):
-        if frame.f_code is wrapper:
+        if frame.f_code == wrapper:
             wrappers += 1
         elif frame.f_code.co_name == "__call__":
             app = frame.f_locals.get("self")
@@ -155,7 +158,7 @@ def with_mods(call_next: ClientAppCallable, mods: list[Mod]) -> ClientAppCallabl
 def _unwrapped(function: ClientAppCallable) -> tuple[ClientAppCallable, list[Mod]]:
     wrapper = _wrapper()
     mods = []
-    while getattr(function, "__code__", None) is wrapper.code:
+    while getattr(function, "__code__", None) == wrapper.code:
         closure = getclosurevars(function).nonlocals
         mods.append(closure[wrapper.mod])
         function = closure[wrapper.call_next]

@@ -252,6 +252,18 @@ def test_mods_are_checked_wherever_flower_keeps_their_wrapper(monkeypatch, hide)
     assert internals.mods_in(internals.with_mods(train, [noise])) == [noise]
 
 
+def test_mods_are_checked_in_an_app_that_was_sent_to_another_process():
+    """Ray pickles Flower's wrappers by value, so they arrive with a copy of their code."""
+    app = quadratic_app(mods=[passing, gossip_mod])
+    for function in app._registered_funcs.values():
+        while function.__name__ == "new_ffn":
+            function.__code__ = function.__code__.replace(co_filename="on another machine")
+            function = inspect.getclosurevars(function).nonlocals["_ffn"]
+    assert internals.mods_in(app._registered_funcs["train.default"]) == [passing, gossip_mod]
+    with pytest.raises(GossipError, match="gossip_mod is not the first mod"):
+        play(Gossip(), app, 2, 1)
+
+
 @pytest.mark.parametrize("module", ["flwr.client.mod", "flwr.compat.client.mod.localdp_mod"])
 def test_the_old_local_dp_mod_is_recognised_in_any_module_of_flower(module):
     kind = type("LocalDpMod", (), {"__module__": module})
