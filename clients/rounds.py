@@ -36,6 +36,7 @@ from ..server_free.messages import (
     BUDGET_RECORD,
     EVALUATION_RECORD,
     RECORD,
+    SITS_OUT,
     OddMetrics,
     Report,
     SegmentRequest,
@@ -217,7 +218,7 @@ class _Runner:
         has_trained = len(self.metrics) > len(self.report.rounds)
         key = self.request.run.options.weighted_by
         examples = examples_in(self.metrics[-1], key) if key and has_trained else 0.0
-        left_out = "configure_train has left it out" if self.request.sits_out else ""
+        left_out = SITS_OUT if self.request.sits_out else ""
         if not passes_on and (failure := self.report.failed_rounds.get(round, left_out)):
             session.exchange.publish_failure(slot, round, unchanged, mixed.missing, failure)
         else:

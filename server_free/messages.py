@@ -374,6 +374,8 @@ OWN_MODEL, OTHER_MODELS = "the slot's own model", "the other models"
 EARLIER_MODEL = "slot {slot} of round {round} from node {node}"
 """Value of ``MissingModel.used`` if a slot has continued from one of its earlier models."""
 
+SITS_OUT = "configure_train has left it out"
+"""The end of ``MissingModel.reason`` if nothing has failed: the node was not to train."""
 FOR_ALL_NODES = f"{OTHER_MODELS}, as all nodes did"
 """Value of ``MissingModel.used`` if one simulated node reports for all readers."""
 

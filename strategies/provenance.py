@@ -13,7 +13,7 @@ from flwr.app import Message, MetricRecord
 from ..server_free.errors import PeerUnreachable
 from ..server_free.flower_internals import from_record
 from ..server_free.logs import brief, log
-from ..server_free.messages import FOR_ALL_NODES, MAX_TEXT, MissingModel
+from ..server_free.messages import FOR_ALL_NODES, MAX_TEXT, SITS_OUT, MissingModel
 from ..server_free.models import content_digest
 from ..server_free.plans import VACANT, Plan
 from ..server_free.runs.verdict import MissingTally, Verdict
@@ -151,7 +151,8 @@ def _missing_rounds(
     """
     holders: defaultdict[int, set[int]] = defaultdict(set)
     for one in missing:
-        holders[one.round].add(one.holder)
+        if not one.reason.endswith(SITS_OUT):
+            holders[one.round].add(one.holder)
     newcomers = range(plan.num_nodes - len(plan.joined), plan.num_nodes)
     joined = dict(zip(newcomers, plan.joined, strict=True))
     firsts = [first for first, _ in plan.live if first <= last] or [1]

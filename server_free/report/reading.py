@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, TypeGuard
 import numpy as np
 
 from ..errors import PlanError, RunError
+from ..messages import SITS_OUT
 from ..plans import Plan
 from ..reachability import relayed_text
 from ..runs.reader import ALONE, CONFIG, Run, RunConfig, read_run
@@ -367,7 +368,8 @@ def _with_missing_rows(verdict: Verdict, run: Run) -> Verdict:
     """Add the rounds that lacked models, for a run that is unfinished or of an earlier release."""
     holders: defaultdict[int, set[int]] = defaultdict(set)
     for one in run.missing_models:
-        holders[one.round].add(one.holder)
+        if not one.reason.endswith(SITS_OUT):
+            holders[one.round].add(one.holder)
     # The rows tell nothing of the rounds before a resume, nor of those after the last row that fit.
     is_cut = run.end is not None and run.end.missing_left_out > 0
     last = max(holders, default=0) if is_cut else run.last_round

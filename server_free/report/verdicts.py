@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from ..logs import counted, listed, node_list, size_text
+from ..messages import SITS_OUT
 from ..runs.display import outlier_text
 from .reading import Evaluation, Reading, is_finite, is_loss, plain
 from .sites import GAINED, LOST, NOTHING, Site, baseline, overall, sites, summary
@@ -53,11 +54,13 @@ def axes_of(readings: Sequence[Reading]) -> dict[str, str]:
 def failures(reading: Reading) -> list[Failure]:
     """Return the failures of nodes, the most frequent ones first.
 
-    The absences and lost models of a simulated network are assumptions, and no failures.
+    The absences and lost models of a simulated network are assumptions, and no failures. Nor has a
+    node failed that the project's strategy did not select.
     """
 
     def is_real(reason: str) -> bool:
-        return not (reading.is_simulated and _SIMULATED.search(reason))
+        is_assumed = reading.is_simulated and _SIMULATED.search(reason)
+        return not (is_assumed or reason.endswith(SITS_OUT))
 
     missing = [one for one in reading.run.missing_models if is_real(one.reason)]
     reasons = [(one.holder, one.reason, one.round) for one in missing]
@@ -83,8 +86,8 @@ def _working_nodes(reading: Reading) -> set[int]:
     says that it has failed. The fault may be anywhere between it and its readers.
     """
     run = reading.run
-    failed = {one.holder for one in run.missing_models if one.kind in _OF_THE_NODE}
-    failed |= {one.holder for one in run.missing_models if one.holder == one.reader}
+    missing = [one for one in run.missing_models if not one.reason.endswith(SITS_OUT)]
+    failed = {one.holder for one in missing if one.kind in _OF_THE_NODE or one.holder == one.reader}
     reasons = {(one.holder, one.reason) for one in run.missing_models}
     is_cut = run.end is not None and run.end.missing_left_out > 0
     named: set[int] = set()

@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
+from flwr.serverapp.strategy import FedAvg
 from msgspec import structs
 
 from common.apps import over_grpc, play, quadratic_app
@@ -25,7 +26,13 @@ from flwr_gossip.server_free.peers.types import Missing, ModelId
 from flwr_gossip.server_free.report import page, read_all
 from flwr_gossip.server_free.report.verdicts import headline, odd_nodes_text, problems
 from flwr_gossip.server_free.runs.verdict import MissingTally, Verdict
-from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, TeleportationSearch
+from flwr_gossip.strategies import (
+    Gossip,
+    GossipResult,
+    Teleportation,
+    TeleportationSearch,
+    serverless,
+)
 from flwr_gossip.strategies.provenance import Provenance
 from flwr_gossip.strategies.strategy import Decentralized
 from proxies import free_port
@@ -284,6 +291,18 @@ def test_rounds_that_are_planned_without_a_failed_node_lack_its_model(tmp_path: 
     assert len({one.round for one in result.missing_models}) < 20
     assert str(result.verdict).startswith("30 of 30 rounds lacked the models of node 2.")
     assert odd_nodes_text(read_all([tmp_path / "run"])[0], "loss") == "node 2 failed"
+
+
+def test_nodes_that_the_strategy_does_not_select_are_not_missing(tmp_path: Path) -> None:
+    class Selecting(FedAvg):
+        def _construct_messages(self, record: Any, node_ids: Any, message_type: str) -> Any:
+            chosen = sorted(node_ids)[record["config"]["server-round"] % 2 :: 2]
+            return super()._construct_messages(record, chosen, message_type)
+
+    result = run(serverless(Selecting(), folder=tmp_path / "run"), rounds=6)
+    assert result.missing_models and result.verdict.incomplete_rounds == 0
+    (reading,) = read_all([tmp_path / "run"])
+    assert (str(reading.verdict), problems([reading])) == ("", [])
 
 
 def test_the_verdict_stays_short_with_thousands_of_nodes() -> None:
