@@ -12,7 +12,7 @@ from pathlib import Path
 
 from ...server_free.errors import PlanError
 from ...server_free.files import read_text, write_whole
-from .dependency import VENDORED, conflicts, raised_limits, with_dependency
+from .dependency import VENDORED, conflicts, local_source, raised_limits, with_dependency
 from .modules import Module
 from .project_table import with_project_table
 
@@ -73,6 +73,11 @@ class Conversion:
         notes += raised_limits(text, files[file.name])
         for advice in [*(notes if file in self.changes else ()), *conflicts(text)]:
             self.notes[advice].append(file.name)
+        if path := local_source(text):
+            self.notes[
+                f'flwr-gossip comes from "{path}", which other machines lack. Delete that source '
+                "and run this command again to get one that works everywhere."
+            ].append(file.name)
         if self.folder / VENDORED / "setup.py" in self.changes:
             self.notes[
                 "This installation has no URL that other machines can use, so the app gets a copy "

@@ -107,15 +107,16 @@ def _check_requirements(conversion: Conversion) -> bool:
         return not conflicts(conversion.own_project)
     print("They do not. Waiting for uv to try them without flwr-gossip.\n", flush=True)
     before = resolution.resolve(conversion.own_project, with_us=False)
+    reason = after.reason
     if before.is_solved:
         cause = "The requirements resolve without flwr-gossip, but not with it."
     elif before.is_solved is None:
         cause = "The requirements do not resolve. Whether they did before could not be checked."
     else:
         cause = "The requirements do not resolve, and did not without flwr-gossip either."
-    advice = (
-        f"{cause} Change the requirements that uv names, and run this command again. {after.reason}"
-    )
+        if "flwr-gossip" in reason:  # uv stops at the first conflict, so these are two
+            reason += f"\nWithout flwr-gossip, {before.reason}"
+    advice = f"{cause} Change the requirements that uv names, and run this command again. {reason}"
     _print_advice("Stops `flwr run`", {advice: [_PROJECT]})
     return False
 

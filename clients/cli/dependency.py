@@ -15,7 +15,7 @@ import tomllib
 import zipfile
 from importlib import resources
 from importlib.metadata import distribution
-from pathlib import Path
+from pathlib import Path, PureWindowsPath
 from typing import Any
 
 import tomlkit
@@ -104,6 +104,18 @@ def conflicts(text: str) -> list[str]:
     ]
     advice = f"Raise {', '.join(pins)}. These pins are too old to be installed with flwr-gossip."
     return [advice] if pins else []
+
+
+def local_source(text: str) -> str:
+    """Return the path outside the app from which a pyproject.toml takes this package, or ""."""
+    content = tomllib.loads(text)
+    source = content.get("tool", {}).get("uv", {}).get("sources", {}).get(NAME)
+    path = str(source.get("path", "")) if isinstance(source, dict) else ""
+    if PureWindowsPath(path).anchor or path.startswith(".."):  # also true for "/home"
+        return path
+    given = map(Requirement, content.get("project", {}).get("dependencies", []))
+    urls = [one.url or "" for one in given if canonicalize_name(one.name) == NAME]
+    return next((url for url in urls if url.startswith("file:")), "")
 
 
 def raised_limits(old: str, new: str) -> list[str]:

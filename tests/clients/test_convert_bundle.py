@@ -277,6 +277,17 @@ def test_the_target_version_and_the_name_suit_flower(tmp_path, convert):
     assert "app.py" in sent(tmp_path)
 
 
+def test_two_lines_for_flower_become_one(tmp_path, convert):
+    convert(APP | {"pyproject.toml": PROJECT.replace('["flwr', '["flwr[simulation]", "flwr')})
+    assert "app.py" in sent(tmp_path)
+    assert '"flwr[simulation]>=1.38"' in (tmp_path / "pyproject.toml").read_text()
+
+
+def test_a_source_on_this_machine_gets_a_note(convert):
+    source = '[tool.uv.sources]\nflwr-gossip = { path = "/home/me/clone" }\n'
+    assert '"/home/me/clone", which other' in convert(APP | {"pyproject.toml": PROJECT + source})
+
+
 def test_without_flowers_builder_it_says_that_it_could_not_check(tmp_path, convert, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setitem(lookup.PLACES, "build_fab_from_files", ("flwr.gone",))
