@@ -46,3 +46,5 @@ if __name__ == "__main__":
     for name in sys.argv[1:]:
         import_module(name)
     print(changes(first))
+    lookup = import_module("flwr_gossip.server_free.flower_internals.lookup")
+    print(lookup.module_at.cache_info().currsize, "internal modules were looked up")

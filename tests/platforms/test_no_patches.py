@@ -20,7 +20,11 @@ from flwr_gossip.server_free.simulation.server_runs import recorded_starts
 from flwr_gossip.server_free.simulation.wrapping import wrapped
 from source_tree import ROOT, module_name, source_files
 
-MAIN = ["flwr_gossip.strategies", "flwr_gossip.server_free.simulation.app_folder"]
+MAIN = [
+    "flwr_gossip.clients.mod",
+    "flwr_gossip.server_free.simulation.app_folder",
+    "flwr_gossip.strategies",
+]
 ALL = [module_name(path) for path in source_files() if not path.endswith("__main__.py")]
 
 
@@ -29,7 +33,11 @@ ALL = [module_name(path) for path in source_files() if not path.endswith("__main
 def test_importing_patches_nothing(modules):
     command = [sys.executable, ROOT / "tests" / "flower_state.py", *modules]
     done = subprocess.run(command, capture_output=True, text=True)
-    assert done.stdout.strip() == "[]", done.stderr
+    assert done.returncode == 0, done.stderr
+    changed, looked_up = done.stdout.splitlines()
+    assert changed == "[]"
+    if modules is MAIN:  # a module of a feature, such as the old API, may need them at once
+        assert looked_up == "0 internal modules were looked up"
 
 
 @pytest.fixture
