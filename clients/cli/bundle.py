@@ -38,6 +38,8 @@ components = { serverapp = "app:server", clientapp = "app:client" }
 # A file of each kind that a run writes -> the line of .gitignore that hides all of that kind.
 _RESULTS = {
     "runs/2030-01-01-000000-gossip/metrics.jsonl": "**/runs/20??-??-??-*/",
+    "chosen/metrics.jsonl": "metrics.jsonl",  # its config.json has too common a name
+    "chosen/pending.json": "pending.json",
     "checkpoint/run.jsonl": "run.jsonl",
 }
 _RESULT_FILES = ("config.json", "metrics.jsonl", "pending.json", "run.jsonl")

@@ -27,7 +27,7 @@ SCRIPTS = {"server.py": SERVER, "client.py": CLIENT}
 PRIVATE = dict.fromkeys(["data/0.jsonl", "y.json", "db.yaml", "a.yml", "b.toml", "notes.md"], "")
 RESULTS = dict.fromkeys(
     [f"runs/2027-03-04-101112-gossip/{name}" for name in ("config.json", "metrics.jsonl")], ""
-) | {"state/run.jsonl": ""}
+) | {"state/run.jsonl": "", "later/metrics.jsonl": ""}
 CODE = """\
 from flwr.clientapp import ClientApp
 from flwr.serverapp import ServerApp
