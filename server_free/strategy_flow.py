@@ -28,10 +28,20 @@ _READS = (
     "reads the arrays of a single node, which do not reach the server. If that is only for the "
     f"log, let the client report the number as a metric. Otherwise: {INSTEAD}"
 )
-_DROPS = f"averages only some of the replies, or others than it got. {INSTEAD}"
+_DROPS = (
+    "averages only some of the replies, or others than it got. The nodes average before the server "
+    "sees a reply. To leave a model out of a round's mean, let its client report 0 examples; to "
+    "leave a node out beforehand, drop its message in configure_train or configure_fit."
+)
 _REWEIGHTS = "changes the weight of a reply. Let the client report that weight as its examples."
-_CHANGES = f"changes or replaces the averaged model, which only the nodes have. {INSTEAD}"
-_SENDS = f"sends the nodes other arrays than the averaged model. {INSTEAD}"
+_AT_THE_CLIENT = (
+    "Keep this strategy, or let each client make that change to the model that it gets."
+)
+_CHANGES = (
+    f"changes or replaces the averaged model, which only the nodes have. {_AT_THE_CLIENT} "
+    "For a server optimizer, use one of Flower's, such as serverless(FedAvgM(...))."
+)
+_SENDS = f"sends the nodes other arrays than the averaged model. {_AT_THE_CLIENT}"
 
 _AGGREGATE = {"aggregate_fit", "aggregate_train"}
 _CONFIGURE = {"configure_fit", "configure_train", "configure_evaluate"}

@@ -18,6 +18,18 @@ def last_frame(error: BaseException) -> traceback.FrameSummary | None:
     return next(reversed(_user_frames(error)), None)
 
 
+def is_from_user_code(error: BaseException) -> bool:
+    """Return True if an exception has passed through a file of the user."""
+    for frame, _ in traceback.walk_tb(error.__traceback__):
+        # Not __name__, which is "__main__" for a module of ours under `python -m`.
+        package = (frame.f_globals.get("__package__") or "").partition(".")[0]
+        file = frame.f_code.co_filename
+        is_library = package in _FRAMEWORKS or any(part in file for part in _LIBRARIES)
+        if not is_library and not file.startswith("<"):  # such as "<frozen os>"
+            return True
+    return False
+
+
 def with_place(error: BaseException) -> str:
     """Return an exception as one line, with the file and the line of the user's code."""
     frame = last_frame(error)

@@ -21,6 +21,7 @@ import typer
 
 from ...server_free.errors import GossipError
 from ...server_free.logs import printable
+from ...server_free.tracebacks import is_from_user_code, short_traceback
 from .flags import TopologyOptions
 from .new import new_app
 from .peer import run_peer, run_supernode
@@ -111,7 +112,8 @@ def _add_command(name: str, command: Callable[..., int | None]) -> None:
     """Add a command, which may return its exit code.
 
     If an argument is a dataclass, the fields of that class are options too. Errors that the user
-    can fix are reported as one line, with exit code 2.
+    can fix are reported as one line, with exit code 2. An error in the code of an app is
+    reported with its file and line.
     """
     parameters = signature(command, eval_str=True).parameters
     groups = {
@@ -128,8 +130,14 @@ def _add_command(name: str, command: Callable[..., int | None]) -> None:
                 given[group] = parameters[group].annotation(**values)
             code = command(**given)
         except (GossipError, ValueError, OSError) as error:
-            _print_error(f"flwr-gossip {name}: error: {error}")
-            code = MISUSE
+            if isinstance(error, GossipError) or not is_from_user_code(error):
+                _print_error(f"flwr-gossip {name}: error: {error}")
+                code = MISUSE
+            else:
+                _print_error(
+                    f"flwr-gossip {name}: the app's code failed.\n{short_traceback(error)}"
+                )
+                code = 1
         except MemoryError:  # below the stated limits, on a small machine
             _print_error(f"flwr-gossip {name}: error: out of memory; use fewer nodes or less data.")
             code = MISUSE

@@ -12,23 +12,33 @@ import shlex
 import tomllib
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 from ...server_free.errors import PlanError
 from ...server_free.files import read_text
+from .configured_code import ConfiguredCode
 from .conversion import Conversion
 from .modules import find_module, importers, project_files, read_modules
+from .node_count import documented_counts, federation_counts, settle_count
 from .project_code import Code
-from .script_apps import APP, plan_scripts
-from .script_project import plan_repair
+from .project_settings import file_settings, flattened, hydra_settings
+from .script_apps import plan_scripts, stored_num_nodes
+from .script_project import APP, plan_repair
 from .verdict import SCRIPTS, is_none, judge, strategy_places, uses
 
 _NO_STRATEGY = (
     "This ServerApp starts no strategy of Flower. A protocol of its own needs the server. If it "
     "only averages the nodes' models, write serverless(FedAvg()).start(grid, initial_arrays, "
     "num_rounds) instead; see docs/server-code.md."
+)
+_OWN_LOOP = (
+    "The ServerApp sends its own messages here, and starts no strategy of Flower. If these rounds "
+    "only compute the weighted mean of the nodes' models, replace them with "
+    "serverless(FedAvg()).start(grid, initial_arrays, num_rounds); see docs/server-code.md. "
+    "Any other use of the models needs the server."
 )
 _NO_CLIENT = "No module of the app calls ClientApp(...). Write ClientApp(mods=[gossip_mod]) there."
 _IN_SRC = (
@@ -63,21 +73,19 @@ def plan_conversion(
     conversion = Conversion(file.parent)
     components = _components(file) or {}
     has_scripts = components.get("serverapp") == f"{APP}:server_app"
+    roots = (file.parent, file.parent / "src")
     if server or clients:
-        if not has_scripts:
+        if not has_scripts and find_module(_module_name(components, "serverapp"), roots):
             raise PlanError(f"--server and --client are for scripts, but {file} has an app.")
         return plan_scripts(file.parent, server, clients)
     if has_scripts:
-        return plan_repair(file.parent)
-    roots = (file.parent, file.parent / "src")
+        num_nodes = stored_num_nodes(file.parent, _run_config(file))
+        return replace(plan_repair(file.parent), num_nodes=num_nodes)
     paths = []
     for key in ("serverapp", "clientapp"):
-        found = find_module(str(components.get(key, "")).partition(":")[0], roots)
+        found = find_module(_module_name(components, key), roots)
         if not found:
-            raise PlanError(
-                f"{key} in [tool.flwr.app.components] of {file} is {components.get(key)!r}, "
-                f"allowed is 'module:attribute' of a module in {file.parent}."
-            )
+            raise PlanError(_missing_component(file, components, key))
         paths += found
         if found[0].is_relative_to(roots[1]) and not components[key].startswith("src."):
             conversion.notes[_IN_SRC].append(components[key])
@@ -89,7 +97,11 @@ def plan_conversion(
         (loose or conversion).notes[advice].append(file.name)
         if loose:
             return loose
-    code = judge(modules, conversion, is_imported=True)
+    settings = file_settings(modules, file.parent) | flattened(_run_config(file), file.name)
+    code = judge(modules, conversion, settings, is_imported=True)
+    stated = [*federation_counts(file.parent), *documented_counts(file.parent)]
+    conversion.num_nodes, note = settle_count(ConfiguredCode(code, settings), conversion, stated, 8)
+    conversion.notes[note].append("number of nodes")
     _change_apps(code, conversion, components["serverapp"], components["clientapp"])
     conversion.write_project(read_text(file))
     return conversion
@@ -103,6 +115,38 @@ def _components(file: Path) -> dict[str, Any] | None:
         raise PlanError(f"{file} is not TOML: {error}") from error
     app = content.get("tool", {}).get("flwr", {}).get("app")
     return app.get("components", {}) if app else None
+
+
+def _run_config(file: Path) -> dict[str, Any]:
+    config = tomllib.loads(read_text(file))["tool"]["flwr"]["app"].get("config")
+    return config if isinstance(config, dict) else {}
+
+
+def _module_name(components: dict[str, Any], key: str) -> str:
+    return str(components.get(key, "")).partition(":")[0]
+
+
+def _missing_component(file: Path, components: dict[str, Any], key: str) -> str:
+    """Return the error for a component that names no module, with the apps that do exist."""
+    value = components.get(key)
+    text = f"{key} in [tool.flwr.app.components] of {file} is {value!r}"
+    if re.fullmatch(r"[\w.-]+:[\w.]+", str(value)):
+        text += f", but there is no module {_module_name(components, key)}."
+    else:
+        text += ", allowed is 'module:attribute'."
+    for other, kind in (("serverapp", "ServerApp"), ("clientapp", "ClientApp")):
+        if find_module(_module_name(components, other), (file.parent, file.parent / "src")):
+            continue
+        for path in project_files(file.parent, "*.py"):
+            pattern = rf"(?m)^(\w+)(?:: *[\w.]+)? *= *(?:\w+\.)*{kind}\("
+            found = re.search(pattern, path.read_text("utf-8", "replace"))
+            if found:
+                name = path.relative_to(file.parent).as_posix()
+                module = name.removesuffix(".py").removeprefix("src/").replace("/", ".")
+                text += f' {name} has a {kind}: write {other} = "{module}:{found[1]}".'
+    if key == "serverapp" and "has a ServerApp" not in text:
+        text += " If a script starts the server instead, name it with --server SCRIPT."
+    return text
 
 
 def _plan_loose_apps(folder: Path, besides: Path | None = None) -> Conversion | None:
@@ -123,7 +167,9 @@ def _plan_loose_apps(folder: Path, besides: Path | None = None) -> Conversion | 
         with suppress(PlanError):  # a script that cannot run chooses nothing
             modules = {module.path: module for module in read_modules([path], roots)} | modules
     conversion = Conversion(folder, is_loose=True)
-    _change_apps(judge(list(modules.values()), conversion), conversion, ".", ".")
+    found = list(modules.values())
+    settings = file_settings(found, folder) | hydra_settings(found, folder)
+    _change_apps(judge(found, conversion, settings), conversion, ".", ".")
     advice = "No pyproject.toml names this app. Run it as before, with flwr-gossip installed."
     conversion.notes[advice] += map(conversion.name, paths)
     return conversion
@@ -135,7 +181,8 @@ def _change_apps(code: Code, conversion: Conversion, server: str, client: str) -
         scripts = code.calls(SCRIPTS)  # serverless(...) works only in an app
         places = [place for place in strategy_places(code) if place[0] not in scripts]
         if not places and not conversion.obstacles:
-            conversion.obstacles[_NO_STRATEGY].append(server)
+            loops = [conversion.place(code.module[one], one) for one in _own_rounds(code)]
+            conversion.obstacles[_OWN_LOOP if loops else _NO_STRATEGY] += loops or [server]
         for call, strategy in places:
             _wrap_strategy(code, call, strategy, conversion)
     clients = code.calls(r"flwr\.(\w+\.)+ClientApp")
@@ -146,6 +193,17 @@ def _change_apps(code: Code, conversion: Conversion, server: str, client: str) -
     for module in dict.fromkeys(code.module.values()):
         if (text := module.edited()) != module.text:
             conversion.write(module.path, text)
+
+
+def _own_rounds(code: Code) -> list[ast.AST]:
+    """Return the outermost loop around each call that sends messages, or else the call."""
+    found: list[ast.AST] = []
+    for node in code.live:
+        match node:
+            case ast.Call(ast.Attribute(attr="send_and_receive" | "push_messages")):
+                loops = [one for one in code.around(node) if isinstance(one, ast.For | ast.While)]
+                found.append(loops[-1] if loops else node)
+    return found
 
 
 def _is_hidden(code: Code, call: ast.Call, name: str, conversion: Conversion) -> bool:

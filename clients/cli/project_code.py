@@ -48,6 +48,10 @@ class Code:
         """Return the nodes around ``node``, from the innermost one to the module."""
         return self.module[node].enclosing(node)
 
+    def is_skipped(self, node: ast.AST) -> bool:
+        """Return True if a node is known not to run. Without a configuration, none is."""
+        return False
+
     def calls(self, pattern: str) -> list[ast.Call]:
         """Return the live calls of a library's functions or classes, and of their subclasses."""
         calls = [node for node in self.live if isinstance(node, ast.Call)]
@@ -144,7 +148,22 @@ class Code:
         self, module: Module, name: str, use: ast.AST | None, seen: set[ast.AST]
     ) -> Iterator[Value]:
         """Yield the values of a variable at the place ``use``, or after its module has run."""
-        around = [use, *self.around(use)] if use else [module.tree]
+        bound = self._reaching(module, name, use)
+        for one in bound:
+            assigned = self._assigned(one)
+            yield from self.values(assigned, seen) if assigned else [one]
+        if bound and self._has_run(self._statement(bound[-1]), self._place(module, use)):
+            return  # it hides an import too
+        if name in module.names:
+            yield from self._imported(module, module.names[name], seen)
+        for prefix in module.starred if not bound and name not in module.names else ():
+            found = self._imported(module, prefix + name, seen)
+            is_flowers = prefix.startswith("flwr.") and name[0].isupper()
+            yield from (one for one in found if one != prefix + name or is_flowers)
+
+    def _reaching(self, module: Module, name: str, use: ast.AST | None) -> list[ast.AST]:
+        """Return the bindings of a name that may hold at the place ``use``, the last one first."""
+        around = self._place(module, use)
         scopes = [one for one in around if isinstance(one, _SCOPES)]
         # The names in a class are visible neither in its methods nor in its list of bases.
         scopes = [
@@ -162,23 +181,33 @@ class Code:
                 for one in earlier
                 if self._statement(one) not in around[:-1] or isinstance(one, ast.arg)
             ]
+        reaching = []
         for one in reversed(bound):
             statement = self._statement(one)
-            if (
-                isinstance(statement, ast.Assign | ast.AnnAssign)
-                and statement is self.around(one)[0]
-            ):
-                yield from self.values(statement.value, seen) if statement.value else ()
-            else:
-                yield one
-            if _is_certain(statement, self.around(statement)[0], around):
-                return  # it hides those before it
-        if name in module.names:
-            yield from self._imported(module, module.names[name], seen)
-        for prefix in module.starred if not bound and name not in module.names else ():
-            found = self._imported(module, prefix + name, seen)
-            is_flowers = prefix.startswith("flwr.") and name[0].isupper()
-            yield from (one for one in found if one != prefix + name or is_flowers)
+            is_declaration = isinstance(statement, ast.AnnAssign) and not statement.value
+            if is_declaration or self.is_skipped(statement):
+                continue
+            reaching.append(one)
+            if self._has_run(statement, around):
+                break  # it hides those before it
+        return reaching
+
+    def _place(self, module: Module, use: ast.AST | None) -> list[ast.AST]:
+        return [use, *self.around(use)] if use else [module.tree]
+
+    def _assigned(self, target: ast.AST) -> ast.expr | None:
+        """Return the expression that a plain assignment gives to its target."""
+        parent = self.around(target)[0]
+        return parent.value if isinstance(parent, ast.Assign | ast.AnnAssign) else None
+
+    def _has_run(self, statement: ast.stmt, around: Sequence[ast.AST]) -> bool:
+        """Return whether a statement has always run before the code within the nodes ``around``."""
+        parent = self.around(statement)[0]
+        blocks = [getattr(parent, name, []) for name in ("body", "orelse")]
+        return any(
+            statement in block and (isinstance(parent, ast.Module) or set(block) & set(around))
+            for block in blocks
+        )
 
     def _statement(self, node: ast.AST) -> ast.stmt:
         return next(one for one in (node, *self.around(node)) if isinstance(one, ast.stmt))
@@ -202,14 +231,3 @@ class Code:
                         imported = self.module[one].names.get(name, name).rpartition(".")[2]
                         waiting += unmentioned.pop(name, []) + unmentioned.pop(imported, [])
         return [node for node in self.module if node in live]
-
-
-def _is_certain(statement: ast.stmt, parent: ast.AST, around: Sequence[ast.AST]) -> bool:
-    """Return whether a statement has always run before the code within the nodes ``around``."""
-    if isinstance(statement, ast.AnnAssign) and not statement.value:
-        return False
-    blocks = [getattr(parent, name, []) for name in ("body", "orelse")]
-    return any(
-        statement in block and (isinstance(parent, ast.Module) or set(block) & set(around))
-        for block in blocks
-    )

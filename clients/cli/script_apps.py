@@ -6,16 +6,36 @@ import ast
 import os
 import re
 import shlex
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import cache
 from pathlib import Path
+from typing import Any
 
 from ...server_free.errors import PlanError
 from ...server_free.files import read_text
+from .commands import Command, as_flags, command_of, script_settings
+from .configured_code import ConfiguredCode
 from .conversion import Conversion
-from .modules import Module, importers, project_files, read_modules
-from .script_arguments import infer_commands
+from .launches import Launch, Run, find_runs
+from .modules import Module
+from .node_count import Count, minimum, settle_count
+from .project_code import Code
+from .project_settings import strategy_files
+from .script_arguments import Script, read_script, script_modules
+from .script_commands import (
+    Decision,
+    Read,
+    client_commands,
+    server_command,
+    shown_count,
+    stated_count,
+    suggestion,
+)
 from .script_project import APP, plan_project
+from .script_roles import Roles, families, find_scripts, likeliest_servers, main_family, own_clients
+from .shell import Call
 from .verdict import judge
 
 _APP_TEXT = '''\
@@ -33,15 +53,6 @@ scripts = Scripts(__file__)
 server_app = scripts.server_app(wrap)
 client_app = scripts.client_app(mods=[gossip_mod])
 '''
-_STARTS = {
-    "start_server": "server",
-    "start_simulation": "simulation",
-    "start_client": "client",
-    "start_numpy_client": "client",
-}
-_USUAL_NAMES = ("server", "main", "client")
-_NUMBER = r"[_-]?(\d+|(?<=[_-])[A-Za-z]\b|(?<=[a-z])[A-Z]\b)"
-
 _RESTARTS = (
     "`flwr-gossip simulate` keeps each client for the whole run. With `flwr run`, a node runs this "
     "script again in each new process (on a SuperNode, for each message), so the client loses what "
@@ -60,42 +71,9 @@ def plan_scripts(folder: Path, server: str | None, clients: Sequence[str]) -> Co
     ``server`` and ``clients`` are commands that the user has given in place of the inferred ones.
     """
     conversion = Conversion(folder)
-    scripts = _find_scripts(folder)
-    servers = [path for path, roles in scripts.items() if roles - {"client"}]
-    if not server and not servers:
-        if not scripts:
-            raise PlanError(f"{folder} has no Flower project; give the folder of a Flower app.")
-        text = "No script starts a server for this client. Name one with --server SCRIPT."
-        conversion.obstacles[text] += [_name(path, folder) for path in scripts]
+    config, modules = _plan_commands(conversion, server, clients)
+    if not config:
         return conversion
-    main = _script_of(server, folder) if server else servers[0]
-    place = _name(main, folder)
-    config = {"server-command": " ".join(_commands(main, server, "--server", conversion))}
-    paths = [_script_of(command, folder) for command in clients]
-    is_pair = bool(clients) or "simulation" not in scripts.get(main, ())
-    if is_pair:
-        paths = paths or _clients_of(main, scripts, conversion)
-        commands = [
-            command
-            for path, given in zip(paths, clients or [""] * len(paths), strict=True)
-            for command in _commands(path, given, "--client", conversion, is_alone=not paths[1:])
-        ]
-        config["client-command"] = " ; ".join(commands)
-        conversion.notes[_RESTARTS] += dict.fromkeys(_name(path, folder) for path in paths)
-    else:
-        commands = []
-        conversion.notes[_SIDE_EFFECTS].append(place)
-    modules = _modules([main, *paths], folder)
-    on_server = _modules([main], folder)
-    judge(modules, conversion)
-    if not server and servers[1:]:
-        others = ", ".join(_name(path, folder) for path in servers[1:])
-        advice = conversion.obstacles or conversion.notes  # an obstacle hides the notes
-        advice[f"This script is used; --server chooses another: {others}."].append(place)
-    conversion.num_nodes = len(commands) if commands[1:] else _num_nodes(on_server)
-    if is_pair and not conversion.num_nodes:
-        conversion.num_nodes = 2  # what Flower's strategies wait for by default
-    config["working-dir"] = _working_directory([main, *paths], modules, folder)
     file = folder / f"{APP}.py"
     if file.exists() and "Scripts(" not in read_text(file):
         conversion.obstacles["The app needs this file name. Rename the file."].append(file.name)
@@ -105,130 +83,245 @@ def plan_scripts(folder: Path, server: str | None, clients: Sequence[str]) -> Co
     return conversion
 
 
-def _name(path: Path, folder: Path) -> str:
-    return path.relative_to(folder).as_posix()
+def stored_num_nodes(folder: Path, config: Mapping[str, Any]) -> int | None:
+    """Return the number of nodes for the commands in the run config of converted scripts."""
+    server = f"python {config.get('server-command', '')}"
+    commands = str(config.get("client-command", "")).split(" ; ")
+    scratch = Conversion(folder)
+    with suppress(PlanError):  # the run itself says what is wrong with a command
+        _plan_commands(scratch, server, [f"python {one}" for one in commands if one])
+    return scratch.num_nodes
 
 
-def _modules(scripts: Sequence[Path], folder: Path) -> list[Module]:
-    parents = [one for path in scripts for one in path.parents if one.is_relative_to(folder)]
-    return read_modules(list(scripts), [*dict.fromkeys(parents), folder / "src"])
+@dataclass(frozen=True)
+class _Project:
+    """The scripts of a project, and how its own files start them."""
+
+    folder: Path
+    roles: Roles
+    runs: Sequence[Run]
+    read: Read
+
+    def name(self, path: Path) -> str:
+        return path.relative_to(self.folder).as_posix()
 
 
-def _find_scripts(folder: Path) -> dict[Path, set[str]]:
-    """Return the scripts that reach Flower's functions and their roles, the likeliest first."""
-    texts = {path: path.read_bytes() for path in project_files(folder, "*.py")}
-    starts = re.compile("|".join(_STARTS).encode())
-    calling = [path for path, text in texts.items() if b"flwr" in text and starts.search(text)]
-    found, errors = {}, []
-    for path in sorted({*calling, *importers(calling, texts)}):
-        try:
-            found[path] = _roles(_modules([path], folder))
-        except PlanError as error:  # a script that cannot run may have a sibling that can
-            errors.append(error)
-    if errors and not any(roles - {"client"} for roles in found.values()):
-        raise errors[0]
-    order = sorted(found, key=lambda p: (len(p.parts), p.stem.lower() not in _USUAL_NAMES, p))
-    order.sort(key=lambda path: found[path] >= {"server", "client"})  # launchers of both come last
-    return {path: found[path] for path in order if found[path]}
+@dataclass(frozen=True)
+class _Given:
+    """A value of --server or --client. A script's name alone leaves its arguments to convert."""
+
+    path: Path
+    text: str
+    call: Call
+    is_only_name: bool
 
 
-def _roles(modules: Sequence[Module]) -> set[str]:
-    """Return what the first module starts when it runs, judged by the names that it reaches."""
-    definitions = [
-        (module, node)
-        for module in modules
-        for node in module.nodes
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef)
-    ]
-    waiting = [
-        (modules[0], statement)
-        for statement in ast.parse(modules[0].text).body
-        if not isinstance(statement, ast.FunctionDef | ast.ClassDef) or statement.decorator_list
-    ]
-    roles, seen = set(), set()
-    for module, statement in waiting:  # grows meanwhile
-        for node in ast.walk(statement):
-            if isinstance(node, ast.Name | ast.Attribute):
-                full = module.full_name(node)
-                name = (full or ast.unparse(node)).rpartition(".")[2]
-                if full.startswith("flwr.") and name in _STARTS:
-                    roles.add(_STARTS[name])
-                elif (module, name) not in seen:
-                    seen.add((module, name))
-                    named = [pair for pair in definitions if pair[1].name == name]
-                    waiting += [pair for pair in named if pair[0] is module and not full] or named
-    return roles
-
-
-def _clients_of(main: Path, scripts: dict[Path, set[str]], conversion: Conversion) -> list[Path]:
-    """Return the one script that all nodes run, or a script for each."""
-
-    def nearness(path: Path) -> int:
-        return len(Path(os.path.commonpath([main.parent, path.parent])).parts)
-
+def _plan_commands(
+    conversion: Conversion, server: str | None, clients: Sequence[str]
+) -> tuple[dict[str, str], list[Module]]:
+    """Return the app's run config and modules, or nothing if there is no server to start."""
     folder = conversion.folder
-    found = [path for path, roles in scripts.items() if roles == {"client"}]
-    found = [path for path in found if nearness(path) == max(map(nearness, found))]
-    found = [path for path in found if path.parent == main.parent] or found
-    twins = {path: path.with_name(path.name.replace("server", "client")) for path in scripts}
-    found = [
-        p for p in found if all(twin != p or s in (main, p) for s, twin in twins.items())
-    ] or found
-    families: dict[str, list[Path]] = {}
-    for path in sorted(found, key=lambda path: (len(str(path)), path)):
-        families.setdefault(re.sub(_NUMBER, "", _name(path, folder)), []).append(path)
-    named = [one for one in families.values() if twins.get(main) in one or one[0].stem == "client"]
-    if len(families) == 1 or named:
-        chosen = (named or [*families.values()])[0]
-        if others := ", ".join(_name(path, folder) for path in found if path not in chosen):
-            conversion.notes[f"Not used, unless --client names them: {others}."].append("clients")
-        return chosen
+    roles = find_scripts(folder)
+    if not server and not roles:
+        raise PlanError(f"{folder} has no Flower project; give the folder of a Flower app.")
+    read = cache(lambda path: read_script(path, folder))
+    project = _Project(folder, roles, find_runs(folder, roles), read)
+    named_server = _given(server, folder) if server else None
+    named_clients = [_given(command, folder) for command in clients]
+    main = named_server.path if named_server else _choose_server(project, named_clients, conversion)
+    if main is None:
+        return {}, []
+    script = read(main)
+    if named_server and not named_server.is_only_name:
+        for_server = Decision((_parsed(named_server, script),), text=named_server.text)
+    else:
+        launches = [one for run in project.runs for one in run.servers if one.script == main]
+        for_server = server_command(script, launches)
+    _report(for_server, script.name, conversion)
+    settings = script_settings(for_server.commands[0], folder)
+    config = {"server-command": for_server.joined}
+    for_clients = Decision()
+    is_pair = bool(clients) or "simulation" not in roles.get(main, ())
+    if is_pair:
+        code = Code(script.modules, (folder, folder / "src"), is_imported=False)
+        least = minimum(ConfiguredCode(code, settings), conversion)
+        for_clients = _decide_clients(project, main, named_clients, least)
+        used = [one.script.path for one in for_clients.commands] or own_clients(main, roles)
+        places = [project.name(path) for path in used or [main]]
+        _report(for_clients, ", ".join(dict.fromkeys(places)), conversion)
+        config["client-command"] = for_clients.joined
+        conversion.notes[_RESTARTS] += places
+    else:
+        conversion.notes[_SIDE_EFFECTS].append(script.name)
+    commands = [*for_server.commands, *for_clients.commands]
+    paths = [one.script.path for one in commands]
+    modules = script_modules([*paths, *strategy_files(settings, [main.parent, folder])], folder)
+    configured = ConfiguredCode(judge(modules, conversion, settings), settings)
+    others = [
+        project.name(path) for path, own in roles.items() if own - {"client"} and path != main
+    ]
+    if others and not server:
+        advice = conversion.obstacles or conversion.notes  # an obstacle hides the notes
+        text = f"This script is used; --server chooses another: {', '.join(others)}."
+        advice[text].append(script.name)
+    if len(for_clients.commands) > 1:
+        conversion.num_nodes = len(for_clients.commands)
+    else:
+        stated = [for_clients.count] if for_clients.count else []
+        default = 2 if is_pair else 8  # Flower's strategies wait for two by default
+        conversion.num_nodes, note = settle_count(configured, conversion, stated, default)
+        conversion.notes[note].append("number of nodes")
+    directory = _shown_directory(commands, folder)
+    if directory is None:
+        directory = _working_directory(paths, modules, folder)
+    config["working-dir"] = directory
+    return config, modules
+
+
+def _report(decision: Decision, place: str, conversion: Conversion) -> None:
+    if decision.question:
+        conversion.obstacles[decision.question].append(place)
+    elif decision.note:
+        conversion.notes[decision.note].append(place)
+
+
+def _choose_server(
+    project: _Project, clients: Sequence[_Given], conversion: Conversion
+) -> Path | None:
+    """Return the server's script, or add an obstacle."""
+    servers = likeliest_servers(project.roles, project.runs, [one.path for one in clients])
+    if len(servers) == 1:
+        return servers[0]
+    if not servers:
+        text = "No script starts a server for this client. Name one with --server SCRIPT."
+        conversion.obstacles[text] += map(project.name, project.roles)
+        return None
+    flags = "".join(f"\n  --server {shlex.quote(project.name(path))}" for path in servers)
+    text = f"Several scripts start a server, and none is clearly the main one. Choose one:{flags}"
+    conversion.obstacles[text] += map(project.name, servers)
+    return None
+
+
+def _decide_clients(
+    project: _Project, main: Path, given: Sequence[_Given], least: Count | None
+) -> Decision:
+    """Return the commands of the clients of the server ``main``, or the question about them."""
+    if given[1:] or (given and not given[0].is_only_name):
+        return _as_given(project, given)
+    own = [given[0].path] if given else own_clients(main, project.roles)
+    runs = []
+    for run in project.runs:
+        scripts = {one.script for one in run.clients}
+        servers = {one.script for one in run.servers}
+        is_shown_with_main = main in servers and not given
+        is_trusted = run.is_program or scripts == {main}
+        if scripts and (scripts <= set(own) or (is_shown_with_main and is_trusted)):
+            runs.append(run)
+    # The runs of other servers count only if the project shows none of this one.
+    fitting = [
+        run for run in runs if main in [one.script for one in run.servers] or not run.servers
+    ]
+    runs = fitting or runs
+    groups = families(own, project.folder)
+    launched = {one.script for run in runs for one in run.clients}
+    family = main_family(main, [one for one in groups if launched & set(one)] or groups)
+    if len(family) == 1 and not given and not main_family(main, groups):
+        # An example of one client does not show that its siblings are no sites.
+        siblings = [one for one in own if one.name == family[0].name and one != family[0]]
+        family = [] if siblings else family
+    decision = client_commands(family, runs, project.read, least)
+    if not decision.commands and not decision.question:
+        return Decision(question=_which_clients(project, groups))
+    used = {one.script.path for one in decision.commands} or set(family)
+    unused = ", ".join(project.name(path) for path in own if path not in used)
+    if unused and decision.question and family:
+        return replace(decision, question=f"{decision.question}\nOther client scripts: {unused}.")
+    if unused:
+        return replace(decision, note=f"{decision.note} Not used: {unused}.")
+    return decision
+
+
+def _as_given(project: _Project, given: Sequence[_Given]) -> Decision:
+    commands = [_parsed(one, project.read(one.path)) for one in given]
+    texts = [one.text for one in given]
+    for index, one in enumerate(given):
+        if one.is_only_name:
+            commands[index] = commands[index].completed()
+            texts[index] = str(commands[index])
+            if commands[index].unknown:
+                needs = ", ".join(commands[index].unknown)
+                flag = as_flags("--client", [commands[index]])
+                return Decision(question=f"The script needs {needs}. Fill in {flag}.")
+    text = " ; ".join(texts)
+    is_same = not given[1:] and not re.search(r"\{(?!num-partitions)[\w+-]+\}| ; ", text)
+    note = f"All nodes run the same command, `{text}`." if is_same else ""
+    count = shown_count(text, project.runs, project.read) or stated_count(commands[0])
+    if " ; " in text:
+        count = Count(len(text.split(" ; ")), "the commands of --client")
+    return Decision(tuple(commands), note, count=count, text=text)
+
+
+def _which_clients(project: _Project, groups: Sequence[list[Path]]) -> str:
+    """Return the question which scripts are the clients, with the candidates."""
     text = (
-        f"{'Several scripts could start' if found else 'No script starts only'} a client for this "
-        'server. Name it with --client "SCRIPT ARGUMENTS", or give that flag once for each node. '
-        "If the same script starts both, give --server its arguments too."
+        f"{'Several scripts could start' if groups else 'No script starts only'} a client for this "
+        'server. Name it with --client "SCRIPT ARGUMENTS", or give that flag once for each node.'
     )
-    conversion.obstacles[text] += [_name(path, folder) for path in (main, *found)]
-    return []
+    if not groups:
+        others = [project.name(path) for path, own in project.roles.items() if own == {"client"}]
+        if others:
+            return f"{text} These seem to belong to other servers: {', '.join(others)}."
+        return f"{text} If the same script starts both, give --server its arguments too."
+    lines = []
+    for group in groups:
+        scripts = [project.read(path) for path in group]
+        commands = [Command(one).completed() for one in scripts]
+        lines.append(as_flags("--client", commands if group[1:] else [suggestion(scripts[0])]))
+    if all(len(group) == 1 for group in groups):
+        everyone = [Command(project.read(group[0])).completed() for group in groups]
+        lines.append(f"{as_flags('--client', everyone)}  # if each script is a site")
+    return text + " Candidates:" + "".join(f"\n  {line}" for line in lines)
 
 
-def _script_of(command: str, folder: Path) -> Path:
-    name = next((word for word in shlex.split(command) if word.endswith(".py")), "")
+def _given(command: str, folder: Path) -> _Given:
+    """Return a command of the user, without the interpreter before the script."""
+    text = re.sub(r"^((?:\w+=\S* +)*)((poetry|uv) run +)?(python[\d.]* +(-u +)?)?", r"\1", command)
+    text = re.sub(
+        r"^((?:\w+=\S* +)*)-m +([\w.]+)",
+        lambda found: f"{found[1]}{found[2].replace('.', '/')}.py",
+        text,
+    )
+    try:
+        words = shlex.split(text.partition(" ; ")[0].partition("<<<")[0])
+    except ValueError as error:
+        raise PlanError(f"{command!r} is no command: {error}.") from error
+    name = next((word for word in words if word.endswith(".py")), "")
     if not (folder / name).is_file() or ".." in Path(name).parts or Path(name).is_absolute():
         raise PlanError(f"{command!r} names no script in {folder}; write its path from there.")
-    return folder / name
+    index = words.index(name)
+    environment = tuple(word.partition("=")[::2] for word in words[:index])
+    call = Call(tuple(words[index + 1 :]), environment)
+    return _Given(folder / name, text, call, is_only_name=len(shlex.split(command)) == 1)
 
 
-def _commands(
-    path: Path, given: str | None, flag: str, conversion: Conversion, is_alone: bool = False
-) -> list[str]:
-    """Return the commands for a script. If the user has given only its name, they are inferred."""
-    if given and shlex.split(given)[1:]:
-        return [re.sub(r"^python3? ", "", given)]
-    place = _name(path, conversion.folder)
-    modules = _modules([path], conversion.folder)
-    commands, reason, unknown = infer_commands(place, modules, is_client=is_alone)
-    if unknown:
-        hint = " {partition-id} stands for a node's number, from 0." if flag == "--client" else ""
-        text = f'The script needs {", ".join(unknown)}. Fill in {flag} "{commands[0]}".{hint}'
-        conversion.obstacles[text].append(place)
-    elif flag == "--client":
-        who = "Each node runs" if is_alone else "One node runs"
-        text = f"{who} `{' ; '.join(commands)}`{reason and ': '}{reason}. --client changes that."
-        conversion.notes[text].append(place)
-    return commands
+def _parsed(given: _Given, script: Script) -> Command:
+    command = command_of(Launch(given.path, given.call, "", None), script)
+    return Command(script, command.arguments if command else ())
 
 
-def _num_nodes(modules: Sequence[Module]) -> int | None:
-    """Return the number of clients that the server expects, if it is a constant."""
-    nodes = [node for module in modules for node in module.nodes]
-    values = {ast.unparse(n.targets[0]): n.value for n in nodes if isinstance(n, ast.Assign)}
-    for name in ("num_clients", "min_available_clients"):
-        for node in nodes:
-            if isinstance(node, ast.keyword) and node.arg == name:
-                with suppress(ValueError):
-                    return int(ast.unparse(values.get(ast.unparse(node.value), node.value)))
-    return None
+def _shown_directory(commands: Sequence[Command], folder: Path) -> str | None:
+    """Return the working directory of the project's own commands; "" for each script's folder."""
+    root = folder.resolve()
+    shown = [(one.script.name, one.launch.directory) for one in commands if one.launch]
+    if not commands[-1].launch or any(one is None for _, one in shown):
+        return None
+    directories = {one for _, one in shown if one}
+    is_at_home = all((root / name).parent == directory for name, directory in shown)
+    if is_at_home and len({one.script.path.parent for one in commands}) > 1:
+        return ""
+    directory = directories.pop()
+    is_usable = not directories and directory.is_relative_to(root)
+    return directory.relative_to(root).as_posix() if is_usable else None
 
 
 def _working_directory(scripts: list[Path], modules: Sequence[Module], folder: Path) -> str:
@@ -243,4 +336,4 @@ def _working_directory(scripts: list[Path], modules: Sequence[Module], folder: P
     candidates = [common, scripts[-1].parent, *common.parents]
     inside = [one for one in candidates if one.is_relative_to(folder)]
     best = max(inside, key=lambda one: sum((one / path).exists() for path in paths))
-    return "" if best == scripts[-1].parent != common else _name(best, folder)
+    return "" if best == scripts[-1].parent != common else best.relative_to(folder).as_posix()

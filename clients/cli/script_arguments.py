@@ -1,229 +1,406 @@
-"""Finds out from its source with which arguments a script has to be started."""
+"""Finds the values that a script reads from outside, and sorts them by what they may be for.
+
+Names and help texts are the only evidence for most of them. So an input counts as harmless only if
+it is recognised; any other one may select a node's data.
+"""
 
 from __future__ import annotations
 
 import ast
 import re
-import shlex
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, replace
+from enum import Enum, auto
 from pathlib import Path
 from typing import Any
 
-from .modules import Module
+from .modules import Module, read_modules
+from .project_settings import hydra_settings
 
-_WHO = "client|partition|node|site|user|device|worker|party|participant|hospital|silo|shard|agent"
-_SELECTOR = re.compile(
-    rf"(fl_|my_|data_)?({_WHO})_?(id|idx|index|num|number|no|name)?"
+SITE = (
+    "client|partition|node|site|user|device|worker|party|participant|hospital|silo|shard|agent|"
+    "bank|clinic|center|centre|institution|org|edge|peer"
+)
+COUNT = re.compile(
+    rf"(n|nb|no|num|number|total)_?(of_|total_)?({SITE}|supernode|partie)s?"
+    rf"|({SITE})s(_num|_number)?|({SITE})s?_(count|total)|world_size"
+)
+_INDEX = re.compile(
+    rf"(fl_|my_|data_)?({SITE})_?(id|idx|index|num|number|no|name)?"
     r"|[cpnu]?id|idx|index|rank|part|(data|part|split)_?(id|idx|index)"
 )
-_COUNT = re.compile(rf"(n|nb|num|number|total)_?(of_)?({_WHO})s?|({_WHO})s(_num)?|world_size")
-# Required arguments for the connection, which the app does not use.
-_UNUSED = {
-    r".*port": "8080",
-    r".*(ip|host)": "127.0.0.1",
-    r"server|.*addr(ess)?": "127.0.0.1:8080",
+_ADDRESSES = {
+    r"(.*_|server)?port": "8080",
+    r"(.*_|server)?(ip|host)(_?addr(ess)?)?": "127.0.0.1",
+    r"(fl_|flower_)?server(_url)?|(.*_|server)?addr(ess)?": "127.0.0.1:8080",
 }
-_SETTING = re.compile(r"epoch|round|batch|seed|size|step|iter|gpu|class|sample|clients|count|total")
-_FIRST = ("{partition-id}", "{partition-id+1}")
+_SETTING = re.compile(
+    r"(^|_)(epoch|round|batch|batchsize|bs|lr|learning|momentum|decay|dropout|optimizer|optim|step|"
+    r"iter|iteration|gpu|cuda|cpu|device|thread|hidden|layer|dim|model|arch|strategy|algorithm|mu|"
+    r"epsilon|delta|noise|clip|norm|verbose|debug|timeout|retry|retries|patience|loss|tf|wandb|"
+    r"mlflow|grpc)s?(_|$)|num_(workers|classes)"
+)
+_OUTPUT = re.compile(
+    r"(^|_)(log|logging|logdir|out|outdir|output|save|result|checkpoint|ckpt|cert|certificate|ssl|"
+    r"tls|token|password|secret|api_key)s?(_|$)"
+)
+_DATA = re.compile(r"data|csv|file|path|dir|folder|split|start|end|begin|offset|from|(^|_)id$")
+_SCHEMES = re.compile(r"(?i).*(iid|dirichlet|uniform|random|homo|hetero|cpu|cuda).*")
+_LOGGING = re.compile(r"print|(.*\.)?(log|debug|info|warning|error|echo)")
+_OTHER_PARSERS = re.compile(
+    r"HfArgumentParser|\b(docopt|getopt|tyro|simple_parsing|"
+    r"jsonargparse|add_argparse_args|from_cli|BaseSettings)\b"
+)
 
 
-@dataclass
+class Kind(Enum):
+    """The purpose of an input."""
+
+    ADDRESS = auto()  # for the connection, which the app does not use
+    SETTING = auto()  # says how to train, not on what
+    SEED = auto()
+    COUNT = auto()  # the number of clients
+    INDEX = auto()  # the client's own number or name
+    OTHER = auto()
+
+
+@dataclass(frozen=True)
 class Input:
-    """A value that a script reads. ``form`` says how it is given, such as ``--id {}``."""
+    """A value that a script reads.
+
+    ``prefix`` comes before the value in a command: "--id ", "ID=" for an environment variable,
+    "++id=" for Hydra, "" for a position, and "<<< " for an answer to ``input()``.
+    """
 
     name: str
-    form: str
-    is_required: bool
-    keywords: dict[str, ast.expr] = field(default_factory=dict)
-
-    @property
-    def is_int(self) -> bool:
-        """True if the script converts it to an integer."""
-        return getattr(self.keywords.get("type"), "id", "") == "int"
+    prefix: str
+    is_required: bool = False
+    default: Any = None
+    choices: tuple[Any, ...] = ()
+    help: str = ""
+    type: str = ""  # "int", "float", or "bool" for an option without a value
+    aliases: tuple[str, ...] = ()
+    variable: str = ""  # the name under which the code has it, if that differs
+    address: str = ""  # a value that will do, if the code uses it only for the connection
 
     @property
     def key(self) -> str:
         """The name in lower case, with underscores."""
-        return re.sub(r"\W+", "_", self.name).strip("_").lower()
+        name = self.name.rpartition(".")[2] if self.prefix.startswith("+") else self.name
+        spaced = re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name)
+        return re.sub(r"\W+", "_", spaced).strip("_").lower()
 
-    def literal(self, keyword: str) -> Any:
-        """Return the value of a keyword such as ``choices``, or None if it is not constant."""
-        node = self.keywords.get(keyword)
-        try:
-            if isinstance(node, ast.Call) and ast.unparse(node.func) == "range":
-                return [ast.literal_eval(node.args[0]) if node.args[1:] else 0]
-            return node and ast.literal_eval(node)
-        except ValueError:
-            return None
+    @property
+    def is_environment(self) -> bool:
+        """True for an environment variable."""
+        return self.prefix == f"{self.name}="
+
+    @property
+    def any_address(self) -> str:
+        """A value that will do if this is a part of the server's address; else ""."""
+        named = (value for name, value in _ADDRESSES.items() if re.fullmatch(name, self.key))
+        return self.address or next(named, "")
+
+    @property
+    def kind(self) -> Kind:
+        """The purpose that the input seems to have."""
+        key = self.key
+        if self.type == "bool" or key == "num_workers":
+            return Kind.SETTING
+        if self.any_address:
+            return Kind.ADDRESS
+        counts = re.match(rf"(?i)(the )?(total )?(how many|number of) \w* ?({SITE})s", self.help)
+        if COUNT.fullmatch(key) or counts:
+            return Kind.COUNT
+        is_scheme = any(_SCHEMES.fullmatch(str(one)) for one in (self.default, *self.choices))
+        is_processor = key in ("device", "device_id") and re.search(r"(?i)gpu|cuda", self.help)
+        if is_scheme or is_processor or (key == "device" and self.type != "int"):
+            return Kind.SETTING if key.startswith("device") else Kind.OTHER
+        if _INDEX.fullmatch(key):
+            return Kind.INDEX
+        if re.search(r"seed|random_state", key):
+            return Kind.SEED
+        is_setting = _SETTING.search(key) or self.type == "float"
+        if _OUTPUT.search(key) or (is_setting and not _DATA.search(key)):
+            return Kind.SETTING
+        return Kind.OTHER
 
 
-def infer_commands(
-    script: str, modules: Sequence[Module], is_client: bool
-) -> tuple[list[str], str, list[str]]:
-    """Return the commands of a script, what selects its data, and the arguments that are unknown.
+@dataclass(frozen=True)
+class Script:
+    """A script, the project's modules that it imports, and its inputs."""
 
-    The script is the first of the ``modules``. Clients with names have a command each.
-    """
+    path: Path
+    name: str  # the path from the project's folder
+    modules: tuple[Module, ...]  # the script itself comes first
+    inputs: tuple[Input, ...]
+    may_read_more: bool  # True if it parses arguments in a way that is not understood
+
+    @property
+    def text(self) -> str:
+        """The source of all modules."""
+        return "\n".join(module.text for module in self.modules)
+
+    def only_logs(self, one: Input) -> bool:
+        """Return True if the code uses an input only in what it prints."""
+        name = one.variable or one.key
+        uses = [(m, node) for m in self.modules for node in _loads(m, name)]
+        return bool(uses) and all(_is_logged(node, module) for module, node in uses)
+
+
+def script_modules(scripts: Sequence[Path], folder: Path) -> list[Module]:
+    """Return these scripts, and the project's modules that they import."""
+    parents = [one for path in scripts for one in path.parents if one.is_relative_to(folder)]
+    return read_modules(list(scripts), [*dict.fromkeys(parents), folder / "src"])
+
+
+def read_script(path: Path, folder: Path) -> Script:
+    """Return a script with its inputs; raise ``PlanError`` if it cannot be parsed."""
+    modules = script_modules([path], folder)
+    inputs = list(_inputs(modules[0], is_imported=False))
+    others = [one for module in modules[1:] for one in _inputs(module, is_imported=True)]
     # Imported modules may be scripts too, whose own arguments do not count.
-    inputs = list(_inputs(modules[0]))
-    others = [one for module in modules[1:] for one in _inputs(module, imported=True)]
-    has_arguments = any(one.form.startswith(("-", "{")) for one in inputs)
-    inputs += [one for one in others if not has_arguments or "=" in one.form]
-    inputs = list({one.name: one for one in inputs}.values())
-    selectors = [one for one in inputs if is_client and _SELECTOR.fullmatch(one.key)]
-    needed = [one for one in inputs if one.is_required and not _known_value(one)]
-    if is_client and not selectors and len(needed) == 1:
-        # The only number that a client cannot start without, unless its name says otherwise.
-        selectors = [one for one in needed if one.is_int and not _SETTING.search(one.key)]
-    selector = max(selectors, key=lambda one: one.is_required, default=None)
-    before: list[str] = []
-    after: list[str] = []
-    answers: list[str] = []
-    unknown: list[str] = []
-    values, reason = [""], ""
-    if is_client:
-        names = ", ".join(one.name for one in inputs) or "it has none"
-        reason = f"no argument seems to select a node's data ({names})"
+    has_arguments = any(one.prefix[:1] in ("-", "") for one in inputs)
+    text = "\n".join(module.text for module in modules)
+    inputs += [one for one in others if not has_arguments or one.is_environment]
+    has_more_options = has_arguments and any(one.prefix.startswith("-") for one in others)
+    inputs += _hydra_inputs(modules, folder)
+    unique: dict[str, Input] = {}
     for one in inputs:
-        value = _known_value(one)
-        if one is selector:
-            values, reason = _values(one, modules)
-            reason = f"{one.name} selects a node's data, {reason}"
-            value = "\0"
-        elif not one.is_required:
-            continue
-        elif is_client and _COUNT.fullmatch(one.key):
-            value = "{num-partitions}"
-        elif value is None and selector and _goes_with(one, selector, modules[0]):
-            value = "\0"
-        elif value is None:
-            unknown.append(one.name)
-            value = one.key.upper()
-        if one.form == "<<<":
-            answers.append(value)
-        else:
-            (before if re.match(r"[A-Za-z]\w*= ", one.form) else after).append(
-                one.form.replace("= ", "=").format(value)
-            )
-    words = [*before, shlex.quote(script), *after, *(["<<<", *answers] if answers else [])]
-    return [" ".join(words).replace("\0", value) for value in values], reason, unknown
+        unique.setdefault(one.name, one)
+    may_read_more = has_more_options or any(map(_hides_arguments, modules))
+    may_read_more |= bool(_OTHER_PARSERS.search(text))
+    name = path.relative_to(folder).as_posix()
+    return Script(path, name, tuple(modules), tuple(unique.values()), may_read_more)
 
 
-def _known_value(one: Input) -> str | None:
-    return next((value for name, value in _UNUSED.items() if re.fullmatch(name, one.key)), None)
-
-
-def _usage(module: Module) -> str:
-    """Return the text of the files next to a script or to its src/ that may show its command."""
-    folders = [module.path.parent]
-    if folders[0].name == "src":
-        folders.append(folders[0].parent)
-    kinds = ("sh", "bat", "md", "yml", "yaml")
-    paths = [path for folder in folders for kind in kinds for path in folder.glob(f"*.{kind}")]
-    return "\n".join(path.read_text("utf-8", "replace") for path in paths if path.is_file())
-
-
-def _goes_with(one: Input, selector: Input, module: Module) -> bool:
-    """Return whether a shell script gives an option the same variable as the selector."""
-    for line in _usage(module).replace("\\\n", " ").splitlines():
-        given = dict(re.findall(r"(--?[\w-]+)[ =]+\"?\$\{?(\w+)\}?\"?(?!\S)", line))
-        if one.name in given and given[one.name] == given.get(selector.name):
-            return True
+def _hides_arguments(module: Module) -> bool:
+    """Return True if a module reads arguments or variables whose names are not constants."""
+    for node in module.nodes:
+        if module.full_name(node) == "sys.argv":
+            parent = module.enclosing(node)[0]
+            is_item = isinstance(parent, ast.Subscript) and isinstance(parent.slice, ast.Constant)
+            if not is_item and not ast.unparse(parent).startswith("len("):
+                return True
+        elif isinstance(node, ast.Call) and node.args:
+            function = module.full_name(node.func) or ast.unparse(node.func)
+            reads = re.fullmatch(r".*\.add_argument|os\.getenv|os\.environ\.get", function)
+            if reads and not isinstance(node.args[0], ast.Constant):
+                return True
     return False
 
 
-def _inputs(module: Module, imported: bool = False) -> Iterator[Input]:
-    positions: dict[int, Input] = {}
+def _inputs(module: Module, is_imported: bool) -> Iterator[Input]:
+    positions: dict[int, list[Input]] = {}
     for node in module.nodes:
-        around = [node, *module.enclosing(node)]
-        tests = [ast.unparse(one.test) for one in around if isinstance(one, ast.If | ast.IfExp)]
-        if imported and any("__name__" in test for test in tests):
+        if not isinstance(node, ast.Subscript | ast.Call | ast.FunctionDef):
             continue
-        is_sure = all("__name__" in test for test in tests)
-        targets = (one.targets[0] for one in around if isinstance(one, ast.Assign))
-        variable = next(map(ast.unparse, targets), "").rpartition(".")[2]
-        if isinstance(node, ast.Subscript) and isinstance(node.slice, ast.Constant):
-            owner, key = module.full_name(node.value), node.slice.value
+        around = module.enclosing(node)
+        tests = [ast.unparse(one.test) for one in around if isinstance(one, ast.If | ast.IfExp)]
+        if is_imported and any("__name__" in test for test in tests):
+            continue
+        if isinstance(node, ast.Call):
+            yield from _read_by(node, module)
+        elif isinstance(node, ast.FunctionDef):
+            yield from _parameters(node, module)
+        elif isinstance(node.slice, ast.Constant) and isinstance(node.ctx, ast.Load):
+            owner = module.full_name(node.value)
+            key = node.slice.value
             if owner == "sys.argv" and isinstance(key, int) and key > 0:
-                if key not in positions or (variable and "[" in positions[key].name):
-                    kind = {"type": around[1].func} if isinstance(around[1], ast.Call) else {}
-                    name = variable if variable.isidentifier() else f"sys.argv[{key}]"
-                    positions[key] = Input(name, "{}", is_sure, kind)
-            elif owner == "os.environ" and isinstance(node.ctx, ast.Load):
-                yield Input(str(key), f"{key!s}= {{}}", False)  # the user's shell may have it
-        elif isinstance(node, ast.Call):
-            yield from _read_by(node, module, variable)
-        elif isinstance(node, ast.Attribute) and "hydra" in module.names:
-            # Without an ending, a name such as cfg.client is a group of settings.
-            read = re.fullmatch(r"(cfg|config)\.(\w*(id|idx|index))", ast.unparse(node))
-            if read and _SELECTOR.fullmatch(read[2]):
-                yield Input(read[2], f"++{read[2]}={{}}", False)
-    selected = [key for key, one in positions.items() if _SELECTOR.fullmatch(one.key)]
-    for key in range(1, max(positions, default=0) + 1):
-        one = positions.get(key) or Input(f"sys.argv[{key}]", "{}", True)
-        one.is_required |= key < max(selected, default=0)
-        yield one
+                is_required = all("__name__" in test for test in tests)
+                one = Input(f"sys.argv[{key}]", "", is_required)
+                positions.setdefault(key, []).append(_as_used(one, node, module))
+            elif owner == "os.environ":  # not required, since the user's shell may have it
+                yield _as_used(Input(str(key), f"{key!s}="), node, module)
+    for key in range(1, min(max(positions, default=0), 50) + 1):
+        uses = positions.get(key) or [Input(f"sys.argv[{key}]", "", True)]
+        named = next((one for one in uses if one.variable), uses[0])
+        address = named.address if all(one.address for one in uses) else ""
+        is_required = any(one.is_required for one in uses)
+        yield replace(
+            named, name=named.variable or named.name, is_required=is_required, address=address
+        )
 
 
-def _read_by(call: ast.Call, module: Module, variable: str) -> Iterator[Input]:
+def _as_used(one: Input, node: ast.expr, module: Module) -> Input:
+    """Add what the code around the expression ``node`` says about the input that it reads."""
+    kind = ""
+    variable = ""
+    inner: ast.AST = node
+    for outer in module.enclosing(node):
+        match outer:
+            case ast.Call(ast.Name("int" | "float" | "str" as name)):
+                kind = name
+            case ast.IfExp(orelse=ast.Constant(default)):
+                one = replace(one, default=default)
+            case ast.Attribute(attr="strip" | "lower") | ast.IfExp() | ast.BoolOp():
+                pass
+            case ast.Call(func) if func is inner:
+                pass
+            case ast.Assign([ast.Name(name) | ast.Attribute(attr=name)]) | ast.keyword(str(name)):
+                variable = name
+                break
+            case ast.AnnAssign(ast.Name(name)):
+                variable = name
+                break
+            case ast.Call(func, [_]) if kind == "int" and not one.prefix:
+                loads_part = re.search(r"(?i)load|partition|shard", ast.unparse(func))
+                variable = "index" if loads_part else ""
+                break
+            case _:
+                break
+        inner = outer
+    address = _address_part(node, module)
+    return replace(one, type=kind, variable=variable, address=address)
+
+
+def _address_part(node: ast.AST, module: Module, depth: int = 0) -> str:
+    """Return a value for an expression that only ends up in ``server_address``; else ""."""
+    for outer in module.enclosing(node):
+        is_address = isinstance(outer, ast.keyword) and outer.arg == "server_address"
+        if isinstance(outer, ast.keyword | ast.Assign):
+            before, _, after = ast.unparse(outer.value).partition(ast.unparse(node))
+            part = "8080" if ":" in before else "127.0.0.1" if ":" in after else ""
+            if is_address:
+                return part or "127.0.0.1:8080"
+            if isinstance(outer, ast.keyword) or depth > 2:
+                return ""
+            uses = _loads(module, ast.unparse(outer.targets[0]))
+            parts = [_address_part(n, module, depth + 1) for n in uses if not _is_logged(n, module)]
+            return (part or parts[0]) if parts and all(parts) else ""
+    return ""
+
+
+def _loads(module: Module, name: str) -> list[ast.expr]:
+    named = [node for node in module.nodes if isinstance(node, ast.Name | ast.Attribute)]
+    loads = [node for node in named if isinstance(node.ctx, ast.Load)]
+    return [node for node in loads if name == (getattr(node, "id", "") or vars(node)["attr"])]
+
+
+def _is_logged(node: ast.AST, module: Module) -> bool:
+    calls = [one for one in module.enclosing(node) if isinstance(one, ast.Call)]
+    return bool(calls) and bool(_LOGGING.fullmatch(ast.unparse(calls[0].func)))
+
+
+def _read_by(call: ast.Call, module: Module) -> Iterator[Input]:
     function = module.full_name(call.func) or ast.unparse(call.func)
-    texts = [str(one.value) for one in call.args if isinstance(one, ast.Constant)]
-    keywords = {item.arg: item.value for item in call.keywords if item.arg}
-    if function == "input" and variable:
-        yield Input(variable, "<<<", True, {"help": call.args[0]} if call.args else {})
-    elif texts and function in ("os.getenv", "os.environ.get"):
-        default = {"default": call.args[1]} if call.args[1:] else keywords
-        yield Input(texts[0], f"{texts[0]}= {{}}", False, default)
-    elif texts and re.fullmatch(r".*\.add_argument|click\.(option|argument)", function):
-        name = max(texts, key=lambda text: (text.startswith("-"), len(text)))
-        one = Input(name, f"{name} {{}}" if name.startswith("-") else "{}", False, keywords)
-        is_optional = name.startswith("-") or one.literal("nargs") in ("?", "*")
-        one.is_required = bool(one.literal("required")) or not is_optional
-        is_torch_device = one.key == "device" and not one.is_int
-        if not str(one.literal("action")).startswith("store_") and (
-            one.is_required or not is_torch_device
-        ):
-            yield one
+    first = _literal(call.args[0]) if call.args else None
+    second = _literal(module.argument(call, "default", 1))
+    if function == "input":
+        one = _as_used(Input("input()", "<<< ", True, help=str(first or "")), call, module)
+        if not isinstance(module.enclosing(call)[0], ast.Expr):  # else it only waits for a key
+            yield replace(one, name=one.variable or f"input() in line {call.lineno}")
+    elif not isinstance(first, str):
+        return
+    elif function in ("os.getenv", "os.environ.get"):
+        yield _as_used(Input(first, f"{first}=", default=second), call, module)
+    elif re.fullmatch(r"absl\.flags\.DEFINE_\w+", function):
+        kind = {"integer": "int", "boolean": "bool"}.get(function.rpartition("_")[2], "")
+        yield Input(f"--{first}", f"--{first} ", default=second, type=kind)
+    elif re.fullmatch(r".*\.add_(argument|option)|click\.(option|argument)", function):
+        yield _option(call)
 
 
-def _values(one: Input, modules: Sequence[Module]) -> tuple[list[str], str]:
-    """Return the values of the selector for the nodes, and the reason for them."""
-    choices, default = one.literal("choices"), one.literal("default")
-    if choices and not all(str(choice).isdigit() for choice in choices):
-        return [shlex.quote(str(choice)) for choice in choices], "with one node for each choice"
-    prefix = re.fullmatch(r"([A-Za-z_-]+)([01])", str(default))
-    if prefix:
-        return [prefix[1] + _FIRST[int(prefix[2])]], "numbered like its default"
-    first, why = next(_first_numbers(one, modules), (0, "since nothing says otherwise"))
-    return [f"{{partition-id+{first}}}" if first else _FIRST[0]], f"counted from {first} ({why})"
+def _option(call: ast.Call) -> Input:
+    """Return the input that a call of argparse or click declares."""
+    names = [str(one.value) for one in call.args if isinstance(one, ast.Constant)]
+    name = max(names, key=lambda text: (text.startswith("-"), len(text)))
+    nodes = {item.arg: item.value for item in call.keywords}
+    given = {key: _literal(node) for key, node in nodes.items()}
+    kind = nodes.get("type")
+    choices = given.get("choices")
+    if isinstance(kind, ast.Call) and ast.unparse(kind.func).endswith("Choice") and kind.args:
+        choices = _literal(kind.args[0])
+    type_name = ast.unparse(kind).rpartition(".")[2].lower() if kind else ""
+    action = ast.unparse(nodes["action"]) if "action" in nodes else ""
+    is_flag = given.get("is_flag") or "/" in name or re.search(r"store_|count|Boolean", action)
+    is_optional = name.startswith("-") or given.get("nargs") in ("?", "*") or "default" in given
+    default = given.get("default")
+    if "store_true" in action or "store_false" in action:
+        default = given.get("default", "store_false" in action)
+    return Input(
+        name,
+        f"{name} " if name.startswith("-") else "",
+        bool(given.get("required") or given.get("prompt")) or not is_optional,
+        default,
+        tuple(choices) if isinstance(choices, list | tuple | range) else (),
+        str(given.get("help") or ""),
+        "bool" if is_flag else _type_name(type_name, default),
+        tuple(part for one in names for part in one.split("/")),
+        str(given.get("dest") or name.lstrip("-").replace("-", "_")),
+    )
 
 
-def _first_numbers(one: Input, modules: Sequence[Module]) -> Iterator[tuple[int, str]]:
-    """Yield the number of the first client, and the evidence, from strong to weak."""
-    if choices := one.literal("choices"):
-        yield min(map(int, choices)), "its choices"
-    code = "\n".join(module.text for module in modules)
-    name = rf"\b({one.key}|(client|partition|node)_?(id|idx|index|num|number)|cid)\b"
-    if re.search(rf"(?i){name}\)? *- *1\b", code):
-        yield 1, "the code subtracts 1"
-    if found := re.search(r"\b([01]) *(-|to|\.\.|,|or|~)", str(one.literal("help"))):
-        yield int(found[1]), "its help"
-    folder = modules[0].path.parent
-    usage = _usage(modules[0])
-    given = re.escape(modules[0].path.name if one.form == "{}" else one.name)
-    numbers = re.findall(rf"{given}[ =:]+\"?(\d+)\b", usage)
-    if re.search(rf"{given}[ =]+\"?\$\{{?\w", usage):
-        numbers += re.findall(r"\bfor .*?(?:seq |\{|in |= ?)([01])\b", usage)
-    if numbers and min(map(int, numbers)) < 2:
-        yield min(map(int, numbers)), "as the project starts it"
-    for pattern in re.findall(rf"(?i)[\"'/]([\w.-]+)\{{(?:\w+\.)?{name}\}}", code):
-        for first in (0, 1):
-            files: Iterator[Path] = folder.rglob(f"{pattern[0]}{first}*")
-            if any(not path.name[len(pattern[0]) + 1 :][:1].isdigit() for path in files):
-                yield first, "the names of its files"
-    compared = {int(found[-1]) for found in re.findall(rf"(?i){name} *== *[\"']?(\d)\b", code)}
-    if len(compared) > 1:
-        yield min(compared), "the code compares it"
-    if str(one.literal("default")) in ("0", "1"):
-        yield int(one.literal("default")), "its default"
+def _type_name(declared: str, default: Any) -> str:
+    name = declared or type(default).__name__
+    return name if name in ("int", "float") else ""
+
+
+def _parameters(function: ast.FunctionDef, module: Module) -> Iterator[Input]:
+    """Yield the parameters of a function that Typer or Fire makes a command."""
+    callers = [
+        module.full_name(call.func)
+        for call in module.calls
+        if call.args and getattr(call.args[0], "id", "") == function.name
+    ]
+    has_typer = any(name.startswith("typer") for name in module.names.values())
+    is_command = any(".command(" in ast.unparse(one) for one in function.decorator_list)
+    is_fire = "fire.Fire" in callers
+    if not (is_fire or "typer.run" in callers or (has_typer and is_command)):
+        return
+    arguments = function.args.args
+    defaults = [None] * (len(arguments) - len(function.args.defaults)) + function.args.defaults
+    for argument, node in zip(arguments, defaults, strict=True):
+        declared = " ".join(ast.unparse(one) for one in (argument.annotation, node) if one)
+        if isinstance(node, ast.Call) and re.search(r"(Option|Argument)\(", declared):
+            node = module.argument(node, "default", 0)
+        is_required = node is None or _literal(node) is ...
+        is_option = "Option(" in declared or not (is_required or "Argument(" in declared)
+        spelled = re.search(r"'(--[\w-]+)'", declared)
+        name = spelled[1] if spelled else f"--{argument.arg.replace('_', '-')}"
+        kind = re.search(r"\b(int|float|bool)\b", declared)
+        default = None if is_required else _literal(node)
+        yield Input(
+            name if is_option or is_fire else argument.arg,
+            f"{name} " if is_option or is_fire else "",
+            is_required,
+            default,
+            type=kind[1] if kind else _type_name("", default),
+            aliases=(f"--{argument.arg}", *re.findall(r"'(-\w)'", declared)),
+            variable=argument.arg,
+        )
+
+
+def _hydra_inputs(modules: Sequence[Module], folder: Path) -> list[Input]:
+    """Return the keys of Hydra's config that the code seems to read."""
+    if not any(m.full_name(call.func) == "hydra.main" for m in modules for call in m.calls):
+        return []
+    text = "\n".join(module.text for module in modules)
+    settings = hydra_settings(modules, folder)
+    words = set(re.findall(r"\w+", text))
+    defaults = {key: one.value for key, one in settings.items() if words & set(key.split("."))}
+    for key in re.findall(r"\bcfg\.([\w.]*\w)\b(?![(.])", text):
+        if not any(known == key or known.startswith(f"{key}.") for known in settings):
+            defaults[key] = None
+    return [
+        Input(key, f"++{key}=", default=value, type=_hydra_type(value), variable=key.split(".")[-1])
+        for key, value in defaults.items()
+        if not key.endswith("_target_") and not key.startswith("hydra.")
+    ]
+
+
+def _hydra_type(value: Any) -> str:
+    return "bool" if isinstance(value, bool) else _type_name("", value)
+
+
+def _literal(node: ast.expr | None) -> Any:
+    """Return the value of a constant expression, or None."""
+    try:
+        match node:
+            case ast.Call(ast.Name("list"), [inner]):
+                return _literal(inner)
+            case ast.Call(ast.Name("range"), limits):
+                return range(*map(ast.literal_eval, limits))[:10_000]
+        return node and ast.literal_eval(node)
+    except (ValueError, TypeError):
+        return None

@@ -67,9 +67,8 @@ def plan_project(conversion: Conversion, config: dict[str, str], modules: Sequen
         app["fab-include"].comment(_ONLY_CODE)
     if config or app["fab-include"] == [f"/{APP}.py"]:
         _include_code(app["fab-include"], folder, modules)
-    app.setdefault(
-        "components", {"serverapp": f"{APP}:server_app", "clientapp": f"{APP}:client_app"}
-    )
+    if not has_scripts(app):
+        app["components"] = {"serverapp": f"{APP}:server_app", "clientapp": f"{APP}:client_app"}
     settings = table_at(app, "config")
     if config and "client-command" not in config:
         settings.pop("client-command", None)

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import ast
+import json
 import re
 from collections.abc import Sequence
-from importlib.metadata import version
-from importlib.util import find_spec
+from dataclasses import dataclass, replace
+from itertools import islice
 
 from ...server_free.strategy_source import INSTEAD, base_advice, objections
 from ...server_free.unsupported import why_unsupported
+from .configured_code import ConfiguredCode
 from .conversion import Conversion
 from .modules import Module
+from .old_flower import outdated
 from .project_code import Code, Value
+from .project_settings import Settings
 
 STRATEGY = r"flwr\.(compat\.)?server(app)?\.strategy\.(\w+\.)?(?!Result)[A-Z]\w+"
 _SERVER = r"flwr\.(\w+\.)+Server"
@@ -30,23 +34,29 @@ OBSTACLES = {
 }
 """Names in Flower that need a server, as patterns -> advice."""
 
+_MAX_TRIALS = 40
 _UNKNOWN = (
     "The source does not show which strategy this is. serverless(...) checks it when the app runs, "
     "and refuses it if it needs a server."
 )
 
 
-def judge(modules: Sequence[Module], conversion: Conversion, is_imported: bool = False) -> Code:
-    """Add obstacles and notes for all in these modules that needs a server."""
+def judge(
+    modules: Sequence[Module], conversion: Conversion, settings: Settings, is_imported: bool = False
+) -> Code:
+    """Add obstacles and notes for all in these modules that needs a server.
+
+    ``settings`` is the project's default configuration, which decides among its strategies.
+    """
     code = Code(modules, (conversion.folder, conversion.folder / "src"), is_imported)
+    configured = ConfiguredCode(code, settings)
 
     def place(node: ast.AST) -> str:
         return conversion.place(code.module[node], node)
 
+    for node, advice in outdated(code):
+        conversion.notes[advice].append(place(node))
     for node in code.live:
-        if (gone := _missing_module(node)) and not isinstance(code.around(node)[0], ast.Try):
-            advice = f"Flower {version('flwr')} has no module {gone}. Update this import."
-            conversion.notes[advice].append(place(node))
         package, _, name = code.module[node].full_name(node).rpartition(".")
         for names, advice in OBSTACLES.items():
             if package.startswith("flwr") and re.fullmatch(names, name):
@@ -57,14 +67,50 @@ def judge(modules: Sequence[Module], conversion: Conversion, is_imported: bool =
         for node in _own_aggregation(code, call):
             advice = f"This Server works on the models itself, so it needs them all. {INSTEAD}"
             conversion.obstacles[advice].append(place(node))
-    # What needs a server is in the way only if the project has no other strategy to choose.
+    places = strategy_places(code)
+    possible = _verdict(code, places)
+    default = _verdict(configured, places)
+    for call in default.unknown:
+        conversion.notes[_UNKNOWN].append(place(call))
+    if possible.is_refused:
+        for node, advice in possible.refused:
+            conversion.obstacles[advice].append(place(node))
+    elif default.is_refused:
+        way_out = _other_default(configured, places)
+        for node, advice in default.refused:
+            text = f"The project chooses this strategy by default. {advice} {way_out}"
+            conversion.obstacles[text].append(place(node))
+    else:
+        for node, advice in possible.refused:
+            text = f"serverless(...) will refuse this choice of strategy. {advice}"
+            conversion.notes[text].append(place(node))
+    return code
+
+
+@dataclass(frozen=True)
+class _Verdict:
+    """The reasons against the strategies that some code may use, and its calls that hide theirs."""
+
+    refused: list[tuple[ast.AST, str]]
+    unknown: list[ast.Call]
+    has_choice: bool  # True if a strategy that it may use is unknown or needs no server
+
+    @property
+    def is_refused(self) -> bool:
+        return bool(self.refused) and not self.has_choice
+
+
+def _verdict(code: Code, places: Sequence[tuple[ast.Call, ast.expr | None]]) -> _Verdict:
     refused: list[tuple[ast.AST, str]] = []
+    unknown = []
     has_choice = False
-    for call, named in strategy_places(code):
+    for call, named in places:
+        if code.is_skipped(call):
+            continue
         given = named or next((item.value for item in call.keywords if item.arg is None), None)
         choices = _choices(code, given) if given else {}
         if given and not choices:
-            conversion.notes[_UNKNOWN].append(place(call))
+            unknown.append(call)
         verdicts = [
             _objections(code, line, node)
             for kind, node in choices.items()
@@ -73,22 +119,22 @@ def judge(modules: Sequence[Module], conversion: Conversion, is_imported: bool =
         ]
         has_choice |= not choices or not all(verdicts)
         refused += [one for verdict in verdicts for one in verdict]
-    for node, advice in dict.fromkeys(refused):
-        if has_choice:
-            advice = f"serverless(...) will refuse this choice of strategy. {advice}"
-        (conversion.notes if has_choice else conversion.obstacles)[advice].append(place(node))
-    return code
+    return _Verdict(list(dict.fromkeys(refused)), unknown, has_choice)
 
 
-def _missing_module(node: ast.AST) -> str:
-    """Return the module of an earlier Flower that a statement imports; "" if there is none."""
-    match node:
-        case ast.ImportFrom(module=str(name), level=0) | ast.Import([ast.alias(name), *_]):
-            try:
-                return name if name.startswith("flwr.") and not find_spec(name) else ""
-            except ModuleNotFoundError:  # its package is missing too
-                return name
-    return ""
+def _other_default(code: ConfiguredCode, places: Sequence[tuple[ast.Call, ast.expr | None]]) -> str:
+    """Return advice on the setting that chooses a strategy which needs no server."""
+    for key, value in islice(dict.fromkeys(code.alternatives()), _MAX_TRIALS):
+        setting = replace(code.settings[key], value=value)
+        verdict = _verdict(ConfiguredCode(code, code.settings | {key: setting}), places)
+        if verdict.has_choice and not verdict.refused and not verdict.unknown:
+            if setting.name.startswith("-") and not isinstance(value, bool):
+                script = setting.place if setting.place.endswith(".py") else "SCRIPT"
+                flag = f'--server "{script} {setting.name} {value}"'
+                return f"Another choice needs no server: {flag}."
+            change = f"set {setting.name} to {json.dumps(value, default=str)} in {setting.place}"
+            return f"Another choice needs no server: {change}."
+    return "To convert the project, choose another strategy in its code or its configuration."
 
 
 def uses(code: Code, pattern: str) -> list[ast.AST]:

@@ -232,7 +232,7 @@ def test_a_converted_server_fn_trains_without_a_server(
     [
         "s = flower.FedAvg()\nif robust:\n    s = flower.Krum()\ns.start(g)",
         'kinds = {"mean": flower.FedAvg,\n"krum": flower.Krum}\n\nkinds[name]().start(g)',
-        "def f(a):\n    return flower.Krum() if a else flower.FedAvg()\nf(1).start(g)",
+        "def f(a):\n    return flower.Krum() if a else flower.FedAvg()\nf(x).start(g)",
         "def f(s):\n    s.start(grid)\nf(flower.Krum())\nf(flower.FedAvg())",
     ],
 )
@@ -450,6 +450,18 @@ def test_a_server_that_cannot_be_converted(line: str, says: str, tmp_path: Path)
     [
         (
             SERVER.replace("strategy.start(grid,", "grid.send_and_receive("),
+            CLIENT,
+            "In the way: sums/server_app.py:13\nThe ServerApp sends its own messages",
+        ),
+        (
+            SERVER.replace(
+                "result = strategy.start(", "for _ in rounds:\n\n      grid.push_messages("
+            ),
+            CLIENT,
+            "In the way: sums/server_app.py:13\nThe ServerApp sends its own messages",
+        ),
+        (
+            SERVER.replace("strategy.start(", "print("),
             CLIENT,
             "In the way: sums.server_app:app\nThis ServerApp starts no strategy",
         ),

@@ -43,7 +43,22 @@ def test_the_converted_project_runs_and_keeps_its_result(tmp_path, capsys, files
         ("p.add_argument('--device', default='cpu')", "client.py"),
         ("p.add_argument('-p', '--partition-id')", "client.py --partition-id {partition-id}"),
         ("p.add_argument('--node', choices=range(1, 5))", "client.py --node {partition-id+1}"),
-        ("p.add_argument('--cid', default=1); x[args.cid]", "client.py --cid {partition-id+1}"),
+        ("p.add_argument('--cid', default=0); x[args.cid]", "client.py --cid {partition-id}"),
+        ("p.add_argument('--cid'); p.add_argument('--lr')", "client.py --cid {partition-id}"),
+        ("p.add_argument('--id', choices=[3, 7])", "client.py --id 3 ; client.py --id 7"),
+        ("fl.client.start_client(server_address='localhost:' + sys.argv[1])", "client.py 8080"),
+        (
+            "where = sys.argv[1]; print(where); fl.client.start_client(server_address=where)",
+            "client.py 127.0.0.1:8080",
+        ),
+        (
+            "import typer\ndef main(node_id: int, epochs: int = 1): ...\ntyper.run(main)",
+            "client.py {partition-id}",
+        ),
+        (
+            "import hydra\n@hydra.main()\ndef main(cfg): load(cfg.client_id, cfg.epochs)",
+            "client.py ++client_id={partition-id}",
+        ),
         ("p.add_argument('--id', default=1, help='0-9')", "client.py --id {partition-id}"),
         ("p.add_argument('site', choices=['a', 'b'])", "client.py a ; client.py b"),
         ("click.option('--id', default='site_1')", "client.py --id site_{partition-id+1}"),
@@ -110,18 +125,6 @@ def test_clients_in_folders_of_their_own_read_their_own_files(tmp_path):
     assert convert_app(write(tmp_path, files), check=False, apply=True) == 0
     run_app_in_process(tmp_path, 3, "")
     np.testing.assert_allclose(np.loadtxt(tmp_path / "result.txt"), by_hand(), rtol=1e-6)
-
-
-@pytest.mark.parametrize(("seed", "is_known"), [('"${i}"', True), ("$i.txt", False), ("$j", False)])
-def test_an_option_follows_the_selector_if_a_shell_script_says_so(tmp_path, seed, is_known):
-    client = CLIENT + "p.add_argument('--cid'); p.add_argument('--seed', required=True)"
-    loop = f"for i in 1 2 3; do\n  python src/client.py --cid $i \\\n --seed {seed} &\ndone"
-    write(tmp_path, {"src/server.py": SERVER, "src/client.py": client, "run.sh": loop})
-    if is_known:
-        command = "src/client.py --cid {partition-id+1} --seed {partition-id+1}"
-        assert config_of(tmp_path)["client-command"] == command
-    else:
-        assert "The script needs --seed" in str(plan_conversion(tmp_path).obstacles)
 
 
 def test_a_refused_server_names_the_other_servers(tmp_path):

@@ -1,0 +1,378 @@
+"""Follows a project's code under one configuration, such as its default run config."""
+
+from __future__ import annotations
+
+import ast
+import operator
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from .modules import Module
+from .project_code import Code, Value
+from .project_settings import Setting, Settings
+
+_FUNCTIONS: dict[str, Callable[..., Any]] = {
+    "int": int,
+    "float": float,
+    "str": str,
+    "bool": bool,
+    "len": len,
+    "min": min,
+    "max": max,
+    "round": round,
+    "list": list,
+    "sorted": sorted,
+    "range": lambda *limits: range(*limits)[:100_000],
+}
+_OPERATIONS: dict[type, Callable[[Any, Any], Any]] = {
+    ast.Add: operator.add,
+    ast.Sub: operator.sub,
+    ast.Mult: lambda a, b: (a + 0) * (b + 0),  # only numbers, since a repeated text may be huge
+    ast.Div: operator.truediv,
+    ast.FloorDiv: operator.floordiv,
+    ast.Eq: operator.eq,
+    ast.NotEq: operator.ne,
+    ast.Is: operator.eq,
+    ast.IsNot: operator.ne,
+    ast.Lt: operator.lt,
+    ast.LtE: operator.le,
+    ast.Gt: operator.gt,
+    ast.GtE: operator.ge,
+    ast.In: lambda a, b: a in b,
+    ast.NotIn: lambda a, b: a not in b,
+}
+_TEXT_METHODS = ("lower", "upper", "strip", "startswith", "endswith", "replace", "split")
+
+
+@dataclass(frozen=True)
+class Known:
+    """The value of an expression, and the settings that it comes from."""
+
+    value: Any
+    sources: tuple[Setting, ...] = ()
+
+
+class ConfiguredCode(Code):
+    """The code of a project without the branches that ``settings`` rule out.
+
+    An expression such as ``cfg.a.b``, ``args.b`` or ``config["a"]["b"]`` is taken for the setting
+    whose key it ends with, so a result is likely but not certain.
+    """
+
+    def __init__(self, code: Code, settings: Settings) -> None:
+        vars(self).update(vars(code))  # the analysis of the modules is costly, and never changes
+        self.settings = settings
+        self._by_key = {_key(key): one for key, one in settings.items()}
+        self._known: dict[ast.AST, Known | None] = {}
+
+    def known(self, node: ast.AST | None) -> Known | None:
+        """Return the value of an expression, or None if the source does not show it."""
+        if node is None:
+            return None
+        if node not in self._known:
+            self._known[node] = None  # for an expression that depends on itself
+            try:
+                self._known[node] = self._evaluate(node)
+            except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError):
+                return None
+        return self._known[node]
+
+    def is_skipped(self, node: ast.AST) -> bool:
+        """Return True if the settings decide a condition against this node."""
+        inner = node
+        for outer in self.around(node):
+            taken = self._taken(outer) if inner in _alternatives(outer) else None
+            if taken is not None and inner not in taken:
+                return True
+            for block in (getattr(outer, "body", None), getattr(outer, "orelse", None)):
+                is_inside = isinstance(block, list) and inner in block
+                if is_inside and self._leaves(block[: block.index(inner)]):  # type: ignore[index, union-attr]
+                    return True
+            inner = outer
+        return False
+
+    def values(self, node: ast.AST, seen: set[ast.AST] | None = None) -> list[Value]:
+        """Return all that an expression may stand for with these settings."""
+        if self.is_skipped(node):
+            return []
+        entry = self._entry(node)
+        if entry is not None:
+            return self.values(entry, seen)
+        match node:
+            case ast.Call(function, [config, *_]):
+                module = self.module[node]
+                is_hydras = module.full_name(function).startswith("hydra.utils.")
+                target = self._setting([*self._path(config), "_target_"]) if is_hydras else None
+                if target:
+                    return self._imported(module, str(target.value), set())
+        return super().values(node, seen)
+
+    def alternatives(self) -> Iterator[tuple[str, Any]]:
+        """Yield the keys of settings that conditions depend on, each with another value."""
+        keys = {id(one): key for key, one in self.settings.items()}
+        for node in self.live:
+            subject: ast.expr
+            match node:
+                case ast.Compare(subject, _, parts) | ast.Match(subject, parts):
+                    compared = [getattr(part, "pattern", part) for part in parts]
+                    nodes = [one for part in compared for one in ast.walk(part)]
+                case ast.Subscript(table, subject) | ast.Call(
+                    ast.Attribute(table, "get"), [subject, *_]
+                ):
+                    nodes = list(getattr(self._definition(table), "keys", ()))
+                case ast.If(subject) | ast.IfExp(subject):
+                    nodes = []
+                case _:
+                    continue
+            known = self.known(subject)
+            for setting in known.sources if known else ():
+                others = [one.value for one in nodes if isinstance(one, ast.Constant)]
+                if isinstance(setting.value, bool):
+                    others = [not setting.value]
+                yield from ((keys[id(setting)], one) for one in others if one != setting.value)
+
+    def _has_run(self, statement: ast.stmt, around: Sequence[ast.AST]) -> bool:
+        if super()._has_run(statement, around):
+            return True
+        parents = [one for one in self.around(statement) if not isinstance(one, ast.match_case)]
+        is_decided = isinstance(parents[0], ast.If | ast.Match) and self._taken(parents[0])
+        return bool(is_decided) and self._has_run(parents[0], around)  # type: ignore[arg-type]
+
+    def _taken(self, node: ast.AST) -> list[Any] | None:
+        """Return the part of a conditional that runs, or None if that is unknown."""
+        if isinstance(node, ast.If | ast.IfExp):
+            test = self.known(node.test)
+            if test is None:
+                return None
+            part = node.body if test.value else node.orelse
+            return part if isinstance(part, list) else [part]
+        subject = self.known(node.subject) if isinstance(node, ast.Match) else None
+        if subject is None or not isinstance(node, ast.Match):
+            return None
+        for case in node.cases:
+            patterns = getattr(case.pattern, "patterns", [case.pattern])
+            known = [
+                self.known(p.value) if isinstance(p, ast.MatchValue) else None for p in patterns
+            ]
+            if ast.unparse(case.pattern) == "_" and not case.guard:
+                return [case]
+            if case.guard or not all(known):
+                return None
+            if any(one and one.value == subject.value for one in known):
+                return [case]
+        return []
+
+    def _leaves(self, block: Sequence[ast.AST]) -> bool:
+        """Return True if these statements certainly end their function."""
+        for statement in block:
+            if isinstance(statement, ast.Return | ast.Raise):
+                return True
+            if isinstance(statement, ast.match_case) and self._leaves(statement.body):
+                return True
+            may_leave = isinstance(statement, ast.If | ast.Match) and any(
+                isinstance(one, ast.Return) for one in ast.walk(statement)
+            )
+            if may_leave and self._leaves(self._taken(statement) or ()):
+                return True
+        return False
+
+    def _evaluate(self, node: ast.AST) -> Known | None:
+        match node:
+            case ast.Constant(value):
+                return Known(value)
+            case ast.List(items) | ast.Tuple(items) | ast.Set(items):
+                return self._apply(lambda *values: list(values), items)
+            case ast.UnaryOp(ast.Not(), operand):
+                return self._apply(operator.not_, [operand])
+            case ast.BinOp(left, operation, right) | ast.Compare(left, [operation], [right]):
+                return self._apply(_OPERATIONS[type(operation)], [left, right])
+            case ast.BoolOp(operation, parts):
+                return self._short_circuit(parts, stops_at=isinstance(operation, ast.Or))
+            case ast.IfExp():
+                return self._agreed(self._taken(node) or [node.body, node.orelse])
+            case ast.ListComp(_, [ast.comprehension(iter=items, ifs=[])]):
+                unknown = object()  # only the length of the list is known
+                return self._apply(lambda values: [unknown] * len(values), [items])
+            case ast.Call(ast.Name("len"), [inner]) if isinstance(
+                self._definition(inner), ast.Dict
+            ):
+                return Known(len(vars(self._definition(inner))["keys"]))
+            case ast.Call(ast.Name(name), arguments, []) if name in _FUNCTIONS:
+                return self._apply(_FUNCTIONS[name], arguments)
+            case ast.Call(ast.Name("cast"), [_, inner]):
+                return self.known(inner)
+            case ast.Call(ast.Attribute(text, name), arguments) if name in _TEXT_METHODS:
+                return self._apply(getattr(str, name), [text, *arguments])
+            case ast.Name() | ast.Attribute():
+                definitions = self._definitions(node)
+                if definitions:
+                    return self._agreed(definitions)
+        return self._looked_up(node)
+
+    def _looked_up(self, node: ast.AST) -> Known | None:
+        """Return the value of an expression that reads a dictionary or the configuration."""
+        entry = self._entry(node)
+        if entry is not None:
+            return self.known(entry)
+        path = self._path(node)
+        setting = self._setting(path) if path[1:] or self._is_parameter(node) else None
+        if setting:
+            return Known(setting.value, (setting,))
+        is_complete = path[-2:-1] in (["run_config"], ["environ"], ["getenv"])
+        if isinstance(node, ast.Call) and is_complete:  # the key is missing, so the default holds
+            return self.known(node.args[1]) if node.args[1:] else Known(None)
+        return None
+
+    def _is_parameter(self, node: ast.AST) -> bool:
+        """Return True for a parameter of a command of click or Typer."""
+        functions = [one for one in self.around(node) if isinstance(one, ast.FunctionDef)]
+        names = [argument.arg for one in functions for argument in one.args.args]
+        setting = self._by_key.get(getattr(node, "id", ""))
+        return bool(setting and setting.name.startswith("-") and vars(node)["id"] in names)
+
+    def _apply(self, function: Callable[..., Any], nodes: Sequence[ast.expr]) -> Known | None:
+        parts = [one for one in map(self.known, nodes) if one]
+        if len(parts) < len(nodes):
+            return None
+        sources = tuple(dict.fromkeys(source for one in parts for source in one.sources))
+        return Known(function(*(one.value for one in parts)), sources)
+
+    def _short_circuit(self, parts: Sequence[ast.expr], stops_at: bool) -> Known | None:
+        sources: tuple[Setting, ...] = ()
+        for part in parts:
+            known = self.known(part)
+            if known is None:
+                return None
+            sources += known.sources
+            if bool(known.value) == stops_at or part is parts[-1]:
+                return Known(known.value, sources)
+        return None
+
+    def _agreed(self, nodes: Sequence[ast.AST | None]) -> Known | None:
+        first, *others = map(self.known, nodes)
+        return first if first and all(one and one.value == first.value for one in others) else None
+
+    def _definitions(self, node: ast.Name | ast.Attribute) -> list[ast.expr | None]:
+        """Return the expressions that a variable may have got. None stands for an unknown one."""
+        module = self.module[node]
+        if isinstance(node, ast.Name):
+            bound = self._reaching(module, node.id, node)
+            if bound:
+                return [value for one in bound for value in self._given(one)]
+        full = module.full_name(node)
+        names = [full] if full else [prefix + ast.unparse(node) for prefix in module.starred]
+        for name in names:
+            outer, _, last = name.rpartition(".")
+            for owner in self._imported(module, outer or ".", set()):
+                if isinstance(owner, Module):
+                    return [self._assigned(one) for one in self._reaching(owner, last, None)]
+        if isinstance(node, ast.Name):
+            return []
+        owners = [one for one in self.values(node.value) if isinstance(one, ast.ClassDef)]
+        is_own = ast.unparse(node.value) == "self"
+        if is_own:
+            owners = [one for one in self.around(node) if isinstance(one, ast.ClassDef)][:1]
+        elif self._setting(self._path(node)):
+            return []  # the object was probably filled from the configuration
+        targets = [one for owner in owners for one in self._bindings.get((owner, node.attr), [])]
+        for one in (inner for owner in owners for inner in ast.walk(owner)):
+            is_stored = isinstance(one, ast.Attribute) and isinstance(one.ctx, ast.Store)
+            if is_stored and ast.unparse(one) == f"self.{node.attr}":
+                targets.append(one)
+        # The caller of a dataclass may give it other values than its defaults.
+        calls = [call for owner in owners for call in self._calls_of(owner)]
+        given = [item.value for call in calls for item in call.keywords if item.arg == node.attr]
+        return [*given] or [self._assigned(one) for one in targets]
+
+    def _given(self, binding: ast.AST) -> list[ast.expr | None]:
+        """Return the expressions that an assignment or the calls of a function give a name."""
+        if not isinstance(binding, ast.arg):
+            return [self._assigned(binding)]
+        arguments, function, owner = self.around(binding)[:3]
+        if not isinstance(function, ast.FunctionDef) or not isinstance(arguments, ast.arguments):
+            return [None]
+        is_method = isinstance(owner, ast.ClassDef)
+        positional = arguments.args[is_method:]
+        defaults = dict(zip(arguments.args[::-1], arguments.defaults[::-1], strict=False))
+        default = (
+            defaults | dict(zip(arguments.kwonlyargs, arguments.kw_defaults, strict=True))
+        ).get(binding)
+        position = positional.index(binding) if binding in positional else None
+        given = []
+        for call in self._calls_of(owner if function.name == "__init__" else function):
+            is_hidden = any(item.arg is None for item in call.keywords)
+            is_hidden |= any(isinstance(one, ast.Starred) for one in call.args)
+            if function.decorator_list and not is_method:  # the decorator passes the arguments
+                continue
+            found = self.module[call].argument(call, binding.arg, position)
+            given.append(found or (None if is_hidden else default))
+        return given
+
+    def _calls_of(self, definition: ast.AST) -> list[ast.Call]:
+        name = getattr(definition, "name", "")
+        return [
+            node
+            for node in self.live
+            if isinstance(node, ast.Call)
+            and name in (getattr(node.func, "id", None), getattr(node.func, "attr", None))
+            and not self.is_skipped(node)
+        ]
+
+    def _definition(self, node: ast.expr) -> ast.expr:
+        """Return the only expression that a variable stands for, or else ``node``."""
+        for _ in range(5):
+            definitions = self._definitions(node) if isinstance(node, ast.Name) else []
+            if len(definitions) != 1 or definitions[0] is None:
+                break
+            node = definitions[0]
+        return node
+
+    def _entry(self, node: ast.AST) -> ast.expr | None:
+        """Return the expression in a dictionary of the code that ``node`` reads."""
+        match node:
+            case ast.Subscript(table, key) | ast.Call(ast.Attribute(table, "get"), [key, *_]):
+                literal = self._definition(table)
+                wanted = self.known(key)
+                if isinstance(literal, ast.Dict) and wanted:
+                    for name, value in zip(literal.keys, literal.values, strict=True):
+                        if isinstance(name, ast.Constant) and name.value == wanted.value:
+                            return value
+        return None
+
+    def _path(self, node: ast.AST, depth: int = 0) -> list[str]:
+        """Return the names and keys in an expression such as ``a.b["c"].get("d")``."""
+        match node:
+            case ast.Subscript(owner, ast.Constant(key)) | ast.Call(
+                ast.Attribute(owner, "get"), [ast.Constant(key), *_]
+            ):
+                return [*self._path(owner, depth), str(key)]
+            case ast.Call(function, [ast.Constant(key), *_]) if "getenv" in ast.unparse(function):
+                return ["getenv", str(key)]
+            case ast.Attribute(owner, name):
+                return [*self._path(owner, depth), name]
+            case ast.Name(name):
+                definition = self._definition(node)
+                is_part = isinstance(definition, ast.Attribute | ast.Subscript) and depth < 5
+                return self._path(definition, depth + 1) if is_part else [name]
+        return ["?"]
+
+    def _setting(self, path: Sequence[str]) -> Setting | None:
+        keys = (_key(".".join(path[start:])) for start in range(len(path)))
+        return next((self._by_key[key] for key in keys if key in self._by_key), None)
+
+
+def _alternatives(node: ast.AST) -> list[Any]:
+    """Return the parts of a conditional that depend on its test."""
+    match node:
+        case ast.If(_, body, orelse):
+            return [*body, *orelse]
+        case ast.IfExp(_, first, second):
+            return [first, second]
+        case ast.Match(_, cases):
+            return cases
+    return []
+
+
+def _key(name: str) -> str:
+    return name.replace("-", "_")

@@ -1,0 +1,111 @@
+"""Finds code that was written for an earlier Flower, and cannot run with the installed one."""
+
+from __future__ import annotations
+
+import ast
+import re
+import warnings
+from collections.abc import Iterator
+from functools import cache
+from importlib import import_module
+from importlib.metadata import version
+from importlib.util import find_spec
+
+from .project_code import Code
+
+_STARTS = r"flwr\.(\w+\.)+start_(server|client|numpy_client|simulation)"
+_RENAMED = {
+    "eval_fn": "evaluate_fn=..., a function of (server_round, parameters, config),",
+    "fraction_eval": "fraction_evaluate=...",
+    "min_eval_clients": "min_evaluate_clients=...",
+}
+_ZERO = "This is written for Flower 0.x, and fails with Flower 1."
+
+
+def outdated(code: Code) -> Iterator[tuple[ast.AST, str]]:
+    """Yield the places that have to be updated, each with advice."""
+    for node in code.live:
+        for name in _flowers_names(node, code):
+            missing = _missing(name)
+            if missing and not _is_optional(node, code):
+                yield node, f"Flower {version('flwr')} has {missing}. Update this code."
+        if isinstance(node, ast.ClassDef) and code.base(node, r"flwr\.(\w+\.)+(NumPy)?Client"):
+            for method in node.body:
+                if re.match(r"def get_parameters\(self\)", ast.unparse(method)):
+                    yield method, f"{_ZERO} Write get_parameters(self, config)."
+    for call in code.calls(_STARTS):
+        module = code.module[call]
+        if any(not isinstance(one, ast.Starred) for one in call.args):
+            yield call, f"{_ZERO} Name all arguments, as in server_address=..."
+        config = module.argument(call, "config")
+        is_dict = isinstance(config, ast.Name) and _is_assigned_a_dict(config, code)
+        if is_dict or isinstance(config, ast.Dict) or module.argument(call, "num_rounds"):
+            yield call, f"{_ZERO} Write config=flwr.server.ServerConfig(num_rounds=...)."
+    for call in code.calls(r"flwr\.server\.strategy\..*"):
+        is_flowers = code.module[call].full_name(call.func).startswith("flwr.")
+        for item in call.keywords if is_flowers else ():
+            if item.arg in _RENAMED:
+                yield item, f"{_ZERO} Write {_RENAMED[item.arg]} instead of {item.arg}."
+
+
+def _is_assigned_a_dict(name: ast.Name, code: Code) -> bool:
+    assignments = [one for one in code.module[name].nodes if isinstance(one, ast.Assign)]
+    values = [one.value for one in assignments if ast.unparse(one.targets[0]) == name.id]
+    return bool(values) and all(isinstance(one, ast.Dict) for one in values)
+
+
+def _flowers_names(node: ast.AST, code: Code) -> list[str]:
+    """Return the full names in Flower that a node imports or uses."""
+    names = []
+    match node:
+        case ast.ImportFrom(str(module), aliases, 0):
+            names = [f"{module}.{alias.name}".removesuffix(".*") for alias in aliases]
+        case ast.Import(aliases):
+            names = [f"{alias.name}." for alias in aliases]  # the dot marks a module
+        case ast.Attribute(ctx=ast.Load()) if not isinstance(code.around(node)[0], ast.Attribute):
+            names = [code.module[node].full_name(node)]
+    return [name for name in names if name.startswith("flwr.") and ".__" not in name]
+
+
+def _is_optional(node: ast.AST, code: Code) -> bool:
+    """Return True if the code goes on without this node, or never evaluates it."""
+    inner = node
+    is_import = isinstance(node, ast.Import | ast.ImportFrom)
+    is_lazy = code.module[node].names.get("annotations") == "__future__.annotations"
+    for outer in code.around(node):
+        if isinstance(outer, ast.Try) and (is_import or "AttributeError" in ast.unparse(outer)):
+            return True
+        if isinstance(outer, ast.If) and re.search(
+            "TYPE_CHECKING|hasattr", ast.unparse(outer.test)
+        ):
+            return True
+        if is_lazy and inner in (
+            getattr(outer, "annotation", None),
+            getattr(outer, "returns", None),
+        ):
+            return True
+        inner = outer
+    return False
+
+
+@cache
+def _missing(name: str) -> str:
+    """Return the words for the first part of a full name that Flower lacks; "" if it has all."""
+    parts = name.rstrip(".").split(".")
+    with warnings.catch_warnings(action="ignore"):  # such as those about deprecated modules
+        try:
+            owner = import_module("flwr")
+            for index, part in enumerate(parts[1:], 1):
+                path = ".".join(parts[: index + 1])
+                is_package = hasattr(owner, "__path__")
+                if is_package and find_spec(path):
+                    owner = import_module(path)
+                elif hasattr(owner, part):
+                    return ""
+                elif is_package and (parts[index + 1 :] or name.endswith(".")):
+                    return f"no module {path}"
+                else:
+                    return f"no {part} in {owner.__name__}"
+        except ImportError:  # it exists, but needs an extra of Flower
+            return ""
+    return ""

@@ -1,0 +1,163 @@
+"""Reads the values that a project's configuration has by default: run config, Hydra and files."""
+
+from __future__ import annotations
+
+import ast
+import json
+import re
+import tomllib
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from .modules import Module, find_module
+
+_MAX_BYTES = 200_000
+_MAX_DEPTH = 6
+_MAX_SETTINGS = 5_000
+
+
+@dataclass(frozen=True, eq=False)
+class Setting:
+    """A value of the configuration, with its name and the file that gives it."""
+
+    name: str
+    value: Any
+    place: str
+
+
+Settings = dict[str, Setting]
+"""By the keys that the code reads, such as "strategy.name"."""
+
+
+def read_table(file: Path) -> dict[str, Any]:
+    """Return the content of a YAML, JSON or TOML file; nothing if it has no readable table."""
+    readers: dict[str, Any] = {".json": json.loads, ".toml": tomllib.loads}
+    try:
+        if not file.is_file() or file.stat().st_size > _MAX_BYTES:
+            return {}
+        content = readers.get(file.suffix, yaml.safe_load)(file.read_text("utf-8-sig"))
+    except (OSError, ValueError, RecursionError, yaml.YAMLError):
+        return {}
+    return content if isinstance(content, dict) else {}
+
+
+def flattened(table: Mapping[str, Any], place: str, prefix: str = "") -> Settings:
+    """Return the values in nested tables, under keys with dots."""
+    settings: Settings = {}
+    for key, value in table.items():
+        name = f"{prefix}{key}"
+        if not isinstance(value, dict):
+            settings[name] = Setting(name, value, place)
+        elif name.count(".") < _MAX_DEPTH and len(settings) < _MAX_SETTINGS:
+            settings |= flattened(value, place, f"{name}.")
+    return settings
+
+
+def file_settings(modules: Sequence[Module], folder: Path, names: Sequence[str] = ()) -> Settings:
+    """Return the values in the configuration files that ``names`` or else the code names.
+
+    Keys on which these files disagree are left out.
+    """
+    texts = [n.value for module in modules for n in module.nodes if isinstance(n, ast.Constant)]
+    pattern = re.compile(r"(?!.*\.\.)\w[\w./-]{0,200}\.(ya?ml|json|toml)")
+    given = [name.removeprefix("./") for name in names]
+    named = [text.removeprefix("./") for text in texts if isinstance(text, str)]
+    chosen = list(filter(pattern.fullmatch, given)) or list(filter(pattern.fullmatch, named))
+    bases = dict.fromkeys([modules[0].path.parent, folder])
+    files = dict.fromkeys(base / name for name in chosen for base in bases)
+    settings: Settings = {}
+    disputed = set()
+    for file in files:
+        is_config = file.suffix != ".json" or re.search(r"conf|setting|param", file.as_posix())
+        if is_config and file.name != "pyproject.toml":
+            for key, one in flattened(read_table(file), _name(file, folder)).items():
+                if settings.setdefault(key, one).value != one.value:
+                    disputed.add(key)
+    return {key: one for key, one in settings.items() if key not in disputed}
+
+
+def hydra_settings(
+    modules: Sequence[Module], folder: Path, arguments: Sequence[str] = ()
+) -> Settings:
+    """Return the config that ``@hydra.main`` composes for a script with these arguments."""
+    mains = [
+        (m, call) for m in modules for call in m.calls if m.full_name(call.func) == "hydra.main"
+    ]
+    if not mains:
+        return {}
+    module, call = mains[0]
+    path = getattr(module.argument(call, "config_path", 0), "value", None)
+    name = getattr(module.argument(call, "config_name", 1), "value", None)
+    chosen = re.search(r"(?:--config-name|-cn)[ =](\S+)", " ".join(arguments))
+    pairs = [word.lstrip("+").partition("=") for word in arguments if not word.startswith("-")]
+    overrides = {key: value for key, sign, value in pairs if sign}
+    directory = module.path.parent / (path if isinstance(path, str) else "")
+    settings = _composed(directory, chosen[1] if chosen else str(name), "", overrides, folder)
+    for key, text in overrides.items():
+        if not (directory / key).is_dir():
+            settings[key] = Setting(key, typed(text), "the command")
+    for _ in range(_MAX_DEPTH):
+        for key, one in settings.items():
+            reference = (
+                re.fullmatch(r"\$\{([\w.]+)\}", one.value) if type(one.value) is str else None
+            )
+            if reference and reference[1] in settings:
+                settings[key] = settings[reference[1]]
+    return {key: one for key, one in settings.items() if not _is_unresolved(one.value)}
+
+
+def strategy_files(settings: Settings, roots: Sequence[Path]) -> list[Path]:
+    """Return the project's modules from which Hydra imports a strategy."""
+    targets = [one for key, one in settings.items() if re.search(r"strateg.*_target_$", key)]
+    return [
+        path for one in targets for path in find_module(str(one.value).rpartition(".")[0], roots)
+    ]
+
+
+def typed(text: str) -> Any:
+    """Return the number or the truth value that a word of a command stands for, or the word."""
+    if re.fullmatch(r"-?\d{1,18}", text):
+        return int(text)
+    if re.fullmatch(r"-?\d*\.\d+", text):
+        return float(text)
+    return {"true": True, "false": False}.get(text.lower(), text)
+
+
+def _is_unresolved(value: Any) -> bool:
+    return isinstance(value, str) and (value == "???" or "${" in value)
+
+
+def _composed(
+    directory: Path, name: str, prefix: str, groups: Mapping[str, str], folder: Path, depth: int = 0
+) -> Settings:
+    """Return a file of Hydra's config together with those in its list of defaults."""
+    stem = re.sub(r"\.ya?ml$", "", name)
+    files = [directory / f"{stem}{suffix}" for suffix in (".yaml", ".yml")]
+    file = next((one for one in files if one.is_file()), None)
+    if file is None or depth > _MAX_DEPTH:
+        return {}
+    table = read_table(file)
+    defaults = table.pop("defaults", None)
+    defaults = defaults if isinstance(defaults, list) else []
+    if re.match(rb"\s*# *@package +_global_", file.read_bytes()):
+        prefix = ""
+    settings: Settings = {}
+    for entry in defaults if "_self_" in defaults else [*defaults, "_self_"]:
+        if entry == "_self_":
+            settings |= flattened(table, _name(file, folder), prefix)
+        elif isinstance(entry, str):
+            settings |= _composed(directory, entry, prefix, groups, folder, depth + 1)
+        elif isinstance(entry, dict):
+            for group, option in entry.items():
+                chosen = str(groups.get(group, option))
+                inner = f"{prefix}{str(group).replace('/', '.')}."
+                settings |= _composed(directory / str(group), chosen, inner, {}, folder, depth + 1)
+    return settings
+
+
+def _name(file: Path, folder: Path) -> str:
+    return (file.relative_to(folder) if file.is_relative_to(folder) else file).as_posix()

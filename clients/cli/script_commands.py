@@ -1,0 +1,439 @@
+"""Decides with which commands a project's server and clients are started, or asks for them.
+
+A wrong command would train a node on the wrong data without any error. So the commands come from
+the project's own files. Without those, an index is inferred only if nothing else may select data.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from .commands import Command, as_flags, command_of, for_all_nodes, node_number
+from .launches import Launch, Run
+from .node_count import Count
+from .script_arguments import Input, Kind, Script
+from .shell import UNKNOWN
+
+_HOW = (
+    "Give --client once for each node, or once with {partition-id} for a node's number from 0 "
+    "({partition-id+1} counts from 1)."
+)
+_DATA_FILE = re.compile(r".*\.(csv|tsv|txt|np[yz]|parquet|pkl|pt|h5|xlsx?|jsonl|mat|db)")
+_MAX_SHOWN = 4
+
+Read = Callable[[Path], Script]
+
+
+@dataclass(frozen=True)
+class Decision:
+    """Commands with a note on where they come from, or else a question for the user."""
+
+    commands: tuple[Command, ...] = ()
+    note: str = ""
+    question: str = ""
+    count: Count | None = None  # of the clients, if their commands show it
+    text: str = ""  # the user's own words for the commands
+
+    @property
+    def joined(self) -> str:
+        """The commands as a value of the run config."""
+        return self.text or " ; ".join(map(str, self.commands))
+
+
+@dataclass(frozen=True)
+class _Shown:
+    """The clients' commands in one run of the project's files."""
+
+    run: Run
+    commands: tuple[Command, ...]  # one for each client
+    short: tuple[Command, ...]  # the same, as one command for all nodes if that is possible
+
+    @property
+    def place(self) -> str:
+        return self.run.clients[0].place
+
+    @property
+    def meaning(self) -> tuple[object, ...]:
+        return tuple(
+            sorted((name, sorted(given)) for name, given in (c.meaning for c in self.short))
+        )
+
+
+def server_command(script: Script, launches: Sequence[Launch]) -> Decision:
+    """Return the server's command: the only one that ``launches`` show, or else the plain one."""
+    found = [command_of(one, script) for one in launches]
+    shown = [_without_blanks(one).completed() for one in found if one]
+    different = list({one.meaning: one for one in reversed(shown)}.values())[::-1]
+    plain = Command(script).completed()
+    if len(different) == 1 and not different[0].unknown:
+        command = different[0]
+        note = f"The server runs `{command}`, as in {_place(command)}. --server changes that."
+        return Decision((command,), note if command.meaning != plain.meaning else "")
+    listed = _listed([(as_flags("--server", [one]), _place(one)) for one in different])
+    if plain.unknown:
+        flag = as_flags("--server", [plain])
+        question = f"The script needs {', '.join(plain.unknown)}. Fill in {flag}."
+        return Decision((plain,), question=question + (listed and f" The project shows:{listed}"))
+    note = f"The server runs `{plain}`, with its defaults. The project also shows:{listed}"
+    return Decision((plain,), note if listed else "")
+
+
+def client_commands(
+    family: Sequence[Path], runs: Sequence[Run], read: Read, least: Count | None
+) -> Decision:
+    """Return the clients' commands.
+
+    ``family`` has the one script that all nodes seem to run, or a script for each, or none if that
+    is unclear. The strategy needs ``least`` nodes.
+    """
+    shown = list(filter(None, (_shown(run, read) for run in runs)))
+    whole = [one for one in shown if _starts_several(one, family)]
+    if whole:
+        return _from_runs(whole, least)
+    examples = [command for one in shown for command in one.commands]
+    if len(family) > 1:
+        return _for_own_scripts([read(path) for path in family], examples)
+    if not family:
+        return Decision()
+    return _inferred(read(family[0]), [one for one in examples if one.script.path == family[0]])
+
+
+def shown_count(command: str, runs: Sequence[Run], read: Read) -> Count | None:
+    """Return the number of clients in the first run that starts the script of a given command."""
+    shown = filter(None, (_shown(run, read) for run in runs))
+    fitting = [one for one in shown if one.commands[1:] and one.short[0].script.name in command]
+    fitting.sort(key=lambda one: str(one.short[0]) != command)
+    return _num_clients(fitting[0]) if fitting else None
+
+
+def suggestion(script: Script) -> Command:
+    """Return the likeliest command for all nodes, for the user to check."""
+    return _draft(script, [], _indices(script)[:1], "{partition-id}")
+
+
+def _shown(run: Run, read: Read) -> _Shown | None:
+    """Return the commands of a run, or None if it has none or the scripts no longer take them."""
+    found = [command_of(one, read(one.script)) for one in run.clients]
+    commands = [one.completed() for one in found if one]
+    if not commands or len(commands) < len(found):
+        return None
+    if not run.is_program:  # documents repeat their commands
+        commands = list({one.meaning: one for one in commands}.values())
+    single = for_all_nodes(commands)
+    return _Shown(run, tuple(commands), (single,) if single else tuple(commands))
+
+
+def _starts_several(shown: _Shown, family: Sequence[Path]) -> bool:
+    """Return False for a mere example of a client."""
+    paths = {one.script.path for one in shown.commands}
+    if not shown.run.is_program and paths < set(family):
+        return False
+    # Equal commands may still get their numbers through input().
+    asks = any(one.prefix == "<<< " for c in shown.commands for one in _indices(c.script))
+    return len(shown.commands) > 1 and not asks
+
+
+def _from_runs(whole: Sequence[_Shown], least: Count | None) -> Decision:
+    first = whole[0]
+    doubts = [_doubt(one, least) for one in whole if one.meaning == first.meaning]
+    doubt = "" if "" in doubts else doubts[0]
+    if any(one.meaning != first.meaning for one in whole):
+        doubt = "The project starts its clients in different ways."
+    if doubt:
+        listed = _listed([(as_flags("--client", one.short), one.place) for one in whole])
+        return Decision(question=f"{doubt} {_HOW} The project shows:{listed}")
+    first = whole[doubts.index("")]
+    is_list = len(first.short) > 1
+    text = " ; ".join(map(str, first.short))
+    note = f"{'The nodes run' if is_list else 'Each node runs'} `{text}`, as in {first.place}."
+    if len({one.meaning for one in first.commands}) == 1:
+        note += " All get the same arguments."
+    return Decision(first.short, f"{note} --client changes that.", count=_num_clients(first))
+
+
+def _num_clients(shown: _Shown) -> Count | None:
+    stated = stated_count(shown.commands[0])
+    if shown.run.is_open:
+        return stated
+    may_be_cut = not shown.run.is_program and len(shown.short) == 1  # with "and so on"
+    if may_be_cut and stated and stated.number > len(shown.commands):
+        return stated
+    return Count(len(shown.commands), f"the clients in {shown.place}", may_be_more=may_be_cut)
+
+
+def _doubt(shown: _Shown, least: Count | None) -> str:
+    """Return why the commands of a run may not be those of all nodes; "" if they are."""
+    commands = shown.commands
+    unknown = dict.fromkeys(name for one in commands for name in one.unknown)
+    if unknown:
+        return f"{shown.place} does not show the value of {', '.join(unknown)}."
+    if not shown.run.is_certain:
+        return f"In {shown.place}, conditions or mounted files decide what each client does."
+    is_list = len(shown.short) > 1
+    if is_list and shown.run.is_open:
+        return f"{shown.place} does not show how many clients it starts."
+    if is_list and least and least.number > len(commands):
+        return f"{shown.place} has {len(commands)} clients, but {least.source} is {least.number}."
+    varying = _varying(commands)
+    indices = [one for one in _indices(commands[0].script) if one not in varying]
+    scripts = {one.script.name for one in commands}
+    if len({one.meaning for one in commands}) == 1 and indices:
+        return f"{shown.place} gives all clients the same {indices[0].name}."
+    if shown.run.is_program:
+        return ""
+    if len(scripts) > 1:
+        is_family = len({re.sub(r"\d+|(?<=[_-])[A-Za-z]\b|[A-Z]\b", "", n) for n in scripts}) == 1
+        is_sure = is_family and len(scripts) == len(commands)
+    else:
+        is_sure = any(_tells_apart(one, commands) for one in varying)
+        is_sure &= all(one.kind is not Kind.SETTING or one.key == "device" for one in varying)
+    if not is_sure:
+        return f"The commands in {shown.place} may be alternatives, not the clients of one run."
+    if len(scripts) == 1 and any(_has_gaps(one, commands) for one in varying):
+        return f"{shown.place} may leave out some of the clients."
+    stated = stated_count(commands[0])
+    if is_list and len(scripts) == 1 and stated and stated.number > len(commands):
+        return f"{shown.place} has {len(commands)} clients, but {stated.source} is {stated.number}."
+    return ""
+
+
+def _varying(commands: Sequence[Command]) -> list[Input]:
+    inputs = dict.fromkeys(argument.input for one in commands for argument in one.arguments)
+    varying = []
+    for one in inputs:
+        given = {tuple(str(a) for a in c.arguments if a.input == one) for c in commands}
+        if len(given) > 1 and one.kind is not Kind.ADDRESS:
+            varying.append(one)
+    return varying
+
+
+def _tells_apart(one: Input, commands: Sequence[Command]) -> bool:
+    """Return True if an input's values look like those of different sites."""
+    values = [command.value(one) for command in commands]
+    if None in values or len(set(values)) < len(values) or one.kind in (Kind.COUNT, Kind.SETTING):
+        return False
+    if one.kind is Kind.INDEX or all(_DATA_FILE.fullmatch(str(value)) for value in values):
+        return True
+    alone = for_all_nodes([Command(c.script).giving(one, str(c.value(one))) for c in commands])
+    return bool(alone and re.search(r"\{partition-id(\+1)?\}", str(alone)))
+
+
+def _has_gaps(one: Input, commands: Sequence[Command]) -> bool:
+    """Return True for an index such as 0, 1 and 9, or one that starts late."""
+    endings = [re.search(r"\d{1,9}$", command.value(one) or "") for command in commands]
+    numbers = sorted(int(found[0]) for found in endings if found)
+    is_complete = numbers in (list(range(len(numbers))), list(range(1, len(numbers) + 1)))
+    return one.kind is Kind.INDEX and not is_complete
+
+
+def stated_count(command: Command) -> Count | None:
+    """Return the number of clients that an option of a client says there are."""
+    for one in command.script.inputs:
+        value = str(command.value(one) or one.default)
+        if one.kind is Kind.COUNT and value.isdecimal() and int(value) > 1:
+            return Count(int(value), f"{one.name} of {command.script.name}")
+    for one in _indices(command.script):
+        if one.choices:
+            return Count(len(one.choices), f"the choices of {one.name} in {command.script.name}")
+    return None
+
+
+def _for_own_scripts(scripts: Sequence[Script], examples: Sequence[Command]) -> Decision:
+    """Return the commands if each node has a script of its own."""
+    commands = []
+    doubt = ""
+    for script in scripts:
+        own = {one.meaning: one for one in examples if one.script is script}
+        commands.append(next(iter(own.values()), Command(script)).completed())
+        if len(own) > 1:
+            doubt = f"The project starts {script.name} in different ways."
+    if len({bool(one.meaning[1]) for one in commands}) > 1:
+        doubt = "The project shows arguments for only some of these scripts."
+    identities = [
+        (one.name, command.value(one) or one.default)
+        for command in commands
+        for one in _indices(command.script)[:1]
+        if command.value(one) or one.default is not None
+    ]
+    if len(set(map(str, identities))) < len(identities):
+        doubt = f"These scripts would get the same {identities[0][0]}."
+    unknown = dict.fromkeys(name for one in commands for name in one.unknown)
+    if unknown:
+        doubt = f"The scripts need {', '.join(unknown)}."
+    if doubt:
+        flags = as_flags("--client", commands)
+        return Decision(question=f"{doubt} Correct and give these flags:\n  {flags}")
+    text = " ; ".join(map(str, commands))
+    note = f"Each numbered script is taken for one node: `{text}`. --client changes that."
+    return Decision(tuple(commands), note, count=Count(len(commands), "one for each script"))
+
+
+def _inferred(script: Script, examples: Sequence[Command]) -> Decision:
+    """Return the command for all nodes, if the script leaves no doubt about it."""
+    indices = _indices(script)
+    extra = [a.input for one in examples for a in one.arguments if a.input not in script.inputs]
+    rivals = [one for one in dict.fromkeys([*script.inputs, *extra]) if one.kind is Kind.OTHER]
+    if not indices or script.only_logs(indices[0]):  # then a seed may draw the node's sample
+        rivals += [one for one in script.inputs if one.kind is Kind.SEED]
+    if rivals or indices[1:] or script.may_read_more:
+        return Decision(question=_question(script, examples, indices, rivals))
+    values, reason = _values(indices[0], script, examples) if indices else ([""], "")
+    commands = [_draft(script, examples, indices, value) for value in values]
+    if not values:
+        index = indices[0]
+        options = [_draft(script, examples, indices, node_number(first)) for first in (0, 1)]
+        listed = _listed([(as_flags("--client", [one]), "") for one in options])
+        shown = _examples(examples)
+        return Decision(question=f"The values of {index.name} are unclear. {_HOW}{listed}{shown}")
+    if commands[0].unknown:
+        needs = ", ".join(commands[0].unknown)
+        flags = as_flags("--client", commands)
+        return Decision(question=f"The script needs {needs}. Fill in {flags}. {_HOW}")
+    if not indices:
+        note = (
+            f"Each node runs `{commands[0]}`. No argument selects data, so all nodes train on the "
+            "same data, unless the script draws it at random or each machine has its own files."
+        )
+        return Decision(tuple(commands), note, count=stated_count(commands[0]))
+    text = " ; ".join(map(str, commands))
+    note = (
+        f"{'The nodes run' if commands[1:] else 'Each node runs'} `{text}`. This is inferred: "
+        f"{indices[0].name} is the only input that may select data, {reason}. "
+        "--client changes that."
+    )
+    return Decision(tuple(commands), note, count=stated_count(commands[0]))
+
+
+def _indices(script: Script) -> list[Input]:
+    return [one for one in script.inputs if one.kind is Kind.INDEX]
+
+
+def _draft(
+    script: Script, examples: Sequence[Command], indices: Sequence[Input], value: str
+) -> Command:
+    """Return a command with a value for ``indices``, and what the examples agree on otherwise."""
+    drafts = []
+    for example in [*examples, Command(script)]:
+        draft = _without_blanks(example)
+        for one in indices:
+            draft = draft.giving(one, value)
+        draft = draft.completed()
+        for argument in draft.arguments:
+            if argument.is_unknown and argument.input.kind is Kind.COUNT:
+                draft = draft.giving(argument.input, "{num-partitions}")
+        drafts.append(draft)
+    agree = len({one.meaning for one in drafts[:-1]}) == 1
+    return drafts[0] if agree else drafts[-1]
+
+
+def _without_blanks(command: Command) -> Command:
+    """Leave the options that a document only names at their defaults."""
+    kept = [one for one in command.arguments if not one.is_unknown or not one.input.prefix]
+    return replace(command, arguments=tuple(kept))
+
+
+def _question(
+    script: Script, examples: Sequence[Command], indices: Sequence[Input], rivals: Sequence[Input]
+) -> str:
+    """Return the request for the clients' commands, with the candidates."""
+    inputs = [*indices, *rivals]
+    names = ", ".join(one.name for one in inputs[:12]) + (", ..." if inputs[12:] else "")
+    text = f"A node's data may depend on {names or 'arguments'}"
+    if script.may_read_more:
+        text += " and on others" if names else ""
+        text += " that convert cannot read"
+    candidates = []
+    for one in inputs[:_MAX_SHOWN]:
+        is_index = one.kind is Kind.INDEX
+        values = (_values(one, script, examples)[0] or [node_number(0)]) if is_index else []
+        if not is_index and (not indices or one.is_required):
+            is_number = one.type == "int" and not one.choices
+            values = [node_number(0)] if is_number else [str(c) for c in one.choices[:20]]
+            values = values or [UNKNOWN]
+        if values:
+            drafts = [_draft(script, examples, [one], value) for value in values]
+            candidates.append((as_flags("--client", drafts), f"if {one.name} selects it"))
+    same = _draft(script, examples, [], "")
+    if not same.unknown and not any(same.value(one) for one in indices):
+        candidates.append((as_flags("--client", [f"python {same}"]), "if all run the same command"))
+    return (
+        f"{text}, and the project does not show the commands of all clients. {_HOW} Candidates:"
+        f"{_listed(candidates, _MAX_SHOWN + 1)}{_examples(examples)}"
+    )
+
+
+def _examples(examples: Sequence[Command]) -> str:
+    listed = _listed([(str(one), _place(one)) for one in examples])
+    return listed and f"\nThe project shows:{listed}"
+
+
+def _listed(entries: Sequence[tuple[str, str]], limit: int = _MAX_SHOWN) -> str:
+    """Return different commands with their remarks, each on a new line."""
+    remarks: dict[str, str] = {}
+    for text, remark in entries:
+        remarks.setdefault(text, remark)
+    lines = [f"\n  {text}{remark and f'  # {remark}'}" for text, remark in remarks.items()]
+    more = f"\n  and {len(lines) - limit} more" if lines[limit:] else ""
+    return "".join(lines[:limit]) + more
+
+
+def _place(command: Command) -> str:
+    return command.launch.place if command.launch else ""
+
+
+def _values(one: Input, script: Script, examples: Sequence[Command]) -> tuple[list[str], str]:
+    """Return the values of an index for the nodes and the reason for them, or no values."""
+    if one.choices:
+        commands = [Command(script).giving(one, str(choice)) for choice in one.choices]
+        single = for_all_nodes(commands)
+        values = [str(command.value(one)) for command in ([single] if single else commands)]
+        return values, "with one node for each of its choices"
+    shown = [command.value(one) for command in examples]
+    samples = [value for value in shown if value and UNKNOWN not in value]
+    samples += [] if one.default is None else [str(one.default)]
+    parts = [
+        re.fullmatch(r"([A-Za-z_-]*)(0|[1-9]\d*)", value) for value in samples if value != "-1"
+    ]
+    prefixes = {found[1] if found else None for found in parts}
+    if None in prefixes or len(prefixes) > 1 or (one.key.endswith("name") and not prefixes):
+        return [], ""
+    prefix = "".join(filter(None, prefixes))
+    evidence = list(_first_numbers(one, script))
+    lowest = min((int(found[2]) for found in parts if found), default=None)
+    if lowest == 0 and (not evidence or f"{prefix}0" in shown):
+        evidence.append((0, f"{prefix}0 is its default or an example"))
+    elif lowest == 1 and prefix:
+        evidence.append((1, f"{prefix}1 is its default or an example"))
+    elif lowest is None and not evidence:
+        evidence.append((0, "nothing says otherwise"))
+    if len({first for first, _ in evidence}) != 1:
+        return [], ""
+    first, why = evidence[0]
+    return [prefix + node_number(first)], f"and it counts from {first}, since {why}"
+
+
+def _first_numbers(one: Input, script: Script) -> Iterator[tuple[int, str]]:
+    """Yield the number of the first client, for each piece of evidence in the code."""
+    code = script.text
+    own = re.escape(one.variable or one.key)
+    name = rf"\b(?:{own}|(?:client|partition|node)_?(?:id|idx|index|num|number)|cid)\b"
+    if re.search(rf"(?i){name}\)? *- *1\b", code):
+        yield 1, "the code subtracts 1"
+        return  # the other signs may be about the difference
+    described = re.search(r"\b([01]) *(-|to|\.\.|,|or|~|/)", one.help)
+    if described:
+        yield int(described[1]), "its help says so"
+    for stem in set(re.findall(rf"(?i)[\"'/]([\w.-]+)\{{(?:\w+\.)?{name}\}}", code)):
+        paths = script.path.parent.rglob(f"{stem}[01]*")
+        rests = [path.name.removeprefix(stem) for path in paths]
+        numbers = [int(rest[0]) for rest in rests if not rest[1:2].isdigit()]
+        if numbers:
+            yield min(numbers), "the names of the files do"
+    compared = {int(found) for found in re.findall(rf"(?i){name} *== *[\"']?(\d)\b", code)}
+    if len(compared) > 1 and min(compared) < 2:
+        yield min(compared), "the code compares it with that"
+    if re.search(rf"load_partition\((partition_id=)?(\w+\.)?{name}", code):
+        yield 0, "load_partition does"

@@ -1,0 +1,158 @@
+"""Finds the scripts that start a server or a client, and which of them belong together."""
+
+from __future__ import annotations
+
+import ast
+import os
+import re
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+
+from ...server_free.errors import PlanError
+from .launches import Run
+from .modules import Module, importers, project_files
+from .script_arguments import SITE, script_modules
+
+_STARTS = {
+    "start_server": "server",
+    "start_simulation": "simulation",
+    "start_client": "client",
+    "start_numpy_client": "client",
+}
+_NUMBER = re.compile(r"[_-]?(\d+|(?<=[_-])[A-Za-z]\b|(?<=[a-z])[A-Z]\b)")
+# The word before a number that counts sites, and not versions or experiments.
+_NUMBERED = re.compile(rf"(?i).*({SITE})(s/)?|(.*[/_-])?[a-uw-z]")
+
+Roles = Mapping[Path, set[str]]
+"""Script -> what it starts: "server", "simulation" or "client"."""
+
+
+def find_scripts(folder: Path) -> dict[Path, set[str]]:
+    """Return the scripts that reach Flower's functions and their roles."""
+    texts = {path: path.read_bytes() for path in project_files(folder, "*.py")}
+    starts = re.compile("|".join(_STARTS).encode())
+    calling = [path for path, text in texts.items() if b"flwr" in text and starts.search(text)]
+    found, errors = {}, []
+    for path in sorted({*calling, *importers(calling, texts)}):
+        try:
+            found[path] = _roles(script_modules([path], folder))
+        except PlanError as error:  # a script that cannot run may have a sibling that can
+            errors.append(error)
+    if errors and not any(roles - {"client"} for roles in found.values()):
+        raise errors[0]
+    return {path: roles for path, roles in found.items() if roles}
+
+
+def _roles(modules: Sequence[Module]) -> set[str]:
+    """Return what the first module starts when it runs, judged by the names that it reaches."""
+    definitions = [
+        (module, node)
+        for module in modules
+        for node in module.nodes
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef)
+    ]
+    waiting = [
+        (modules[0], statement)
+        for statement in ast.parse(modules[0].text).body
+        if not isinstance(statement, ast.FunctionDef | ast.ClassDef) or statement.decorator_list
+    ]
+    roles, seen = set(), set()
+    for module, statement in waiting:  # grows meanwhile
+        for node in ast.walk(statement):
+            if isinstance(node, ast.Name | ast.Attribute):
+                full = module.full_name(node)
+                name = (full or ast.unparse(node)).rpartition(".")[2]
+                if full.startswith("flwr.") and name in _STARTS:
+                    roles.add(_STARTS[name])
+                elif (module, name) not in seen:
+                    seen.add((module, name))
+                    named = [pair for pair in definitions if pair[1].name == name]
+                    waiting += [pair for pair in named if pair[0] is module and not full] or named
+    return roles
+
+
+def likeliest_servers(roles: Roles, runs: Sequence[Run], clients: Sequence[Path]) -> list[Path]:
+    """Return the project's main server, or several that are equally likely.
+
+    ``clients`` are the scripts that the user has named.
+    """
+    launched = {launch.script for run in runs for launch in run.servers}
+    with_clients = {launch.script for run in runs for launch in run.servers if run.clients}
+
+    def rank(path: Path) -> list[int]:
+        own = roles[path]
+        is_shown = path in with_clients
+        return [
+            bool(clients) and "server" in own,
+            sum(_nearness(path, client) for client in clients),
+            is_shown or not own >= {"server", "client"},  # else it may only launch the others
+            is_shown or "simulation" in own or bool(own_clients(path, roles)),
+            path in launched,
+            -len(path.parts),
+            {"main": 2, "server": 1}.get(path.stem.lower(), 0),
+        ]
+
+    return _best([path for path, own in roles.items() if own - {"client"}], rank)
+
+
+def own_clients(server: Path, roles: Roles) -> list[Path]:
+    """Return the clients nearest to a server, without those that belong to another one."""
+    servers = [path for path, own in roles.items() if "server" in own and "client" not in own]
+    found = [
+        path
+        for path, own in roles.items()
+        if own == {"client"}
+        and all(_nearness(path, other) <= _nearness(path, server) for other in servers)
+    ]
+    found = _best(found, lambda path: (_nearness(path, server), path.parent == server.parent))
+    taken = {_twin(other) for other in servers if other != server}
+    return [path for path in found if path not in taken] or found
+
+
+def families(clients: Sequence[Path], folder: Path) -> list[list[Path]]:
+    """Group the scripts whose paths differ only in the number of a site."""
+    groups: dict[str, list[Path]] = {}
+    for path in sorted(clients, key=lambda path: (len(str(path)), path)):
+        name = path.relative_to(folder).as_posix()
+        groups.setdefault(_NUMBER.sub("", name), []).append(path)
+    found = []
+    for group in groups.values():
+        names = [path.relative_to(folder).as_posix() for path in group]
+        found += [group] if _counts_sites(names) else [[path] for path in group]
+    return found
+
+
+def main_family(server: Path, groups: Sequence[list[Path]]) -> list[Path]:
+    """Return the only family, or the one that is named after the server; else nothing."""
+    if len(groups) == 1:
+        return groups[0]
+    for wanted in (_twin(server).stem, "client"):
+        # Next to client.py, client2.py may be a second site or a second attempt.
+        named = [one for one in groups if wanted in (one[0].stem, _NUMBER.sub("", one[0].stem))]
+        if len(named) == 1:
+            return named[0]
+    return []
+
+
+def _best(paths: Sequence[Path], rank: Callable[[Path], Sequence[int]]) -> list[Path]:
+    ranks = {path: tuple(rank(path)) for path in paths}
+    highest = max(ranks.values(), default=())
+    return [path for path in paths if ranks[path] == highest]
+
+
+def _counts_sites(names: Sequence[str]) -> bool:
+    """Return True if each number in these paths is the same in all, or that of a site."""
+    numbers = [list(_NUMBER.finditer(name)) for name in names]
+    if len(set(map(len, numbers))) > 1:
+        return False
+    varying = [one for one in zip(*numbers, strict=True) if len({n[1] for n in one}) > 1]
+    is_unique = all(len({number[1] for number in one}) == len(names) for one in varying)
+    return is_unique and all(_NUMBERED.fullmatch(names[0][: one[0].start()]) for one in varying)
+
+
+def _twin(server: Path) -> Path:
+    return server.with_name(server.name.replace("server", "client").replace("Server", "Client"))
+
+
+def _nearness(first: Path, second: Path) -> int:
+    return len(Path(os.path.commonpath([first.parent, second.parent])).parts)

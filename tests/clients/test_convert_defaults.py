@@ -1,0 +1,228 @@
+"""``convert`` reads a project's number of nodes and default strategy, and notes outdated code."""
+
+import pytest
+from typer.testing import CliRunner
+
+from flwr_gossip.clients.cli import dependency
+from flwr_gossip.clients.cli.app import app
+from flwr_gossip.clients.cli.convert import plan_conversion
+from flwr_gossip.server_free.errors import PlanError
+from script_projects import write
+from simulated_apps import run_app_in_process
+
+PROJECT = """\
+[project]
+name = "sums"
+version = "1.0.0"
+dependencies = []
+[tool.flwr.app]
+publisher = "me"
+[tool.flwr.app.components]
+serverapp = "NAME_server:app"
+clientapp = "NAME_client:app"
+[tool.flwr.app.config]
+"""
+SERVER = """\
+import numpy as np
+from flwr.app import ArrayRecord
+from flwr.serverapp import ServerApp
+from flwr.serverapp.strategy import FedAvg, Krum
+app = ServerApp()
+@app.main()
+def main(grid, context):
+    config = context.run_config
+    BODY
+    print(strategy.start(grid, ArrayRecord([np.zeros(1)]), 1).arrays.to_numpy_ndarrays())
+"""
+CLIENT = """\
+import numpy as np
+from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
+app = ClientApp()
+@app.train()
+def train(message, context):
+    node = context.node_config["partition-id"]
+    metrics = MetricRecord({"num-examples": int(node > 0)})
+    content = {"arrays": ArrayRecord([np.array([2.0 * node])]), "metrics": metrics}
+    return Message(RecordDict(content), reply_to=message)
+"""
+FEDERATIONS = """\
+[tool.flwr.federations]
+default = "small"
+
+[tool.flwr.federations.large]
+options.num-supernodes = 50
+
+[tool.flwr.federations.small]
+options.num-supernodes = 5
+"""
+MIGRATED = "#####\n# A notice.\n\n" + "".join(
+    f"# {line}" if line.strip() else line for line in FEDERATIONS.splitlines(keepends=True)
+)
+FLOWER = "import hydra, flwr as fl\nfrom flwr.server.strategy import FedAvg, Krum\n"
+HYDRA = """\
+@hydra.main(config_path="conf", config_name="base")
+def main(cfg):
+    strategy = hydra.utils.instantiate(cfg.strategy)
+    fl.simulation.start_simulation(num_clients=cfg.fl.size, strategy=strategy)
+"""
+CONFIG = {
+    "conf/base.yaml": "defaults: [{strategy: krum}]\nsites: 6\nfl: {size: '${sites}'}",
+    "conf/strategy/krum.yaml": "_target_: flwr.server.strategy.Krum",
+    "conf/strategy/mean.yaml": "_target_: flwr.server.strategy.FedAvg",
+    "conf/strategy/own.yaml": "_target_: own.Own",
+    "own.py": "import flwr\nclass Own(flwr.server.strategy.FedMedian): ...",
+}
+
+
+@pytest.fixture(autouse=True)
+def small_copy(monkeypatch):
+    """Save the time for packing this package."""
+    monkeypatch.setattr(dependency, "_setup_script", lambda: "# a copy\n")
+
+
+def make_app(folder, body="strategy = FedAvg()", config="", name="sums"):
+    files = {
+        "pyproject.toml": PROJECT.replace("NAME", name) + config,
+        f"{name}_server.py": SERVER.replace("BODY", body.replace("\n", "\n    ")),
+        f"{name}_client.py": CLIENT,
+    }
+    return write(folder, files)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "config", "nodes", "says"),
+    [
+        ("", "", 8, "does not seem to state"),
+        ("", FEDERATIONS, 5, "num-supernodes in pyproject.toml"),
+        ("", MIGRATED, 5, "num-supernodes in pyproject.toml"),
+        ("min_available_nodes=2", "num-clients = 7", 7, "num-clients in pyproject.toml"),
+        ("min_train_nodes=12", FEDERATIONS.replace("50", "4"), 12, "at least 12 nodes"),
+        ("min_available_nodes=int(config['wait']) + 1", "wait = 10", 11, "sums_server.py:9"),
+        ("min_available_nodes=config.get('wait', 3)", "", 3, "at least 3 nodes"),
+    ],
+)
+def test_the_number_of_nodes_of_an_app(tmp_path, arguments, config, nodes, says):
+    conversion = plan_conversion(make_app(tmp_path, f"strategy = FedAvg({arguments})", config))
+    assert conversion.num_nodes == nodes
+    assert says in str(conversion.notes)
+
+
+@pytest.mark.parametrize(
+    ("code", "argument", "flag", "nodes"),
+    [
+        ("", "clients_ids=['3', '5', '7']", None, 3),
+        ("ids = [str(i) for i in range(4)]", "clients_ids=ids", None, 4),
+        ("from values import SITES", "num_clients=len(SITES)", None, 2),
+        ("import values", "num_clients=values.Plan.size", None, 9),
+        ("p.add_argument('-n', type=int, default=6)", "num_clients=args.n", None, 6),
+        ("p.add_argument('-n', type=int, default=6)", "num_clients=args.n", "main.py -n 4", 4),
+        ("c = load('fl.yaml')", "num_clients=c['run']['size']", None, 11),
+        ("def size(n=2): return n\nN = 3\nN = 5", "num_clients=N", None, 5),
+    ],
+)
+def test_the_number_of_nodes_of_a_simulation(tmp_path, code, argument, flag, nodes):
+    files = {
+        "main.py": f"{FLOWER}{code}\nfl.simulation.start_simulation({argument})",
+        "values.py": "SITES = ['a', 'b']\nclass Plan:\n    size = 9",
+        "fl.yaml": "run: {size: 11}",
+    }
+    assert plan_conversion(write(tmp_path, files), flag).num_nodes == nodes
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        "strategy = Krum() if config['kind'] == 'krum' else FedAvg()\nx = config['kind'] == 'mean'",
+        "strategy = FedAvg()\nif config['kind'].lower() != 'mean':\n    strategy = Krum()",
+        "strategy = {'mean': FedAvg, 'krum': Krum}[config['kind']]()",
+        "def make(name):\n    if name in ('mean', 'avg'):\n        return FedAvg()\n"
+        "    return Krum()\nstrategy = make(config.get('kind'))",
+        "match config['kind']:\n    case 'mean':\n        strategy = FedAvg()\n"
+        "    case _:\n        strategy = Krum()",
+    ],
+)
+def test_the_default_strategy_decides(tmp_path, body):
+    (advice,) = plan_conversion(make_app(tmp_path, body, "kind = 'krum'")).obstacles
+    assert "by default. Krum" in advice
+    assert 'set kind to "mean" in pyproject.toml' in advice
+    conversion = plan_conversion(make_app(tmp_path, body, "kind = 'mean'"))
+    assert not conversion.obstacles
+    assert "will refuse this choice" in str(conversion.notes)
+
+
+def test_a_default_of_the_command_line_names_its_flag(tmp_path):
+    code = "p.add_argument('--how', default='krum')\ns = FedAvg() if args.how == 'avg' else Krum()"
+    write(tmp_path, {"main.py": f"{FLOWER}{code}\nfl.simulation.start_simulation(strategy=s)"})
+    assert '--server "main.py --how avg"' in str(plan_conversion(tmp_path).obstacles)
+    assert not plan_conversion(tmp_path, "main.py --how avg").obstacles
+
+
+def test_hydra_gives_the_strategy_and_the_number_of_nodes(tmp_path):
+    write(tmp_path, {"main.py": FLOWER + HYDRA} | CONFIG)
+    assert "by default. Krum" in str(plan_conversion(tmp_path).obstacles)
+    assert "Own extends FedMedian" in str(
+        plan_conversion(tmp_path, "main.py strategy=own").obstacles
+    )
+    conversion = plan_conversion(tmp_path, "main.py strategy=mean")
+    assert (conversion.num_nodes, conversion.obstacles) == (6, {})
+    assert plan_conversion(tmp_path, "main.py strategy=mean sites=3").num_nodes == 3
+
+
+@pytest.mark.parametrize(
+    ("code", "says"),
+    [
+        ("from flwr.common import Gone", "has no Gone in flwr.common"),
+        ("fl.common.weights_to_parameters(w)", "has no weights_to_parameters in flwr.common"),
+        ("fl.server.start_server('[::]:8080')", "Name all arguments"),
+        ("c = {'num_rounds': 1}\nfl.server.start_server(config=c)", "ServerConfig(num_rounds"),
+        ("FedAvg(eval_fn=f)", "instead of eval_fn"),
+        ("class C(fl.client.NumPyClient):\n  def get_parameters(self): ...\nC()", "(self, config)"),
+        ("fl.server.strategy.FedAvg.aggregate_fit; fl.__version__", ""),
+        ("if TYPE_CHECKING:\n    from flwr.common import Gone", ""),
+    ],
+)
+def test_code_for_an_earlier_flower_gets_a_note(tmp_path, code, says):
+    write(tmp_path, {"main.py": f"{FLOWER}{code}\nfl.simulation.start_simulation()"})
+    notes = plan_conversion(tmp_path).notes
+    found = [text for text in notes if text.startswith(("Flower ", "This is written"))]
+    assert [says in text for text in found] == [True] * bool(says)
+    assert all(notes[text][0].startswith("main.py:") for text in found)
+
+
+def test_a_stale_module_name_is_answered_with_the_real_app(tmp_path):
+    (make_app(tmp_path) / "pyproject.toml").write_text(PROJECT.replace("NAME", "old"))
+    with pytest.raises(PlanError, match="there is no module old_server") as caught:
+        plan_conversion(tmp_path)
+    assert 'write serverapp = "sums_server:app"' in str(caught.value)
+    assert 'write clientapp = "sums_client:app"' in str(caught.value)
+
+
+def test_a_script_may_replace_an_app_that_does_not_exist(tmp_path):
+    script = f"{FLOWER}fl.simulation.start_simulation(num_clients=2)"
+    write(tmp_path, {"pyproject.toml": PROJECT, "main.py": script})
+    with pytest.raises(PlanError, match="--server SCRIPT"):
+        plan_conversion(tmp_path)
+    text = plan_conversion(tmp_path, "main.py").changes[tmp_path / "pyproject.toml"][1]
+    assert 'serverapp = "serverless_app:server_app"' in text
+
+
+def test_the_advice_on_dropped_replies_works(tmp_path):
+    body = """\
+class Punctual(FedAvg):
+    def aggregate_train(self, number, replies):
+        kept = [one for one in replies if not one.content["metrics"]["late"]]
+        return super().aggregate_train(number, kept)
+strategy = Punctual()"""
+    (advice,) = plan_conversion(make_app(tmp_path, body)).obstacles
+    assert ("report 0 examples" in advice, "robust" in advice) == (True, False)
+    plan_conversion(make_app(tmp_path, "strategy = FedAvg(fraction_evaluate=0)")).apply()
+    assert "[array([3.])]" in run_app_in_process(tmp_path, 3, "")
+
+
+def test_an_error_in_the_server_code_keeps_its_place(tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(make_app(tmp_path, "float('half')", name="halves"))
+    done = CliRunner().invoke(app, ["simulate", str(tmp_path), "--nodes", "2"])
+    assert done.exit_code == 1
+    assert 'halves_server.py", line 9' in done.stderr
+    assert "ValueError: could not convert" in done.stderr
