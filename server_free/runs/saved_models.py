@@ -87,7 +87,8 @@ def write_model(
     for name, array in arrays.items():
         if array.dtype.kind == "c":  # as torch.view_as_real, since the format lacks complex dtypes
             arrays[name] = np.stack([array.real, array.imag], axis=-1)
-    write_whole(path, [save(arrays, dict(metadata))], durable=durable)
+    # Hugging Face's accelerate refuses a file with metadata unless they have this "format".
+    write_whole(path, [save(arrays, {"format": "pt", **metadata})], durable=durable)
 
 
 def save_model(folder: Path, node: int, model: Model, info: ModelInfo) -> Path:

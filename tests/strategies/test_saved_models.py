@@ -18,7 +18,8 @@ from typing import Any
 import numpy as np
 import pytest
 from flwr.clientapp import ClientApp
-from safetensors.numpy import load_file
+from safetensors import safe_open
+from safetensors.numpy import load_file, save_file
 from typer.testing import CliRunner
 
 from common.apps import Crash, initial, local_update, over_grpc, play, quadratic_app, to_vector
@@ -286,3 +287,12 @@ def test_the_folder_is_checked_when_the_peer_starts(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(ValueError, match=r"save_models is '.*file', which cannot be used"):
         PeerHost(save_models=str(tmp_path / "file"))
+
+
+def test_a_file_states_the_format_of_accelerate_and_older_ones_are_listed(tmp_path: Path) -> None:
+    model = {"w": np.ones(2)}
+    path = saved_models.save_model(tmp_path, 0, model, ModelInfo("Gossip", "1", 1, "new"))
+    with safe_open(path, framework="numpy") as file:
+        assert file.metadata()["format"] == "pt"
+    save_file(model, tmp_path / "a.safetensors", ModelInfo("Gossip", "2", 1, "old").to_metadata())
+    assert {info.digest for info in list_models(tmp_path).values()} == {"new", "old"}
