@@ -53,6 +53,7 @@ nav:
   - Tutorial: tutorial.md
   - How to:
       - Convert a project: convert.md
+      - How scripts run: scripts.md
       - Send and install an app: packaging.md
       - Keep your own server code: server-code.md
       - Simulate: simulate.md
