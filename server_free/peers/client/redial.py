@@ -27,7 +27,7 @@ from ..wire import Methods, fetch_methods, relay_methods
 
 REDIAL_S = 3.0
 """The silence after which a second connection is opened: three heartbeats, and at most a third of
-the caller's deadline. Further attempts follow whenever the silence has doubled."""
+the caller's deadline. Further attempts follow at growing intervals."""
 ATTEMPT_S = 40.0
 """How long a new connection may take to bring an answer; it may outlive the call that caused it."""
 _RETRY_S = 0.5
@@ -98,9 +98,8 @@ class RedialingChannel:
             # Silence adds up over calls: a node that counts as missing gets only short ones.
             line.silent_since += time.monotonic() - line.idle_since
         line.calls[call] = on_replaced
-        self._pause_s = min(REDIAL_S, silence_s / 3)
-        if self._redials and (self._watch is None or self._watch.done()):
-            self._watch = self._start(self._redial_while_silent())
+        if self._redials:
+            self._keep_watch(min(REDIAL_S, silence_s / 3))
         try:
             yield line
         finally:
@@ -116,6 +115,15 @@ class RedialingChannel:
         self._watch = None  # its traceback would keep gRPC alive during a fork
         for line in lines:
             await line.channel.close()
+
+    def _keep_watch(self, pause_s: float) -> None:
+        """Have a task redial after ``pause_s`` of silence; one task serves many short calls."""
+        if self._watch is not None and not self._watch.done():
+            if self._pause_s <= pause_s:
+                return
+            self._watch.cancel()  # it might sleep past the deadline of this call
+        self._pause_s = pause_s
+        self._watch = self._start(self._redial_while_silent())
 
     async def _redial_while_silent(self) -> None:
         while (line := self.line).calls:

@@ -197,6 +197,15 @@ def test_a_holder_that_has_gone_on_still_has_the_swallowed_model(
     np.testing.assert_equal(fetched(), [model])
 
 
+def test_a_short_deadline_after_a_long_one_is_met(
+    sites: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(redial, "REDIAL_S", 60.0)
+    run = sites()
+    run.nats[HOLDER].forget()
+    np.testing.assert_equal(run.exchange(SMALL, HASTY), SMALL)
+
+
 @pytest.mark.slow
 def test_the_child_process_of_overlap_redials(sites: Any) -> None:
     run = sites(overlaps=True)
