@@ -114,7 +114,8 @@ def command_of(launch: Launch, script: Script) -> Command | None:
         return None
     variables = {one.name: one for one in script.inputs if one.is_environment}
     for name, value in launch.call.environment:
-        if not _FOR_THE_MACHINE.fullmatch(name) and not _SECRET.fullmatch(name):
+        may_be_read = script.may_read_more or name in script.text or "hydra" in script.text
+        if may_be_read and not _FOR_THE_MACHINE.fullmatch(name) and not _SECRET.fullmatch(name):
             arguments.append(Argument(variables.get(name, Input(name, f"{name}=")), value))
     checked = [replace(one, value=UNKNOWN) if _is_blank(one) else one for one in arguments]
     # A variable of the user's own shell reaches the script anyway.
@@ -265,5 +266,7 @@ def _is_blank(argument: Argument) -> bool:
     )
     is_invalid = one.type in ("int", "float") and not re.fullmatch(r"[-+\d.e]+", value)
     is_excluded = one.choices and one.type != "float" and value not in map(str, one.choices)
-    is_special = re.search(r"\{[A-Za-z]| ; |<<<|path/to/", value) or _SECRET.fullmatch(one.key)
+    is_special = re.search(r"\{[A-Za-z]| ; |<<<|path/to/|://.*@", value) or _SECRET.fullmatch(
+        one.key
+    )
     return bool(is_named or is_invalid or is_excluded or is_special)

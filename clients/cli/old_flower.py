@@ -19,7 +19,7 @@ _RENAMED = {
     "fraction_eval": "fraction_evaluate=...",
     "min_eval_clients": "min_evaluate_clients=...",
 }
-_ZERO = "This is written for Flower 0.x, and fails with Flower 1."
+_ZERO = "This is written for Flower 0.x."
 
 
 def outdated(code: Code) -> Iterator[tuple[ast.AST, str]]:

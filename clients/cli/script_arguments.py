@@ -58,7 +58,7 @@ class Kind(Enum):
 
     ADDRESS = auto()  # for the connection, which the app does not use
     SETTING = auto()  # says how to train, not on what
-    SEED = auto()
+    UNLIKELY = auto()  # a seed, switch or fraction, which counts only if there is no index
     COUNT = auto()  # the number of clients
     INDEX = auto()  # the client's own number or name
     OTHER = auto()
@@ -105,8 +105,9 @@ class Input:
     def kind(self) -> Kind:
         """The purpose that the input seems to have."""
         key = self.key
+        is_setting = _OUTPUT.search(key) or (_SETTING.search(key) and not _DATA.search(key))
         if self.type == "bool" or key == "num_workers":
-            return Kind.SETTING
+            return Kind.SETTING if is_setting else Kind.UNLIKELY
         if self.any_address:
             return Kind.ADDRESS
         counts = re.match(rf"(?i)(the )?(total )?(how many|number of) \w* ?({SITE})s", self.help)
@@ -119,11 +120,10 @@ class Input:
         if _INDEX.fullmatch(key):
             return Kind.INDEX
         if re.search(r"seed|random_state", key):
-            return Kind.SEED
-        is_setting = _SETTING.search(key) or self.type == "float"
-        if _OUTPUT.search(key) or (is_setting and not _DATA.search(key)):
+            return Kind.UNLIKELY
+        if is_setting:
             return Kind.SETTING
-        return Kind.OTHER
+        return Kind.UNLIKELY if self.type == "float" and not _DATA.search(key) else Kind.OTHER
 
 
 @dataclass(frozen=True)
@@ -177,7 +177,17 @@ def read_script(path: Path, folder: Path) -> Script:
 def _hides_arguments(module: Module) -> bool:
     """Return True if a module reads arguments or variables whose names are not constants."""
     for node in module.nodes:
-        if module.full_name(node) == "sys.argv":
+        if module.full_name(node) == "sys.stdin":
+            return True
+        if module.full_name(node) == "os.environ":
+            match module.enclosing(node)[0]:
+                case ast.Subscript(slice=ast.Constant()) | ast.Subscript(ctx=ast.Store()):
+                    pass
+                case ast.Attribute(attr="get" | "setdefault" | "update" | "pop") | ast.Compare():
+                    pass
+                case _:
+                    return True
+        elif module.full_name(node) == "sys.argv":
             parent = module.enclosing(node)[0]
             is_item = isinstance(parent, ast.Subscript) and isinstance(parent.slice, ast.Constant)
             if not is_item and not ast.unparse(parent).startswith("len("):

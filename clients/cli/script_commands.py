@@ -178,10 +178,18 @@ def _doubt(shown: _Shown, least: Count | None) -> str:
     if is_list and least and least.number > len(commands):
         return f"{shown.place} has {len(commands)} clients, but {least.source} is {least.number}."
     varying = _varying(commands)
-    indices = [one for one in _indices(commands[0].script) if one not in varying]
+    first = commands[0].script
+    indices = [one for one in _indices(first) if one not in varying]
     scripts = {one.script.name for one in commands}
     if len({one.meaning for one in commands}) == 1 and indices:
         return f"{shown.place} gives all clients the same {indices[0].name}."
+    num_different = len({one.meaning for one in commands})
+    if 1 < num_different < len(commands):
+        return f"{shown.place} starts some clients twice, as if for several runs."
+    places = {(one.script, one.directory) for one in shown.run.clients}
+    is_hidden = len(places) > len(scripts) or (num_different == 1 and first.may_read_more)
+    if shown.run.is_program and is_hidden:
+        return f"In {shown.place}, a client's folder or standard input may decide on its data."
     if shown.run.is_program:
         return ""
     if len(scripts) > 1:
@@ -189,6 +197,7 @@ def _doubt(shown: _Shown, least: Count | None) -> str:
         is_sure = is_family and len(scripts) == len(commands)
     else:
         is_sure = any(_tells_apart(one, commands) for one in varying)
+        is_sure &= all(one.type not in ("bool", "float") for one in varying)
         is_sure &= all(one.kind is not Kind.SETTING or one.key == "device" for one in varying)
     if not is_sure:
         return f"The commands in {shown.place} may be alternatives, not the clients of one run."
@@ -276,8 +285,10 @@ def _inferred(script: Script, examples: Sequence[Command]) -> Decision:
     indices = _indices(script)
     extra = [a.input for one in examples for a in one.arguments if a.input not in script.inputs]
     rivals = [one for one in dict.fromkeys([*script.inputs, *extra]) if one.kind is Kind.OTHER]
-    if not indices or script.only_logs(indices[0]):  # then a seed may draw the node's sample
-        rivals += [one for one in script.inputs if one.kind is Kind.SEED]
+    if not indices or script.only_logs(
+        indices[0]
+    ):  # then a seed or a switch may choose the node's sample
+        rivals += [one for one in script.inputs if one.kind is Kind.UNLIKELY]
     if rivals or indices[1:] or script.may_read_more:
         return Decision(question=_question(script, examples, indices, rivals))
     values, reason = _values(indices[0], script, examples) if indices else ([""], "")
@@ -285,17 +296,20 @@ def _inferred(script: Script, examples: Sequence[Command]) -> Decision:
     if not values:
         index = indices[0]
         options = [_draft(script, examples, indices, node_number(first)) for first in (0, 1)]
-        listed = _listed([(as_flags("--client", [one]), "") for one in options])
+        options.append(_draft(script, examples, indices, UNKNOWN))
+        remarks = ("", "", "once for each node")
+        flags = [as_flags("--client", [one]) for one in options]
+        listed = _listed(list(zip(flags, remarks, strict=True)))
         shown = _examples(examples)
         return Decision(question=f"The values of {index.name} are unclear. {_HOW}{listed}{shown}")
     if commands[0].unknown:
         needs = ", ".join(commands[0].unknown)
-        flags = as_flags("--client", commands)
-        return Decision(question=f"The script needs {needs}. Fill in {flags}. {_HOW}")
+        blanks = as_flags("--client", commands)
+        return Decision(question=f"The script needs {needs}. Fill in {blanks}. {_HOW}")
     if not indices:
         note = (
-            f"Each node runs `{commands[0]}`. No argument selects data, so all nodes train on the "
-            "same data, unless the script draws it at random or each machine has its own files."
+            f"Each node runs `{commands[0]}`. No input seems to select data, so all nodes train on "
+            "the same data, unless the script draws it at random or each machine has its own files."
         )
         return Decision(tuple(commands), note, count=stated_count(commands[0]))
     text = " ; ".join(map(str, commands))
@@ -304,7 +318,12 @@ def _inferred(script: Script, examples: Sequence[Command]) -> Decision:
         f"{indices[0].name} is the only input that may select data, {reason}. "
         "--client changes that."
     )
-    return Decision(tuple(commands), note, count=stated_count(commands[0]))
+    if script.only_logs(indices[0]):
+        note += " The code only prints it, so all nodes may train on the same data."
+    values_shown = {one.value(indices[0]) for one in examples} - {None}
+    several = Count(len(values_shown), f"the examples of {script.name}", may_be_more=True)
+    count = stated_count(commands[0]) or (several if several.number > 1 else None)
+    return Decision(tuple(commands), note, count=count)
 
 
 def _indices(script: Script) -> list[Input]:
@@ -407,12 +426,21 @@ def _values(one: Input, script: Script, examples: Sequence[Command]) -> tuple[li
         evidence.append((0, f"{prefix}0 is its default or an example"))
     elif lowest == 1 and prefix:
         evidence.append((1, f"{prefix}1 is its default or an example"))
-    elif lowest is None and not evidence:
+    elif lowest == 1 and {"1", "2"} <= set(shown):
+        evidence.append((1, "the examples do"))
+    elif lowest is None and not evidence and _is_number(one, examples):
         evidence.append((0, "nothing says otherwise"))
     if len({first for first, _ in evidence}) != 1:
         return [], ""
     first, why = evidence[0]
     return [prefix + node_number(first)], f"and it counts from {first}, since {why}"
+
+
+def _is_number(one: Input, examples: Sequence[Command]) -> bool:
+    """Return False if an index may be a name, or if a shell script types in its own values."""
+    if one.prefix == "<<< " and examples[1:]:
+        return False
+    return one.type == "int" or bool(re.search(r"(id|idx|index|num|number|rank|shard)$", one.key))
 
 
 def _first_numbers(one: Input, script: Script) -> Iterator[tuple[int, str]]:

@@ -68,7 +68,8 @@ def loop(head, arguments="--id $i"):
         ('for i in 0 1; do xterm -e "python client.py --id $i; bash"; done', FROM_0, 2),
         ("for i in 0 1; do bash one.sh $i & done", FROM_0, 2),
         (
-            "export API_KEY=x\nfor i in 0 1; do CUDA_VISIBLE_DEVICES=$i SITE=$i python client.py"
+            "export API_KEY=x UNREAD=y\n"
+            "for i in 0 1; do CUDA_VISIBLE_DEVICES=$i SITE=$i python client.py"
             " --id $i & done",
             f"SITE={{partition-id}} {FROM_0}",
             2,
@@ -139,6 +140,20 @@ def lines(*arguments):
         ({"a.sh": loop("for i in 0 1") + loop("for i in a b", "--data $i")}, "different ways"),
         ({"a.sh": loop("for i in 0 1", "--id $i --data $1")}, "the value of --data"),
         ({"a.sh": loop("for i in 0 1", "--id $i --data /home/me/$i")}, "the value of --data"),
+        ({"a.sh": loop("for i in 0 1 0 1")}, "some clients twice"),
+        (
+            {"a.sh": "for d in a b; do (cd $d; python ../client.py) & done"}
+            | {"client.py": CLIENT, "a/x": "", "b/x": ""},
+            "a client's folder",
+        ),
+        (
+            {"a.sh": loop("for i in a b", "< $i"), "client.py": CLIENT + "sys.stdin.read()"},
+            "standard input",
+        ),
+        (
+            {"a.sh": loop("for i in 1 2", "<<< $i"), "client.py": CLIENT + "cid = input()"},
+            "values of cid are unclear",
+        ),
         ({"a.sh": loop("for i in 0 1", "--id 0")}, "the same --id"),
         (
             {"a.sh": loop("for i in 0 1").replace("do\n", "do [ -f $i ] || continue\n")},
@@ -170,6 +185,9 @@ def test_sources_that_leave_doubt_lead_to_a_question(tmp_path, files, says):
         "p.add_argument('--id'); table = input('Which file?')",
         "p.add_argument('--id'); parse(sys.argv[1:])",
         "p.add_argument('--cid', default=1)",
+        "hospital = sys.argv[1]",
+        "table = dict(os.environ)['TABLE']",
+        "p.add_argument('--north', action='store_true')",
         "p.add_argument('--site', default='north')",
         "p.add_argument('--partition', choices=['iid', 'skewed'])",
         "p.add_argument('--config', default='a.yaml')",
@@ -194,6 +212,12 @@ def test_a_count_is_not_taken_for_the_index(tmp_path):
 def test_a_document_may_show_only_the_first_clients(tmp_path):
     files = {"client.py": f"{OPTIONS}NUM_CLIENTS = 10", "README.md": lines("-i 0", "-i 1")}
     assert plan(tmp_path, files).num_nodes == 10
+
+
+def test_a_shell_script_for_each_client(tmp_path):
+    files = {f"site{number}.sh": lines(f"--id {number}") for number in (1, 2, 3)}
+    conversion = plan(tmp_path, files | {"client.py": CLIENT + "p.add_argument('--id')"})
+    assert (config_of(conversion)["client-command"], conversion.num_nodes) == (FROM_1, 3)
 
 
 def test_one_example_is_not_given_to_all_nodes(tmp_path):
