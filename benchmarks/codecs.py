@@ -197,6 +197,7 @@ def speed_table(quick: bool) -> Table:
     """Return GB of a float32 model per CPU second, compared with a copy of the same memory."""
     count, repeats = (1_000_000, 3) if quick else (25_000_000, 5)
     values = np.random.default_rng(0).normal(size=count).astype(np.float32)
+    weights = 10 * values  # as if the values were changes of a tenth
     gb = values.nbytes / 1e9
     table = Table(title=f"GB of a float32 model a CPU second, {count:,} numbers")
     table.add_column("codec")
@@ -204,13 +205,13 @@ def speed_table(quick: bool) -> Table:
         table.add_column(name, justify="right")
     copy = f"{gb / cpu_seconds(values.copy, repeats):.1f}"
     table.add_row("none (a copy)", "4", copy, copy, copy)
-    for text in ("fp16", "bf16", "block-int8", "block-int4"):
+    for text in ("fp16", "bf16", "tapered-int8", "tapered-int4"):
         how: Quantizer = get_quantizer(text)
-        ready = how.encode(values, None)
+        ready = how.encode(values, None, weights)
         bits = random_words(0, 1, "benchmark")
         seconds = (
-            cpu_seconds(lambda how=how, bits=bits: how.encode(values, bits), repeats),
-            cpu_seconds(lambda how=how: how.encode(values, None), repeats),
+            cpu_seconds(lambda how=how, bits=bits: how.encode(values, bits, weights), repeats),
+            cpu_seconds(lambda how=how: how.encode(values, None, weights), repeats),
             cpu_seconds(lambda how=how, c=ready: how.decode(c, count, values.dtype), repeats),
         )
         table.add_row(

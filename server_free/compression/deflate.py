@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import zlib
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from ..errors import WireError
 
+_library: Any
 try:
-    from isal import isal_zlib as _library
+    from isal import isal_zlib
+
+    _library = isal_zlib
 except ImportError:  # isal is three times as fast, but not built for all platforms
-    _library = zlib  # type: ignore[no-redef]
+    _library = zlib
 
 Bytes = NDArray[np.uint8]
 

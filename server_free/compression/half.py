@@ -58,7 +58,7 @@ class Float16:
             magnitudes = np.abs(values[piece])
             if magnitudes.max() > np.finfo(np.float16).max:
                 return BFloat16()
-            num_small += np.count_nonzero((magnitudes < _FP16_SMALL) & (magnitudes > 0))
+            num_small += int(np.count_nonzero((magnitudes < _FP16_SMALL) & (magnitudes > 0)))
         return BFloat16() if 1000 * num_small > len(values) else self
 
     def encode(self, values: Array, bits: Words | None, weights: Array | None = None) -> Array:

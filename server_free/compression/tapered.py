@@ -19,7 +19,7 @@ these levels, and then the bits of the first, second and third refinement of the
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import ClassVar
+from typing import Any, ClassVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -125,7 +125,7 @@ class Tapered:
             raise WireError(f"its compressed numbers are followed by {len(reader.rest)} bytes")
         return decoded
 
-    def _addends(self, refinements: Bytes, bits: Words | None) -> NDArray[np.uint16]:
+    def _addends(self, refinements: Bytes, bits: Words | None) -> NDArray[np.integer[Any]]:
         """Return what rounds the positions of b blocks, if their unsent bits are then cut off."""
         unsent = (0xFFFF >> 4 * refinements.astype(np.uint16))[:, None]
         if bits is None:
@@ -176,7 +176,7 @@ def _positions(magnitudes: Floats) -> NDArray[np.int32]:
 
 def _refining_bits(numbers: NDArray[np.int32], refinements: Bytes) -> list[Bytes]:
     """Return the bits of each refinement. A byte has them for two numbers, half a block apart."""
-    sections = []
+    sections: list[NDArray[Any]] = []
     for done in range(int(refinements.max())):
         fours = (numbers[refinements > done] >> 12 - 4 * done).astype(np.uint8) & 0x0F
         sections.append((fours[:, : BLOCK // 2] | fours[:, BLOCK // 2 :] * 16).reshape(-1))

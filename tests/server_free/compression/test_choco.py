@@ -10,7 +10,7 @@ from flwr_gossip.server_free.compression.choco import Choco, with_residual
 from flwr_gossip.server_free.mixing import mix
 from flwr_gossip.server_free.topologies import Topology, from_spec
 
-SIZE = 300
+SIZE = 1024  # shorter arrays get more bits
 
 
 def gossip(
