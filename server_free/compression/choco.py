@@ -8,9 +8,9 @@ copies*: the version of each model that all its readers have::
     X <- X + Q(H - X);   Z = H + gamma (W - I) X
 
 The rounding error of Q stays in H - X and is sent later. The nodes therefore reach exact consensus
-(up to float tolerance; 1e-7 for fp16, which has no numbers below 2^-25), and mixing preserves the
-mean of H. The quantizers here are precise enough for a consensus step size gamma of 1. With an
-exact Q, a round is then Z = W H, as in Gossip. The copies start at the initial arrays.
+(up to float tolerance), and mixing preserves the mean of H. The quantizers here are precise enough
+for a consensus step size gamma of 1. With an exact Q, a round is then Z = W H, as in Gossip. The
+copies start at the initial arrays.
 
 A reader that missed a difference cannot apply the next one, so the model counts as missing until a
 whole copy arrives. Whole copies are sent every ``WHOLE_EVERY`` rounds and in the last round of each

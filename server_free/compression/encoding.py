@@ -223,7 +223,7 @@ def as_decoded(name: str, rows: Array, quantizer: Quantizer, streams: Sequence[W
     """Round one tensor of m models, (m, count). Each row has its own stream of random words.
 
     The result is that of :func:`compress` and :func:`decompress` for each row. For many small
-    tensors it is much faster.
+    tensors it is much faster. The quantizer must be one for whole models.
     """
     by_format = defaultdict[str, list[int]](list)
     formats: dict[str, Quantizer] = {}

@@ -50,8 +50,7 @@ def test_all_agree_on_the_exact_mean(spec: str, name: str) -> None:
     topology = from_spec(spec, num_nodes=8)
     start = np.random.default_rng(0).normal(size=(8, SIZE))
     end = gossip(topology, choco(name, 8), start, 600)
-    atol = 1e-7 if name == "fp16" else 1e-9  # smaller differences than 2^-25 are 0 in fp16
-    np.testing.assert_allclose(end, np.tile(start.mean(axis=0), (8, 1)), rtol=0, atol=atol)
+    np.testing.assert_allclose(end, np.tile(start.mean(axis=0), (8, 1)), rtol=0, atol=1e-9)
 
 
 @pytest.mark.slow
