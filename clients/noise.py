@@ -13,11 +13,12 @@ import math
 import secrets
 import sys
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import cache
+from inspect import getclosurevars
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -40,11 +41,30 @@ from .records import records_of
 _SEEDS_BY_HAND = 2**32
 """Seeds that people choose are below this number; PyTorch's own have 64 random bits."""
 
-_FIRST_STEPS: ContextVar[dict[Any, _Generator]] = ContextVar("first_steps")
-"""The app's own noise generators in the current training -> their states after the first step."""
+_WAITING = "cuda"
+"""The device of a seed that CUDA's generators will get when CUDA is initialized."""
+
+_OBSERVED: ContextVar[_Observed | None] = ContextVar("observed", default=None)
+"""The observations of the current training."""
 
 _SEEN: set[int] = set()
-"""The hashes of all such states in this process. If one occurs again, so has the noise."""
+"""The hashes of all ``first_steps`` in this process. If one occurs again, so has the noise."""
+
+
+@dataclass(slots=True)
+class _Observed:
+    """Signs of a seed that show only during a training.
+
+    Attributes
+    ----------
+    first_steps : dict
+        The app's own noise generators -> their states after the first step.
+    script_seeds : list of int, optional
+        The seeds of the global generators, if the training was that of a script.
+    """
+
+    first_steps: dict[Any, _Generator] = field(default_factory=dict)
+    script_seeds: list[int] | None = None
 
 
 @dataclass(slots=True)
@@ -58,7 +78,7 @@ class NoisyTraining:
     is_perturbed : bool
         Whether that mod has perturbed all that the latest call returned.
     drew_seeded, is_predictable : bool
-        Whether the latest call drew from PyTorch's global generator while it had a seed, and
+        Whether the latest call drew from a global generator of PyTorch while it had a seed, and
         whether a seed will determine the noise of later calls too.
     withheld : list of str
         The arrays that training has changed, but that leave unchanged since they take no noise.
@@ -131,40 +151,88 @@ class NoisyTraining:
     @contextmanager
     def _watch_torch(self) -> Iterator[None]:
         """Note whether the block draws from a generator with a seed, if Opacus may."""
-        before = _torch_generator()
-        own: dict[Any, _Generator] = {}
-        token = _FIRST_STEPS.set(own)
-        if before.state:
-            _watch_optimizers()
-        try:
+        before = _global_generators()
+        observed = _Observed()
+        with _observing(observed):
             yield
-        finally:
-            _FIRST_STEPS.reset(token)
         self.drew_seeded = self.is_predictable = False
-        if "opacus" in sys.modules and (after := _torch_generator()).seed < _SEEDS_BY_HAND:
-            self.drew_seeded = after != before
-            # In a deployment each message has its own process, which sets the seed again.
-            is_set_again = after.seed != before.seed or not self.run.local
-            self.is_predictable = self.drew_seeded and is_set_again
-        for generator, first in own.items():
+        if "opacus" in sys.modules and observed.script_seeds is not None:
+            # A script keeps its generators to itself, so its seed is never replaced.
+            self.is_predictable = any(seed < _SEEDS_BY_HAND for seed in observed.script_seeds)
+        elif "opacus" in sys.modules:
+            for device, after in _global_generators().items():
+                # The training may have initialized CUDA, which applies the seed that was waiting.
+                earlier = before.get(device) or before.get(_WAITING) or _Generator()
+                if after.seed < _SEEDS_BY_HAND and after != earlier:
+                    self.drew_seeded = True
+                    # In a deployment each message has its own process, which sets the seed again.
+                    self.is_predictable |= after.seed != earlier.seed or not self.run.local
+        for generator, first in observed.first_steps.items():
             default = type(generator)(generator.device).initial_seed()  # the same everywhere
             if first.seed < _SEEDS_BY_HAND or first.seed == default or hash(first) in _SEEN:
                 self.is_predictable = True
             _SEEN.add(hash(first))
 
 
+def as_script(function: Callable[[], Message]) -> Callable[[], Message]:
+    """Return ``function`` for a call in a script's thread, with the script's own generators.
+
+    A training that is being watched in this thread would see neither of them.
+    """
+    observed = _OBSERVED.get()
+    if observed is None:
+        return function
+
+    def call() -> Message:
+        with _observing(observed):
+            reply = function()
+        observed.script_seeds = [one.seed for one in _global_generators().values()]
+        return reply
+
+    return call
+
+
+@contextmanager
+def _observing(observed: _Observed) -> Iterator[None]:
+    if sys.modules.get("torch") is not None:
+        _watch_optimizers()
+    token = _OBSERVED.set(observed)
+    try:
+        yield
+    finally:
+        _OBSERVED.reset(token)
+
+
 class _Generator(NamedTuple):
     seed: int = _SEEDS_BY_HAND
-    state: bytes = b""
+    state: object = b""
 
 
-def _torch_generator(own: Any = None) -> _Generator:
-    """Return the state of ``own`` or of the global generator; the default without PyTorch."""
+def cuda_seeds() -> list[int]:
+    """Return the seeds that CUDA's generators have or will get, without initializing CUDA."""
+    return [one.seed for device, one in _global_generators().items() if device != "cpu"]
+
+
+def _global_generators() -> dict[str, _Generator]:
+    """Return the state of PyTorch's global generator on each device; none without PyTorch."""
     if sys.modules.get("torch") is None:
-        return _Generator()
+        return {}
     import torch  # waits if another thread is still importing it
 
-    generator = own or torch.default_generator
+    found = {"cpu": _torch_generator(torch.default_generator)}
+    if torch.cuda.is_initialized():
+        generators = enumerate(torch.cuda.default_generators)
+        return found | {f"cuda:{index}": _torch_generator(one) for index, one in generators}
+    # Until then, PyTorch keeps the latest seed in a callback. Each call makes a new one.
+    tracker = getattr(torch.cuda, "_lazy_seed_tracker", None)
+    callbacks = [call[0] for call in tracker.get_calls() if call] if tracker else []
+    seed = getclosurevars(callbacks[-1]).nonlocals.get("seed") if callbacks else None
+    if seed is not None:
+        found[_WAITING] = _Generator(seed % 2**64, callbacks[-1])
+    return found
+
+
+def _torch_generator(generator: Any) -> _Generator:
     return _Generator(generator.initial_seed(), generator.get_state().numpy().tobytes())
 
 
@@ -178,8 +246,10 @@ def _watch_optimizers() -> None:
 
 def _note_noise_generator(*_: object) -> None:
     """Note the ``noise_generator`` of the optimizer of Opacus that is taking a step, if any."""
-    if "opacus" not in sys.modules or (own := _FIRST_STEPS.get(None)) is None:
+    observed = _OBSERVED.get()
+    if "opacus" not in sys.modules or observed is None:
         return
+    own = observed.first_steps
     # PyTorch passes only the optimizer that Opacus wraps, so look for the wrapper in the stack.
     for frame, _line in traceback.walk_stack(sys._getframe()):
         if frame.f_globals.get("__name__", "").startswith("opacus."):

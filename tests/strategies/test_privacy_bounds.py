@@ -323,6 +323,34 @@ def test_the_noise_of_opacus_is_fresh_or_not_counted(where: str) -> None:
         assert epsilon == {0: inf, 1: inf}
 
 
+@pytest.mark.parametrize("is_initialized", [False, True])
+@pytest.mark.parametrize("is_renewed", [False, True])
+@pytest.mark.parametrize("function", ["manual_seed", "manual_seed_all"])
+def test_a_seed_of_cuda_alone_is_noticed(
+    function: str, is_renewed: bool, is_initialized: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    expected = opacus_epsilon(2)
+    import torch
+
+    gpu = torch.Generator()  # stands in for that of a GPU
+    torch.seed()
+    monkeypatch.setattr(torch.cuda, "is_initialized", lambda: is_initialized)
+    monkeypatch.setattr(torch.cuda, "default_generators", (gpu,))
+    monkeypatch.setattr(torch.cuda.random, "current_device", lambda: 0)
+    monkeypatch.setattr(torch.cuda.random, "device_count", lambda: 1)
+
+    def train(model: Arrays, node: int, round: int) -> Arrays:
+        getattr(torch.cuda, function)(42)
+        if is_renewed:
+            torch.seed()
+        torch.randn((), generator=gpu)
+        return model
+
+    value = expected if is_renewed else inf
+    epsilon = run(app_of(train, metrics=lambda *_: OPACUS), 2).epsilon
+    assert epsilon == {"Opacus": pytest.approx({0: value, 1: value})}
+
+
 @pytest.mark.parametrize("seed", ["small", "default", "large", "global", "fresh"])
 def test_seeded_opacus_has_no_epsilon_and_cannot_keep_a_maximum(
     seed: str, caplog: pytest.LogCaptureFixture
