@@ -1,8 +1,16 @@
 """Two deterministic projects that consist of scripts: a pair, and one for ``start_simulation``."""
 
 from pathlib import Path
+from typing import Any
 
 import numpy as np
+from flwr.app import Context, Message
+from flwr.common import FitIns, ndarrays_to_parameters
+from flwr.compat.common.recorddict_compat import fitins_to_recorddict, recorddict_to_fitres
+
+from flwr_gossip.clients import Scripts
+from flwr_gossip.clients.scripts import apps
+from flwr_gossip.server_free.simulation import InProcessGrid
 
 SERVER = """
 import os
@@ -120,6 +128,18 @@ def by_hand():
         weights = np.average(weights + 0.5 / round * velocities, axis=0, weights=sites)
         losses.append(np.average(((weights - targets) ** 2).sum(axis=1), weights=sites))
     return [*weights, *losses]
+
+
+def restarted(app: Path, context: Context) -> Any:
+    """Return the ``FitRes`` of a node whose script starts anew, as in each SuperNode's message."""
+    client_app = Scripts(str(app / "app.py")).client_app()
+    content = fitins_to_recorddict(FitIns(ndarrays_to_parameters([np.zeros(2)]), {}), True)
+    with InProcessGrid(client_app, 1):  # for the identity that a Message needs
+        try:
+            reply = client_app(Message(content, context.node_id, "train"), context)
+        finally:
+            apps._forget_nodes()
+    return recorddict_to_fitres(reply.content, True)
 
 
 def write(folder: Path, files: dict[str, str]) -> Path:

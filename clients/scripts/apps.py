@@ -12,31 +12,27 @@ from dataclasses import dataclass, field
 from functools import partial
 from logging import INFO, WARNING
 from pathlib import Path
-from queue import SimpleQueue
-from threading import Event, RLock, Thread
+from threading import RLock
 from typing import Any
 
-from flwr.app import ConfigRecord, Context, Message
+from flwr.app import Context, Message
 from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid, ServerApp
 
-from ...server_free.errors import PlanError, one_line
-from ...server_free.flower_internals import (
-    ClientAppCallable,
-    Mod,
-    client_of,
-    is_installed_app,
-    is_simulation,
-    old,
-    start_grid,
-)
+from ...server_free.errors import PlanError
+from ...server_free.flower_internals import ClientAppCallable, Mod, is_simulation, start_grid
 from ...server_free.logs import WaitLog, log
 from ...server_free.runs.writer import RUNS_VARIABLE
 from ...server_free.simulation.in_process import InProcessGrid
+from ..noise import as_script
+from .calls import Call
+from .client_script import ClientScript, secret_of
+from .folders import Folders
+from .identities import QUESTION, answer, context_for, simulated_proxies
 from .old_bundles import warn_of_old_bundle
-from .process import Process, copied, seed_generators
+from .process import Process, Start, copied, refusing
+from .randomness import GlobalGenerators, generators_in
 
-_STARTED = "script-started"
 _REGISTRATION_S = 10.0
 _CONNECTION_S = 86_400.0  # as long as Flower's server waits for the clients of the same script
 
@@ -67,51 +63,13 @@ class Scripts:
         return ClientApp(_client, mods=[*mods, partial(_take_turn, self._root)])
 
 
-class _Client:
-    """A node's script. It waits in Flower's function, so that its ``with`` blocks stay open."""
+@dataclass(frozen=True)
+class _LocalServer:
+    """A server's script in this process, with the random generators of its simulated clients."""
 
-    def __init__(self, root: Path, command: str, context: Context) -> None:
-        self.process = Process(root, command, partial(_directory, root, context), self._start)
-        self._events: SimpleQueue[Any] = SimpleQueue()
-        self._ended = Event()
-        self.arguments: dict[str, Any] = {}
-
-    def start(self, seed: int | None) -> None:
-        """Run the script until it calls Flower."""
-        with self.process.active():
-            seed_generators(seed)
-            Thread(target=self._run, daemon=True).start()
-            event = self._events.get()
-        if isinstance(event, BaseException):
-            raise event
-        if event is None:
-            raise PlanError(f"{self.process.command!r} has ended without starting a client.")
-        self.arguments = event
-
-    def finish(self) -> None:
-        """Run the rest of the script."""
-        with self.process.active():
-            self._ended.set()
-            event = self._events.get()
-        if isinstance(event, BaseException):
-            log(WARNING, "%r failed after the run: %s", self.process.command, one_line(event))
-
-    def _run(self) -> None:
-        try:
-            self.process.run()
-            self._events.put(None)
-        except BaseException as error:
-            self._events.put(error)
-
-    def _start(self, name: str, *unused: Any, **arguments: Any) -> None:
-        # A script that connects again after the run waits for good, as it would without a server.
-        ended = Event() if self._ended.is_set() else self._ended
-        if name == "start_server":
-            raise PlanError(f"client-command {self.process.command!r} starts a server.")
-        if "client_fn" not in arguments and unused:
-            arguments["client"] = unused[-1]
-        self._events.put(arguments)
-        ended.wait()
+    process: Process
+    call: Call
+    generators: GlobalGenerators
 
 
 @dataclass
@@ -119,8 +77,8 @@ class _Nodes:
     """The nodes of this process. They take turns, since a script's state is the interpreter's."""
 
     lock: RLock = field(default_factory=RLock)
-    clients: dict[tuple[int, int | None], _Client] = field(default_factory=dict)  # by run and node
-    local: dict[str, Any] | None = None  # the arguments of a server's call in this process
+    clients: dict[tuple[int, int | None], ClientScript] = field(default_factory=dict)  # run, node
+    local: _LocalServer | None = None
     client_fn: Any = None  # of the node whose turn it is
 
 
@@ -131,41 +89,76 @@ def _serve(root: Path, wrap: Callable[[Any], Any], grid: Grid, context: Context)
     warn_of_old_bundle(root)
     is_sharded = any(one.__name__ == "ShardedGrid" for one in type(grid).__mro__)  # it needs Ray
     is_local = isinstance(grid, InProcessGrid) and not is_sharded
+    is_pair = bool(context.run_config.get("client-command"))
     calls: list[str] = []
 
-    def start(name: str, *unused: Any, **given: Any) -> Any:
-        if name not in ("start_server", "start_simulation"):
-            raise PlanError(f"server-command {command!r} starts a client.")
-        calls.append(name)
-        if not is_local:
-            _tell_of_restarts(calls)
-        server = given.get("server")
-        strategy = server.strategy if server else given.get("strategy") or old.FedAvg()
-        _await_nodes(grid, given.get("num_clients"), getattr(strategy, "min_available_clients", 1))
-        parts = {key: given.get(key) for key in ("server", "config", "client_manager")}
+    def start(name: str, /, *in_order: Any, **by_name: Any) -> Any:
         with ExitStack() as stack:
-            if server:
-                stack.callback(server.set_strategy, strategy)
-                server.set_strategy(wrap(strategy))
+            with refusing():
+                if name not in ("start_server", "start_simulation"):
+                    raise PlanError(f"server-command {command!r} starts a client.")
+                call = Call.of(name, in_order, by_name)
+                config, strategy = call.config, call.strategy
+                calls.append(name)
+                if not is_local:
+                    _tell_of_restarts(calls)
+                _await_nodes(grid, call, getattr(strategy, "min_available_clients", 1))
+                if name == "start_simulation":
+                    stack.enter_context(simulated_proxies(call, grid))
+            call.log_unused()
             if is_local:
-                _nodes.local = given
+                generators = stack.enter_context(process.generators.branch())
+                _nodes.local = _LocalServer(process, call, generators)
                 stack.callback(_forget_nodes)
-            history = start_grid(grid=grid, strategy=None if server else wrap(strategy), **parts)
+                call.initialize_actor()
+            elif not is_pair:
+                _warn_of_known_numbers(process, call)
+                process.generators.renew()  # the nodes know the seed
+            history = _run_server(grid, call, config, strategy, wrap)
             for client in _nodes.clients.values() if is_local else ():
                 client.finish()
         return history
 
     command = str(context.run_config.get("server-command", ""))
-    process = Process(root, command, partial(_directory, root, context), start)
+    process = _process(root, context, command, start)
+    if process.folders.warning:
+        log(WARNING, "%s", process.folders.warning)
     runs = os.environ.get(RUNS_VARIABLE, "runs")
     runs = runs and str(Path(runs).expanduser().absolute())
     with process.active():
         os.environ[RUNS_VARIABLE] = runs  # not in the script's working directory
-        if not is_local:
-            seed_generators(context.run_id)  # as at the nodes, which must split the data alike
+        process.generators.seed(None if is_local or is_pair else _common_seed(context))
         process.run()
     if not calls:
         raise PlanError(f"server-command {command!r} has ended without starting a server.")
+
+
+def _run_server(grid: Grid, call: Call, config: Any, strategy: Any, wrap: Any) -> Any:
+    """Return the ``History`` of Flower's server, with the wrapped strategy."""
+    server = call.given.get("server")
+    if server is None:
+        manager = call.given.get("client_manager")
+        return start_grid(grid=grid, config=config, strategy=wrap(strategy), client_manager=manager)
+    server.set_strategy(wrap(strategy))
+    try:
+        return start_grid(grid=grid, config=config, server=server)
+    finally:
+        server.set_strategy(strategy)
+
+
+def _common_seed(context: Context) -> bytes:
+    """Return the seed up to ``start_simulation``, with which all nodes split the data alike."""
+    return str(context.run_id).encode()
+
+
+def _warn_of_known_numbers(process: Process, call: Call) -> None:
+    if process.generators.has_drawn() and generators_in([call.given["client_fn"]], process.own()):
+        text = (
+            "The script makes a random generator before start_simulation. If it has a seed, also "
+            "one drawn from a global generator, all clients get the same numbers from it, and the "
+            "server knows them. Make the generator for any noise inside fit, without a seed."
+        )
+        log(WARNING, text)
 
 
 def _forget_nodes() -> None:
@@ -191,8 +184,9 @@ def _tell_of_restarts(calls: list[str]) -> None:
         )
 
 
-def _await_nodes(grid: Grid, exactly: int | None, at_least: int) -> None:
+def _await_nodes(grid: Grid, call: Call, at_least: int) -> None:
     """Wait for the nodes that the script expects; raise ``PlanError`` if they cannot come."""
+    exactly = len(call.ids) if call.name == "start_simulation" else None
     wanted = exactly or at_least
     waiting = WaitLog()
     deadline = time.monotonic() + (_REGISTRATION_S if is_simulation(grid) else _CONNECTION_S)
@@ -203,49 +197,83 @@ def _await_nodes(grid: Grid, exactly: int | None, at_least: int) -> None:
         waiting.update(f"waiting for {wanted} nodes, of which {found} are connected")
         time.sleep(0.2)
     if found < wanted or (exactly and found > exactly):
+        source = "num_clients" if exactly else "min_available_clients"
+        if "clients_ids" in call.given:
+            source = "len(clients_ids)"
         raise PlanError(
-            f"the script has {'num_clients' if exactly else 'min_available_clients'}={wanted}, but "
+            f"the script has {source}={wanted}, but "
             f"there are {found} nodes. Use `flwr-gossip simulate --nodes {wanted}`, `flwr run "
             f"--federation-config num-supernodes={wanted}`, or {wanted} SuperNodes."
         )
 
 
-def _take_turn(root: Path, message: Message, context: Context, call: ClientAppCallable) -> Message:
-    """Call a node's client in the state of its script (a Flower mod)."""
+def _take_turn(
+    root: Path, message: Message, context: Context, call_next: ClientAppCallable
+) -> Message:
+    """Call a node's client in the state and in the thread of its script (a Flower mod)."""
+    if message.metadata.message_type == QUESTION:
+        return answer(message, context)
+    is_pair = bool(context.run_config.get("client-command"))
     with _nodes.lock, ExitStack() as stack:
-        is_pair = bool(context.run_config.get("client-command"))
-        arguments = _nodes.local
-        if is_pair or arguments is None:
-            arguments = _enter(root, context, is_pair, stack)
-        client_fn = arguments.get("client_fn")
-        if not is_pair:
-            if client_fn is None:
-                raise PlanError("client-command is missing in [tool.flwr.app.config].")
-            _filled("{partition-id}", context)  # Flower would pass the node's id instead
+        local = _nodes.local
+        if local is not None and not is_pair:
+            stack.enter_context(local.generators.active())
+            return as_script(partial(_reply, local, message, context, call_next))()
+        script = _script_of(root, context, is_pair)
+        stack.enter_context(script.process.active())
+        if is_pair and local is None:
+            stack.enter_context(script.resumed(context))
+        return script.run(as_script(partial(_reply, script, message, context, call_next)))
+
+
+def _reply(
+    script: ClientScript | _LocalServer,
+    message: Message,
+    context: Context,
+    call_next: ClientAppCallable,
+) -> Message:
+    """Return the reply of the client of a script's call."""
+    call = script.call
+    if call.name == "start_server":
+        raise PlanError("client-command is missing in [tool.flwr.app.config].")
+    client_fn = call.given.get("client_fn")
+    with script.process.explaining(), ExitStack() as stack:
+        if call.name == "start_simulation":
             client_fn = stack.enter_context(copied(client_fn))
-        _nodes.client_fn = client_fn or (lambda context: arguments["client"])
-        return call(message, context)
+        _nodes.client_fn = partial(call.client, client_fn)
+        return call_next(message, context_for(call, context))
 
 
-def _enter(root: Path, context: Context, is_pair: bool, stack: ExitStack) -> dict[str, Any]:
-    """Activate a node's script, which starts if need be, and return its arguments for Flower."""
+def _script_of(root: Path, context: Context, is_pair: bool) -> ClientScript:
+    """Return a node's script, which starts if need be."""
     key = context.run_id, context.node_id if is_pair else None
-    is_new = key not in _nodes.clients
-    if is_new:
-        client = _Client(root, _command(context, is_pair), context)
+    secret = None
+    if _nodes.local is None:
         # With the same seed, a random split of the data is the same after each restart.
-        client.start(None if _nodes.local is not None else context.run_id + (key[1] or 0))
-        _nodes.clients[key] = client
-    stack.enter_context(_nodes.clients[key].process.active())
-    if is_new and _nodes.local is None:
-        if _STARTED in context.state or not is_pair:
-            seed_generators(None)  # or else each round would draw the same batches
-        context.state[_STARTED] = ConfigRecord()
-    return _nodes.clients[key].arguments
+        secret = secret_of(context) if is_pair else _common_seed(context)
+    if key in _nodes.clients:
+        return _nodes.clients[key]
+    script = ClientScript(partial(_process, root, context, _command(context, is_pair)))
+    is_first = not _nodes.clients
+    if is_first and _nodes.local is None and script.process.folders.warning:
+        log(WARNING, "%s", script.process.folders.warning)
+    script.start(secret)
+    if not is_pair:
+        with script.process.active():
+            script.process.generators.seed()  # as in Ray's actors; the server knows the other seed
+            script.run(script.call.initialize_actor)
+    elif is_first:
+        script.call.log_unused()
+    _nodes.clients[key] = script
+    return script
 
 
 def _client(context: Context) -> Any:
-    return client_of(_nodes.client_fn, context)
+    return _nodes.client_fn(context)
+
+
+def _process(root: Path, context: Context, command: str, start: Start) -> Process:
+    return Process(Folders.of(root, context), command, partial(_directory, root, context), start)
 
 
 def _command(context: Context, is_pair: bool) -> str:
@@ -275,12 +303,10 @@ def _filled(command: str, context: Context) -> str:
 
 def _directory(root: Path, context: Context, script: Path) -> Path:
     """Return the working directory. An installed app has no data files, but its project has."""
+    folders = Folders.of(root, context)
     config = {**context.run_config, **context.node_config}
-    project = Path(str(config.get("project-dir", root)))
     inner = config.get("working-dir", ".") or script.parent.relative_to(root)
-    if "project-dir" in context.node_config or (is_installed_app(root) and project.is_dir()):
-        root = project
-    directory = root / str(inner)
+    directory = folders.project / str(inner)
     if not directory.is_dir():
-        raise PlanError(f"{directory} is no directory: check project-dir and working-dir.")
+        raise folders.no_directory(directory)
     return directory

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from logging import WARNING
 from pathlib import Path
 
-from ...server_free.flower_internals import is_installed_app
 from ...server_free.logs import log
+from .folders import is_installed_app
 
 _KINDS = ("toml", "yaml", "yml", "json", "jsonl")
 _REPAIR = "Run `flwr-gossip convert --apply` in the project, so that only code is sent."

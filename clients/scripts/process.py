@@ -12,37 +12,50 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from copy import deepcopy
 from functools import cache, partial
-from importlib import import_module
+from importlib.machinery import PathFinder
 from pathlib import Path
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
-from ...server_free.errors import PlanError
+from ...server_free.errors import GossipError, PlanError
 from ...server_free.flower_internals import start_functions
+from .folders import Folders, causes, compiled, is_own
+from .randomness import GlobalGenerators
 
-# Module -> its functions that read, set and seed its global generator.
-_GENERATORS = {
-    "random": ("getstate", "setstate", "seed"),
-    "numpy.random": ("get_state", "set_state", "seed"),
-    "torch": ("get_rng_state", "set_rng_state", "manual_seed"),
-}
+Start = Callable[..., Any]
+"""Replaces Flower's ``start_*`` functions; it gets a function's name, and then its arguments."""
+
+_MISUSE = 2  # the exit code of argparse and click for wrong arguments
 # They keep one configuration in a process, so each script imports its own copy.
 _SINGLETONS = ("hydra", "hydra_plugins", "omegaconf")
+
+
+class _Refused(BaseException):
+    """Carries an error through a script, which might otherwise swallow it or try again for good."""
+
+
+@contextmanager
+def refusing() -> Iterator[None]:
+    """Let an error of ours in the block end the script, and be raised by :meth:`Process.run`."""
+    try:
+        yield
+    except GossipError as error:
+        raise _Refused(error) from None
 
 
 class Process:
     """A script with its own modules, arguments, environment, directory and random generators.
 
     The ``command`` has the form ``NAME=value script.py arguments <<< answers to input()``, with the
-    script's path relative to ``root``. ``directory`` returns the script's working directory.
-    ``start`` is called in place of Flower's ``start_*`` functions, with the function's name and its
-    arguments.
+    script's path relative to the app. ``directory`` returns the script's working directory.
     """
 
     def __init__(
-        self, root: Path, command: str, directory: Callable[[Path], Path], start: Callable[..., Any]
+        self, folders: Folders, command: str, directory: Callable[[Path], Path], start: Start
     ):
-        self.root = root
+        root = folders.app
+        self.folders = folders
+        self.generators = GlobalGenerators()
         self.command = command
         words, _, answers = command.partition("<<<")
         argv = shlex.split(words)
@@ -61,53 +74,85 @@ class Process:
             top = top.parent
         top = root if top == self.script.parent else top
         self._main = ModuleType("__main__")
-        self._main.__file__ = str(self.script)
+        self._shown = folders.shown_path(self.script)
+        self._main.__file__ = str(self._shown)
         self._main.__package__ = ".".join(self.script.parent.relative_to(top).parts) or None
         self._modules = {"__main__": self._main}
         self._directory = str(directory(self.script))
-        self._random: dict[str, Any] = {}
         self._path = [*dict.fromkeys(map(str, [self.script.parent, top, root, root / "src"]))]
         self._is_new = True
         self._attributes: dict[tuple[Any, str], Any] = {
-            (sys, "argv"): [str(self.script), *argv[1:]],
+            (sys, "argv"): [str(self._shown), *argv[1:]],
             (signal, "signal"): partial(_set_handler, signal.signal),
             **{(module, name): partial(start, name) for module, name in start_functions()},
+            **self.generators.replacements(),
         }
         if answers:
-            left = shlex.split(answers)
-            self._attributes[builtins, "input"] = lambda prompt="": left.pop(0)
-        # Its generator can only be seeded and kept apart once it is imported.
-        near = [*self.script.parent.glob("*.py"), *self.script.parent.glob("*/*.py")]
-        if any(re.search(rb"(?m)^(import|from) torch\b", file.read_bytes()) for file in near):
-            with suppress(ImportError):
-                import_module("torch")
+            self._attributes[builtins, "input"] = partial(_answer, command, shlex.split(answers))
 
     def run(self) -> None:
         """Run the script as ``__main__``; the process must be :meth:`active`."""
+        with self.explaining():
+            try:
+                exec(compiled(self.script.read_bytes(), self._shown), vars(self._main))
+            except _Refused as refused:
+                raise refused.args[0] from None
+            except SystemExit as ended:
+                if ended.code:
+                    error = self._error_of(ended)
+                    raise error from error.__cause__
+
+    @contextmanager
+    def explaining(self) -> Iterator[None]:
+        """Add the remedy to an error of the script if it may come from a missing file."""
         try:
-            exec(compile(self.script.read_bytes(), self.script, "exec"), vars(self._main))
-        except SystemExit as error:
-            if error.code:
-                raise PlanError(
-                    f"{self.command!r} exited with {error.code!r}. Correct its arguments in "
-                    "[tool.flwr.app.config], or use fewer nodes if it has no data for this one."
-                ) from None
+            yield
+        except GossipError:
+            raise
+        except Exception as error:
+            explained = self.folders.explained(error)
+            if explained is None:
+                raise
+            raise explained from error
+
+    def own(self) -> dict[str, ModuleType]:
+        """Return the project's modules by name; the process must be :meth:`active`."""
+        return {name: sys.modules[name] for name in _project_modules(self.folders)}
+
+    def _error_of(self, ended: SystemExit) -> Exception:
+        """Return the error for a script that has exited with a code."""
+        # Hydra, like many scripts, prints an exception and then exits.
+        cause = ended.__context__
+        if isinstance(cause, Exception) and ended.code != _MISUSE:
+            return next((one for one in causes(cause) if isinstance(one, GossipError)), cause)
+        error = PlanError(
+            f"{self.command!r} exited with {ended.code!r}. Correct its arguments in "
+            "[tool.flwr.app.config], or use fewer nodes if it has no data for this one."
+        )
+        if ended.code == _MISUSE:
+            return error
+        return self.folders.explained(ended) or error
 
     @contextmanager
     def active(self) -> Iterator[None]:
         """Give the interpreter the script's state for the block."""
+        finders: list[Any] = [self.generators, self.folders]
+        place = sys.meta_path.index(PathFinder)
+        sys.meta_path[place:place] = finders
         self._swap()
         try:
             yield
         finally:
             self._swap()
+            for finder in finders:
+                sys.meta_path.remove(finder)
 
     def _swap(self) -> None:
         """Exchange the interpreter's state with the stored one."""
         for (owner, name), value in self._attributes.items():
             self._attributes[owner, name] = getattr(owner, name)
             setattr(owner, name, value)
-        modules = {name: sys.modules[name] for name in _project_modules(self.root)}
+        modules = self.own()
         sys.modules.update(self._modules)
         for name in modules.keys() - self._modules.keys():
             del sys.modules[name]
@@ -128,11 +173,13 @@ class Process:
         directory = os.getcwd()
         os.chdir(self._directory)
         self._directory = directory
-        for name, (read, write, _) in _generators():
-            state = read()
-            if name in self._random:
-                write(self._random[name])
-            self._random[name] = state
+        self.generators.swap()
+
+
+def _answer(command: str, answers: list[str], prompt: object = "") -> str:
+    if not answers:
+        raise PlanError(f"{command!r} has no answer left for input({prompt!r}); add one.")
+    return answers.pop(0)
 
 
 def _set_handler(set_handler: Callable[..., Any], *arguments: Any) -> Any:
@@ -140,34 +187,21 @@ def _set_handler(set_handler: Callable[..., Any], *arguments: Any) -> Any:
         return set_handler(*arguments)
 
 
-def seed_generators(seed: int | None) -> None:
-    """Seed the global random generators; with None, as in a new process."""
-    for _, (_, _, seed_one) in _generators():
-        seed_one(int.from_bytes(os.urandom(4)) if seed is None else seed % 2**32)
-
-
-def _generators() -> Iterator[tuple[str, list[Any]]]:
-    import_module("numpy.random")
-    for name, functions in _GENERATORS.items():
-        if name in sys.modules:
-            yield name, [getattr(sys.modules[name], function) for function in functions]
-
-
 @cache
-def _libraries(root: Path) -> set[str]:
+def _libraries(folders: Folders) -> set[str]:
     """Return the names of the modules that are known not to belong to the project."""
     return set()
 
 
-def _project_modules(root: Path) -> Iterator[str]:
-    for name in set(sys.modules) - _libraries(root):
+def _project_modules(folders: Folders) -> Iterator[str]:
+    for name in set(sys.modules) - _libraries(folders):
         found = getattr(sys.modules.get(name), "__dict__", {})  # a lazy module would load itself
         file = Path(found.get("__file__") or next(iter(found.get("__path__", ())), ""))
-        is_own = file.is_relative_to(root) and "site-packages" not in file.relative_to(root).parts
-        if is_own or name.partition(".")[0] in ("__main__", *_SINGLETONS):
+        is_project = file.is_absolute() and is_own(folders.source_path(file), folders.app)
+        if is_project or name.partition(".")[0] in ("__main__", *_SINGLETONS):
             yield name
         else:
-            _libraries(root).add(name)
+            _libraries(folders).add(name)
 
 
 @contextmanager

@@ -36,7 +36,7 @@ from .old_api import (
 from .records import content_of, from_record, metrics_of, record_with, to_record
 from .replies import ErrorCode, unavailable
 from .run_config import flatten_dict, parse_config_args
-from .scripts import client_of, is_installed_app, start_functions
+from .scripts import start_functions
 from .sizes import content_bytes
 
 __all__ = [
@@ -49,7 +49,6 @@ __all__ = [
     "announced_replies",
     "app_files",
     "bundled_names",
-    "client_of",
     "content_bytes",
     "content_of",
     "empty_run",
@@ -57,7 +56,6 @@ __all__ = [
     "flatten_dict",
     "from_record",
     "is_flowers",
-    "is_installed_app",
     "is_old",
     "is_protocol_step",
     "is_simulation",

@@ -40,6 +40,7 @@ PLACES: dict[str, tuple[str, ...]] = {
     "FaultTolerantFedAvg": _OLD_STRATEGIES,
     "History": ("flwr.server", "flwr.compat.server.history"),
     "Server": ("flwr.server", "flwr.compat.server.server"),
+    "ServerConfig": ("flwr.server", "flwr.compat.server.server_config"),
     "SimpleClientManager": ("flwr.server", "flwr.compat.server.client_manager"),
     "GridClientProxy": (
         "flwr.server.compat.grid_client_proxy",

@@ -13,6 +13,7 @@ from flwr.app import Context, RecordDict
 
 from flwr_gossip.clients import Scripts, gossip_mod
 from flwr_gossip.clients.scripts import apps
+from flwr_gossip.clients.scripts.folders import Folders
 from flwr_gossip.clients.scripts.process import Process
 from flwr_gossip.server_free.errors import GossipError
 from flwr_gossip.server_free.simulation import InProcessGrid, Network, OnlineTrace
@@ -137,7 +138,7 @@ def test_the_simulation_on_its_own_gives_the_same(tmp_path):
 
 def test_a_script_keeps_what_another_thread_sets_before_it_starts(tmp_path, monkeypatch):
     write(tmp_path, {"main.py": "import os; open(os.environ['LATE'], 'w').close()"})
-    process = Process(tmp_path, "main.py", lambda _: tmp_path, print)
+    process = Process(Folders(tmp_path, tmp_path, tmp_path), "main.py", lambda _: tmp_path, print)
     monkeypatch.setenv("LATE", "seen")
     with process.active():
         process.run()

@@ -1,0 +1,225 @@
+"""The arguments of a script's call of a ``start_*`` function, in the forms of Flower 0.19 to 1.x.
+
+Each argument is applied, refused, or named in the log as one that is not used.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from inspect import signature
+from logging import INFO, WARNING
+from pathlib import Path
+from typing import Any
+
+from flwr.app import Context
+
+from ...server_free.errors import PlanError
+from ...server_free.flower_internals import old
+from ...server_free.logs import log
+from ...server_free.validation import check_int
+
+_CLIENT = ("server_address", "client", "grpc_max_message_length", "root_certificates")
+# Flower 0.x took these by position too.
+_IN_ORDER = {
+    "start_server": (
+        *("server_address", "server", "config", "strategy", "client_manager"),
+        *("grpc_max_message_length", "force_final_distributed_eval", "certificates"),
+    ),
+    "start_client": _CLIENT,
+    "start_numpy_client": _CLIENT,
+    "start_simulation": (),
+}
+_BY_NAME = {
+    "start_server": (),
+    "start_client": (
+        *("client_fn", "insecure", "transport", "rest", "authentication_keys"),
+        *("max_retries", "max_wait_time"),
+    ),
+    "start_numpy_client": ("insecure", "transport", "rest"),
+    "start_simulation": (
+        *("client_fn", "num_clients", "clients_ids", "client_resources", "num_rounds"),
+        *("server", "config", "strategy", "client_manager", "ray_init_args", "keep_initialised"),
+        *("actor_type", "actor_kwargs", "actor_scheduling"),
+    ),
+}
+_SECURITY = ("certificates", "root_certificates", "authentication_keys")
+_UNUSED = (
+    *("server_address", "grpc_max_message_length", "insecure", "transport", "rest", "max_retries"),
+    *("max_wait_time", "client_resources", "ray_init_args", "keep_initialised", "actor_scheduling"),
+)
+# The arguments with which Flower calls a strategy: the number of those by position, and the others.
+_STRATEGY_CALLS = {
+    "configure_fit": (0, "server_round", "parameters", "client_manager"),
+    "configure_evaluate": (0, "server_round", "parameters", "client_manager"),
+    "evaluate": (1, "server_round", "parameters"),
+}
+
+
+@dataclass(frozen=True)
+class Call:
+    """A call of the function ``name``; ``given`` has its arguments that are not None."""
+
+    name: str
+    given: Mapping[str, Any]
+
+    @staticmethod
+    def of(name: str, in_order: Sequence[Any], by_name: Mapping[str, Any]) -> Call:
+        """Return the call; raise ``PlanError`` for arguments that cannot be applied."""
+        names = _IN_ORDER[name]
+        given = dict(zip(names, in_order, strict=False))
+        if len(in_order) > len(names) or given.keys() & by_name.keys():
+            raise PlanError(f"{name} got too many arguments by position; write their names.")
+        for key in by_name:
+            if key not in (*names, *_BY_NAME[name]):
+                advice = "Add them in serverless_app.py" if key == "mods" else "Remove it"
+                raise PlanError(f"{name} got {key}, which Flower does not take there. {advice}.")
+        given.update(by_name)
+        call = Call(name, {key: value for key, value in given.items() if value is not None})
+        call._check()
+        return call
+
+    @property
+    def strategy(self) -> Any:
+        """The strategy that Flower would run."""
+        if "server" in self.given:
+            return self.given["server"].strategy
+        return self.given["strategy"] if "strategy" in self.given else old.FedAvg()
+
+    @property
+    def config(self) -> Any:
+        """The ``ServerConfig``, which was a dict or ``num_rounds`` in Flower 0.x."""
+        config = self.given.get("config")
+        if "num_rounds" in self.given:
+            if config is not None:
+                raise PlanError(f"{self.name} got both config and num_rounds; keep only config.")
+            config = {"num_rounds": self.given["num_rounds"]}
+        if isinstance(config, Mapping) and config.keys() <= {"num_rounds", "round_timeout"}:
+            return old.ServerConfig(**config)
+        if config is not None and not hasattr(config, "round_timeout"):
+            raise PlanError(
+                f"{self.name} got config={config!r}; write config=ServerConfig(num_rounds=...)."
+            )
+        return config
+
+    @property
+    def ids(self) -> list[Any]:
+        """The id of each simulated client, in the order of the nodes."""
+        count = self.given.get("num_clients")
+        if "clients_ids" not in self.given:
+            return [str(index) for index in range(check_int("num_clients", count))]
+        ids = list(self.given["clients_ids"])
+        if not ids or len(set(ids)) < len(ids) or count not in (None, len(ids)):
+            raise PlanError(
+                f"clients_ids has {len(ids)} ids, of which {len(set(ids))} differ, and num_clients "
+                f"is {count}. Give each id once, and leave out num_clients."
+            )
+        return ids
+
+    @property
+    def takes_cid(self) -> bool:
+        """Whether ``client_fn`` takes an id instead of a context."""
+        # Flower's rule. Before 1.10 and with clients_ids, any name stood for the id.
+        first = next(iter(signature(self.given["client_fn"]).parameters.values()))
+        if "context" in (first.name, getattr(first.annotation, "__name__", "").lower()):
+            return first.annotation in (str, "str")
+        is_old = bool(self.given.keys() & {"clients_ids", "num_rounds"})
+        return is_old or first.annotation in (str, "str") or first.name == "cid"
+
+    def client(self, client_fn: Callable[[Any], Any] | None, context: Context) -> Any:
+        """Return the script's ``Client``; ``client_fn`` is that of the call, or a copy of it."""
+        if client_fn is None:
+            client = self.given["client"]
+        elif self.takes_cid:
+            client = client_fn(context.node_config.get("partition-id", str(context.node_id)))
+        else:
+            client = client_fn(context)
+        if not hasattr(client, "to_client"):
+            raise PlanError(
+                f"the client of {self.name} is a {type(client).__name__}, allowed is a Client or "
+                "a NumPyClient."
+            )
+        client = client.to_client()
+        _accept_config(getattr(client, "numpy_client", client))
+        return client
+
+    def initialize_actor(self) -> None:
+        """Call the function that Ray's actors would call before their first client."""
+        function = self.given.get("actor_kwargs", {}).get("on_actor_init_fn")
+        try:
+            if function is not None:
+                function()
+        except RuntimeError as error:  # TensorFlow's answer if the script has used the GPU already
+            log(WARNING, "on_actor_init_fn runs after the script's start, and failed: %s", error)
+
+    def log_unused(self) -> None:
+        """Name the arguments that have no effect in an app."""
+        if names := [name for name in _UNUSED if name in self.given]:
+            text = "The app does not use these arguments of %s: %s."
+            log(INFO, text, self.name, ", ".join(names))
+        if names := [name for name in _SECURITY if name in self.given]:
+            text = (
+                "%s of %s is not used. The options of the SuperLink, the SuperNodes and their "
+                "peers decide on TLS and authentication."
+            )
+            log(WARNING, text, " and ".join(names), self.name)
+        names = [name for name in ("strategy", "client_manager") if name in self.given]
+        if names and "server" in self.given:
+            text = "%s got a server, so it does not use %s, as in Flower."
+            log(WARNING, text, self.name, " and ".join(names))
+
+    def _check(self) -> None:
+        given = self.given
+        if self.name != "start_server":
+            if ("client" in given) == ("client_fn" in given):
+                either = "" if self.name == "start_simulation" else "either client or "
+                raise PlanError(f"{self.name} needs {either}client_fn.")
+            if "client_fn" in given and not _accepts(given["client_fn"], None):
+                raise PlanError("client_fn must be a function with one argument, the context.")
+        if given.get("force_final_distributed_eval"):
+            raise PlanError(
+                "Flower 1.0 has removed force_final_distributed_eval. Remove it: the clients "
+                "evaluate after each round if the strategy's fraction_evaluate is above 0."
+            )
+        if "actor_type" in given and not _is_flowers_actor(given["actor_type"]):
+            raise PlanError(
+                "actor_type is a class of the project, but the clients do not run in it. Move its "
+                'code into client_fn, or into actor_kwargs={"on_actor_init_fn": ...}.'
+            )
+        if unknown := sorted(given.get("actor_kwargs", {}).keys() - {"on_actor_init_fn"}):
+            raise PlanError(f"actor_kwargs has {unknown[0]}, allowed is only on_actor_init_fn.")
+        if "server" in given or "strategy" in given:
+            _check_strategy(self.strategy)
+
+
+def _check_strategy(strategy: Any) -> None:
+    """Raise ``PlanError`` if Flower could not call a method, as with those of Flower 0.x."""
+    for name, (by_position, *names) in _STRATEGY_CALLS.items():
+        method = getattr(strategy, name, None)
+        if not _accepts(method, *names[:by_position], **dict.fromkeys(names[by_position:])):
+            code = getattr(method, "__code__", None)
+            place = f" ({Path(code.co_filename).name}, line {code.co_firstlineno})" if code else ""
+            raise PlanError(
+                f"Flower 1.x cannot call {type(strategy).__name__}.{name}{place}. Write "
+                f"def {name}(self, {', '.join(names)})."
+            )
+
+
+def _accept_config(client: Any) -> None:
+    """Let a ``get_parameters`` of Flower 0.x, which has no argument, be called with one too."""
+    method = client.get_parameters
+    if _accepts(method) and not (_accepts(method, None) or _accepts(method, config=None)):
+        client.get_parameters = lambda config=None: method()
+
+
+def _accepts(function: Any, /, *arguments: Any, **named: Any) -> bool:
+    try:
+        signature(function).bind(*arguments, **named)
+    except TypeError:
+        return False
+    return True
+
+
+def _is_flowers_actor(actor: Any) -> bool:
+    kind = getattr(actor, "__ray_actor_class__", actor)  # the class that @ray.remote has wrapped
+    return str(getattr(kind, "__module__", "")).startswith("flwr.")

@@ -1,0 +1,123 @@
+"""A node's script, which serves its client in its own thread as it would under Flower."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from logging import WARNING
+from queue import SimpleQueue
+from threading import Thread
+from typing import Any, TypeVar, cast
+
+from flwr.app import ConfigRecord, Context
+
+from ...server_free.errors import PlanError
+from ...server_free.logs import log
+from ...server_free.tracebacks import with_place
+from .calls import Call
+from .process import Process, Start, refusing
+from .randomness import SECRET_BYTES, Streams, generators_in
+
+_RECORD = "script-generators"
+
+T = TypeVar("T")
+
+
+class ClientScript:
+    """A script that waits in Flower's function, so that its ``with`` blocks stay open.
+
+    ``make_process`` gets the function that replaces Flower's. Only one thread runs at a time:
+    the caller waits for each job that it gives to the script's thread.
+    """
+
+    def __init__(self, make_process: Callable[[Start], Process]) -> None:
+        self.process = make_process(self._serve)
+        self.call: Call
+        self._jobs: SimpleQueue[Callable[[], Any] | None] = SimpleQueue()
+        self._results: SimpleQueue[tuple[Any, BaseException | None]] = SimpleQueue()
+        self._streams: Streams | None = None
+        self._turn = 0
+
+    def start(self, secret: bytes | None) -> None:
+        """Run the script until it calls Flower, with its generators seeded from ``secret``."""
+        with self.process.active():
+            self.process.generators.seed(secret)
+            Thread(target=self._do, args=[self.process.run], daemon=True).start()
+            call = self._result()
+        if call is None:
+            raise PlanError(f"{self.process.command!r} has ended without starting a client.")
+        self.call = call
+
+    def run(self, job: Callable[[], T]) -> T:
+        """Return the result of a job in the script's thread; the process must be active."""
+        self._jobs.put(job)
+        return cast(T, self._result())
+
+    def finish(self) -> None:
+        """Run the rest of the script."""
+        try:
+            with self.process.active():
+                self._jobs.put(None)
+                self._result()
+        except Exception as error:
+            log(WARNING, "%r failed after the run: %s", self.process.command, with_place(error))
+
+    @contextmanager
+    def resumed(self, context: Context) -> Iterator[None]:
+        """Let the random generators go on from the node's last turn, in whichever process that was.
+
+        The process must be active, and must have started with :func:`secret_of` this context.
+        """
+        record = context.state.config_records[_RECORD]
+        del context.state[_RECORD]  # the script's client_fn gets this state
+        turn = cast(int, record["turn"])
+        streams = self._streams
+        try:
+            if streams is None:
+                own = self.run(lambda: generators_in(self.call.given.values(), self.process.own()))
+                streams = self._streams = Streams(self.process.generators, own)
+                if turn == 0:
+                    self.process.generators.renew()
+            if turn != self._turn:
+                streams.resume(record)
+            yield
+        finally:
+            self._turn = turn + 1
+            kept = {"run": record["run"], "secret": record["secret"], "turn": self._turn}
+            context.state[_RECORD] = ConfigRecord(kept | (streams.saved() if streams else {}))
+
+    def _result(self) -> Any:
+        value, error = self._results.get()
+        if error is not None:
+            raise error
+        return value
+
+    def _do(self, job: Callable[[], Any]) -> None:
+        try:
+            self._results.put((job(), None))
+        except BaseException as error:
+            self._results.put((None, error))
+
+    def _serve(self, name: str, /, *in_order: Any, **by_name: Any) -> None:
+        """Do the node's jobs until the run ends.
+
+        A script that connects again after the run waits for good, as it would without a server.
+        """
+        with refusing():
+            if name == "start_server":
+                raise PlanError(f"client-command {self.process.command!r} starts a server.")
+            call = Call.of(name, in_order, by_name)
+        self._results.put((call, None))
+        for job in iter(self._jobs.get, None):
+            self._do(job)
+
+
+def secret_of(context: Context) -> bytes:
+    """Return a node's seed for this run. Flower keeps a node's state on its own machine."""
+    record = context.state.config_records.get(_RECORD)
+    if record is None or record["run"] != str(context.run_id):  # a state may outlive its run
+        secret = secrets.token_bytes(SECRET_BYTES)
+        record = ConfigRecord({"run": str(context.run_id), "secret": secret, "turn": 0})
+        context.state[_RECORD] = record
+    return cast(bytes, record["secret"])

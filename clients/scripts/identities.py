@@ -1,0 +1,99 @@
+"""The contexts and the ids that Flower would give a script's clients and its strategy."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from logging import INFO
+from threading import Lock
+from typing import Any
+
+from flwr.app import ConfigRecord, Context, Message, RecordDict
+from flwr.serverapp import Grid
+
+from ...server_free.errors import PlanError
+from ...server_free.flower_internals import old
+from ...server_free.logs import brief, counted, log
+from ...server_free.simulation.in_process import FIRST_NODE_ID, InProcessGrid
+from .calls import Call
+
+QUESTION = "query.partition_of_script"
+"""The type of the message that asks a node for its partition-id."""
+
+_PARTITION = "partition-id"
+_ANSWER_S = 3600.0  # a SuperNode may first install the app's dependencies
+
+
+def context_for(call: Call, context: Context) -> Context:
+    """Return the context of a ``client_fn``. It shares its state with the node's ``context``."""
+    if call.name != "start_simulation":
+        return Context(0, -1, {}, context.state, {})
+    ids = call.ids
+    index = _checked(context.node_config.get(_PARTITION), len(ids), "this node")
+    config = {_PARTITION: ids[index], "num-partitions": str(len(ids))}
+    return Context(0, context.node_id, config, context.state, {})
+
+
+def answer(question: Message, context: Context) -> Message:
+    """Return a node's reply to the ``QUESTION``."""
+    known = {key: value for key, value in context.node_config.items() if key == _PARTITION}
+    return Message(RecordDict({"node": ConfigRecord(dict(known))}), reply_to=question)
+
+
+@contextmanager
+def simulated_proxies(call: Call, grid: Grid) -> Iterator[None]:
+    """Give the client proxies of the block the ids that they have under ``start_simulation``."""
+    ids = call.ids
+    # Up to Flower 1.9, cid was the id that client_fn got. Since then it is the context's node_id.
+    has_cid = call.takes_cid or "clients_ids" in call.given
+    partitions = _ask(grid, grid.get_node_ids(), len(ids))
+    if len(set(partitions.values())) < len(partitions):
+        raise PlanError("two nodes have the same partition-id; give each its own in --node-config.")
+    lock = Lock()
+    kind = old.GridClientProxy
+    initialize = kind.__init__
+
+    def with_ids(proxy: Any, *arguments: Any, **named: Any) -> None:
+        initialize(proxy, *arguments, **named)
+        with lock:
+            if proxy.node_id not in partitions:  # a SuperNode that was restarted has a new id
+                partitions.update(_ask(grid, [proxy.node_id], len(ids)))
+        index = partitions[proxy.node_id]
+        proxy.partition_id = int(ids[index]) if str(ids[index]).isdecimal() else index
+        if has_cid:
+            proxy.cid = ids[index]
+
+    kind.__init__ = with_ids  # Flower makes the proxies itself, and takes no other class
+    try:
+        yield
+    finally:
+        kind.__init__ = initialize
+
+
+def _ask(grid: Grid, node_ids: Iterable[int], count: int) -> dict[int, int]:
+    """Return the partition-id of each node."""
+    if isinstance(grid, InProcessGrid):  # a message would count in the run's time and traffic
+        return {node_id: node_id - FIRST_NODE_ID for node_id in node_ids}
+    node_ids = list(node_ids)
+    log(INFO, "Asking %s for the partition-id.", counted(len(node_ids), "node"))
+    questions = [Message(RecordDict(), node_id, QUESTION) for node_id in node_ids]
+    replies = grid.send_and_receive(questions, timeout=_ANSWER_S)
+    by_node = {reply.metadata.src_node_id: reply for reply in replies}
+    found = {}
+    for node_id in node_ids:
+        reply = by_node.get(node_id)
+        if reply is None or reply.has_error():
+            reason = brief(reply.error.reason or "", 300) if reply else "no reply came"
+            raise PlanError(f"node {node_id} has not told its partition-id: {reason}")
+        value = reply.content.config_records.get("node", ConfigRecord()).get(_PARTITION)
+        found[node_id] = _checked(value, count, f"node {node_id}")
+    return found
+
+
+def _checked(partition: object, count: int, node: str) -> int:
+    if type(partition) is not int or not 0 <= partition < count:
+        raise PlanError(
+            f"the partition-id of {node} is {brief(repr(partition))}, allowed is 0 to {count - 1}. "
+            "Start each SuperNode with --node-config 'partition-id=...'."
+        )
+    return partition
