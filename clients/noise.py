@@ -220,7 +220,7 @@ def _global_generators() -> dict[str, _Generator]:
     import torch  # waits if another thread is still importing it
 
     found = {"cpu": _torch_generator(torch.default_generator)}
-    if torch.cuda.is_initialized():
+    if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
         generators = enumerate(torch.cuda.default_generators)
         return found | {f"cuda:{index}": _torch_generator(one) for index, one in generators}
     # Until then, PyTorch keeps the latest seed in a callback. Each call makes a new one.

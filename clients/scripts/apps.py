@@ -33,6 +33,7 @@ from .old_bundles import warn_of_old_bundle
 from .process import Process, Start, copied, refusing
 from .randomness import GlobalGenerators, generators_in
 
+_ERROR_REPLY = r"Message contains an Error \(reason: (?:PlanError: )?(.*)\)\. It originated .*"
 _REGISTRATION_S = 10.0
 _CONNECTION_S = 86_400.0  # as long as Flower's server waits for the clients of the same script
 
@@ -111,7 +112,7 @@ def _serve(root: Path, wrap: Callable[[Any], Any], grid: Grid, context: Context)
                 _nodes.local = _LocalServer(process, call, generators)
                 stack.callback(_forget_nodes)
                 call.initialize_actor()
-            elif not is_pair:
+            elif name == "start_simulation":
                 _warn_of_known_numbers(process, call)
                 process.generators.renew()  # the nodes know the seed
             history = _run_server(grid, call, config, strategy, wrap)
@@ -136,14 +137,21 @@ def _serve(root: Path, wrap: Callable[[Any], Any], grid: Grid, context: Context)
 def _run_server(grid: Grid, call: Call, config: Any, strategy: Any, wrap: Any) -> Any:
     """Return the ``History`` of Flower's server, with the wrapped strategy."""
     server = call.given.get("server")
-    if server is None:
-        manager = call.given.get("client_manager")
-        return start_grid(grid=grid, config=config, strategy=wrap(strategy), client_manager=manager)
-    server.set_strategy(wrap(strategy))
     try:
+        if server is None:
+            parts = {"strategy": wrap(strategy), "client_manager": call.given.get("client_manager")}
+            return start_grid(grid=grid, config=config, **parts)
+        server.set_strategy(wrap(strategy))
         return start_grid(grid=grid, config=config, server=server)
+    except ValueError as error:
+        # Usually the first node that is asked for parameters. The server's script is not to blame.
+        failure = re.fullmatch(_ERROR_REPLY, str(error), re.DOTALL)
+        if failure is None:
+            raise
+        raise PlanError(f"a node has failed: {failure[1]}") from None
     finally:
-        server.set_strategy(strategy)
+        if server is not None:
+            server.set_strategy(strategy)
 
 
 def _common_seed(context: Context) -> bytes:

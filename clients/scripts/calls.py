@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from inspect import signature
 from logging import INFO, WARNING
 from pathlib import Path
@@ -48,11 +49,11 @@ _UNUSED = (
     *("server_address", "grpc_max_message_length", "insecure", "transport", "rest", "max_retries"),
     *("max_wait_time", "client_resources", "ray_init_args", "keep_initialised", "actor_scheduling"),
 )
-# The arguments with which Flower calls a strategy: the number of those by position, and the others.
+# The arguments with which Flower calls a strategy: how many come by position, and all names.
 _STRATEGY_CALLS = {
-    "configure_fit": (0, "server_round", "parameters", "client_manager"),
-    "configure_evaluate": (0, "server_round", "parameters", "client_manager"),
-    "evaluate": (1, "server_round", "parameters"),
+    "configure_fit": (0, ("server_round", "parameters", "client_manager")),
+    "configure_evaluate": (0, ("server_round", "parameters", "client_manager")),
+    "evaluate": (1, ("server_round", "parameters")),
 }
 
 
@@ -102,7 +103,7 @@ class Call:
             )
         return config
 
-    @property
+    @cached_property
     def ids(self) -> list[Any]:
         """The id of each simulated client, in the order of the nodes."""
         count = self.given.get("num_clients")
@@ -194,7 +195,7 @@ class Call:
 
 def _check_strategy(strategy: Any) -> None:
     """Raise ``PlanError`` if Flower could not call a method, as with those of Flower 0.x."""
-    for name, (by_position, *names) in _STRATEGY_CALLS.items():
+    for name, (by_position, names) in _STRATEGY_CALLS.items():
         method = getattr(strategy, name, None)
         if not _accepts(method, *names[:by_position], **dict.fromkeys(names[by_position:])):
             code = getattr(method, "__code__", None)

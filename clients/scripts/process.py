@@ -137,7 +137,9 @@ class Process:
     def active(self) -> Iterator[None]:
         """Give the interpreter the script's state for the block."""
         finders: list[Any] = [self.generators, self.folders]
-        place = sys.meta_path.index(PathFinder)
+        # A client's finders must come before those of a server's script that is active too.
+        later = [one is PathFinder or isinstance(one, GlobalGenerators) for one in sys.meta_path]
+        place = [*later, True].index(True)
         sys.meta_path[place:place] = finders
         self._swap()
         try:

@@ -206,6 +206,7 @@ class Streams:
     def resume(self, saved: Mapping[str, Any]) -> None:
         """Let the seeded generators go on from the ``saved`` states, and renew all others."""
         self._generators.renew(keep_devices=False)
+        _renew_tensorflow()
         for generator in self._derived:
             reseed(generator, secrets.token_bytes(SECRET_BYTES))
         for name, (key, generator) in self._globals.items():
@@ -215,6 +216,13 @@ class Streams:
         for key, generator in self._own.items():
             if key in saved:
                 set_state(generator, json.loads(saved[key]))
+
+
+def _renew_tensorflow() -> None:
+    """Replace TensorFlow's global seed, if it has one: the state behind it cannot be saved."""
+    eager = sys.modules.get("tensorflow.python.eager.context")
+    if eager is not None and eager.global_seed() is not None:
+        sys.modules["tensorflow"].random.set_seed(secrets.randbits(63))
 
 
 def _by_digest(generators: Iterable[Any]) -> dict[str, Any]:
@@ -286,7 +294,7 @@ def state_of(generator: Any) -> Any:
     if isinstance(generator, np.random.RandomState):
         return generator.get_state(legacy=False)
     if isinstance(generator, np.random.Generator | np.random.BitGenerator):
-        return getattr(generator, "bit_generator", generator).state
+        return _bits_of(generator).state
     if _is_torch(generator):
         return generator.get_state().numpy()
     return generator.state.numpy()  # TensorFlow and Keras have it in a variable
@@ -299,7 +307,7 @@ def set_state(generator: Any, state: Any) -> None:
     elif isinstance(generator, np.random.RandomState):
         generator.set_state(state)
     elif isinstance(generator, np.random.Generator | np.random.BitGenerator):
-        getattr(generator, "bit_generator", generator).state = state
+        _bits_of(generator).state = state
     elif _is_torch(generator):
         generator.set_state(sys.modules["torch"].from_numpy(np.array(state, np.uint8)))
     else:
@@ -315,7 +323,7 @@ def reseed(generator: Any, secret: bytes) -> None:
         bits = getattr(np.random, state_of(generator)["bit_generator"])
         generator.set_state(bits(number).state)
     elif isinstance(generator, np.random.Generator | np.random.BitGenerator):
-        bits = getattr(generator, "bit_generator", generator)
+        bits = _bits_of(generator)
         bits.state = type(bits)(number).state
     elif _is_torch(generator):
         generator.manual_seed(_short_seed(secret))
@@ -338,6 +346,10 @@ def digest_of(generator: Any) -> str:
 def _short_seed(secret: bytes) -> int:
     """Return a seed for PyTorch, too large to be taken for one that a person has chosen."""
     return 2**62 + int.from_bytes(hashlib.sha256(b"short" + secret).digest()) % 2**62
+
+
+def _bits_of(generator: np.random.Generator | np.random.BitGenerator) -> Any:
+    return generator.bit_generator if isinstance(generator, np.random.Generator) else generator
 
 
 def _is_torch(generator: Any) -> bool:

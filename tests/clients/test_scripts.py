@@ -87,6 +87,7 @@ def test_nodes_in_other_processes_draw_the_same_split_as_the_server(tmp_path):
         ({"server-command": "client.py"}, 3, "'client.py' exited with 2"),
         ({"server-command": "task.py"}, 3, "without starting a server"),
         ({"server-command": "absent.py"}, 3, "names no script"),
+        ({"server-command": "server.py"}, 3, "client-command is missing"),
     ],
 )
 def test_mistakes_are_named(tmp_path, config, nodes, text):
