@@ -217,6 +217,8 @@ def _arguments(words: Sequence[str], script: Script) -> list[Argument] | None:
     while left:
         word = left.pop(0)
         name, sign, value = word.partition("=")
+        if (_is_option(word) or (sign and is_hydra)) and not re.fullmatch(r"[\w+.@/~-]+", name):
+            return None
         if _is_option(word) and (options or not positions):
             if is_hydra and name in ("-m", "--multirun"):
                 return None

@@ -42,6 +42,7 @@ _OPERATIONS: dict[type, Callable[[Any, Any], Any]] = {
     ast.In: lambda a, b: a in b,
     ast.NotIn: lambda a, b: a not in b,
 }
+_MAX_DEPTH = 40  # of values that depend on each other, well within Python's limit of recursion
 _TEXT_METHODS = ("lower", "upper", "strip", "startswith", "endswith", "replace", "split")
 
 
@@ -65,18 +66,22 @@ class ConfiguredCode(Code):
         self.settings = settings
         self._by_key = {_key(key): one for key, one in settings.items()}
         self._known: dict[ast.AST, Known | None] = {}
+        self._depth = 0
 
     def known(self, node: ast.AST | None) -> Known | None:
         """Return the value of an expression, or None if the source does not show it."""
         if node is None:
             return None
-        if node not in self._known:
+        if node not in self._known and self._depth < _MAX_DEPTH:
             self._known[node] = None  # for an expression that depends on itself
+            self._depth += 1
             try:
                 self._known[node] = self._evaluate(node)
             except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError):
                 return None
-        return self._known[node]
+            finally:
+                self._depth -= 1
+        return self._known.get(node)
 
     def is_skipped(self, node: ast.AST) -> bool:
         """Return True if the settings decide a condition against this node."""

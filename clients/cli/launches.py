@@ -61,10 +61,10 @@ def find_runs(folder: Path, roles: Mapping[Path, set[str]]) -> list[Run]:
     root = folder.resolve()
     scripts = {root / path.relative_to(folder): path for path in roles}
     runs: list[Run] = []
-    for file in project_files(root, "*"):
+    for file, text in _relevant_files(root, list(roles)).items():
         name = file.relative_to(root).as_posix()
         try:
-            calls, is_program = _calls(file, root)
+            calls, is_program = _calls(file, root, text)
         except (PlanError, RecursionError):  # too large to follow, so it says nothing
             continue
         launches: list[Launch | None] = []
@@ -77,6 +77,24 @@ def find_runs(folder: Path, roles: Mapping[Path, set[str]]) -> list[Run]:
             launches.sort(key=lambda one: one is not None and _is_client(one, roles))
         runs += _runs(launches, roles, is_program)
     return sorted(runs, key=lambda run: not run.is_program)
+
+
+def _relevant_files(root: Path, scripts: Sequence[Path]) -> dict[Path, str]:
+    """Return the texts of the files that may start a script, directly or through another."""
+    kinds = (_SHELL, _BATCH, _COMPOSE, _DOCUMENT, re.compile("makefile"))
+    files = project_files(root, "*")
+    texts = {one: _read(one) for one in files if any(k.fullmatch(one.name.lower()) for k in kinds)}
+    # A loop may append the number, and `python -m` may name only the package.
+    stems = [path.parent.name if path.stem == "__main__" else path.stem for path in scripts]
+    names = "|".join(re.escape(re.sub(r"(?<=.)(\d+|_[a-z]|[A-Z])$", "", one)) for one in stems)
+    pattern = re.compile(rf"({names})\S*\.py|\$\S+\.py|-m +\S*({names})")
+    direct = [one for one, text in texts.items() if pattern.search(text)]
+    helpers = [one.name for one in direct if one.suffix == ".sh"]
+    return {
+        one: text
+        for one, text in texts.items()
+        if one in direct or _COMPOSE.fullmatch(one.name) or any(name in text for name in helpers)
+    }
 
 
 def _is_client(launch: Launch, roles: Mapping[Path, set[str]]) -> bool:
@@ -165,13 +183,9 @@ def _relative(word: str, directory: Path) -> str:
     return f"{found[1] or ''}{UNKNOWN}" if found else word
 
 
-def _calls(file: Path, root: Path) -> tuple[list[Call], bool]:
+def _calls(file: Path, root: Path, text: str) -> tuple[list[Call], bool]:
     """Return the commands in a file, and whether it is a program."""
     name = file.name.lower()
-    is_known = any(kind.fullmatch(name) for kind in (_SHELL, _BATCH, _COMPOSE, _DOCUMENT))
-    if not (is_known or name == "makefile"):
-        return [], False
-    text = _read(file)
     shell = Shell(root, file, file.parent)
     if _SHELL.fullmatch(name):
         return shell.run(text), True

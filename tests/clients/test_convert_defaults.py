@@ -118,6 +118,7 @@ def test_the_number_of_nodes_of_an_app(tmp_path, arguments, config, nodes, says)
         ("p.add_argument('-n', type=int, default=6)", "num_clients=args.n", None, 6),
         ("p.add_argument('-n', type=int, default=6)", "num_clients=args.n", "main.py -n 4", 4),
         ("c = load('fl.yaml')", "num_clients=c['run']['size']", None, 11),
+        pytest.param("N = 3\n" + "N = N + 1\n" * 400, "num_clients=N", None, 8, id="too deep"),
         ("def size(n=2): return n\nN = 3\nN = 5", "num_clients=N", None, 5),
     ],
 )

@@ -304,7 +304,7 @@ def test_a_document_that_shows_some_of_the_scripts_loses_no_site(tmp_path):
 @pytest.mark.parametrize(
     "text",
     [
-        "for i in $(seq 4000); do for j in $(seq 4000); do :; done; done",
+        "for i in $(seq 4000); do for j in $(seq 4000); do done; done",
         "f() { f; f; f; }; f; bash a.sh",
         "x=aa\n" + "x=$x$x\n" * 80,
         "$(" * 5000,
@@ -313,7 +313,7 @@ def test_a_document_that_shows_some_of_the_scripts_loses_no_site(tmp_path):
     ids=["loops", "recursion", "long values", "nesting", "no shell"],
 )
 def test_a_shell_script_that_cannot_be_followed_says_nothing(tmp_path, text):
-    conversion = plan(tmp_path, {"client.py": CLIENT, "a.sh": text})
+    conversion = plan(tmp_path, {"client.py": CLIENT, "a.sh": f"# client.py\n{text}"})
     assert config_of(conversion)["client-command"] == "client.py"
 
 
