@@ -49,7 +49,8 @@ def at_first_contact(node: str, error: Error) -> ModError:
     if error.code in (ErrorCode.LOAD_CLIENT_APP_EXCEPTION, ErrorCode.CLIENT_APP_CRASHED):
         return ModError(
             f"{node} could not start its ClientApp: {reason}. See the log of its SuperNode; "
-            "often a package is not installed there: pip install flwr-gossip."
+            "often a package is not installed there. Install flwr-gossip from a clone of its "
+            "repository: pip install ./flwr-gossip"
         )
     advice = why_unsupported(reason) or NO_MOD
     if "No module named" in reason:

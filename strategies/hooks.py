@@ -24,7 +24,7 @@ _PACKAGE = f"{__package__}."
 
 _ONE_ROUND = (
     "%s overrides configure_train, so each round needs a Flower message of its own, whatever "
-    "rounds_per_message is. On real machines that adds 6 to 10 s to each round. To avoid it, "
+    "rounds_per_message is. On real machines that adds about 6 s to each round. To avoid it, "
     'compute the values in the train function from config["server-round"], and log with on_round.'
 )
 _OLD_ARRAYS = (

@@ -24,6 +24,9 @@ def test_an_app_that_lists_this_package(tmp_path: Path, monkeypatch: pytest.Monk
     monkeypatch.setenv("FLWR_DISABLE_RUNTIME_DEPENDENCY_INSTALLATION", "0")
     app = tmp_path / "app"
     shutil.copytree(APP, app)
+    project = app / "pyproject.toml"
+    listed = project.read_text().replace("dependencies = [", 'dependencies = ["flwr-gossip",')
+    project.write_text(listed)
     with simulation_superlink(num_supernodes=4) as link:
         failed = run_app(app, link, check=False)
         if MISSING not in failed.text and "CI" not in os.environ:
