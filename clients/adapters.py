@@ -7,22 +7,32 @@ named ``fitins.*`` and ``fitres.*``.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 
 from ..server_free.errors import ModelError, ModError
 from ..server_free.flower_internals import Placement, from_record, metrics_of, to_record
+from ..server_free.layouts import Layout, Names
 from ..server_free.messages import OLD_METRICS, OLD_RESULT, PRIVATE_RECORD, PlainRecords, RunSetup
 from ..server_free.models import Model, same_bits
 from ..server_free.roles import Roles
 from .records import plain_records, record_of, records_of, state_key
-from .trained import by_shapes, completed
+from .trained import completed, fits_in_order
 
 Metrics = dict[str, Any]
+
+
+class Returned(NamedTuple):
+    """The trained model with the initial names, the records beside it, and the reply's names."""
+
+    model: dict[str, np.ndarray]
+    beside: dict[str, Model]
+    names: Names
 
 
 def adapter_for(
@@ -33,9 +43,10 @@ def adapter_for(
     If there are private layers, ``content`` has their initial values, or ``state`` has this node's
     own ones already.
     """
-    adapter: MessageApiAdapter | ClientFnAdapter = ClientFnAdapter(run.as_sent)
+    growing = frozenset(run.options.roles.growing)
+    adapter: MessageApiAdapter | ClientFnAdapter = ClientFnAdapter(run.as_sent, growing)
     if not placement.legacy:
-        adapter = MessageApiAdapter(run.arrays_key, run.config_key, run.options.travelling)
+        adapter = MessageApiAdapter(run.arrays_key, run.config_key, run.options.travelling, growing)
     initial = record_of(content, PRIVATE_RECORD, ArrayRecord)
     key = state_key(state, PRIVATE_RECORD, run.training)
     if initial is not None:
@@ -47,26 +58,31 @@ def adapter_for(
 class MessageApiAdapter:
     """The adapter for Flower's message API.
 
-    ``travelling`` are the names of the records that travel beside the model.
+    ``travelling`` are the names of the records that travel beside the model, and ``growing`` those
+    of the vectors that may have any length.
     """
 
     arrays_key: str = "arrays"
     config_key: str = "config"
     travelling: tuple[str, ...] = ()
+    growing: frozenset[str] = frozenset()
     as_sent: ClassVar[bool] = False
 
     def wrap(
-        self, model: Model, beside: Mapping[str, Model], config: ConfigRecord, evaluating: bool
+        self,
+        model: Model,
+        layout: Layout,
+        beside: Mapping[str, Model],
+        config: ConfigRecord,
+        evaluating: bool,
     ) -> RecordDict:
         """Return one ArrayRecord with the model, those beside it, and one ConfigRecord."""
-        records: dict[str, Any] = {self.arrays_key: to_record(model)}
+        records: dict[str, Any] = {self.arrays_key: to_record(layout.arranged(model))}
         records |= {name: to_record(other) for name, other in beside.items()}
         records[self.config_key] = config
         return RecordDict(records)
 
-    def arrays(
-        self, content: RecordDict, given: Model
-    ) -> tuple[dict[str, np.ndarray], dict[str, Model]]:
+    def arrays(self, content: RecordDict, given: Model, layout: Layout) -> Returned:
         """Return the trained model, and the records that travel beside it.
 
         The model is the only ArrayRecord that is not named in ``travelling``. ``given`` is the one
@@ -88,8 +104,9 @@ class MessageApiAdapter:
                 "the train function returned an ArrayRecord without arrays, allowed is the trained "
                 "model: ArrayRecord(model.state_dict())."
             )
-        beside = [name for name in self.travelling if name in records]
-        return completed(trained, given), {name: from_record(records[name]) for name in beside}
+        beside = {name: from_record(records[name]) for name in self.travelling if name in records}
+        model, names = completed(trained, given, layout, self.growing)
+        return Returned(model, dict(beside), names)
 
     def metrics(self, content: RecordDict) -> Metrics:
         """Return the values of all MetricRecords."""
@@ -104,18 +121,22 @@ class ClientFnAdapter:
     """
 
     as_sent: bool = False
+    growing: frozenset[str] = frozenset()
 
     def wrap(
-        self, model: Model, beside: Mapping[str, Model], config: ConfigRecord, evaluating: bool
+        self,
+        model: Model,
+        layout: Layout,
+        beside: Mapping[str, Model],
+        config: ConfigRecord,
+        evaluating: bool,
     ) -> RecordDict:
         """Return the records of a FitIns or EvaluateIns; arrays are named by their position."""
         prefix = "evaluateins" if evaluating else "fitins"
-        numbered = {str(place): array for place, array in enumerate(model.values())}
+        numbered = _numbered(layout.arranged(model).values())
         return RecordDict({f"{prefix}.parameters": to_record(numbered), f"{prefix}.config": config})
 
-    def arrays(
-        self, content: RecordDict, given: Model
-    ) -> tuple[dict[str, np.ndarray], dict[str, Model]]:
+    def arrays(self, content: RecordDict, given: Model, layout: Layout) -> Returned:
         """Return the fitted parameters, under the names that the arrays have in ``given``.
 
         A legacy reply has only one set of parameters, so nothing travels beside them.
@@ -123,9 +144,11 @@ class ClientFnAdapter:
         self._check_status(content, "fitres")
         record = record_of(content, "fitres.parameters", ArrayRecord)
         fitted = list(from_record(record or ArrayRecord()).values())
-        if len(fitted) != len(given):
-            return completed(by_shapes(fitted, given), given), {}
-        return completed(dict(zip(given, fitted, strict=True)), given), {}
+        returned = _numbered(fitted)
+        if fits_in_order(fitted, given, self.growing):  # a list has no names of its own
+            returned = dict(zip(given, fitted, strict=True))
+        model, names = completed(returned, given, layout, self.growing)
+        return Returned(model, {}, names)
 
     def metrics(self, content: RecordDict) -> Metrics:
         """Return num-examples, the loss if it is an evaluation, and all numeric metrics."""
@@ -186,22 +209,25 @@ class PrivateLayers:
         return self.inner.as_sent
 
     def wrap(
-        self, model: Model, beside: Mapping[str, Model], config: ConfigRecord, evaluating: bool
+        self,
+        model: Model,
+        layout: Layout,
+        beside: Mapping[str, Model],
+        config: ConfigRecord,
+        evaluating: bool,
     ) -> RecordDict:
         """Return the records for the user's function, with the private arrays in the model."""
-        return self.inner.wrap(self.complete(model), beside, config, evaluating)
+        return self.inner.wrap(self.complete(model), layout, beside, config, evaluating)
 
     def complete(self, model: Model) -> Model:
         """Return the model with this node's private arrays."""
         own = self._own()
         return {name: own.get(name, array) for name, array in model.items()}
 
-    def arrays(
-        self, content: RecordDict, given: Model
-    ) -> tuple[dict[str, np.ndarray], dict[str, Model]]:
+    def arrays(self, content: RecordDict, given: Model, layout: Layout) -> Returned:
         """Return the trained model with empty private arrays; :meth:`keep` stores the real ones."""
         before = self._own()
-        trained, beside = self.inner.arrays(content, self.complete(given))
+        trained, beside, names = self.inner.arrays(content, self.complete(given), layout)
         own = {
             name: trained[name].astype(array.dtype, copy=False) if name in trained else array
             for name, array in before.items()
@@ -215,7 +241,7 @@ class PrivateLayers:
             )
         self._trained.update(own)
         shared = {n: np.empty(0, own[n].dtype) if n in own else a for n, a in trained.items()}
-        return shared, beside
+        return Returned(shared, beside, names)
 
     def keep(self) -> None:
         """Store the private arrays of the latest training; raise ``ModelError`` if it broke one."""
@@ -253,16 +279,36 @@ def records_in(adapter: Adapter, reply: Message, without: Collection[str]) -> Pl
     return plain_records(reply.content, without)
 
 
-def views_of(model: Model, content: RecordDict) -> tuple[Model, dict[str, Model]]:
+@contextmanager
+def in_round(adapter: Adapter, msg: Message, round: int) -> Iterator[None]:
+    """Give the message the group id that Flower's old API gives it: the round."""
+    inner = adapter.inner if isinstance(adapter, PrivateLayers) else adapter
+    sent = msg.metadata.group_id
+    if isinstance(inner, ClientFnAdapter):
+        msg.metadata.group_id = str(round or "")
+    try:
+        yield
+    finally:
+        msg.metadata.group_id = sent
+
+
+def views_of(model: Model, layout: Layout, content: RecordDict) -> tuple[Model, dict[str, Model]]:
     """Return ``model`` and the records beside it as views of ``content``, the result of ``wrap``.
 
     They need no memory of their own, and the user's function cannot change them.
     """
     records = records_of(content, ArrayRecord)
     (_, main), *beside = ((key, from_record(record)) for key, record in records.items())
-    pairs = zip(model.items(), main.values(), strict=True)
-    # Private arrays are empty in the model, and must stay so.
-    return {name: view if array.size else array for (name, array), view in pairs}, dict(beside)
+    views = dict(model)
+    for (_, name), view in zip(layout.pairs(model), main.values(), strict=True):
+        # Private arrays are empty in the model, and integers may be floats there. Both stay so.
+        if model[name].size and view.dtype == model[name].dtype:
+            views[name] = view
+    return views, dict(beside)
+
+
+def _numbered(arrays: Iterable[np.ndarray]) -> dict[str, np.ndarray]:
+    return {str(place): array for place, array in enumerate(arrays)}
 
 
 def checked_reply(reply: object, kind: str) -> Message:

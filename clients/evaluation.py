@@ -23,7 +23,7 @@ from ..server_free.models import Model, content_digest, short
 from ..server_free.peers.late_models import awaited_path, final_metadata
 from ..server_free.peers.types import Traffic
 from ..server_free.runs.saved_models import ModelInfo, save_model
-from .adapters import Adapter, PrivateLayers, checked_reply, records_in
+from .adapters import Adapter, PrivateLayers, checked_reply, in_round, records_in
 from .records import users_records
 from .session import config_in, open_session, reply_content, user_config
 from .user_errors import explained, log_traceback
@@ -41,6 +41,7 @@ def run_evaluation(
     The reply has a report and the user's metrics, but no arrays.
     """
     config = config_in(request.round, user_config(request, msg), adapter.as_sent)
+    layout = request.run.layout
     report = Report()
     metrics = MetricRecord()
     evaluation_s = 0.0
@@ -49,19 +50,22 @@ def run_evaluation(
     try:
         with open_session(request, msg, ctxt, report) as session:
             folder = session.link.info.save_models
-            model = session.exchange.mean.fetch(request.holders, request.round, request.digest)
+            model = session.exchange.mean.fetch(
+                request.holders, request.round, request.digest, layout
+            )
             if model is None:
                 report.lacks_mean = bool(request.holders)
                 model = session.mixed_model(request.slot, request.round)
             elif request.final_signature and not request.run.local:  # local: one peer for all
                 about = (request.save_as, request.round, request.final_signature)
-                session.exchange.mean.offer_final(model, final_metadata(*about))
+                session.exchange.mean.offer_final(layout.arranged(model), final_metadata(*about))
         if request.evaluate:
             added = users_records(msg.content, request.run.config_key)
-            msg.content = adapter.wrap(model, {}, config, evaluating=True)
+            msg.content = adapter.wrap(model, layout, {}, config, evaluating=True)
             msg.content.update(added)
             began = time.monotonic()
-            reply = checked_reply(call_next(msg, ctxt), "evaluate")
+            with in_round(adapter, msg, request.round):
+                reply = checked_reply(call_next(msg, ctxt), "evaluate")
             evaluation_s = time.monotonic() - began
             if reply.has_error():
                 return Message(reply.error, reply_to=msg)
@@ -93,11 +97,12 @@ def _save(
     ctxt: Context,
 ) -> None:
     """Save the final model in ``folder``; a failure is a warning."""
-    digest, run = content_digest(model), str(ctxt.run_id)
+    layout = request.run.layout
+    digest, run = content_digest(layout.arranged(model)), str(ctxt.run_id)
     info = ModelInfo(request.save_as, run, request.round, digest, dict(metrics))
     whole = adapter.complete(model) if isinstance(adapter, PrivateLayers) else model
     try:
-        path = save_model(folder, request.node, whole, info)
+        path = save_model(folder, request.node, layout.arranged(whole), info)
         if digest == request.digest:  # else the own peer goes on asking for the common model
             awaited_path(folder, request.run.training, request.node).unlink(missing_ok=True)
     except Exception as error:  # any error: a full disk, for instance, must not fail the run

@@ -31,6 +31,7 @@ from ..server_free.algorithms.overlap import START
 from ..server_free.backoff import Backoff
 from ..server_free.errors import GossipError, ModelError, ModError, PlanMismatch, one_line
 from ..server_free.flower_internals import ClientAppCallable, to_record
+from ..server_free.layouts import Layout
 from ..server_free.logs import log
 from ..server_free.messages import (
     BUDGET_RECORD,
@@ -48,7 +49,15 @@ from ..server_free.peers.types import SegmentEnded, Traffic
 from ..server_free.sketches import sketch
 from ..server_free.versions import plugin_version
 from ..server_free.weighting import examples_in
-from .adapters import Adapter, PrivateLayers, checked_reply, records_in, views_of
+from .adapters import (
+    Adapter,
+    PrivateLayers,
+    Returned,
+    checked_reply,
+    in_round,
+    records_in,
+    views_of,
+)
 from .exchange import Mixed
 from .noise import NoisyTraining
 from .privacy import PrivacyBudget
@@ -124,6 +133,7 @@ class _Runner:
     ``unevaluated`` is the mixed model of the current round, if its evaluation was postponed.
     ``added`` are further records for the train function, from the user's ``configure_train``.
     ``backoff`` has the failures in a row within this segment, which the ServerApp cannot know yet.
+    ``layout`` follows the replies of the segment, which the ServerApp cannot know either.
     """
 
     request: SegmentRequest
@@ -145,6 +155,10 @@ class _Runner:
     rounds_s: list[float] = field(default_factory=list)
     evaluations_s: list[float] = field(default_factory=list)
     backoff: Backoff = field(default_factory=Backoff)
+    layout: Layout = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.layout = self.request.run.layout
 
     def run(self, session: Session) -> None:
         """Run all rounds and the final mixing; record time and privacy even if one fails."""
@@ -210,6 +224,7 @@ class _Runner:
         else:
             mixed = _begin(session.link, round, session.exchange.mix(slot, round - 1, trains=True))
             ready_at = time.monotonic()
+            self._follow_others(session, round)
             self.report.stale_models += mixed.stale
             unchanged = {} if passes_on else dict(mixed.model)
             h, private = self._train_mixed(session, budget, mixed, slot, unchanged)
@@ -222,7 +237,9 @@ class _Runner:
         if not passes_on and (failure := self.report.failed_rounds.get(round, left_out)):
             session.exchange.publish_failure(slot, round, unchanged, mixed.missing, failure)
         else:
-            session.exchange.publish(slot, round, h, private, mixed.missing, examples, has_trained)
+            session.exchange.publish(
+                slot, round, h, private, mixed.missing, examples, has_trained, self.layout.names
+            )
         self.report.clipped += mixed.clipped
         if has_trained:
             evaluation_s = sum(self.evaluations_s[num_evaluations:])
@@ -230,6 +247,13 @@ class _Runner:
             self.report.rounds.append(round)
         self.current_round = 0
         return round
+
+    def _follow_others(self, session: Session, round: int) -> None:
+        """Take the layout from the mixed models, unless this node has trained the round before."""
+        has_own = self.report.rounds[-1:] == [round - 1] and self.report.returned is not None
+        names = session.exchange.validator.common_names()
+        if round > self.request.first and not has_own and names is not None:
+            self.layout = self.layout.after(names, self.request.run.signature)
 
     def _train_mixed(
         self,
@@ -311,8 +335,8 @@ class _Runner:
             return start, beside
         own = self.request.train_configs.get(round, self.config)
         config = config_in(round, own, self.adapter.as_sent)
-        self.msg.content = self.adapter.wrap(start, beside, config, evaluating=False)
-        untrained = views_of(start, self.msg.content)
+        self.msg.content = self.adapter.wrap(start, self.layout, beside, config, evaluating=False)
+        untrained = views_of(start, self.layout, self.msg.content)
         _share_memory(unchanged, join(start, beside), join(*untrained))
         self.msg.content.update(self.added)
         start.clear()
@@ -328,25 +352,32 @@ class _Runner:
         if trained and not budget.charge(metrics):
             return untrained
         self.metrics.append(metrics)
-        session.exchange.validator.frozen.find((trained or untrained)[0], untrained[0])
-        return trained or untrained
+        if trained is None:
+            return untrained
+        run = self.request.run
+        self.layout = self.layout.after(trained.names, run.signature)
+        self.report.returned = trained.names
+        self.report.checksums = run.options.roles.watched_checksums(trained.model)
+        session.exchange.validator.frozen.find(trained.model, untrained[0])
+        return trained.model, trained.beside
 
     def _call_train(
         self, session: Session, budget: PrivacyBudget, given: Model
-    ) -> tuple[tuple[Model, dict[str, Model]] | None, dict[str, Any]]:
+    ) -> tuple[Returned | None, dict[str, Any]]:
         """Run the user's train function; return its model with further records, and its metrics.
 
         The model is valid, or None if it has no weight because the node has no examples.
         """
         began = time.perf_counter()
         try:
-            reply = budget.train(self.msg, self.ctxt)
+            with in_round(self.adapter, self.msg, self.current_round):
+                reply = budget.train(self.msg, self.ctxt)
         finally:
             self.report.call_s = time.perf_counter() - began
         if reply.has_error():
             raise ModError(reply.error.reason or f"error code {reply.error.code}")
-        trained, beside = self.adapter.arrays(reply.content, given)
-        self.report.travelled = sorted({*self.report.travelled, *beside})
+        trained = self.adapter.arrays(reply.content, given, self.layout)
+        self.report.travelled = sorted({*self.report.travelled, *trained.beside})
         metrics = self.adapter.metrics(reply.content)
         if self.request.run.wants_train_records and (
             records := records_in(self.adapter, reply, without=reply.content.keys())
@@ -355,10 +386,10 @@ class _Runner:
         key = self.request.run.options.weighted_by
         if key and not examples_in(metrics, key):  # whatever it has returned
             return None, metrics
-        session.exchange.validator.check(join(trained, beside), "its trained model")
+        session.exchange.validator.check(join(trained.model, trained.beside), "its trained model")
         if isinstance(self.adapter, PrivateLayers):
             self.adapter.keep()
-        return (trained, beside), metrics
+        return trained, metrics
 
     def _add_failure(self, round: int, error: Exception) -> None:
         """Report that the training of ``round`` has failed."""
@@ -391,11 +422,12 @@ class _Runner:
         """Run the user's evaluate function. If it fails, the training goes on, as with FedAvg."""
         own = self.request.evaluate_configs.get(round, self.evaluate_config)
         config = config_in(round, own, self.adapter.as_sent)
-        self.msg.content = self.adapter.wrap(model, {}, config, evaluating=True)
+        self.msg.content = self.adapter.wrap(model, self.layout, {}, config, evaluating=True)
         self.msg.metadata.message_type = MessageType.EVALUATE
         began = time.monotonic()
         try:
-            reply = checked_reply(self.evaluate(self.msg, self.ctxt), "evaluate")
+            with in_round(self.adapter, self.msg, round):
+                reply = checked_reply(self.evaluate(self.msg, self.ctxt), "evaluate")
             if reply.has_error():
                 raise ModError(reply.error.reason)
             self.evaluations[round] = self.adapter.metrics(reply.content)

@@ -1,48 +1,141 @@
-"""Brings the arrays that a train function returns into the form of those that it was given."""
+"""Puts the arrays that a train function returns into the places of the initial ones.
+
+As with FedAvg, a function may return only some arrays, under other names, or as a list. The places
+depend only on the names and shapes in the reply, so nodes with the same code choose the same ones.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from ..server_free.errors import ModError
+from ..server_free.layouts import Layout, Names
 from ..server_free.models import Model
 
+Places = dict[str, str]
+"""The name of a returned array -> that of the initial array whose place it takes."""
 
-def completed(returned: Model, given: Model) -> dict[str, NDArray[Any]]:
-    """Return the trained model with the names, the order and the dtypes of ``given``.
 
-    As with FedAvg, a function may return only the arrays that it has trained. A model that does not
-    fit is left for the validation to refuse.
+def completed(
+    returned: Model, given: Model, layout: Layout, growing: Collection[str] = ()
+) -> tuple[dict[str, NDArray[Any]], Names]:
+    """Return the trained model in the form of ``given``, and the names in the reply.
+
+    Arrays that were not returned are those of ``given``. A model that does not fit is left for the
+    validation to refuse. ``growing`` are the vectors that may have any length.
+
+    Raises ``ModError`` if the place of an array is not certain, and matters.
     """
-    if len(returned) < len(given) and _is_list(returned) and _is_list(given):
-        returned = by_shapes(list(returned.values()), given)
-    if not returned.keys() <= given.keys():
-        return dict(returned)
-    return {name: _cast(returned.get(name, one), one.dtype) for name, one in given.items()}
-
-
-def by_shapes(arrays: list[NDArray[Any]], given: Model) -> dict[str, NDArray[Any]]:
-    """Return a list of some of the ``given`` arrays, in their order, under their names.
-
-    Raises ``ModError`` unless their shapes leave only one way to do so.
-    """
-
-    def matched(wanted: Iterable[NDArray[Any]], names: Iterable[str]) -> list[str | None]:
-        left = iter(names)
-        return [next((n for n in left if given[n].shape == one.shape), None) for one in wanted]
-
-    earliest = matched(arrays, given)
-    if not arrays or None in earliest or earliest != matched(arrays[::-1], list(given)[::-1])[::-1]:
+    places = _by_name(returned, given)
+    taken = set(places.values())
+    others = {name: array for name, array in returned.items() if name not in places}
+    free = {name: array for name, array in given.items() if name not in taken}
+    found, is_certain = _by_shape(others, free, growing)
+    if found is None and _is_list(returned) and len(returned) != len(given):
         raise ModError(
-            f"the training returned {len(arrays)} arrays, allowed are the {len(given)} arrays of "
-            "the model that it was given, in the same order, or some whose shapes tell which they "
-            "are."
+            f"the training returned {len(returned)} arrays, allowed are the {len(given)} arrays of "
+            "the model that it was given, or some of them, with the same shapes."
         )
-    return {str(name): array for name, array in zip(earliest, arrays, strict=True)}
+    if found is None:
+        return dict(returned), ()
+    if not is_certain and not layout.any_place:
+        raise ModError(_uncertain(others, given, layout))
+    places |= found
+    arrays = {name: returned[outer] for outer, name in places.items()}
+    model = {name: _cast(arrays.get(name, one), one.dtype) for name, one in given.items()}
+    names = tuple((outer, places[outer]) for outer in returned)
+    is_initial = names == tuple((name, name) for name in given)
+    return model, () if is_initial else names
+
+
+def fits_in_order(arrays: list[NDArray[Any]], given: Model, growing: Collection[str]) -> bool:
+    """Return whether a list has all ``given`` arrays, or none of its orders would."""
+    if len(arrays) != len(given):
+        return False
+    shapes = Counter(array.shape for array in arrays)
+    is_permuted = shapes == Counter(array.shape for array in given.values())
+    in_place = all(_fits(a, name, given, growing) for a, name in zip(arrays, given, strict=True))
+    return in_place or not is_permuted
+
+
+def _by_name(returned: Model, given: Model) -> Places:
+    """Return the places of the arrays that have an initial name, with or without a prefix."""
+    if _is_list(returned):  # the numbers of a shorter list are not those of the whole one
+        return {}
+    places = {name: name for name in returned if name in given}
+    if len(places) == len(returned) or _is_list(given):
+        return places
+    longer: dict[str, list[str]] = {}
+    for name in given:
+        for ending in _endings(name):
+            longer.setdefault(ending, []).append(name)
+    taken = set(places)
+    for outer in (name for name in returned if name not in given):
+        shorter = [ending for ending in _endings(outer) if ending in given]
+        candidates = shorter[:1] or longer.get(outer, [])
+        if len(candidates) != 1 or candidates[0] in taken:
+            continue
+        if given[candidates[0]].shape == returned[outer].shape:
+            places[outer] = candidates[0]
+            taken.add(candidates[0])
+    return places
+
+
+def _endings(name: str) -> Iterator[str]:
+    """Yield a name without its first part, then without the first two, and so on."""
+    while "." in name:
+        name = name.partition(".")[2]
+        yield name
+
+
+def _by_shape(returned: Model, free: Model, growing: Collection[str]) -> tuple[Places | None, bool]:
+    """Return places of the right shapes, if there are any, and whether no others would do."""
+
+    def in_order(outers: Iterable[str], names: Iterable[str]) -> Places | None:
+        left = iter(names)
+        places = {}
+        for outer in outers:
+            name = next((n for n in left if _fits(returned[outer], n, free, growing)), None)
+            if name is None:
+                return None
+            places[outer] = name
+        return places
+
+    earliest = in_order(returned, free)
+    if earliest is not None:
+        return earliest, earliest == in_order(reversed(list(returned)), reversed(list(free)))
+    by_shape: dict[tuple[int, ...], list[str]] = {}
+    for name, array in free.items():
+        by_shape.setdefault(array.shape, []).append(name)
+    is_certain = all(len(by_shape.get(array.shape, ())) == 1 for array in returned.values())
+    places = {}
+    for outer, array in returned.items():
+        if not by_shape.get(array.shape):
+            return None, False
+        places[outer] = by_shape[array.shape].pop(0)
+    return places, is_certain
+
+
+def _fits(array: NDArray[Any], name: str, given: Model, growing: Collection[str]) -> bool:
+    return array.shape == given[name].shape or (name in growing and array.ndim == 1)
+
+
+def _uncertain(returned: Model, given: Model, layout: Layout) -> str:
+    advice = "Give only these arrays as the initial ones, or return all in their initial order"
+    if layout.drops:
+        need = "which a codec, an algorithm and the options private, roles and robust must know"
+    else:
+        need = "so they cannot be combined with the others"
+        advice += ", or write unreturned='drop', which hands out only what was returned"
+    return (
+        f"the training returned {len(returned)} arrays whose names and shapes do not tell which of "
+        f"the {len(given)} initial ones they are, {need}. {advice}."
+    )
 
 
 def _is_list(model: Model) -> bool:

@@ -23,6 +23,7 @@ import msgspec
 from .compat.members import OldStaleModel
 from .errors import PlanError, PlanMismatch
 from .files import to_json
+from .layouts import Layout, Names
 from .logs import brief
 from .membership import Membership
 from .models import Signature, signature_bytes
@@ -178,6 +179,8 @@ class RunSetup(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         Whether the client reports the records that these functions return, for code of the user.
     as_sent : bool
         Whether a ``client_fn`` gets its config without "server-round", and reports its results too.
+    layout : Layout
+        The form in which the user's functions get a model, as far as the ServerApp knows it.
     """
 
     training: str
@@ -197,6 +200,7 @@ class RunSetup(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     wants_evaluate_records: bool = False
     as_sent: bool = False
     members: Membership = Membership()
+    layout: Layout = Layout()
 
     @cached_property
     def plan(self) -> Plan:
@@ -600,6 +604,13 @@ class Report(Payload, frozen=False, kw_only=True):  # type: ignore[misc]
         The bytes of the last trained model as it was published, and of the slot's private arrays.
     omitted : list of str
         The unchanged and tied arrays that the model of the segment's last round has left out.
+    returned : Names, optional
+        The names in the reply of the last training whose model counts; None if there was none.
+    checksums : dict of str to int
+        The CRC-32 of each of ``Roles.watched`` after that training.
+    kept_positive, made_negative : list of str
+        The presumed variances for which an algorithm's step was left out, and those that a server
+        optimizer has taken below zero.
     """
 
     KIND: ClassVar[str] = "report"
@@ -635,6 +646,10 @@ class Report(Payload, frozen=False, kw_only=True):  # type: ignore[misc]
     call_s: Seconds | None = None
     published: tuple[Count, Count] = (0, 0)
     omitted: list[str] = []
+    returned: Names | None = None
+    checksums: dict[str, Count] = {}
+    kept_positive: list[str] = []
+    made_negative: list[str] = []
 
     def _fields(self) -> dict[str, Any]:
         return {"fields": _encoded(self)}

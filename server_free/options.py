@@ -410,6 +410,7 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
             "gets the private layers with their initial values. Use the nodes' evaluation.",
         ),
     ),
+    "unreturned": (Ignored(_SIMULATE, "trains the whole model. Leave it out."),),
     "roles": (Ignored(_SIMULATE, "mixes only parameters, which are weights. Leave it out."),),
     "max_epsilon": (
         Refused(

@@ -7,6 +7,9 @@ each node applies a rule that depends only on the array at hand:
 - An array is a constant for as long as it has its initial bits.
 - Weights without a negative number at first may be a variance with an unusual name. While the
   training keeps them so, neither an algorithm nor a codec takes them to zero or below.
+
+Roles are guesses unless the user gives them. So a run that only does what Flower's strategy would
+does not use them (:func:`as_at_a_server`), and other runs watch the arrays that are in doubt.
 """
 
 from __future__ import annotations
@@ -52,9 +55,7 @@ _VARIANCE = re.compile(
     r"(^|[._/'])(?<!log_)(var|variance|std|stddev|cov|covariance)s?_?('])?([./]value)?$", re.I
 )
 _COUNTER = re.compile(r"(^|[._/])(num_batches_tracked|iterations?|steps?|count(er)?s?|n_iter)_?$")
-_NO_QUANTITY = re.compile(
-    r"seed|rng|random|state|index|indices|classes|labels|(^|[._/])ids?$|zero_point|enabled$"
-)
+_OF_A_LIBRARY = re.compile(r"(exp_avg(_sq)?|momentum_buffer|num_batches_tracked)$")
 _PARAMETER = re.compile(r"(weight|bias|kernel|gamma|beta)$|^[wWb]\d*$")
 _SIGNED = re.compile(r"^.$|^[\d_]+$|:0$|bias|coef|intercept|theta|log|mean")
 
@@ -64,6 +65,8 @@ _NORMALIZATION = re.compile(r".P$|(?<=[ZN]).P|ZP(?=ZP)")
 They end such a run (PyTorch, Keras), follow the layer's shift, or come in pairs (Flax). The scale
 of LayerNorm is positive too, but comes right after one bias and is followed by another.
 """
+
+_BATCH_NORM = [Role.STATISTICS, Role.STATISTICS, Role.COUNTERS]
 
 _MASKED = -1e9
 """Attention masks have such numbers, or the lowest one of their dtype. Weights do not."""
@@ -118,6 +121,8 @@ class Roles(msgspec.Struct, frozen=True, omit_defaults=True):
         the observers in quantization-aware training do.
     named : frozenset of str
         The arrays whose roles the user has given by their full names.
+    watched : frozenset of str
+        The arrays whose checksums the nodes report, since a change calls for a warning.
     """
 
     found: dict[str, Role] = {}
@@ -127,6 +132,7 @@ class Roles(msgspec.Struct, frozen=True, omit_defaults=True):
     travelling: tuple[str, ...] = ()
     growing: dict[str, int] = {}
     named: frozenset[str] = frozenset()
+    watched: frozenset[str] = frozenset()
 
     def of(self, name: str, array: Array) -> Role:
         """Return the role of an array. An algorithm's state has that of the array it is for."""
@@ -151,6 +157,10 @@ class Roles(msgspec.Struct, frozen=True, omit_defaults=True):
         """Return whether an array has its initial bits. For most others, a sample shows it."""
         known = self.checksums.get(name)
         return known is not None and known[0] == _sampled(array) and known[1] == _checksum(array)
+
+    def watched_checksums(self, model: Model) -> dict[str, int]:
+        """Return the CRC-32 of each watched array of a model."""
+        return {name: _checksum(model[name]) for name in sorted(self.watched)}
 
     def handling(self, model: Model, frozen: Collection[str] = ()) -> Handling:
         """Return what a codec must observe for a model and the records beside it.
@@ -199,10 +209,11 @@ class Roles(msgspec.Struct, frozen=True, omit_defaults=True):
         ]
 
     def kept_positive(self, name: str, moved: Array, valid: Array) -> Array:
-        """Return ``moved``, with the numbers of ``valid`` wherever a variance would be invalid."""
+        """Return ``moved`` itself, or a copy with numbers of ``valid`` for an invalid variance."""
         if not self.is_positive(name, valid):
             return moved
-        return np.where(moved > 0, moved, valid)
+        is_invalid = (moved <= 0) & (moved != valid)
+        return np.where(is_invalid, valid, moved) if is_invalid.any() else moved
 
     def measured(self, model: Model) -> dict[str, Array]:
         """Return the arrays by which the distance between models is measured, as real floats."""
@@ -211,6 +222,7 @@ class Roles(msgspec.Struct, frozen=True, omit_defaults=True):
             for name, array in model.items()
             if self.is_averaged(name, array)
             and self.of(name, array) != Role.CONSTANTS
+            and (array.size != 1 or self.of(name, array) != Role.COUNTERS)
             and name not in self.infinities
         }
 
@@ -277,6 +289,11 @@ def matching(option: str, pattern: str, model: Model) -> list[str]:
     )
 
 
+def chosen_roles(model: Model, given: Mapping[str, str]) -> dict[str, Role]:
+    """Return the role of each array that a pattern of the option ``roles`` matches."""
+    return {n: Role(role) for key, role in given.items() for n in matching("roles", key, model)}
+
+
 def find_roles(model: Model, given: Mapping[str, str], travelling: Sequence[str] = ()) -> Roles:
     """Return the roles of the initial arrays, by their names, dtypes, values and order.
 
@@ -289,7 +306,7 @@ def find_roles(model: Model, given: Mapping[str, str], travelling: Sequence[str]
     for name, role in (*_by_order(model), *observed):
         if found[name] == Role.WEIGHTS:
             found[name] = role
-    chosen = {n: Role(role) for key, role in given.items() for n in matching("roles", key, model)}
+    chosen = chosen_roles(model, given)
     floats = {name: array for name, array in model.items() if array.dtype.kind == "f"}
     infinities = {
         name: tuple(sign for sign in (-1, 1) if (array == sign * np.inf).any())
@@ -315,6 +332,34 @@ def find_roles(model: Model, given: Mapping[str, str], travelling: Sequence[str]
     return roles
 
 
+def in_doubt(model: Model, roles: Roles, chosen: Collection[str]) -> set[str]:
+    """Return the arrays that are no weights by a guess which no library's convention confirms."""
+    names = list(model)
+    doubted = {name for name in names if roles.found[name] != Role.WEIGHTS and name not in chosen}
+    for place, name in enumerate(names):
+        if _STATISTICS.search(name.removesuffix(":0")) or _OF_A_LIBRARY.search(name):
+            doubted.discard(name)
+        # In a list, only PyTorch's BatchNorm has a counter right after a mean and a variance.
+        three = names[max(0, place - 2) : place + 1]
+        if name[-1:].isdigit() and [roles.found[one] for one in three] == _BATCH_NORM:
+            doubted.difference_update(three)
+    return doubted - roles.infinities.keys() - roles.growing.keys()
+
+
+def as_at_a_server(model: Model, roles: Roles, chosen: Collection[str]) -> Roles:
+    """Return the roles with which a server optimizer steps all arrays, as Flower's does.
+
+    Left out are the arrays with ``chosen`` roles, and those with which Flower could not compute.
+    ``positive`` then has the presumed variances, which are only watched.
+    """
+    stepped = model.keys() - chosen - roles.infinities.keys() - roles.growing.keys()
+    floats = {name for name in stepped if model[name].dtype.kind in "fc"}
+    statistics = (name for name in floats if roles.found[name] == Role.STATISTICS)
+    variances = frozenset(name for name in statistics if model[name].min(initial=1) > 0)
+    found = roles.found | dict.fromkeys(sorted(floats), Role.WEIGHTS)
+    return msgspec.structs.replace(roles, found=found, positive=variances)
+
+
 @lru_cache(maxsize=4096)
 def _by_name(name: str) -> Role:
     """Return the role of a float array, as far as its name tells."""
@@ -327,9 +372,10 @@ def _by_name(name: str) -> Role:
 
 def _by_itself(name: str, array: Array) -> Role:
     kind, role = array.dtype.kind, _by_name(name)
-    if kind in "biu":
-        is_quantity = _PARAMETER.search(name) or not _NO_QUANTITY.search(name)
-        return role if is_quantity and kind != "b" and array.size > 1 else Role.COUNTERS
+    if kind == "b":
+        return Role.COUNTERS
+    if kind in "iu":  # a table of counts is no step counter
+        return Role.WEIGHTS if role == Role.COUNTERS and array.size > 1 else role
     if kind == "f" and role in (Role.WEIGHTS, Role.OPTIMIZER) and array.size:
         lowest = float(array.min())
         if lowest <= max(_MASKED, float(np.finfo(array.dtype).min)) or array.max() == np.inf:

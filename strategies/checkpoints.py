@@ -39,6 +39,7 @@ from ..server_free.files import (
     write_whole,
 )
 from ..server_free.flower_internals import from_record, to_record
+from ..server_free.layouts import Names
 from ..server_free.logs import log
 from ..server_free.messages import (
     JoinReply,
@@ -72,7 +73,8 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
     """The additions of a segment to the plan and the result; see :class:`GossipResult`.
 
     ``lost`` are the nodes that the run has lost in this segment, and ``failing`` is that of
-    :class:`.Retries`. They decide who takes part in the next segments.
+    :class:`.Retries`. They decide who takes part in the next segments. ``names`` are those of the
+    :class:`.Layout`, if they have changed.
     """
 
     last: int
@@ -95,6 +97,7 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
     verdict: Verdict = Verdict()
     lost: list[int] = []
     failing: dict[int, Backoff] = {}
+    names: Names | None = None
 
     @staticmethod
     def of(last: int, result: GossipResult, written: dict[str, int]) -> SavedSegment:
@@ -170,6 +173,8 @@ class RunHead(msgspec.Struct):
         The join replies of the nodes, by node number.
     whole_models : bool
         True if the training never exchanges models in parts.
+    as_server : bool
+        As in :class:`.InitialModel`. It decides the dtypes of the stored models.
     """
 
     version: str
@@ -178,6 +183,7 @@ class RunHead(msgspec.Struct):
     roster: tuple[JoinReply, ...]
     plan: str
     whole_models: bool = False
+    as_server: bool = False
     format: int = CHECKPOINT.number
 
 
@@ -195,7 +201,7 @@ class SavedRun:
         The number of the latest run of this training, counted from 0.
     result : GossipResult
         The result of the rounds up to ``last``.
-    lost, failing
+    lost, failing, names
         As in the last :class:`SavedSegment`.
     """
 
@@ -208,6 +214,7 @@ class SavedRun:
     result: GossipResult = field(default_factory=GossipResult)
     lost: list[int] = field(default_factory=list)
     failing: dict[int, Backoff] = field(default_factory=dict)
+    names: Names = ()
     members: Members = field(default_factory=Members)
 
     def check(self, strategy: str, settings: Settings, plan: Plan, initial: ArrayRecord) -> None:
@@ -293,6 +300,7 @@ class Checkpoint:
         self._written: dict[str, int] = {}  # entries of the result in the journal
         self._plan = ""  # as last written: it can be large, so only changes are written
         self._evaluations: dict[int, NodeEvaluation] = {}  # likewise
+        self._names: Names = ()  # likewise
         self._failed_writes = 0  # of a simulation's peer, up to the previous segment
         self._upgraded: list[Record] = []  # the records, if the journal has an older format
         self._members = Members()  # as last written
@@ -309,7 +317,15 @@ class Checkpoint:
         run = _run_identity(strategy, training.planner.settings, training.plan)
         roster = tuple(member.join_reply for member in training.roster.members)
         planner = training.planner
-        head = RunHead(plugin_version(), planner.training, run, roster, plan, planner.whole_models)
+        head = RunHead(
+            plugin_version(),
+            planner.training,
+            run,
+            roster,
+            plan,
+            planner.whole_models,
+            planner.initial.as_server,
+        )
         with self._required():
             self._write_model(_INITIAL, from_record(training.planner.initial.whole))
             self._journal.append(msgspec.to_builtins(head, str_keys=True))
@@ -373,6 +389,8 @@ class Checkpoint:
             planned = training.plan.live_in(last) or range(training.plan.num_nodes)
             segment.lost = sorted(set(planned) - training.roster.live)
             segment.failing = training.retries.failing
+            names = training.planner.arrays.layout.names
+            segment.names = None if names == self._names else names
             now, before = dict(result.node_evaluations), self._evaluations
             changed = (node for node in before | now if now.get(node) is not before.get(node))
             segment.node_evaluations = {node: now.get(node) for node in changed}
@@ -384,6 +402,7 @@ class Checkpoint:
         training.planner.checkpoint = last
         # After an error, the next segment writes these changes again.
         self._plan, self._written, self._evaluations = plan, written, now
+        self._names = names
         # Only now that the journal names the new model can the old one go.
         for path in self.folder.glob(_served("*")):
             round = path.stem.partition("-")[2]
@@ -429,6 +448,8 @@ class Checkpoint:
                 saved.members = self._members = entry
             else:
                 saved.last, saved.lost, saved.failing = entry.last, entry.lost, entry.failing
+                if entry.names is not None:
+                    saved.names = self._names = entry.names
                 entry.restore(saved.result)
         saved.plan = saved.plan.with_newcomers(saved.members.joined[len(saved.plan.joined) :])
         result, served = saved.result, saved.result.served_round

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass
 from logging import INFO, WARNING
 
@@ -10,12 +11,22 @@ from flwr.app import ArrayRecord
 from msgspec.structs import replace
 
 from ..server_free.algorithms import DSGD
+from ..server_free.algorithms.server_optimizers import ServerOptimizer
 from ..server_free.compression.codec import NONE
 from ..server_free.errors import PlanError
 from ..server_free.flower_internals import from_record, to_record
+from ..server_free.layouts import DROP, Layout, widened
 from ..server_free.logs import counted, listed, log
 from ..server_free.models import MIN_SHARED_BYTES, Model, same_bits
-from ..server_free.roles import Role, Roles, find_roles, matching
+from ..server_free.roles import (
+    Role,
+    Roles,
+    as_at_a_server,
+    chosen_roles,
+    find_roles,
+    in_doubt,
+    matching,
+)
 from .settings import Settings
 
 
@@ -34,32 +45,51 @@ class InitialModel:
         The private arrays.
     roles : Roles
         The roles of the arrays.
+    layout : Layout
+        The layout before the first training.
+    as_server : bool
+        True if the run computes what Flower's strategy would, whatever the arrays' roles are. Its
+        integers and bools are floats in ``shared``, since their mean may have fractions.
     """
 
     whole: ArrayRecord
     shared: ArrayRecord
     private: ArrayRecord
     roles: Roles
+    layout: Layout
+    as_server: bool
 
     @staticmethod
-    def of(record: ArrayRecord, settings: Settings) -> InitialModel:
+    def of(record: ArrayRecord, settings: Settings, replaces_server: bool = False) -> InitialModel:
         """Split a model as the option ``private`` says, and find the roles of its arrays.
 
         Raises ``PlanError`` for a pattern that matches no array, or if no other array is left, and
         ``ModelError`` for NaN.
         """
         model, patterns = from_record(record), settings.private
-        roles = find_roles(model, settings.roles or {}, settings.travelling)
-        if settings.robust:  # the server could not tell which of the models has the right lengths
-            roles = replace(roles, growing={})
-        if not patterns:
-            return InitialModel(record, record, ArrayRecord(), roles)
         private = {name for pattern in patterns for name in matching("private", pattern, model)}
         if len(private) == len(model):
             raise PlanError(f"private is {list(patterns)!r}, which leaves no array to exchange.")
-        shared = {n: np.empty(0, a.dtype) if n in private else a for n, a in model.items()}
+        chosen = chosen_roles(model, settings.roles or {})
+        is_exact = settings.codec == NONE and not settings.robust
+        only_averages = type(settings.method) is DSGD
+        is_flowers = only_averages or isinstance(settings.method, ServerOptimizer)
+        as_server = replaces_server and is_exact and is_flowers
+        counters = {name for name, role in chosen.items() if role == Role.COUNTERS}
+        floats = _as_floats(model, without=private | counters) if as_server else {}
+        layout = Layout(
+            drops=settings.unreturned == DROP,
+            any_place=settings.unreturned == DROP and is_exact and only_averages,
+            integers={name: model[name].dtype.name for name in floats},
+        )
+        if private or chosen:  # they are about certain places
+            layout = replace(layout, any_place=False)
+        model |= floats
+        roles = _roles(model, settings, as_server, private)
         own = {name: array for name, array in model.items() if name in private}
-        return InitialModel(record, to_record(shared), to_record(own), roles)
+        empty = {name: np.empty(0, array.dtype) for name, array in own.items()}
+        shared = ArrayRecord({**record, **to_record(floats | empty)}) if floats or own else record
+        return InitialModel(record, shared, to_record(own), roles, layout, as_server)
 
     @property
     def integer_weights(self) -> list[str]:
@@ -95,14 +125,7 @@ class InitialModel:
             counted(len(weights), "array"),
             "".join(others),
         )
-        if integers := self.integer_weights:
-            text = (
-                "Integer arrays are averaged and rounded, which loses small changes: %s. To keep "
-                "those, give the arrays as floats in initial_arrays. If they are no weights, write "
-                "roles={%r: 'counters'}."
-            )
-            log(WARNING, text, listed(integers), integers[0])
-        is_plain = settings.codec == NONE and type(settings.method) is DSGD
+        is_plain = self.as_server or (settings.codec == NONE and type(settings.method) is DSGD)
         if not is_plain and (unsure := self.roles.unprotected(from_record(self.shared))):
             text = (
                 "These arrays count as weights, so the algorithm or codec may take them to zero or "
@@ -118,6 +141,31 @@ class InitialModel:
             )
             log(WARNING, text, *tied)
 
-    def completed(self, model: ArrayRecord) -> ArrayRecord:
+    def completed(self, model: Model) -> Model:
         """Return a model that nodes have exchanged, with the initial private arrays."""
-        return ArrayRecord({**model, **self.private}) if self.private else model
+        return {**model, **from_record(self.private)}
+
+
+def _as_floats(model: Model, without: Collection[str]) -> dict[str, np.ndarray]:
+    """Return the integer and bool arrays as floats, as far as these can hold their numbers."""
+    wide = {name: widened(array) for name, array in model.items() if name not in without}
+    return {name: array for name, array in wide.items() if array is not None}
+
+
+def _roles(model: Model, settings: Settings, as_server: bool, private: Collection[str]) -> Roles:
+    """Return the roles of a run, in which those arrays are watched whose guessed role matters."""
+    roles = find_roles(model, settings.roles or {}, settings.travelling)
+    chosen = chosen_roles(model, settings.roles or {})
+    if settings.robust:  # the server could not tell which of the models has the right lengths
+        roles = replace(roles, growing={})
+    if as_server and isinstance(settings.method, ServerOptimizer):
+        roles = as_at_a_server(model, roles, chosen)
+    doubted = in_doubt(model, roles, chosen)
+    has_steps = not as_server and type(settings.method) is not DSGD
+    watched = set()
+    for name, array in model.items():
+        if array.dtype.kind in "iu" and (name in doubted or roles.is_averaged(name, array)):
+            watched.add(name)
+        if array.dtype.kind in "fc" and name in doubted and has_steps:
+            watched.add(name)
+    return replace(roles, watched=frozenset(watched.difference(private)))

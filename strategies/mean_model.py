@@ -139,13 +139,15 @@ class MeanModel:
             result.served_slots = tuple(sorted(chain(*self.served)))
             result.served_round = round
             mean = self._mean(plan)
-            result.digest = content_digest(mean)
+            layout = self.planner.arrays.layout
+            result.digest = content_digest(layout.arranged(mean))
             self.planner.mean_bytes = self.planner.initial.sent_bytes(mean)
-            result.arrays = self.planner.initial.completed(to_record(mean))
+            result.arrays = to_record(layout.arranged(self.planner.initial.completed(mean)))
 
     def arrays(self, plan: Plan) -> ArrayRecord:
         """Return the mean of the fetched models, with the initial private layers."""
-        return self.planner.initial.completed(to_record(self._mean(plan)))
+        whole = self.planner.initial.completed(self._mean(plan))
+        return to_record(self.planner.arrays.layout.arranged(whole))
 
     def _mean(self, plan: Plan) -> Model:
         """Return the mean of the fetched models; if some may be false, the median of each number.

@@ -189,6 +189,7 @@ class Messenger:
         if self.planner.relays:
             self.planner.relays.log_new(self.result.relayed)
         self.privacy.add(requests.values(), self.reports)
+        self.planner.arrays.add({node: one.report for node, one in self.reports.items()})
         self.result.unreachable = roster.unreachable_pairs()
         # A node that mixes a round again, as for an evaluation, may give another reason.
         for one in roster.missing:

@@ -128,7 +128,8 @@ class Provenance:
         if left_out and isinstance(result, SearchResult):  # others have trained other candidates
             turns = map(training.plan.active, range(1, training.last + 1))
             left_out &= {active[slot] for active in turns for slot in result.slots}
-        initial = content_digest(from_record(training.planner.initial.shared))
+        layout = training.planner.arrays.layout
+        initial = content_digest(layout.arranged(from_record(training.planner.initial.shared)))
         reports = training.messenger.reports
         is_cut_off = training.clock is not None and not training.clock.totals.has_arrivals
         return Verdict(

@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 
 from ..server_free.errors import GossipError, ModError, PlanError, one_line
 from ..server_free.flower_internals import announced_replies, from_record, metrics_of, unavailable
+from ..server_free.layouts import check_names
 from ..server_free.logs import brief, log
 from ..server_free.messages import (
     RECORD,
@@ -231,6 +232,8 @@ def read_reply(request: WorkRequest, content: RecordDict) -> Reported:
         for stale in report.stale_models:
             if not stale.fits(node, _rounds(request), num_nodes):
                 raise ValueError(f"{stale} is impossible in the rounds of its request")
+        name = "returned"
+        check_names(report.returned or (), request.run.signature)
         name = "sketches"
         sketches = {round: _sketch(content) for round, content in report.sketches.items()}
         name = "train_records"

@@ -39,6 +39,7 @@ from ..server_free.weighting import EXAMPLES
 from .codec_choice import CodecChoice
 from .initial import InitialModel
 from .membership import member_list
+from .observed_arrays import ObservedArrays
 from .relays import Relays
 from .roster import Roster
 from .runtimes import Runtime
@@ -216,6 +217,7 @@ class SegmentPlanner:
     roster: Roster
     runtime: Runtime
     initial: InitialModel
+    arrays: ObservedArrays
     compression: CodecChoice
     training: str
     key: bytes
@@ -417,6 +419,7 @@ class SegmentPlanner:
             wants_train_records=self.as_sent or settings.train_metrics_aggr_fn is not None,
             wants_evaluate_records=self.as_sent or self.wants_evaluate_records,
             as_sent=self.as_sent,
+            layout=self.arrays.layout,
             measures=settings.rehearsal or self.runtime.deployed,
         )
 

@@ -17,6 +17,7 @@ from ..server_free.algorithms.overlap import Overlap
 from ..server_free.compression import Codec
 from ..server_free.errors import GossipError, ModelError, PlanError
 from ..server_free.flower_internals import from_record
+from ..server_free.layouts import UNRETURNED
 from ..server_free.messages import INITIAL_RECORD, RECORD
 from ..server_free.models import check_dtypes
 from ..server_free.options import Chosen, Place, refuse
@@ -129,6 +130,7 @@ class Options(TypedDict, total=False):
     rehearsal: bool
     travelling: Sequence[str]
     private: Sequence[str]
+    unreturned: str | None
     roles: Mapping[str, str] | None
     max_epsilon: float | None
     weighted_by_key: str
@@ -259,6 +261,12 @@ class Settings:
         Arrays that stay at their node, by name or pattern: ``["head.*"]``. They are neither sent
         nor averaged, so each node has its own and evaluates with it. In ``result.arrays`` they have
         their initial values, and in a resumed run they start from those again.
+    unreturned : str, optional
+        What becomes of arrays that the train function does not return. With ``"drop"`` they leave
+        the model, as with FedAvg, so that a node's own layers are not overwritten. That is the
+        default of :func:`serverless`. With ``"keep"`` they are handed out again as they were, and
+        are in the result. :class:`Gossip` and :class:`Teleportation` do that by default, and warn
+        once unless the option is given.
     roles : mapping of str to str, optional
         Corrects the roles that the log states, by name or pattern: ``{"*.sigma": "statistics"}``.
         They are "weights", "statistics", "optimizer", "counters" and "constants". Algorithms change
@@ -303,6 +311,7 @@ class Settings:
     rehearsal: bool = False
     travelling: Sequence[str] = ()
     private: Sequence[str] = ()
+    unreturned: str | None = None
     roles: Mapping[str, str] | None = None
     max_epsilon: float | None = None
     weighted_by_key: str = "num-examples"
@@ -334,6 +343,8 @@ class Settings:
             raise PlanError(f"weighting is {self.weighting!r}, allowed is one of {WEIGHTINGS}.")
         if self.compare not in COMPARE_MODES:
             raise PlanError(f"compare is {self.compare!r}, allowed is one of {COMPARE_MODES}.")
+        if self.unreturned not in (None, *UNRETURNED):
+            raise PlanError(f"unreturned is {self.unreturned!r}, allowed is one of {UNRETURNED}.")
         if self.roles is not None:
             object.__setattr__(self, "roles", check_option(self.roles) or None)
         object.__setattr__(self, "relay", _check_relay(self.relay) or None)

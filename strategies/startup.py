@@ -5,15 +5,17 @@ from __future__ import annotations
 import secrets
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from logging import INFO
 
 from flwr.app import ArrayRecord, ConfigRecord, MetricRecord
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result
+from msgspec.structs import replace
 
 from ..server_free.flower_internals import from_record, to_record
 from ..server_free.logs import log
+from ..server_free.models import signature
 from ..server_free.plans import Plan
 from .checkpoints import Checkpoint, SavedRun
 from .codec_choice import CodecChoice
@@ -22,6 +24,7 @@ from .evaluations import Evaluations
 from .initial import InitialModel
 from .joining import assemble
 from .mean_model import MeanModel, Serves
+from .observed_arrays import ObservedArrays
 from .recording import Recording
 from .relays import open_relays
 from .results import GossipResult
@@ -44,6 +47,7 @@ class StartArguments:
     See :meth:`.strategy.Decentralized.start` for the meaning of the arguments. ``evaluate_every``
     is None if nothing is evaluated. ``check_options`` takes the places of a run, and applies the
     table of options. It is cached, so the further runs of one ``start`` do not warn again.
+    ``warned`` does the same for the warnings about arrays.
     """
 
     initial: InitialModel
@@ -59,6 +63,7 @@ class StartArguments:
     log: RunLog
     check_options: Callable[..., object]
     checkpoint: Checkpoint | None = None
+    warned: set[str] = field(default_factory=set)
 
     @property
     def saved(self) -> SavedRun | None:
@@ -112,7 +117,14 @@ def open_run(
         # The peers store the models under the training id. The key is new for every run.
         training_id, resumed, result = saved.head.training, saved.last, saved.result
         run_no = checkpoint.begin_resumed(saved)
-        initial = InitialModel.of(to_record(saved.initial), settings)
+        initial = InitialModel.of(to_record(saved.initial), settings, saved.head.as_server)
+    arrays = ObservedArrays(
+        signature=signature(from_record(initial.shared)),
+        roles=initial.roles,
+        layout=replace(initial.layout, names=saved.names if saved else ()),
+        tells_of_unreturned=settings.unreturned is None,
+        warned=arguments.warned,
+    )
     result = result or GossipResult(arrays=initial.whole)
     key = secrets.token_bytes(32)
     store = checkpoint.folder / "peer" if checkpoint else None
@@ -129,6 +141,7 @@ def open_run(
             roster=roster,
             runtime=runtime,
             initial=initial,
+            arrays=arrays,
             compression=CodecChoice(settings, runtime, initial, plan, result.codecs),
             training=training_id,
             key=key,

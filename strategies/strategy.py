@@ -55,6 +55,9 @@ class Decentralized(SegmentStrategy):
     records_itself = True
     """``flwr-gossip simulate`` writes a run folder for all strategies without this attribute."""
 
+    _replaces_server = False
+    """True if the strategy promises the numbers of one of Flower's."""
+
     def __init__(self, **options: Unpack[Options]) -> None:
         super().__init__(Settings.of(options))
         self._sizes = SizeCheck(is_due="weighting" not in options)
@@ -149,7 +152,7 @@ class Decentralized(SegmentStrategy):
         # Mistakes are reported at once.
         if getattr(grid, "network", None):
             refuse(self.settings.changed(), Place.CLOCK)
-        initial = InitialModel.of(initial_arrays, self.settings)
+        initial = InitialModel.of(initial_arrays, self.settings, self._replaces_server)
         if isinstance(self.settings.algorithm, Algorithm):
             with np.errstate(all="ignore"):  # masks have infinities
                 check_algorithm(self.settings.algorithm, Tensors(from_record(initial.shared)))

@@ -68,6 +68,7 @@ CASES: list[tuple[str, Any]] = [
     ("rehearsal", True),
     ("travelling", ["optimizer"]),
     ("private", ["b"]),
+    ("unreturned", "drop"),
     ("roles", {"*": "statistics"}),
     ("max_epsilon", 1.0),
     ("weighted_by_key", "loss"),

@@ -11,9 +11,10 @@ import numpy as np
 
 from ...server_free.algorithms import Momentum, State
 from ...server_free.algorithms.server_optimizers import ServerOptimizer
-from ...server_free.algorithms.weights_only import for_clients
+from ...server_free.algorithms.weights_only import WeightsOnly, for_clients
 from ...server_free.compression import Codec, Compressor, Direct
 from ...server_free.compression.choco import Choco
+from ...server_free.layouts import Names
 from ...server_free.logs import brief
 from ...server_free.messages import Arrived, ExchangeOptions, MissingModel
 from ...server_free.models import Model, Signature, with_metadata
@@ -29,7 +30,7 @@ from .omissions import OmittingLink
 from .server_step import ServerStep
 from .shared_mean import SharedMean
 from .updates import Updates
-from .validator import UNTRAINED, ModelValidator, with_note
+from .validator import UNTRAINED, ModelValidator, with_names, with_note
 from .whole_models import WholeModels
 
 
@@ -109,6 +110,18 @@ class Exchange:
         traffic = self._fetcher.parts.in_models(self.link.traffic)
         return self._shared.with_spared(traffic) if self._shared else traffic
 
+    @property
+    def kept_positive(self) -> list[str]:
+        """The presumed variances that the algorithm would have taken to zero or below."""
+        if isinstance(self.algorithm, WeightsOnly):
+            return sorted(self.algorithm.kept_positive)
+        return []
+
+    @property
+    def made_negative(self) -> list[str]:
+        """The presumed variances that a server optimizer has taken below zero."""
+        return sorted(self._step.made_negative) if self._step else []
+
     def own_start(self, slot: int, round: int) -> Model | None:
         """Return the model that this node trains with overlap while it mixes ``round``, or None."""
         return self._fetcher.own_start(slot, round)
@@ -140,6 +153,7 @@ class Exchange:
         fetcher = self._fetcher
         fetcher.examples.by_slot.clear()
         self.validator.trained_by.clear()
+        self.validator.returned.clear()
         averaging = self._averaging(slot, round) if trains else self._whole
         if self._step and averaging is self._whole and (row := fetcher.plan.row(slot, round)):
             # All nodes compute the sum of the first slot, so that they get the same bits.
@@ -161,11 +175,12 @@ class Exchange:
         missing: Sequence[MissingModel] = (),
         examples: float = 0.0,
         is_trained: bool = True,
+        names: Names = (),
     ) -> None:
         """Publish the half-step model ``h``, with a note of the models ``missing`` in its start.
 
         Only the slot's next holder gets the ``private`` arrays. ``examples`` is the weight of
-        ``h`` in a run that weights models.
+        ``h`` in a run that weights models, and ``names`` are those of the layout after it.
         """
         fetcher = self._fetcher
         # The peer keeps the last model of a segment, whoever has read it. It will be read again: by
@@ -189,6 +204,7 @@ class Exchange:
         for id, message, readers in publications:
             message = frozen.attach(fetcher.examples.attach(message, slot), slot)
             message = message if is_trained else with_metadata(message, **{UNTRAINED: "1"})
+            message = with_names(message, names)
             message = self._step.attach(message) if self._step else message
             noted = with_note(message, missing) if missing else message
             self.link.publish(id, noted, readers, keep=last)

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from ...server_free import models
 from ...server_free.errors import PeerError
+from ...server_free.layouts import Layout
 from ...server_free.logs import brief
 from ...server_free.models import Model, content_digest
 from ...server_free.peers.types import Kind, Missing, ModelId, final_id
@@ -61,26 +62,34 @@ class MeanExchange:
         self.fetcher.latest = None  # the own peer has it too
         self.fetcher.free_memory()
 
-    def fetch(self, holders: Sequence[int], round: int, digest: str) -> Model | None:
+    def fetch(
+        self, holders: Sequence[int], round: int, digest: str, layout: Layout
+    ) -> Model | None:
         """Return the mean model from the first of the nodes that has it, or None.
 
         The last of them computed it, the others pass it on with :meth:`offer_final`. The ``digest``
-        shows whether a node has sent another model.
+        of the arranged model shows whether a node has sent another one. The result may lack the
+        arrays that the ``layout`` does not hand out.
         """
         for node in holders:
-            id = ModelId(round, 0, node, Kind.MEAN) if node == holders[-1] else final_id(node)
-            answer = self.fetcher.fetch(id)
+            if node == holders[-1]:
+                id = ModelId(round, 0, node, Kind.MEAN)
+                mean = self.fetcher.fetch(id)
+                answer = mean if isinstance(mean, Missing) else layout.arranged(mean)
+            else:  # it is arranged already, so only its digest can validate it
+                id = final_id(node)
+                (answer,) = self.fetcher.link.fetch([id], self.fetcher.timeouts)
             if not isinstance(answer, Missing) and content_digest(answer) != digest:
                 answer = Missing(id, "refused", "its digest is not the one that the ServerApp has")
             if isinstance(answer, Missing):
                 reason = brief(answer.reason, 300)
                 self.fetcher.log.warning(f"gossip: no mean model from node {node}: {reason}")
                 continue
-            return answer
+            return layout.by_initial_names(answer, self.fetcher.validator.signature)
         return None
 
     def offer_final(self, model: Model, about: Mapping[str, str]) -> None:
-        """Store the final model for other nodes, also for those that come back after the run.
+        """Store the arranged final model for other nodes, also for those that come back later.
 
         So the node that computed it need not send it to all. ``about`` is its metadata, which
         replaces that of the node from which the model came.

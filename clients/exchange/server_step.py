@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 
@@ -31,11 +31,16 @@ Moments = dict[str, Model]
 
 @dataclass(slots=True)
 class ServerStep:
-    """Takes the steps of one node during one message; ``digest`` is that of its latest training."""
+    """Takes the steps of one node during one message.
+
+    ``digest`` is that of its latest training. ``made_negative`` collects the presumed variances
+    that a step has taken below zero, as Flower's does.
+    """
 
     fetcher: Fetcher
     optimizer: ServerOptimizer
     digest: str = ""
+    made_negative: set[str] = field(default_factory=set)
 
     def attach(self, message: Model) -> Model:
         """Return a message with the digest of the model from which the training began."""
@@ -123,5 +128,6 @@ class ServerStep:
             given = (np.asarray(one, wide) for one in (mean, *(state[key][name] for key in keys)))
             for key, array in zip(keys, self.optimizer.step(round, *given), strict=True):
                 after[key][name] = np.asarray(array, mean.dtype)
-            after[START][name] = roles.kept_positive(name, after[START][name], mean)
+            if roles.is_positive(name, mean) and after[START][name].min(initial=0) < 0:
+                self.made_negative.add(name)
         return dict(after)

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+
+import msgspec
 
 from ...server_free import models
 from ...server_free.algorithms.server_optimizers import START
@@ -15,6 +18,7 @@ from ...server_free.compression import (
     is_compressed,
 )
 from ...server_free.errors import ModelError, PlanError, WireError
+from ...server_free.layouts import Names, check_names
 from ...server_free.logs import brief
 from ...server_free.messages import MissingModel
 from ...server_free.models import Model, Signature, TensorSpec
@@ -34,6 +38,12 @@ model that it publishes, and the nodes that fetch this model report them too.
 UNTRAINED = "untrained"
 """Name of the metadata that marks a model which its holder only passes on."""
 
+NAMES = "names"
+"""Name of the metadata with the ``Layout.names`` after a model's training, if there are any.
+
+A node that has not trained the previous round learns from them what to hand out.
+"""
+
 MAX_NOTE = 1 << 20
 """Characters that a note may have."""
 
@@ -52,6 +62,8 @@ class ModelValidator:
         They tell which arrays may have infinities.
     trained_by : set of int
         The nodes whose trained models were accepted since the last mixing began.
+    returned : dict of int to Names
+        Node -> the names that such a model carries.
     starts : dict of (round, node) to str
         The digests that models carry for a server optimizer; see :mod:`.server_step`.
     """
@@ -60,6 +72,7 @@ class ModelValidator:
     compressor: Compressor = field(default_factory=Direct)
     roles: Roles = BY_NAME
     trained_by: set[int] = field(default_factory=set)
+    returned: dict[int, Names] = field(default_factory=dict)
     starts: dict[tuple[int, int], str] = field(default_factory=dict)
     frozen: Frozen = field(init=False)
 
@@ -99,6 +112,7 @@ class ModelValidator:
             model = self.compressor.decode(id.slot, id.round, answer)
             self.check(model, whose, signature)
             if id.kind == Kind.HALF_STEP and UNTRAINED not in models.metadata_of(answer):
+                self.returned[id.node] = _noted_names(answer, self.signature)
                 self.trained_by.add(id.node)
             if id.kind in (Kind.HALF_STEP, Kind.MIXED):
                 self.frozen.read(id.slot, answer)
@@ -125,9 +139,36 @@ class ModelValidator:
         if isinstance(model, models.ReadOnlyModel):
             model.valid_signature = signature
 
+    def common_names(self) -> Names | None:
+        """Return the names that most trained models of the last mixing carry; None without any."""
+        counts = Counter(self.returned[node] for node in sorted(self.returned))
+        return max(counts, key=counts.__getitem__, default=None)
+
     def _fixed(self, specs: Signature) -> list[TensorSpec]:
         """Return the specs that are the same in all models of the run."""
         return [s for s in specs if travels_alone(s.name) and s.name not in self.roles.growing]
+
+
+def with_names(model: Model, names: Names) -> Model:
+    """Return ``model`` with a note of the names under which it is handed out."""
+    if not names:
+        return model
+    return models.with_metadata(model, **{NAMES: msgspec.json.encode(names).decode()})
+
+
+def _noted_names(model: Model, whole: Signature) -> Names:
+    """Return the names in a model's metadata; raises ``WireError`` if they are invalid."""
+    note = models.metadata_of(model).get(NAMES)
+    if note is None:
+        return ()
+    if len(note) > MAX_NOTE:
+        raise WireError(f"its note of names has {len(note)} characters, allowed are {MAX_NOTE}")
+    try:
+        names: Names = msgspec.json.decode(note, type=Names)
+        check_names(names, whole)
+    except (msgspec.MsgspecError, ValueError) as error:
+        raise WireError(f"its note of names is invalid: {brief(str(error), 200)}") from None
+    return names
 
 
 def with_note(model: Model, missing: Sequence[MissingModel]) -> Model:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
@@ -28,11 +28,12 @@ class WeightsOnly(Algorithm):
     """Wraps an algorithm, which may be the user's own and compute anything with any array.
 
     Whatever it returns, arrays that are no weights and those that no training has changed yet are
-    mixed as in D-SGD.
+    mixed as in D-SGD. ``kept_positive`` collects the presumed variances whose step was left out.
     """
 
     inner: Algorithm
     roles: Roles
+    kept_positive: set[str] = field(default_factory=set, compare=False)
 
     def init(self, model: Model) -> State:
         """Return the first state of a slot."""
@@ -76,6 +77,8 @@ class WeightsOnly(Algorithm):
             is_weight = self.roles.is_trained(name, array) and name not in unchanged
             if is_weight and moved[name] is not array:
                 restored[name] = self.roles.kept_positive(name, moved[name], array)
+                if restored[name] is not moved[name]:
+                    self.kept_positive.add(name)
         return restored
 
     def _state(self, state: State) -> State:

@@ -43,3 +43,9 @@ def journal_5_to_6(records: list[Json]) -> list[Json]:
     """Change only the number: no node has joined or was removed."""
     head, *others = records
     return [head | {"format": 6}, *others]
+
+
+def journal_6_to_7(records: list[Json]) -> list[Json]:
+    """State that the stored models have the initial dtypes, and states only for guessed weights."""
+    head, *others = records
+    return [head | {"format": 7, "as_server": False}, *others]

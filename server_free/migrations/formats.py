@@ -98,13 +98,14 @@ SAVED_MODEL = Format(
 )
 CHECKPOINT = Format(
     "checkpoint",
-    6,
+    7,
     CheckpointError,
     {
         1: checkpoints.journal_1_to_3,
         3: checkpoints.journal_3_to_4,
         4: checkpoints.journal_4_to_5,
         5: checkpoints.journal_5_to_6,
+        6: checkpoints.journal_6_to_7,
     },
 )
 MODEL_FILE = Format(

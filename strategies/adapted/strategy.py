@@ -10,6 +10,7 @@ from weakref import WeakSet
 from flwr.app import Message, RecordDict
 
 from ...server_free.errors import PlanError
+from ...server_free.layouts import DROP
 from ...server_free.logs import log
 from ...server_free.options import refuse
 from ...server_free.plans import Plan
@@ -41,6 +42,7 @@ class Serverless(Decentralized):
     """Gossip, or Teleportation if the project's strategy samples some of the nodes."""
 
     _reports_as_sent = True
+    _replaces_server = True
 
     def __init__(self, traits: Traits, topology: str | Topology, options: Options) -> None:
         strategy = traits.strategy
@@ -53,6 +55,7 @@ class Serverless(Decentralized):
         # A node that may lie about its model may also lie about its examples.
         weighting = EQUAL if options.get("robust") and not self.optimizer else EXAMPLES
         given: Any = {"weighting": weighting, **options}
+        given["unreturned"] = options.get("unreturned") or DROP
         given["fraction_evaluate"] = float(traits.evaluates)
         given |= {name: getattr(strategy, name) for name in _KEYS if not traits.is_old}
         if self.optimizer:

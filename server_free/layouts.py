@@ -1,0 +1,110 @@
+"""The form in which the user's code gets a model: its names, their order, and integer dtypes.
+
+With FedAvg, the model after a round has the arrays that the clients have returned, under their
+names. Between nodes, a model always has the signature of the initial arrays. A :class:`Layout`
+turns such a model into the one that FedAvg would have.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from .logs import brief
+from .models import SEPARATOR, Model, Signature
+
+Array = NDArray[Any]
+
+Names = tuple[tuple[str, str], ...]
+"""For each array of a reply, in order: its name there, and the initial array whose place it takes.
+
+Empty for a reply with all initial names in their order.
+"""
+
+KEEP = "keep"
+DROP = "drop"
+UNRETURNED = (KEEP, DROP)
+
+MAX_NAME = 1000
+
+_LAST_BITS = 16
+"""The mean of equal numbers differs from them by up to this many times the precision."""
+
+
+class Layout(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The form of the latest replies, and the rules by which a run follows it.
+
+    Attributes
+    ----------
+    names : Names
+        The arrays that are handed out.
+    drops : bool
+        Whether arrays that a reply leaves out are no longer handed out.
+    any_place : bool
+        Whether a returned array may take the place of any initial one of its shape. That is so if
+        models are only averaged, and all places are treated alike.
+    integers : dict of str to str
+        Name -> initial dtype, of the integer and bool arrays that travel as floats. They have that
+        dtype again whenever it can hold their numbers.
+    """
+
+    names: Names = ()
+    drops: bool = False
+    any_place: bool = False
+    integers: dict[str, str] = {}
+
+    def after(self, returned: Names, whole: Signature) -> Layout:
+        """Return the layout that follows a reply with these names."""
+        is_followed = self.drops or len(returned) == len(whole)
+        return msgspec.structs.replace(self, names=returned if is_followed else ())
+
+    def pairs(self, model: Model) -> Names:
+        """Return the outer and the initial name of each array that is handed out."""
+        return self.names or tuple((name, name) for name in model)
+
+    def arranged(self, model: Model) -> Model:
+        """Return a model with the initial names as the user's code gets it."""
+        if not self.names and not self.integers:
+            return model
+        return {outer: self._narrowed(name, model[name]) for outer, name in self.pairs(model)}
+
+    def by_initial_names(self, arranged: Model, whole: Signature) -> Model:
+        """Return the arrays of an arranged model under their initial names."""
+        if self.names:
+            return {name: arranged[outer] for outer, name in self.names}
+        return {spec.name: arranged[spec.name] for spec in whole}  # a digest ignores the order
+
+    def _narrowed(self, name: str, array: Array) -> Array:
+        if name not in self.integers or array.dtype.kind != "f":
+            return array
+        with np.errstate(invalid="ignore"):  # a number may be too large
+            whole = np.asarray(np.rint(array), self.integers[name])
+        precision = _LAST_BITS * np.finfo(array.dtype).eps
+        # A large number must not lose a fraction that is more than rounding.
+        allowed = np.minimum(precision * np.abs(array), 1e-3)
+        return whole if (np.abs(array - whole) <= allowed).all() else array
+
+
+def widened(array: Array) -> Array | None:
+    """Return an integer or bool array as floats; None for others, or if a number would change."""
+    if array.dtype.kind not in "biu":
+        return None
+    wide = array.astype(np.result_type(array.dtype, np.float32))
+    with np.errstate(invalid="ignore"):
+        return wide if np.array_equal(wide.astype(array.dtype), array) else None
+
+
+def check_names(names: Names, whole: Signature) -> None:
+    """Raise ``ValueError`` unless a reply in a run with this signature can have these names."""
+    free = {spec.name for spec in whole}
+    for outer, name in names:
+        if name not in free:
+            raise ValueError(f"the model has no further array {brief(name)!r}")
+        if len(outer) > MAX_NAME or SEPARATOR in outer:
+            raise ValueError(f"{brief(outer)!r} is no valid name of an array")
+        free.remove(name)
+    if len(dict(names)) < len(names):
+        raise ValueError("two arrays have the same name")
