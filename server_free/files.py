@@ -48,8 +48,8 @@ def to_json(record: Any) -> bytes:
 
 
 def _builtin(value: Any) -> Any:
-    """Return the Python number of a numpy scalar, and other objects as text."""
-    return getattr(value, "item", value.__str__)()
+    """Return the Python numbers of a numpy scalar or array, and other objects as text."""
+    return getattr(value, "tolist", value.__str__)()
 
 
 class FolderInUse(OSError):

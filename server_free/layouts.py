@@ -58,7 +58,8 @@ class Layout(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def after(self, returned: Names, whole: Signature) -> Layout:
         """Return the layout that follows a reply with these names."""
-        is_followed = self.drops or len(returned) == len(whole)
+        is_renamed = len(returned) == len(whole) and any(outer != name for outer, name in returned)
+        is_followed = self.drops or is_renamed
         return msgspec.structs.replace(self, names=returned if is_followed else ())
 
     def pairs(self, model: Model) -> Names:

@@ -149,6 +149,11 @@ class Roles(msgspec.Struct, frozen=True, omit_defaults=True):
         kind = array.dtype.kind
         return kind in "fc" or (kind != "b" and self.of(name, array) != Role.COUNTERS)
 
+    def averaged_integers(self, model: Model) -> list[str]:
+        """Return the names of the integer arrays whose mean is rounded."""
+        integers = (name for name, array in model.items() if array.dtype.kind in "iu")
+        return [name for name in integers if self.is_averaged(name, model[name])]
+
     def is_trained(self, name: str, array: Array) -> bool:
         """Return True for an array with which algorithms compute: weights that are no integers."""
         return array.dtype.kind in "fc" and self.of(name, array) == Role.WEIGHTS

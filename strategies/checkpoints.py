@@ -57,7 +57,15 @@ from ..server_free.runs.writer import RunFolder
 from ..server_free.serialization import decode, encode
 from ..server_free.versions import plugin_version
 from .joining import Member, reassemble
-from .results import METRICS, GossipResult, NodeEvaluation, TrafficTotal, take_new, take_relayed
+from .results import (
+    METRICS,
+    GossipResult,
+    NodeEvaluation,
+    TrafficTotal,
+    storable,
+    take_new,
+    take_relayed,
+)
 from .roster import Roster
 from .run import TrainingRun
 from .settings import Settings
@@ -116,7 +124,7 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
                 for node, reasons in result.failures.items()
             },
             consensus_distance=dict(distances),
-            metrics={name: {t: dict(one) for t, one in new} for name, new in metrics.items()},
+            metrics={name: {t: storable(one) for t, one in new} for name, new in metrics.items()},
             clipped=dict(result.clipped),
             relayed=take_relayed(written, result),
             privacy=dict(result.privacy),

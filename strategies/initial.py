@@ -17,7 +17,7 @@ from ..server_free.errors import PlanError
 from ..server_free.flower_internals import from_record, to_record
 from ..server_free.layouts import DROP, Layout, widened
 from ..server_free.logs import counted, listed, log
-from ..server_free.models import MIN_SHARED_BYTES, Model, same_bits
+from ..server_free.models import MIN_SHARED_BYTES, Model, num_bytes, same_bits
 from ..server_free.roles import (
     Role,
     Roles,
@@ -28,6 +28,8 @@ from ..server_free.roles import (
     matching,
 )
 from .settings import Settings
+
+_FEW = 0.01
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,16 +94,15 @@ class InitialModel:
         return InitialModel(record, shared, to_record(own), roles, layout, as_server)
 
     @property
-    def integer_weights(self) -> list[str]:
-        """The names of the integer arrays that are averaged."""
-        model = from_record(self.shared)
-        integers = (name for name, one in model.items() if one.dtype.kind in "iu" and one.size)
-        return [name for name in integers if self.roles.is_averaged(name, model[name])]
-
-    @property
     def fits_parts(self) -> bool:
-        """True if models can be averaged in parts, which are fixed slices of the floats."""
-        return not (self.integer_weights or self.roles.growing)
+        """True if models can be averaged in parts, which are fixed slices of the floats.
+
+        A few integers are likely to be constants. In a round that changes them after all, the
+        nodes fetch all parts of each model.
+        """
+        model = from_record(self.shared)
+        integers = {name: model[name] for name in self.roles.averaged_integers(model)}
+        return not self.roles.growing and num_bytes(integers) <= _FEW * num_bytes(model)
 
     def sent_bytes(self, model: Model) -> int:
         """Return the size of a model between nodes, without its unchanged and tied arrays."""

@@ -84,7 +84,11 @@ class ObservedArrays:
         """Go on with the form that most nodes have returned."""
         common, _ = Counter(returned.values()).most_common(1)[0]
         self.layout = self.layout.after(common, self.signature)
-        if common and not self.layout.names and self.tells_of_unreturned:
+        if (
+            0 < len(common) < len(self.signature)
+            and not self.layout.drops
+            and self.tells_of_unreturned
+        ):
             kept = {spec.name for spec in self.signature} - {name for _, name in common}
             self._warn(_HANDED_OUT, kept, is_once=True)
         handed = self._handed(common)

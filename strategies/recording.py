@@ -39,7 +39,7 @@ from ..server_free.runs.writer import RunWriter, claim, default_folder, now, rec
 from ..server_free.simulation.network.recording import described
 from ..server_free.versions import plugin_version
 from .contract import SegmentStrategy
-from .results import METRICS, take_new, take_relayed
+from .results import METRICS, storable, take_new, take_relayed
 from .run import TrainingRun
 from .settings import Settings
 
@@ -216,7 +216,9 @@ class RunRecorder:
         entries = take_new(self.counts, name, getattr(self.training.result, name).items())
         rounds, seconds = zip(*self.marks, strict=True)
         ends = np.interp([t for t, _ in entries], rounds, seconds)
-        return [(t, round(s, 3), dict(m)) for (t, m), s in zip(entries, ends.tolist(), strict=True)]
+        return [
+            (t, round(s, 3), storable(m)) for (t, m), s in zip(entries, ends.tolist(), strict=True)
+        ]
 
 
 class Recording:

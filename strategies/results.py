@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import astuple, dataclass, field
 from itertools import islice
+from numbers import Integral, Real
 from operator import add
 from typing import Any, TypeVar
 
@@ -295,3 +296,20 @@ class SearchResult(GossipResult):
             values.append(f"k={trial.num_active}{rate}: {trial.value:.4g}")
         head = f"Active nodes: {self.num_active}, by {self.metric}: {', '.join(values)}"
         return f"{head}\n{super().__repr__()}"
+
+
+def storable(metrics: object) -> dict[str, Any]:
+    """Return the numbers and the flat lists of numbers among metrics, with Python's types.
+
+    Flower keeps whatever ``evaluate_fn`` returns, such as a confusion matrix, and so does the
+    result. The log, the run folder and the checkpoint have only what a ``MetricRecord`` can hold.
+    """
+    found: dict[str, Any] = {}
+    for name, given in metrics.items() if isinstance(metrics, Mapping) else ():
+        value = given.tolist() if hasattr(given, "tolist") else given  # numpy and PyTorch
+        if isinstance(value, int | float):
+            found[str(name)] = int(value) if isinstance(value, bool) else value
+        elif isinstance(value, list | tuple) and all(isinstance(one, Real) for one in value):
+            kind = int if all(isinstance(one, Integral) for one in value) else float
+            found[str(name)] = [kind(one) for one in value]
+    return found

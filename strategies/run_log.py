@@ -18,7 +18,7 @@ from ..server_free.models import short
 from ..server_free.plans import Plan
 from ..server_free.reachability import relayed_text
 from ..server_free.runs.display import clock_text, epsilon_text, time_text
-from .results import GossipResult, SearchResult
+from .results import GossipResult, SearchResult, storable
 from .run import TrainingRun
 
 SILENCE_S = 60.0
@@ -91,7 +91,7 @@ class RunLog:
             if training.evaluations.idle and self._evaluates_early and not self._before[0]:
                 log(INFO, "Idle nodes count in the metrics too, with their older models.")
         for round in evaluated:
-            cells = _evaluation_cells(nodes.get(round, {}), server.get(round, {}))
+            cells = _evaluation_cells(nodes.get(round, {}), storable(server.get(round)))
             self._add(round, cells | self._cost_cells(round, now))
         is_due = (
             num_silent > self.num_rounds / _FEWEST_ROWS
@@ -118,10 +118,10 @@ class RunLog:
             return
         text = f"Finished in {clock_text(self.seconds())}"
         evaluations = result.evaluate_metrics_clientapp or result.evaluate_metrics_serverapp
-        metrics = _metric_cells(evaluations[max(evaluations)]) if evaluations else {}
+        last = storable(evaluations[max(evaluations)]) if evaluations else {}
+        metrics = _metric_cells(last)
         for name, value in list(metrics.items())[:1]:
             text += f", with {name} {value}"
-            last = evaluations[max(evaluations)]
             weighted = {k.removesuffix("-weighted"): v for k, v in last.items() if "-weighted" in k}
             if (by_examples := _metric_cells(weighted).get(name, value)) != value:
                 text += f" ({by_examples} weighted by examples, as FedAvg reports it)"

@@ -16,7 +16,7 @@ from ..server_free.logs import log
 from ..server_free.runs.rows import EndRow, EvaluationRow, RoundRow, Row, ServerEvaluationRow
 from ..server_free.runs.writer import RunWriter, claim, default_folder
 from ..server_free.simulation.server_runs import RUN_FOLDER, server_run_config
-from .results import METRICS, GossipResult
+from .results import METRICS, GossipResult, storable
 
 
 def save_result(
@@ -111,5 +111,5 @@ def _rows(result: Result, strategy: Strategy | str) -> Iterable[Row]:
         for round, metrics in getattr(result, f"{name}_metrics_clientapp").items():
             rows.append(kind(round, math.nan, {key + suffix: v for key, v in metrics.items()}))
     for round, metrics in result.evaluate_metrics_serverapp.items():
-        rows.append(ServerEvaluationRow(round, math.nan, dict(metrics)))
+        rows.append(ServerEvaluationRow(round, math.nan, storable(metrics)))
     return sorted(rows, key=lambda row: row.round)

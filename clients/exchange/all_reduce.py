@@ -6,8 +6,8 @@ models, publish its average, and fetch the other averages.
 
 The result is the same as with whole models, except for rounding. If another node has averaged its
 part from other models than this one, this one averages that part itself. If its own model is
-missing, if different models are missing in different parts, or if only some models tie a large
-array, it fetches all parts of each model.
+missing, if different models are missing in different parts, if only some models tie a large array,
+or if a training has changed integers that are averaged, it fetches all parts of each model.
 """
 
 from __future__ import annotations
@@ -34,6 +34,9 @@ from .fetcher import Fetcher, NotArrived
 ABSENT = "absent"
 """Name of the metadata with the slots whose models are not in an average."""
 
+INTEGERS = "integers"
+"""Name of the metadata that marks a model with changed integers, which are in only one part."""
+
 
 @dataclass(frozen=True, slots=True)
 class _Reduced:
@@ -41,6 +44,7 @@ class _Reduced:
 
     ``rounded`` are the names of the tensors that any of their holders has compressed, and ``tied``
     those that all of them have tied. ``left_out`` are those that any of them has not sent.
+    ``has_integers`` is True if any has the mark ``INTEGERS``.
     """
 
     average: Model
@@ -48,6 +52,7 @@ class _Reduced:
     rounded: set[str]
     tied: ties.Ties
     left_out: set[str]
+    has_integers: bool
 
 
 @dataclass(slots=True)
@@ -68,6 +73,8 @@ class AllReduce:
         tied = ties.notable(handling.tied, signature)
         left_out = ties.left_out(tied, signature)
         handling = _for_parts(handling, left_out, Codec(fetcher.options.codec))
+        roles = fetcher.options.roles
+        has_integers = not all(roles.is_unchanged(n, h[n]) for n in roles.averaged_integers(h))
         for part_slot in fetcher.parts.group(slot, round):
             part = fetcher.parts.part(round, part_slot, owner=slot)
             content = {name: one for name, one in part.of(h).items() if name not in left_out}
@@ -78,6 +85,8 @@ class AllReduce:
             decoded_parts[part] = decoded
             is_rounded |= decoded is not content
             message = ties.attach(message, tied, signature)
+            if has_integers:
+                message = with_metadata(message, **{INTEGERS: "1"})
             readers = {fetcher.plan.next_holder(part_slot, round)} - {fetcher.node, VACANT}
             messages.append(
                 Publication(ModelId(round, part_slot, fetcher.node, Kind.PART), message, readers)
@@ -99,7 +108,7 @@ class AllReduce:
         reduced = self._reduce(slot, round)
         absent = reduced.absent
         fetcher.report_dead_nodes(absent)
-        if not reduced.left_out <= reduced.tied.keys():
+        if reduced.has_integers or not reduced.left_out <= reduced.tied.keys():
             return None  # the other nodes see the same notes, so they do not use its average either
         average = self._gather(slot, round, reduced.average, absent)
         if average is None:
@@ -204,6 +213,7 @@ class AllReduce:
         # Without an own slot, the others share the weight of the absent models.
         mixture = fetcher.examples.mixture(VACANT, is_exact=True, in_parts=True)
         rounded: set[str] = set()
+        has_integers = False
         signature, notes = fetcher.validator.signature, list[ties.Ties]()
         counters: dict[str, Array] = {}  # they come with the own part, also if it has no weight
         for source, answer in zip(sources, answers, strict=True):
@@ -215,11 +225,12 @@ class AllReduce:
                 mixture.add(source.slot, part, source.weight)
                 if not isinstance(answer, Missing):
                     rounded |= rounded_names(answer)
+                    has_integers |= INTEGERS in metadata_of(answer)
                     notes.append(ties.noted(answer, signature))
                 counters |= {name: one for name, one in part.items() if one.dtype.kind in "biu"}
         tied = ties.common(notes, signature)
         left_out = {name for note in notes for name in ties.left_out(note, signature)}
-        return _Reduced(counters | mixture.finish(), absent, rounded, tied, left_out)
+        return _Reduced(counters | mixture.finish(), absent, rounded, tied, left_out, has_integers)
 
 
 def _for_parts(handling: Handling, left_out: set[str], codec: Codec) -> Handling:

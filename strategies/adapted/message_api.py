@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from copy import copy
 from dataclasses import dataclass
 from inspect import Parameter, signature
@@ -30,6 +30,11 @@ from .rounds import Rounds
 from .strategy import Facade
 
 _START = [*signature(Strategy.start).parameters][1:]
+_FIRST_ARGUMENTS: tuple[Callable[[object], bool], ...] = (
+    lambda grid: hasattr(grid, "get_node_ids"),
+    lambda arrays: isinstance(arrays, ArrayRecord),
+    lambda rounds: type(rounds) is int,
+)
 
 
 class MessageApiStrategy(Facade):
@@ -86,12 +91,18 @@ class MessageApiStrategy(Facade):
 
 
 def _arguments(strategy: Strategy, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
-    """Return those arguments of the strategy's ``start`` that Flower's has too, by name."""
+    """Return those arguments of the strategy's ``start`` that Flower's has too, by its names.
+
+    The first three may have other names, if they have the place and the type of Flower's.
+    """
     own = signature(strategy.start)
     own.bind(*args, **kwargs)
     named = [n for n, one in own.parameters.items() if one.kind is Parameter.POSITIONAL_OR_KEYWORD]
     given = {n: one.default for n, one in own.parameters.items() if one.default is not one.empty}
     given |= dict(zip([*named, *_START[len(named) :]], args, strict=False)) | kwargs
+    for name, theirs, fits in zip(_START, named, _FIRST_ARGUMENTS, strict=False):
+        if name not in given and theirs not in _START and fits(given.get(theirs)):
+            given[name] = given[theirs]
     if missing := [name for name in _START[:2] if name not in given]:
         raise PlanError(
             f"{type(strategy).__name__}.start has no argument {missing[0]!r}; give its arguments "

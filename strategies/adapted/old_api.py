@@ -17,7 +17,9 @@ from ..results import GossipResult
 from .rounds import Replies, Rounds
 from .strategy import Facade
 
-_TIMEOUT_S = 3600.0
+_TIMEOUT_S = 12 * 3600.0
+"""Without a ``round_timeout``, Flower waits until its message expires."""
+
 _OK = old.Status(old.Code.OK, "Success")
 
 

@@ -105,7 +105,7 @@ POSITIVE = np.abs(SIGNED)
         ([ZEROS, ONES, ZEROS, ONES, ZEROS, MATRIX], "sswwww"),  # Flax
         ([*[ZEROS, ZEROS, ONES, ONES] * 2, ZEROS, MATRIX], "wswswswsww"),  # Flax NNX
         ([MATRIX, SIGNED, ONES, ZEROS, ONES, ZEROS, MATRIX], "wwwwwww"),  # two LayerNorms
-        ([MATRIX.astype("i1"), np.array([True, False]), np.array([3])], "wcc"),
+        ([MATRIX.astype("i1"), np.array([True, False]), np.array([3])], "wcw"),
     ],
 )
 def test_the_roles_in_a_list(arrays: list[np.ndarray], expected: str) -> None:
@@ -126,7 +126,8 @@ def test_the_roles_in_a_list(arrays: list[np.ndarray], expected: str) -> None:
         ("bn.num_batches_tracked", np.array(4.0), Role.COUNTERS),
         ("state_proj.weight", MATRIX.astype("i1"), Role.WEIGHTS),
         ("centroids", MATRIX.astype("i4"), Role.WEIGHTS),
-        ("position_ids", np.arange(4), Role.COUNTERS),
+        ("counts", np.arange(4), Role.WEIGHTS),
+        ("steps", np.array(4), Role.COUNTERS),
         ("mask", np.array([0, np.finfo("f2").min], "f2"), Role.CONSTANTS),
     ],
 )
@@ -350,7 +351,7 @@ def test_a_list_of_some_arrays_is_matched_by_shapes() -> None:
     backbone, head = trained(MATRIX, ZEROS)
     assert same_bits(backbone, MATRIX)
     np.testing.assert_allclose(head, 2, rtol=1e-6)
-    with pytest.raises(NoNodesLeft, match="returned 1 arrays, allowed are the 2"):
+    with pytest.raises(NoNodesLeft, match="returned 1 arrays whose names and shapes do not tell"):
         trained(ONES, ZEROS)
 
 

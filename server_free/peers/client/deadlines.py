@@ -160,7 +160,7 @@ class FetchDeadline:
             return f"{text}, because it is waiting for other nodes itself"
         if answer.busy:
             return f"{text}, because its SuperNode is working for another run"
-        return f"{text}, a quarter of strategy.start(timeout=...): raise it for longer rounds"
+        return f"{text}: for longer rounds, raise timeout in strategy.start, or round_timeout"
 
     def silent(self) -> Missing:
         """Return that the peer sent no heartbeat."""
