@@ -38,8 +38,9 @@ def completed(
     found, is_certain = _by_shape(others, free, growing)
     if found is None and _is_list(returned) and len(returned) != len(given):
         raise ModError(
-            f"the training returned {len(returned)} arrays, allowed are the {len(given)} arrays of "
-            "the model that it was given, or some of them, with the same shapes."
+            f"its trained model does not fit: the training returned {len(returned)} arrays, "
+            f"allowed are the {len(given)} initial ones, or some of them, with the same shapes. "
+            "Every node must use the same model."
         )
     if found is None:
         return dict(returned), ()

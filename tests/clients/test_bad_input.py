@@ -148,7 +148,7 @@ SPOILED: dict[str, tuple[Callable[[ArrayRecord], dict[str, Any]], str]] = {
         r"its trained .*'b' .*complex128.*expected.*float64",
     ),
     "text": (changed(b=np.array(list("abcd"))), r"'b'.*dtype"),
-    "renamed": (changed(b=None, c=np.zeros(4)), r"its trained model .*\['b', 'c'\]"),
+    "another layer": (changed(b=None, c=np.zeros(7)), r"its trained model .*\['b', 'c'\]"),
     "extra": (
         changed(more=np.zeros(1)),
         r"its trained .*\['more'\].*5 tensors, expected are 4",

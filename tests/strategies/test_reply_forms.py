@@ -1,0 +1,340 @@
+"""``serverless`` has Flower's numbers whatever the arrays are; other runs say what they guess."""
+
+from contextlib import contextmanager
+
+import numpy as np
+import pytest
+from flwr.app import Context, Message, MetricRecord, RecordDict
+from flwr.client import NumPyClient
+from flwr.clientapp import ClientApp
+from flwr.common import ndarrays_to_parameters
+from flwr.server import ServerAppComponents, ServerConfig
+from flwr.server import strategy as old
+from flwr.serverapp import ServerApp
+from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM
+from safetensors.numpy import load_file
+
+from common.apps import over_grpc, peers
+from flwr_gossip.clients import gossip_mod
+from flwr_gossip.clients.exchange.validator import NAMES, ModelValidator
+from flwr_gossip.server_free.errors import NoNodesLeft
+from flwr_gossip.server_free.flower_internals import from_record, to_record
+from flwr_gossip.server_free.models import content_digest, signature, with_metadata
+from flwr_gossip.server_free.peers.server.host import PeerHost
+from flwr_gossip.server_free.peers.types import ModelId
+from flwr_gossip.server_free.runs import read_run
+from flwr_gossip.server_free.simulation import InProcessGrid
+from flwr_gossip.strategies import Gossip, serverless
+
+NODES = 4
+QUIET = {"fraction_evaluate": 0.0}
+LAYERS = {"head.w": np.zeros(3), "body.w": np.ones(3), "body.b": np.full(2, -1.0)}
+RUNTIMES = pytest.mark.parametrize("deployed", [False, True], ids=["simulated", "peers"])
+
+
+def app_of(update):
+    """Return an app that trains with ``update(model, node, round, state)``."""
+    app = ClientApp(mods=[gossip_mod])
+
+    @app.train()
+    def train(msg, context):
+        node, round = context.node_config["partition-id"], msg.content["config"]["server-round"]
+        trained = update(from_record(msg.content["arrays"]), node, round, context.state)
+        metrics = MetricRecord({"num-examples": 1 + node})
+        return Message(RecordDict({"arrays": to_record(trained), "metrics": metrics}), reply_to=msg)
+
+    return app
+
+
+@contextmanager
+def grid_of(app, deployed=False):
+    with (
+        peers(NODES if deployed else 0) as hosts,
+        InProcessGrid(app, NODES, **over_grpc(hosts) if deployed else {}) as grid,
+    ):
+        yield grid
+
+
+def final(strategy, update, initial, rounds=4, deployed=False):
+    with grid_of(app_of(update), deployed) as grid:
+        return from_record(strategy.start(grid, to_record(initial), rounds).arrays)
+
+
+def assert_same(found, right):
+    assert list(found) == list(right)
+    for name in right:
+        np.testing.assert_allclose(found[name], right[name], rtol=1e-6, atol=1e-9, err_msg=name)
+
+
+def warnings_of(caplog):
+    """Return the warnings, except for those that are about the tests' options."""
+    texts = [one.getMessage() for one in caplog.records if one.levelname == "WARNING"]
+    return [text for text in texts if not text.startswith(("fraction_eval", "rounds_per_message"))]
+
+
+def own_head(given, node, round, state):
+    """Keep the head at the node, and load whatever arrives over the own layers."""
+    model = (from_record(state["own"]) if "own" in state else {}) | given
+    error = model["body.w"] + model["head.w"] - node
+    state["own"] = to_record({"head.w": model["head.w"] - 0.4 * error})
+    return {"body.w": model["body.w"] - 0.1 * error, "body.b": model["body.b"] + node}
+
+
+def prefixed(given, node, round, state):
+    return {"_module." + n.removeprefix("_module."): a / 2 + node for n, a in given.items()}
+
+
+def as_list(given, node, round, state):
+    return {str(place): a / 2 + node for place, a in enumerate(given.values())}
+
+
+def reordered(given, node, round, state):
+    return {name: given[name] / 2 + node + len(given[name]) for name in sorted(given)}
+
+
+def short_list(given, node, round, state):
+    """Return one array, whose shape two initial ones have."""
+    return {"0": given["body.w" if round == 1 else "0"] / 2 + node}
+
+
+def unfreezing(given, node, round, state):
+    names = ["head.w"] if round < 3 else list(LAYERS)
+    return {name: (LAYERS | given)[name] / 2 + node + len(given) for name in names}
+
+
+# ----- the form of the replies
+
+
+@RUNTIMES
+@pytest.mark.parametrize("update", [own_head, prefixed, as_list, reordered, short_list, unfreezing])
+def test_the_replies_are_handed_out_as_by_fedavg(update, deployed, caplog):
+    right = final(FedAvg(**QUIET), update, LAYERS, 5)
+    strategy = serverless(FedAvg(**QUIET), rounds_per_message=5)
+    assert_same(final(strategy, update, LAYERS, 5, deployed), right)
+    assert warnings_of(caplog) == []
+
+
+@pytest.mark.parametrize("update", [prefixed, as_list])
+def test_gossip_takes_other_names(update):
+    strategy = Gossip("complete", weighting="examples", **QUIET)
+    assert_same(final(strategy, update, LAYERS), final(FedAvg(**QUIET), update, LAYERS))
+
+
+@pytest.mark.parametrize("size", [3, 30_000], ids=["whole", "in parts"])
+def test_a_node_that_has_not_trained_yet_learns_the_form_from_the_others(size):
+    handed = []
+
+    def update(given, node, round, state):
+        handed.append((round, list(given)))
+        return {"body": given["body"] + 1}
+
+    strategy = serverless(FedAvg(fraction_train=0.75, **QUIET), rounds_per_message=6)
+    final(strategy, update, {"head": np.zeros(2), "body": np.zeros(size)}, 6, deployed=True)
+    assert len(handed) == 18
+    assert all(names == ["body"] for round, names in handed if round > 1)
+
+
+def test_a_resumed_run_goes_on_in_that_form(tmp_path):
+    def update(given, node, round, state):
+        return {"body.w": given["body.w"] / 2 + len(given)}
+
+    final(serverless(FedAvg(**QUIET), checkpoint=tmp_path), update, LAYERS, 2)
+    found = final(serverless(FedAvg(**QUIET), resume=tmp_path), update, LAYERS, 4)
+    assert_same(found, final(FedAvg(**QUIET), update, LAYERS, 4))
+
+
+def test_each_site_saves_the_result(tmp_path):
+    def update(given, node, round, state):
+        return {"m.counts": [*given.values()][-1] + node}
+
+    initial = {"head": np.zeros(2), "counts": np.zeros(5, "i8")}
+    with PeerHost(save_models=tmp_path) as a, PeerHost(save_models=tmp_path) as b:
+        with (
+            PeerHost(save_models=tmp_path) as c,
+            PeerHost(save_models=tmp_path) as d,
+            InProcessGrid(app_of(update), NODES, **over_grpc([a, b, c, d])) as grid,
+        ):
+            result = serverless(FedAvg(**QUIET)).start(grid, to_record(initial), 2)
+        saved = [load_file(path) for path in tmp_path.rglob("*.safetensors")]
+    assert result.digest == content_digest(from_record(result.arrays))
+    assert [content_digest(model) for model in saved] == [result.digest] * NODES
+
+
+def test_gossip_hands_out_all_arrays_and_says_so_once(caplog):
+    def strategy(**options):
+        return Gossip("complete", weighting="examples", **QUIET, **options)
+
+    kept = final(strategy(), own_head, LAYERS)
+    (warning,) = warnings_of(caplog)
+    assert "not returned" in warning and "head.w" in warning and "unreturned='drop'" in warning
+    assert list(kept) == list(LAYERS)
+    assert_same(final(strategy(unreturned="keep"), own_head, LAYERS), kept)
+    assert_same(final(serverless(FedAvg(**QUIET), unreturned="keep"), own_head, LAYERS), kept)
+    right = final(FedAvg(**QUIET), own_head, LAYERS)
+    assert_same(final(strategy(unreturned="drop"), own_head, LAYERS), right)
+    assert len(warnings_of(caplog)) == 1
+
+
+def test_an_algorithm_refuses_arrays_whose_place_is_a_guess():
+    with pytest.raises(NoNodesLeft, match="do not tell which of the 3 initial ones"):
+        final(serverless(FedAvg(**QUIET), momentum=0.5), short_list, LAYERS)
+
+
+def test_a_node_with_other_arrays_is_named(caplog):
+    def update(given, node, round, state):
+        return {"head.w" if node == 2 else "body.w": np.full(3, 2.0)}
+
+    assert list(final(serverless(FedAvg(**QUIET)), update, LAYERS)) == ["body.w"]
+    assert caplog.text.count("node 2 returns other arrays") == 1
+
+
+@pytest.mark.parametrize("note", ["[", '[["a", "no"]]', '[["a", "head.w"], ["a", "body.w"]]'])
+def test_a_model_with_invalid_names_is_missing(note):
+    model = with_metadata(LAYERS, **{NAMES: note})
+    answer = ModelValidator(signature(LAYERS)).accept(ModelId(1, 0, 0), model, [])
+    assert answer.kind == "damaged" and "note of names" in answer.reason
+
+
+# ----- integers
+
+
+@RUNTIMES
+@pytest.mark.parametrize("shape", [(), (40_000,)], ids=["one", "table"])
+def test_serverless_averages_integers_and_bools_whatever_their_names(shape, deployed, caplog):
+    def update(given, node, round, state):
+        counted = {name: np.asarray(given[name] + node**2) for name in ("counts", "step", "seed")}
+        return counted | {"seen": np.full(shape, node == 0), "ids": given["ids"]}
+
+    initial = dict.fromkeys(("counts", "step", "seed"), np.zeros(shape, "i8"))
+    initial |= {"seen": np.zeros(shape, bool), "ids": np.arange(5)}
+    found = final(serverless(FedAvg(**QUIET)), update, initial, 2, deployed)
+    assert_same(found, final(FedAvg(**QUIET), update, initial, 2))
+    assert found["ids"].dtype == np.int64  # whole numbers stay usable as indices
+    assert warnings_of(caplog) == []
+
+
+@RUNTIMES
+@pytest.mark.parametrize("name", ["counts", "labels", "state", "steps"])
+def test_gossip_averages_a_table_of_integers_whatever_its_name(name, deployed, caplog):
+    def update(given, node, round, state):
+        return given | {name: given[name] + 2 * node, "w": given["w"] + 1}
+
+    initial = {name: np.zeros(3, "i8"), "position_ids": np.arange(3), "w": np.zeros(20_000)}
+    found = final(Gossip("complete", weighting="equal", **QUIET), update, initial, 3, deployed)
+    assert found[name].tolist() == [9, 9, 9]
+    (warning,) = warnings_of(caplog)
+    assert f"rounded, which loses small changes: {name}." in warning
+
+
+@pytest.mark.parametrize(
+    ("name", "factor", "count"), [("step", 1, 1), ("step", 0, 0), ("num_batches_tracked", 1, 0)]
+)
+def test_a_presumed_step_counter_is_named_if_the_nodes_differ(name, factor, count, caplog):
+    def update(given, node, round, state):
+        return given | {name: np.asarray(given[name] + 1 + factor * node)}
+
+    initial = {name: np.array(0), "w": np.zeros(2)}
+    final(Gossip(weighting="equal", **QUIET), update, initial)
+    assert len(warnings_of(caplog)) == caplog.text.count("named like step counters") == count
+
+
+# ----- variances and statistics
+
+
+def shrinking(given, node, round, state):
+    return {name: 0.2 * array + 0.001 * node for name, array in given.items()}
+
+
+NORMS = {
+    "a list": {"0": np.ones((2, 8)), "1": np.linspace(-1, 1, 8), "2": np.ones(8)},
+    "names": {"bn.running_mean": np.zeros(8), "bn.running_var": np.ones(8)},
+}
+
+
+@pytest.mark.parametrize("initial", NORMS.values(), ids=NORMS)
+@pytest.mark.parametrize(
+    "make", [lambda: FedAdam(eta=0.5, **QUIET), lambda: FedAvgM(server_momentum=0.9, **QUIET)]
+)
+def test_a_server_optimizer_steps_all_arrays_and_tells_of_negative_variances(make, initial, caplog):
+    assert_same(final(serverless(make()), shrinking, initial), final(make(), shrinking, initial))
+    (warning,) = warnings_of(caplog)
+    assert f"negative, as it does with a server: {[*initial][-1]}." in warning
+
+
+def test_a_step_that_is_left_out_to_keep_numbers_positive_is_told(caplog):
+    def run(update, **options):
+        strategy = Gossip("complete", momentum=0.9, weighting="equal", **QUIET, **options)
+        return final(strategy, update, {"gain": np.ones(4)}, 8)["gain"]
+
+    run(lambda given, *others: {"gain": given["gain"] + 1})
+    unprotected = run(shrinking, roles={"gain": "weights"})
+    assert warnings_of(caplog) == []
+    assert not np.allclose(run(shrinking), unprotected)
+    (warning,) = warnings_of(caplog)
+    assert "begin like variances: gain." in warning
+
+
+@pytest.mark.parametrize(("kind", "count"), [("a list", 1), ("names", 0)])
+def test_presumed_statistics_that_miss_the_momentum_are_named(kind, count, caplog):
+    def update(given, node, round, state):
+        return {name: array + 1 for name, array in given.items()}
+
+    final(Gossip(momentum=0.9, weighting="equal", **QUIET), update, NORMS[kind])
+    assert len(warnings_of(caplog)) == caplog.text.count("of statistics: 1 and 2.") == count
+
+
+# ----- around the arrays
+
+
+@RUNTIMES
+def test_a_client_of_the_old_api_gets_flowers_lists_and_group_ids(deployed):
+    def calls(wrap, deployed):
+        seen = []
+
+        class Body(NumPyClient):
+            def fit(self, parameters, config):
+                return [parameters[-1] + 1], 1, {}
+
+            def evaluate(self, parameters, config):
+                return 0.0, 1, {}
+
+        def watch(msg, context, call_next):
+            (arrays,) = msg.content.array_records.values()
+            numbers = [round(float(one[0]), 6) for one in arrays.to_numpy_ndarrays()]
+            seen.append((msg.metadata.group_id, msg.metadata.message_type, numbers))
+            return call_next(msg, context)
+
+        initial = ndarrays_to_parameters([np.zeros(2), np.ones(2)])
+        strategy = wrap(old.FedAvg(initial_parameters=initial, min_available_clients=NODES))
+        parts = ServerAppComponents(strategy=strategy, config=ServerConfig(num_rounds=3))
+        app = ClientApp(lambda context: Body().to_client(), mods=[gossip_mod, watch])
+        with grid_of(app, deployed) as grid:
+            ServerApp(server_fn=lambda _: parts)(grid, Context(1, 1, {}, RecordDict(), {}))
+        return sorted(seen)
+
+    assert calls(serverless, deployed) == calls(lambda strategy: strategy, False)
+
+
+@pytest.mark.parametrize("wrap", [lambda **k: serverless(FedAvg(**QUIET), **k), Gossip])
+def test_evaluate_fn_may_return_more_than_numbers(wrap, tmp_path):
+    def evaluate(round, arrays):
+        return {"loss": np.float32(0.5), "confusion": np.eye(2), "note": "ok", "f1": np.ones(2)}
+
+    def run(rounds, **options):
+        with grid_of(app_of(shrinking)) as grid:
+            return wrap(**options).start(grid, to_record(LAYERS), rounds, evaluate_fn=evaluate)
+
+    result = run(2, folder=tmp_path / "run", checkpoint=tmp_path / "saved")
+    assert result.evaluate_metrics_serverapp[2]["confusion"].tolist() == [[1, 0], [0, 1]]
+    assert read_run(tmp_path / "run").end.status == "finished"
+    earlier = run(3, resume=tmp_path / "saved").evaluate_metrics_serverapp[2]
+    assert dict(earlier) == {"loss": 0.5, "f1": [1.0, 1.0]}
+
+
+def test_the_start_of_a_subclass_may_have_other_names():
+    class Renamed(FedAvg):
+        def start(self, network, model, rounds):
+            return super().start(network, model, rounds)
+
+    right = final(FedAvg(**QUIET), shrinking, LAYERS, 5)
+    assert_same(final(serverless(Renamed(**QUIET)), shrinking, LAYERS, 5), right)
