@@ -144,8 +144,8 @@ def with_algorithm(
 ) -> Vector:
     """Return Z as :func:`dense` does, by the formula of ``plan.algorithm``.
 
-    Except with D-SGD, at least one model of each row must arrive. The formulas are those for dense
-    models: a weight that a training returns as zero is pruned, and is published as zero.
+    Except with D-SGD, at least one model of each row must arrive. With momentum, overlap and
+    push-sum, a weight that a training returns as zero is pruned, and is published as zero.
     """
     formula = {
         "d-sgd": dense,
@@ -224,8 +224,8 @@ def exact_diffusion(
     c = np.zeros_like(z)
     for round in range(1, num_rounds + 1):
         w, h = weights(plan, round, missing), _trained(plan, z, train, round)
-        z = w @ np.where(h == 0, 0, h + c)
-        c = _has_own(w) * keep * (z - np.where(h == 0, -c, h))
+        z = w @ (h + c)
+        c = _has_own(w) * keep * (z - h)
     return z
 
 
@@ -241,9 +241,8 @@ def gradient_tracking(
     z = np.tile(np.asarray(x0, np.float64), (plan.num_slots, 1))
     c = np.zeros_like(z)
     for round in range(1, num_rounds + 1):
-        w, h = weights(plan, round, missing), _trained(plan, z, train, round)
-        u = h - z
-        z, c = w @ np.where(h == 0, 0, h + c), keep * (w @ (c + u) - _has_own(w) * u)
+        w, u = weights(plan, round, missing), _trained(plan, z, train, round) - z
+        z, c = w @ (z + u + c), keep * (w @ (c + u) - _has_own(w) * u)
     return z
 
 

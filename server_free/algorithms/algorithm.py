@@ -135,7 +135,8 @@ class Algorithm(ABC):
 def zero_where(vector: Vector, zeros: Vector) -> Vector:
     """Return ``vector``, with a zero for each weight that is exactly zero in ``zeros``.
 
-    A weight that a training returns as zero is pruned. A correction would bring it back.
+    A weight that a training returns as zero is pruned, and momentum would bring it back. Do not use
+    this for a correction of drift: if only some nodes return a zero, it would move the optimum.
     """
     return elementwise(lambda one, other: one * (other != 0), vector, zeros)
 

@@ -22,7 +22,7 @@ import numpy as np
 from ..errors import PlanError
 from ..topologies import Topology, lazy
 from ..validation import check_number
-from .algorithm import Algorithm, State, Vector, zero_where
+from .algorithm import Algorithm, State, Vector
 
 LOWEST_EIGENVALUE = -1 / 3
 """With a smaller eigenvalue of W the corrections grow without bound (Tang et al., Assumption 1)."""
@@ -75,10 +75,8 @@ class ExactDiffusion(Algorithm):
         return state.model, self.keep * (state.model - state.own["trained"])
 
     def after_training(self, trained: Vector, kept: Vector) -> State:
-        """Publish the trained model with the correction, except for its pruned weights."""
-        # Their part of the correction waits in h, so that the corrections still sum to zero.
-        applied = zero_where(kept, trained)
-        return State(trained + applied, own={"trained": trained - (kept - applied)})
+        """Publish the trained model with the correction."""
+        return State(trained + kept, own={"trained": trained})
 
     def after_rounding(self, own: Mapping[str, Vector], error: State) -> Mapping[str, Vector]:
         """Count the error as part of h, so that the corrections still sum to zero."""

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from ..validation import check_number
-from .algorithm import Algorithm, State, Vector, zero_where
+from .algorithm import Algorithm, State, Vector
 
 
 @dataclass(frozen=True)
@@ -52,12 +52,11 @@ class GradientTracking(Algorithm):
         return state.model, (state.model, correction)
 
     def after_training(self, trained: Vector, kept: tuple[Vector, Vector]) -> State:
-        """Publish the mixed model, moved by the tracked average update; pruned weights stay."""
+        """Publish the mixed model, moved by the tracked average update."""
         z, others = kept
         update = trained - z
         # This is z plus the new tracker, written such that all but the weights is from ``trained``.
-        published = zero_where(trained + others, trained)
-        return State(published, {"tracker": others + update}, {"update": update})
+        return State(trained + others, {"tracker": others + update}, {"update": update})
 
     def after_rounding(self, own: Mapping[str, Vector], error: State) -> Mapping[str, Vector]:
         """Count the tracker's error as part of u, so that the next round takes it out again."""

@@ -12,7 +12,7 @@ from flwr.serverapp.strategy import FedAvg
 from common import reference
 from common.apps import local_update, over_grpc, peers, play
 from flwr_gossip.clients import gossip_mod
-from flwr_gossip.server_free.algorithms import ExactDiffusion, State, get_algorithm
+from flwr_gossip.server_free.algorithms import State, get_algorithm
 from flwr_gossip.server_free.algorithms.overlap import Overlap
 from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.server_free.topologies import from_networkx
@@ -93,8 +93,6 @@ ALGORITHMS = [
     {"topology": "complete", "overlap": True},
     {"topology": "one-peer-exponential", "overlap": True},
     {"topology": "complete", "overlap": True, "momentum": 0.9},
-    {"topology": "ring", "algorithm": "exact-diffusion"},
-    {"topology": "ring", "algorithm": "gradient-tracking"},
     {"topology": DIRECTED, "algorithm": "push-sum"},
 ]
 CODECS = [
@@ -104,7 +102,7 @@ CODECS = [
     {"topology": "complete", "codec": "block-int8:lossy"},
     {"topology": "ring", "codec": "choco:fp16"},
     {"topology": "complete", "codec": "choco:block-int8"},
-    {"topology": "ring", "codec": "choco:bf16", "algorithm": "exact-diffusion"},
+    {"topology": "ring", "codec": "choco:bf16", "momentum": 0.9},
 ]
 
 
@@ -174,15 +172,24 @@ def test_with_overlap_a_zero_that_a_node_has_not_touched_is_not_pruned():
     np.testing.assert_allclose(final, 5 / NODES)
 
 
-def test_the_corrections_of_exact_diffusion_sum_to_zero_if_only_one_node_prunes():
-    rule, corrections = ExactDiffusion(keep=1.0), np.array([[1.0], [-3.0], [2.0]])
-    state = rule.after_training(np.array([[0.0], [5.0], [7.0]]), corrections)
-    mixed = State(np.full((3, 1), state.model.mean()), own=state.own)
-    assert state.model[0] == 0
-    assert rule.before_training(mixed)[1].sum() == pytest.approx(0)
+@pytest.mark.parametrize("algorithm", ["exact-diffusion", "gradient-tracking"])
+def test_with_corrections_of_drift_pruned_weights_are_zero_up_to_rounding(algorithm):
+    _, final = run(Gossip("ring", algorithm=algorithm, **QUIET), start(16), pruning(), 4)
+    check_pruned(final.round(12))
 
 
-@pytest.mark.parametrize("name", ["momentum", "exact-diffusion", "gradient-tracking", "overlap"])
+@pytest.mark.parametrize("algorithm", ["exact-diffusion", "gradient-tracking"])
+def test_a_zero_that_only_some_nodes_return_is_a_number_like_any_other(algorithm):
+    def final(almost_zero):
+        def train(z, node, round):
+            return np.where(np.arange(NODES) == node, almost_zero, local_update(z, node, round))
+
+        return run(Gossip("ring", algorithm=algorithm, **QUIET), start(NODES), train, 4)[1]
+
+    np.testing.assert_allclose(final(0.0), final(1e-30), rtol=0, atol=1e-12)
+
+
+@pytest.mark.parametrize("name", ["momentum", "overlap"])
 def test_the_tensors_of_the_vectorized_simulation_are_pruned_alike(name):
     torch = pytest.importorskip("torch")
     rule = Overlap(0.9) if name == "overlap" else get_algorithm(name)
