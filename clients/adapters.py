@@ -17,7 +17,7 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDic
 
 from ..server_free.errors import ModelError, ModError
 from ..server_free.flower_internals import Placement, from_record, metrics_of, to_record
-from ..server_free.layouts import Layout, Names
+from ..server_free.layouts import ArrayLayout, Names
 from ..server_free.messages import OLD_METRICS, OLD_RESULT, PRIVATE_RECORD, PlainRecords, RunSetup
 from ..server_free.models import Model, same_bits
 from ..server_free.roles import Roles
@@ -71,7 +71,7 @@ class MessageApiAdapter:
     def wrap(
         self,
         model: Model,
-        layout: Layout,
+        layout: ArrayLayout,
         beside: Mapping[str, Model],
         config: ConfigRecord,
         evaluating: bool,
@@ -82,7 +82,7 @@ class MessageApiAdapter:
         records[self.config_key] = config
         return RecordDict(records)
 
-    def arrays(self, content: RecordDict, given: Model, layout: Layout) -> Returned:
+    def arrays(self, content: RecordDict, given: Model, layout: ArrayLayout) -> Returned:
         """Return the trained model, and the records that travel beside it.
 
         The model is the only ArrayRecord that is not named in ``travelling``. ``given`` is the one
@@ -126,7 +126,7 @@ class ClientFnAdapter:
     def wrap(
         self,
         model: Model,
-        layout: Layout,
+        layout: ArrayLayout,
         beside: Mapping[str, Model],
         config: ConfigRecord,
         evaluating: bool,
@@ -136,7 +136,7 @@ class ClientFnAdapter:
         numbered = _numbered(layout.arranged(model).values())
         return RecordDict({f"{prefix}.parameters": to_record(numbered), f"{prefix}.config": config})
 
-    def arrays(self, content: RecordDict, given: Model, layout: Layout) -> Returned:
+    def arrays(self, content: RecordDict, given: Model, layout: ArrayLayout) -> Returned:
         """Return the fitted parameters, under the names that the arrays have in ``given``.
 
         A legacy reply has only one set of parameters, so nothing travels beside them.
@@ -211,7 +211,7 @@ class PrivateLayers:
     def wrap(
         self,
         model: Model,
-        layout: Layout,
+        layout: ArrayLayout,
         beside: Mapping[str, Model],
         config: ConfigRecord,
         evaluating: bool,
@@ -224,7 +224,7 @@ class PrivateLayers:
         own = self._own()
         return {name: own.get(name, array) for name, array in model.items()}
 
-    def arrays(self, content: RecordDict, given: Model, layout: Layout) -> Returned:
+    def arrays(self, content: RecordDict, given: Model, layout: ArrayLayout) -> Returned:
         """Return the trained model with empty private arrays; :meth:`keep` stores the real ones."""
         before = self._own()
         trained, beside, names = self.inner.arrays(content, self.complete(given), layout)
@@ -292,7 +292,9 @@ def in_round(adapter: Adapter, msg: Message, round: int) -> Iterator[None]:
         msg.metadata.group_id = sent
 
 
-def views_of(model: Model, layout: Layout, content: RecordDict) -> tuple[Model, dict[str, Model]]:
+def views_of(
+    model: Model, layout: ArrayLayout, content: RecordDict
+) -> tuple[Model, dict[str, Model]]:
     """Return ``model`` and the records beside it as views of ``content``, the result of ``wrap``.
 
     They need no memory of their own, and the user's function cannot change them.

@@ -31,7 +31,7 @@ from ..server_free.algorithms.overlap import START
 from ..server_free.backoff import Backoff
 from ..server_free.errors import GossipError, ModelError, ModError, PlanMismatch, one_line
 from ..server_free.flower_internals import ClientAppCallable, to_record
-from ..server_free.layouts import Layout
+from ..server_free.layouts import ArrayLayout
 from ..server_free.logs import log
 from ..server_free.messages import (
     BUDGET_RECORD,
@@ -155,7 +155,7 @@ class _Runner:
     rounds_s: list[float] = field(default_factory=list)
     evaluations_s: list[float] = field(default_factory=list)
     backoff: Backoff = field(default_factory=Backoff)
-    layout: Layout = field(init=False)
+    layout: ArrayLayout = field(init=False)
 
     def __post_init__(self) -> None:
         self.layout = self.request.run.layout

@@ -14,7 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ..server_free.errors import ModError
-from ..server_free.layouts import Layout, Names
+from ..server_free.layouts import ArrayLayout, Names
 from ..server_free.models import Model
 
 Places = dict[str, str]
@@ -22,7 +22,7 @@ Places = dict[str, str]
 
 
 def completed(
-    returned: Model, given: Model, layout: Layout, growing: Collection[str] = ()
+    returned: Model, given: Model, layout: ArrayLayout, growing: Collection[str] = ()
 ) -> tuple[dict[str, NDArray[Any]], Names]:
     """Return the trained model in the form of ``given``, and the names in the reply.
 
@@ -126,7 +126,7 @@ def _fits(array: NDArray[Any], name: str, given: Model, growing: Collection[str]
     return array.shape == given[name].shape or (name in growing and array.ndim == 1)
 
 
-def _uncertain(returned: Model, given: Model, layout: Layout) -> str:
+def _uncertain(returned: Model, given: Model, layout: ArrayLayout) -> str:
     advice = "Give only these arrays as the initial ones, or return all in their initial order"
     if layout.drops:
         need = "which a codec, an algorithm and the options private, roles and robust must know"

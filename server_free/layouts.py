@@ -1,7 +1,7 @@
 """The form in which the user's code gets a model: its names, their order, and integer dtypes.
 
 With FedAvg, the model after a round has the arrays that the clients have returned, under their
-names. Between nodes, a model always has the signature of the initial arrays. A :class:`Layout`
+names. Between nodes, a model always has the signature of the initial arrays. A :class:`ArrayLayout`
 turns such a model into the one that FedAvg would have.
 """
 
@@ -34,7 +34,7 @@ _LAST_BITS = 16
 """The mean of equal numbers differs from them by up to this many times the precision."""
 
 
-class Layout(msgspec.Struct, frozen=True, omit_defaults=True):
+class ArrayLayout(msgspec.Struct, frozen=True, omit_defaults=True):
     """The form of the latest replies, and the rules by which a run follows it.
 
     Attributes
@@ -56,7 +56,7 @@ class Layout(msgspec.Struct, frozen=True, omit_defaults=True):
     any_place: bool = False
     integers: dict[str, str] = {}
 
-    def after(self, returned: Names, whole: Signature) -> Layout:
+    def after(self, returned: Names, whole: Signature) -> ArrayLayout:
         """Return the layout that follows a reply with these names."""
         is_renamed = len(returned) == len(whole) and any(outer != name for outer, name in returned)
         is_followed = self.drops or is_renamed

@@ -23,7 +23,7 @@ import msgspec
 from .compat.members import OldStaleModel
 from .errors import PlanError, PlanMismatch
 from .files import to_json
-from .layouts import Layout, Names
+from .layouts import ArrayLayout, Names
 from .logs import brief
 from .membership import Membership
 from .models import Signature, signature_bytes
@@ -179,7 +179,7 @@ class RunSetup(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         Whether the client reports the records that these functions return, for code of the user.
     as_sent : bool
         Whether a ``client_fn`` gets its config without "server-round", and reports its results too.
-    layout : Layout
+    layout : ArrayLayout
         The form in which the user's functions get a model, as far as the ServerApp knows it.
     """
 
@@ -200,7 +200,7 @@ class RunSetup(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     wants_evaluate_records: bool = False
     as_sent: bool = False
     members: Membership = Membership()
-    layout: Layout = Layout()
+    layout: ArrayLayout = ArrayLayout()
 
     @cached_property
     def plan(self) -> Plan:

@@ -82,7 +82,7 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
 
     ``lost`` are the nodes that the run has lost in this segment, and ``failing`` is that of
     :class:`.Retries`. They decide who takes part in the next segments. ``names`` are those of the
-    :class:`.Layout`, if they have changed.
+    :class:`.ArrayLayout`, if they have changed.
     """
 
     last: int

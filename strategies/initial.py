@@ -15,7 +15,7 @@ from ..server_free.algorithms.server_optimizers import ServerOptimizer
 from ..server_free.compression.codec import NONE
 from ..server_free.errors import PlanError
 from ..server_free.flower_internals import from_record, to_record
-from ..server_free.layouts import DROP, Layout, widened
+from ..server_free.layouts import DROP, ArrayLayout, widened
 from ..server_free.logs import counted, listed, log
 from ..server_free.models import MIN_SHARED_BYTES, Model, num_bytes, same_bits
 from ..server_free.roles import (
@@ -47,7 +47,7 @@ class InitialModel:
         The private arrays.
     roles : Roles
         The roles of the arrays.
-    layout : Layout
+    layout : ArrayLayout
         The layout before the first training.
     as_server : bool
         True if the run computes what Flower's strategy would, whatever the arrays' roles are. Its
@@ -58,7 +58,7 @@ class InitialModel:
     shared: ArrayRecord
     private: ArrayRecord
     roles: Roles
-    layout: Layout
+    layout: ArrayLayout
     as_server: bool
 
     @staticmethod
@@ -79,7 +79,7 @@ class InitialModel:
         as_server = replaces_server and is_exact and is_flowers
         counters = {name for name, role in chosen.items() if role == Role.COUNTERS}
         floats = _as_floats(model, without=private | counters) if as_server else {}
-        layout = Layout(
+        layout = ArrayLayout(
             drops=settings.unreturned == DROP,
             any_place=settings.unreturned == DROP and is_exact and only_averages,
             integers={name: model[name].dtype.name for name in floats},

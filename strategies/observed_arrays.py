@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from logging import WARNING
 
-from ..server_free.layouts import Layout, Names
+from ..server_free.layouts import ArrayLayout, Names
 from ..server_free.logs import listed, log, node_list
 from ..server_free.messages import Report
 from ..server_free.models import Signature
@@ -54,7 +54,7 @@ class ObservedArrays:
 
     Attributes
     ----------
-    layout : Layout
+    layout : ArrayLayout
         The layout after the latest training.
     tells_of_unreturned : bool
         Whether the user has left the option ``unreturned`` open.
@@ -64,7 +64,7 @@ class ObservedArrays:
 
     signature: Signature
     roles: Roles
-    layout: Layout
+    layout: ArrayLayout
     tells_of_unreturned: bool
     warned: set[str]
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from ...server_free import models
 from ...server_free.errors import PeerError
-from ...server_free.layouts import Layout
+from ...server_free.layouts import ArrayLayout
 from ...server_free.logs import brief
 from ...server_free.models import Model, content_digest
 from ...server_free.peers.types import Kind, Missing, ModelId, final_id
@@ -63,7 +63,7 @@ class MeanExchange:
         self.fetcher.free_memory()
 
     def fetch(
-        self, holders: Sequence[int], round: int, digest: str, layout: Layout
+        self, holders: Sequence[int], round: int, digest: str, layout: ArrayLayout
     ) -> Model | None:
         """Return the mean model from the first of the nodes that has it, or None.
 

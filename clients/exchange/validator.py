@@ -39,7 +39,7 @@ UNTRAINED = "untrained"
 """Name of the metadata that marks a model which its holder only passes on."""
 
 NAMES = "names"
-"""Name of the metadata with the ``Layout.names`` after a model's training, if there are any.
+"""Name of the metadata with the ``ArrayLayout.names`` after a model's training, if there are any.
 
 A node that has not trained the previous round learns from them what to hand out.
 """
