@@ -141,8 +141,7 @@ def open_session(
                 report.bytes_published = traffic.bytes_published
                 report.published = exchange.published
                 report.omitted = exchange.omitted
-            report.kept_positive = exchange.kept_positive
-            report.made_negative = exchange.made_negative
+            report.findings = exchange.findings
             report.missing_models = missing_to_table(exchange.missing)
     if not run.local:
         with suppress(PeerError):  # the work is done, and must not fail for a measurement

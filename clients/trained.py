@@ -44,6 +44,11 @@ def completed(
         )
     if found is None:
         return dict(returned), ()
+    is_named = not _is_list(returned)
+    if is_named and others and len(returned) < len(given):
+        is_certain = False  # a new array may just have the shape of one that is left out
+    if is_named and layout.any_place:
+        found = _in_order_of_names(found, given)
     if not is_certain and not layout.any_place:
         raise ModError(_uncertain(others, given, layout))
     places |= found
@@ -120,6 +125,17 @@ def _by_shape(returned: Model, free: Model, growing: Collection[str]) -> tuple[P
             return None, False
         places[outer] = by_shape[array.shape].pop(0)
     return places, is_certain
+
+
+def _in_order_of_names(places: Places, given: Model) -> Places:
+    """Return the same places, shared among alike arrays whatever the order of the reply was."""
+    alike: dict[object, list[str]] = {}
+    for outer, name in places.items():
+        alike.setdefault((given[name].shape, given[name].dtype), []).append(outer)
+    ordered: Places = {}
+    for outers in alike.values():
+        ordered.update(zip(sorted(outers), sorted(places[outer] for outer in outers), strict=True))
+    return ordered
 
 
 def _fits(array: NDArray[Any], name: str, given: Model, growing: Collection[str]) -> bool:

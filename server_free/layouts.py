@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 
 from .logs import brief
 from .models import SEPARATOR, Model, Signature
+from .roles import checksum
 
 Array = NDArray[Any]
 
@@ -30,8 +31,8 @@ UNRETURNED = (KEEP, DROP)
 
 MAX_NAME = 1000
 
-_LAST_BITS = 16
-"""The mean of equal numbers differs from them by up to this many times the precision."""
+_ROUNDING = 1e-14
+"""The mean of equal numbers in float64 differs from them by less than this share."""
 
 
 class ArrayLayout(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -46,15 +47,16 @@ class ArrayLayout(msgspec.Struct, frozen=True, omit_defaults=True):
     any_place : bool
         Whether a returned array may take the place of any initial one of its shape. That is so if
         models are only averaged, and all places are treated alike.
-    integers : dict of str to str
-        Name -> initial dtype, of the integer and bool arrays that travel as floats. They have that
-        dtype again whenever it can hold their numbers.
+    integers : dict of str to (str, int)
+        The integer and bool arrays that travel in float64, which is the dtype of FedAvg's mean,
+        with their initial dtype and :func:`checksum`. They have that dtype again while they are
+        unchanged, so indices stay usable, and so does a whole step counter in int64.
     """
 
     names: Names = ()
     drops: bool = False
     any_place: bool = False
-    integers: dict[str, str] = {}
+    integers: dict[str, tuple[str, int]] = {}
 
     def after(self, returned: Names, whole: Signature) -> ArrayLayout:
         """Return the layout that follows a reply with these names."""
@@ -81,19 +83,19 @@ class ArrayLayout(msgspec.Struct, frozen=True, omit_defaults=True):
     def _narrowed(self, name: str, array: Array) -> Array:
         if name not in self.integers or array.dtype.kind != "f":
             return array
-        with np.errstate(invalid="ignore"):  # a number may be too large
-            whole = np.asarray(np.rint(array), self.integers[name])
-        precision = _LAST_BITS * np.finfo(array.dtype).eps
-        # A large number must not lose a fraction that is more than rounding.
-        allowed = np.minimum(precision * np.abs(array), 1e-3)
-        return whole if (np.abs(array - whole) <= allowed).all() else array
+        dtype, initial = self.integers[name]
+        is_counter = dtype == "int64" and array.size == 1 and np.abs(array).max() < 2**40
+        is_whole = is_counter and np.allclose(array, np.rint(array), rtol=_ROUNDING, atol=0)
+        if is_whole or checksum(array) == initial:
+            return np.asarray(np.rint(array), dtype)
+        return array
 
 
 def widened(array: Array) -> Array | None:
     """Return an integer or bool array as floats; None for others, or if a number would change."""
     if array.dtype.kind not in "biu":
         return None
-    wide = array.astype(np.result_type(array.dtype, np.float32))
+    wide = array.astype(np.float64)
     with np.errstate(invalid="ignore"):
         return wide if np.array_equal(wide.astype(array.dtype), array) else None
 

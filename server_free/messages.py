@@ -71,6 +71,10 @@ PlainRecords = dict[str, tuple[Literal["metrics", "config", "arrays"], dict[str,
 MissingTable = tuple[list[str], list[tuple[int, int, int, int, int, str, Count, Count]]]
 """Texts, and a row for each :class:`MissingModel` whose last two fields are places in the texts."""
 
+Finding = Literal["kept positive", "made negative", "partly pruned"]
+"""An algorithm's step was left out for a presumed variance, a server optimizer took one below zero,
+or overlap took a zero for pruned although other nodes train that weight."""
+
 _MAX_SETUP_BYTES = 1 << 30
 
 
@@ -608,9 +612,8 @@ class Report(Payload, frozen=False, kw_only=True):  # type: ignore[misc]
         The names in the reply of the last training whose model counts; None if there was none.
     checksums : dict of str to int
         The CRC-32 of each of ``Roles.watched`` after that training.
-    kept_positive, made_negative : list of str
-        The presumed variances for which an algorithm's step was left out, and those that a server
-        optimizer has taken below zero.
+    findings : dict of Finding to list of str
+        The arrays in which a rule that rests on a guess has mattered.
     """
 
     KIND: ClassVar[str] = "report"
@@ -648,8 +651,7 @@ class Report(Payload, frozen=False, kw_only=True):  # type: ignore[misc]
     omitted: list[str] = []
     returned: Names | None = None
     checksums: dict[str, Count] = {}
-    kept_positive: list[str] = []
-    made_negative: list[str] = []
+    findings: dict[Finding, list[str]] = {}
 
     def _fields(self) -> dict[str, Any]:
         return {"fields": _encoded(self)}

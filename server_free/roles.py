@@ -161,11 +161,11 @@ class Roles(msgspec.Struct, frozen=True, omit_defaults=True):
     def is_unchanged(self, name: str, array: Array) -> bool:
         """Return whether an array has its initial bits. For most others, a sample shows it."""
         known = self.checksums.get(name)
-        return known is not None and known[0] == _sampled(array) and known[1] == _checksum(array)
+        return known is not None and known[0] == _sampled(array) and known[1] == checksum(array)
 
     def watched_checksums(self, model: Model) -> dict[str, int]:
         """Return the CRC-32 of each watched array of a model."""
-        return {name: _checksum(model[name]) for name in sorted(self.watched)}
+        return {name: checksum(model[name]) for name in sorted(self.watched)}
 
     def handling(self, model: Model, frozen: Collection[str] = ()) -> Handling:
         """Return what a codec must observe for a model and the records beside it.
@@ -326,7 +326,7 @@ def find_roles(model: Model, given: Mapping[str, str], travelling: Sequence[str]
             )
     roles = Roles(
         found=found | chosen,
-        checksums={name: (_sampled(array), _checksum(array)) for name, array in model.items()},
+        checksums={name: (_sampled(array), checksum(array)) for name, array in model.items()},
         positive=frozenset(n for n in floats if n not in chosen and _may_be_variance(n, model[n])),
         infinities=infinities,
         travelling=tuple(travelling),
@@ -454,5 +454,6 @@ def _sampled(array: Array) -> int:
     return crc32(array.flat[:: array.size // _SAMPLE | 1].tobytes())
 
 
-def _checksum(array: Array) -> int:
+def checksum(array: Array) -> int:
+    """Return the CRC-32 of an array's numbers."""
     return crc32(np.ascontiguousarray(array).reshape(-1).view(np.uint8).data)

@@ -22,6 +22,7 @@ from ..server_free.roles import (
     Role,
     Roles,
     as_at_a_server,
+    checksum,
     chosen_roles,
     find_roles,
     in_doubt,
@@ -82,7 +83,9 @@ class InitialModel:
         layout = ArrayLayout(
             drops=settings.unreturned == DROP,
             any_place=settings.unreturned == DROP and is_exact and only_averages,
-            integers={name: model[name].dtype.name for name in floats},
+            integers={
+                name: (model[name].dtype.name, checksum(one)) for name, one in floats.items()
+            },
         )
         if private or chosen:  # they are about certain places
             layout = replace(layout, any_place=False)

@@ -12,7 +12,7 @@ from logging import WARNING
 
 from ..server_free.layouts import ArrayLayout, Names
 from ..server_free.logs import listed, log, node_list
-from ..server_free.messages import Report
+from ..server_free.messages import Finding, Report
 from ..server_free.models import Signature
 from ..server_free.roles import Role, Roles
 
@@ -41,6 +41,16 @@ _MADE_NEGATIVE = (
     "server: {names}. They look like variances, which would be invalid now. To only average such "
     "an array, write roles={{{first!r}: 'statistics'}}; 'weights' ends this warning."
 )
+_PARTLY_PRUNED = (
+    "Only some nodes set certain weights of these arrays to zero: {names}. Overlap takes such a "
+    "zero for pruned, so these weights end closer to zero than with FedAvg. If that matters, leave "
+    "overlap out."
+)
+_FINDINGS: dict[Finding, str] = {
+    "kept positive": _KEPT_POSITIVE,
+    "made negative": _MADE_NEGATIVE,
+    "partly pruned": _PARTLY_PRUNED,
+}
 _HANDED_OUT = (
     "These arrays were not returned by the training, but are handed out again in every round, "
     "unlike with FedAvg: {names}. They would overwrite a node's own layers with their initial "
@@ -70,8 +80,9 @@ class ObservedArrays:
 
     def add(self, reports: Mapping[int, Report]) -> None:
         """Take the reports of one exchange of messages, by node."""
-        self._warn(_KEPT_POSITIVE, (n for one in reports.values() for n in one.kept_positive))
-        self._warn(_MADE_NEGATIVE, (n for one in reports.values() for n in one.made_negative))
+        for report in reports.values():
+            for finding, names in report.findings.items():
+                self._warn(_FINDINGS[finding], names)
         trained = {n: one for n, one in reports.items() if one.rounds and one.returned is not None}
         if not trained:
             return
@@ -96,8 +107,8 @@ class ObservedArrays:
         if odd and "other arrays" not in self.warned:
             self.warned.add("other arrays")
             text = (
-                "The training of %s returns other arrays than that of the other nodes, which "
-                "FedAvg refuses. The run follows the others. Return the same names at every node%s."
+                "The training of %s returns other arrays than that of the other nodes. The run "
+                "follows the others. Return the same names in the same order at every node%s."
             )
             keep = ", or write unreturned='keep' to hand out all" if self.layout.drops else ""
             log(WARNING, text, node_list(odd), keep)

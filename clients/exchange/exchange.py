@@ -16,7 +16,7 @@ from ...server_free.compression import Codec, Compressor, Direct
 from ...server_free.compression.choco import Choco
 from ...server_free.layouts import Names
 from ...server_free.logs import brief
-from ...server_free.messages import Arrived, ExchangeOptions, MissingModel
+from ...server_free.messages import Arrived, ExchangeOptions, Finding, MissingModel
 from ...server_free.models import Model, Signature, with_metadata
 from ...server_free.peers.client.connect import PeerClient
 from ...server_free.peers.types import FAILED, MAX_REASON, FetchTimeouts, Kind, ModelId, Traffic
@@ -111,16 +111,15 @@ class Exchange:
         return self._shared.with_spared(traffic) if self._shared else traffic
 
     @property
-    def kept_positive(self) -> list[str]:
-        """The presumed variances that the algorithm would have taken to zero or below."""
+    def findings(self) -> dict[Finding, list[str]]:
+        """The arrays in which a rule that rests on a guess has mattered so far."""
+        found: dict[Finding, set[str]] = {}
         if isinstance(self.algorithm, WeightsOnly):
-            return sorted(self.algorithm.kept_positive)
-        return []
-
-    @property
-    def made_negative(self) -> list[str]:
-        """The presumed variances that a server optimizer has taken below zero."""
-        return sorted(self._step.made_negative) if self._step else []
+            found["kept positive"] = self.algorithm.kept_positive
+            found["partly pruned"] = self.algorithm.partly_pruned
+        if self._step:
+            found["made negative"] = self._step.made_negative
+        return {finding: sorted(names) for finding, names in found.items() if names}
 
     def own_start(self, slot: int, round: int) -> Model | None:
         """Return the model that this node trains with overlap while it mixes ``round``, or None."""

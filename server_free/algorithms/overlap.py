@@ -129,6 +129,14 @@ def _next_start(start: Any, trained: Any, s: Any, z: Any) -> Any:
     return start.masked_fill(is_new, -0.0)
 
 
+def is_partly_pruned(s: Any, z: Any) -> bool:
+    """Return whether a slot's last training has pruned a weight that other nodes have kept."""
+    is_zero = s == 0
+    if s.dtype.kind != "f" or not is_zero.any():
+        return False
+    return bool((is_zero & np.signbit(s) & (z != 0)).any())
+
+
 def warn_if_unstable(topology: Topology | None, beta: float, round: int) -> None:
     """Warn if the topology for the nodes that are there from ``round`` on is not stable."""
     if topology is not None and not is_stable(topology, beta):

@@ -13,7 +13,7 @@ from ..models import Model, same_bits
 from ..roles import Array, Role, Roles
 from .algorithm import Algorithm, State, Tensors
 from .dsgd import DSGD
-from .overlap import START, Overlap
+from .overlap import START, Overlap, is_partly_pruned
 
 
 def for_clients(algorithm: Algorithm, roles: Roles) -> Algorithm:
@@ -28,12 +28,14 @@ class WeightsOnly(Algorithm):
     """Wraps an algorithm, which may be the user's own and compute anything with any array.
 
     Whatever it returns, arrays that are no weights and those that no training has changed yet are
-    mixed as in D-SGD. ``kept_positive`` collects the presumed variances whose step was left out.
+    mixed as in D-SGD. ``kept_positive`` collects the presumed variances whose step was left out,
+    and ``partly_pruned`` the arrays in which overlap has kept a zero that others do not have.
     """
 
     inner: Algorithm
     roles: Roles
     kept_positive: set[str] = field(default_factory=set, compare=False)
+    partly_pruned: set[str] = field(default_factory=set, compare=False)
 
     def init(self, model: Model) -> State:
         """Return the first state of a slot."""
@@ -111,6 +113,8 @@ class _Overlapping(WeightsOnly):
         roles, z, given = self.roles, kept.model, kept.own[START]
         state = self.inner.after_training(self._tensors(trained), self._state(kept))
         others = {name for name, array in trained.items() if not roles.is_trained(name, array)}
+        weights = trained.keys() - others
+        self.partly_pruned.update(n for n in weights if is_partly_pruned(given[n], z[n]))
         shared = [name for name in others if roles.of(name, trained[name]) != Role.COUNTERS]
         halves = {0: {n: trained[n] for n in shared}, 1: {n: z[n] for n in shared}}
         # A frozen array takes the mixed value, and so comes to rest. The rule would change its last

@@ -180,6 +180,23 @@ def test_an_algorithm_refuses_arrays_whose_place_is_a_guess():
         final(serverless(FedAvg(**QUIET), momentum=0.5), short_list, LAYERS)
 
 
+def test_an_unknown_array_does_not_replace_one_that_was_left_out():
+    def update(given, node, round, state):
+        return {"head.w": given["head.w"], "gradient": np.ones(2)}
+
+    with pytest.raises(NoNodesLeft, match="do not tell which of the 3 initial ones"):
+        final(Gossip(**QUIET), update, LAYERS)
+
+
+def test_other_names_are_averaged_by_name_in_any_order():
+    def update(given, node, round, state):
+        arrays = {"x": np.ones(3), "y": np.full(3, 5.0)}
+        return dict(sorted(arrays.items(), reverse=bool(node % 2)))
+
+    found = final(serverless(FedAvg(**QUIET)), update, {"a": np.zeros(3), "b": np.zeros(3)})
+    assert (found["x"][0], found["y"][0]) == pytest.approx((1, 5))
+
+
 def test_a_node_with_other_arrays_is_named(caplog):
     def update(given, node, round, state):
         return {"head.w" if node == 2 else "body.w": np.full(3, 2.0)}
@@ -211,6 +228,14 @@ def test_serverless_averages_integers_and_bools_whatever_their_names(shape, depl
     assert_same(found, final(FedAvg(**QUIET), update, initial, 2))
     assert found["ids"].dtype == np.int64  # whole numbers stay usable as indices
     assert warnings_of(caplog) == []
+
+
+def test_changed_integers_are_handed_out_as_floats_and_do_not_overflow():
+    def update(given, node, round, state):
+        return {"counts": given["counts"] + np.int16(20_000)}
+
+    found = final(serverless(FedAvg(**QUIET)), update, {"counts": np.zeros(2, "i2")})
+    assert found["counts"] == pytest.approx([80_000, 80_000])
 
 
 @RUNTIMES
@@ -281,6 +306,16 @@ def test_presumed_statistics_that_miss_the_momentum_are_named(kind, count, caplo
 
     final(Gossip(momentum=0.9, weighting="equal", **QUIET), update, NORMS[kind])
     assert len(warnings_of(caplog)) == caplog.text.count("of statistics: 1 and 2.") == count
+
+
+@pytest.mark.parametrize(("pruning", "count"), [({0, 1, 2, 3}, 0), ({2}, 1)])
+def test_overlap_tells_of_weights_that_only_some_nodes_prune(pruning, count, caplog):
+    def update(given, node, round, state):
+        return {"w": (given["w"] + 1) * [1, node not in pruning]}
+
+    strategy = Gossip("complete", overlap=True, weighting="equal", **QUIET)
+    final(strategy, update, {"w": np.array([-3.0, 2.0])})
+    assert len(warnings_of(caplog)) == caplog.text.count("arrays to zero: w.") == count
 
 
 # ----- around the arrays
