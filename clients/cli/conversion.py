@@ -33,6 +33,7 @@ class Conversion:
     num_nodes: int | None = None  # if the project expects a certain number
     is_loose: bool = False  # True if scripts start the app, and no pyproject.toml does
     own_project: str = ""  # pyproject.toml before this package is added and limits are raised
+    outdated: list[str] = field(default_factory=list)  # places that fail with the installed Flower
 
     def name(self, path: Path) -> str:
         """Return the name under which the user sees a file."""

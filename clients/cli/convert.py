@@ -27,6 +27,7 @@ from .project_code import Code
 from .project_settings import file_settings, flattened, hydra_settings
 from .script_apps import plan_scripts, stored_num_nodes
 from .script_project import APP, plan_repair
+from .script_roles import find_scripts
 from .verdict import SCRIPTS, is_none, judge, strategy_places, uses
 
 _NO_STRATEGY = (
@@ -44,6 +45,10 @@ _NO_CLIENT = "No module of the app calls ClientApp(...). Write ClientApp(mods=[g
 _IN_SRC = (
     "`flwr run` does not look in src/, and does not install the app itself. Install the app on "
     "each machine, or move its package next to pyproject.toml. `simulate` needs neither."
+)
+_STILL_A_SERVER = (
+    "start_server and start_simulation do not use the converted app, so this script still sends "
+    "all models to a server. To convert it, name it with --server SCRIPT."
 )
 _HIDDEN = "The source does not show the argument {0}. Write {0}=... in this call."
 
@@ -67,7 +72,8 @@ def plan_conversion(
             names = ", ".join(shlex.quote(str(app.parent)) for app in apps)
             raise PlanError(f"{folder} has {len(apps)} apps; give the folder of one: {names}")
         if not apps:
-            loose = None if server or clients else _plan_loose_apps(folder)
+            is_script = server or clients or _only_scripts_start(folder)
+            loose = None if is_script else _plan_loose_apps(folder)
             return loose or plan_scripts(folder, server, clients)
         (file,) = apps
     conversion = Conversion(file.parent)
@@ -149,6 +155,24 @@ def _missing_component(file: Path, components: dict[str, Any], key: str) -> str:
     return text
 
 
+def _only_scripts_start(folder: Path) -> bool:
+    """Return True if a script starts a server, and nothing would start a ServerApp.
+
+    Many scripts also define an app, but start their strategy without it. Changing only that app
+    would leave their run as it was.
+    """
+    texts = (path.read_bytes() for path in project_files(folder, "*.py"))
+    if any(re.search(rb"\brun_simulation\b", text) and b"flwr" in text for text in texts):
+        return False
+    return bool(_server_scripts(folder))
+
+
+def _server_scripts(folder: Path) -> list[Path]:
+    with suppress(PlanError):  # a script with a syntax error starts nothing
+        return [path for path, roles in find_scripts(folder).items() if roles - {"client"}]
+    return []
+
+
 def _plan_loose_apps(folder: Path, besides: Path | None = None) -> Conversion | None:
     """Return the changes for apps that no pyproject.toml names, as for ``run_simulation``."""
     texts = {path: path.read_bytes() for path in project_files(folder, "*.py")}
@@ -172,6 +196,8 @@ def _plan_loose_apps(folder: Path, besides: Path | None = None) -> Conversion | 
     _change_apps(judge(found, conversion, settings), conversion, ".", ".")
     advice = "No pyproject.toml names this app. Run it as before, with flwr-gossip installed."
     conversion.notes[advice] += map(conversion.name, paths)
+    for path in _server_scripts(folder):
+        conversion.notes[_STILL_A_SERVER].append(conversion.name(path))
     return conversion
 
 

@@ -34,10 +34,10 @@ def convert_app(
     several, or if a file cannot be parsed or written.
     """
     conversion = plan_conversion(folder, server, clients)
-    name = shlex.quote(str(conversion.folder))
+    again = _repeated(conversion, server, clients)
     if conversion.obstacles:
         _print_advice("In the way", conversion.obstacles)
-        print(f"Nothing was changed. Once this is solved: flwr-gossip convert {name}")
+        print(f"Nothing was changed. Once this is solved: {again}")
         return 1
     bundle = None if conversion.is_loose else _plan_bundle(conversion)
     for path, (old, new) in {} if check else conversion.changes.items():
@@ -55,14 +55,17 @@ def convert_app(
         is_ready &= _check_requirements(conversion)
     code = 1 if bundle and not bundle.is_built else 0
     if conversion.changes and (check or not apply):
-        print(f"Nothing was changed yet. To apply the changes: flwr-gossip convert {name} --apply")
+        print(f"Nothing was changed yet. To apply the changes: {again} --apply")
         return code
     existing = [str(path) for path in conversion.changes if path.exists()]
     conversion.apply()
-    if is_ready:
+    state = "The changes are written" if conversion.changes else "The project is converted"
+    if conversion.outdated:
+        places = printable(", ".join(dict.fromkeys(conversion.outdated)))
+        print(f"{state}, but {places} will fail with this Flower. Update the code as noted above.")
+    elif is_ready:
         print("Done." if conversion.changes else "Nothing is left to do.")
     else:
-        state = "The changes are written" if conversion.changes else "The project is converted"
         print(f"{state}, but `flwr run` needs the corrections above. `simulate` does not.")
     if existing:
         files = shlex.join(existing)
@@ -70,6 +73,15 @@ def convert_app(
     if not conversion.is_loose:
         _print_commands(conversion)
     return code
+
+
+def _repeated(conversion: Conversion, server: str | None, clients: Sequence[str]) -> str:
+    """Return the command for the next attempt, without the flags that an obstacle asks for."""
+    words = ["flwr-gossip", "convert", str(conversion.folder)]
+    for flag, values in (("--server", [server] if server else []), ("--client", clients)):
+        if not any(flag in advice for advice in conversion.obstacles):
+            words += [word for value in values for word in (flag, value)]
+    return shlex.join(words)
 
 
 def _plan_bundle(conversion: Conversion) -> Bundle | None:

@@ -22,13 +22,23 @@ _RENAMED = {
 _ZERO = "This is written for Flower 0.x."
 
 
-def outdated(code: Code) -> Iterator[tuple[ast.AST, str]]:
-    """Yield the places that have to be updated, each with advice."""
+def removed(code: Code) -> Iterator[tuple[ast.AST, str]]:
+    """Yield the places that fail with the installed Flower, each with advice."""
     for node in code.live:
         for name in _flowers_names(node, code):
             missing = _missing(name)
             if missing and not _is_optional(node, code):
                 yield node, f"Flower {version('flwr')} has {missing}. Update this code."
+    for call in code.calls(r"flwr\.server\.strategy\..*"):
+        is_flowers = code.module[call].full_name(call.func).startswith("flwr.")
+        for item in call.keywords if is_flowers else ():
+            if item.arg in _RENAMED:
+                yield item, f"{_ZERO} Write {_RENAMED[item.arg]} instead of {item.arg}."
+
+
+def old_calls(code: Code) -> Iterator[tuple[ast.AST, str]]:
+    """Yield the forms of Flower 0.x that converted scripts still accept, each with advice."""
+    for node in code.live:
         if isinstance(node, ast.ClassDef) and code.base(node, r"flwr\.(\w+\.)+(NumPy)?Client"):
             for method in node.body:
                 if re.match(r"def get_parameters\(self\)", ast.unparse(method)):
@@ -41,11 +51,6 @@ def outdated(code: Code) -> Iterator[tuple[ast.AST, str]]:
         is_dict = isinstance(config, ast.Name) and _is_assigned_a_dict(config, code)
         if is_dict or isinstance(config, ast.Dict) or module.argument(call, "num_rounds"):
             yield call, f"{_ZERO} Write config=flwr.server.ServerConfig(num_rounds=...)."
-    for call in code.calls(r"flwr\.server\.strategy\..*"):
-        is_flowers = code.module[call].full_name(call.func).startswith("flwr.")
-        for item in call.keywords if is_flowers else ():
-            if item.arg in _RENAMED:
-                yield item, f"{_ZERO} Write {_RENAMED[item.arg]} instead of {item.arg}."
 
 
 def _is_assigned_a_dict(name: ast.Name, code: Code) -> bool:

@@ -19,7 +19,7 @@ from .commands import Command, as_flags, command_of, script_settings
 from .configured_code import ConfiguredCode
 from .conversion import Conversion
 from .launches import Launch, Run, find_runs
-from .modules import Module
+from .modules import Module, project_files
 from .node_count import Count, minimum, settle_count
 from .project_code import Code
 from .project_settings import strategy_files
@@ -123,7 +123,7 @@ def _plan_commands(
     folder = conversion.folder
     roles = find_scripts(folder)
     if not server and not roles:
-        raise PlanError(f"{folder} has no Flower project; give the folder of a Flower app.")
+        raise PlanError(_no_project(folder))
     read = cache(lambda path: read_script(path, folder))
     project = _Project(folder, roles, find_runs(folder, roles), read)
     named_server = _given(server, folder) if server else None
@@ -176,6 +176,17 @@ def _plan_commands(
         directory = _working_directory(paths, modules, folder)
     config["working-dir"] = directory
     return config, modules
+
+
+def _no_project(folder: Path) -> str:
+    notebooks = [one for one in project_files(folder, "*.ipynb") if b"flwr" in one.read_bytes()]
+    if not notebooks:
+        return f"{folder} has no Flower project; give the folder of a Flower app."
+    return (
+        f"{notebooks[0]} is a notebook, and convert changes only .py files. Export it as a script, "
+        "or write ClientApp(..., mods=[gossip_mod]) and serverless(strategy) in it yourself; see "
+        "docs/convert.md."
+    )
 
 
 def _report(decision: Decision, place: str, conversion: Conversion) -> None:
@@ -285,6 +296,8 @@ def _which_clients(project: _Project, groups: Sequence[list[Path]]) -> str:
 
 def _given(command: str, folder: Path) -> _Given:
     """Return a command of the user, without the interpreter before the script."""
+    if os.path.isfile(folder / command):  # a path alone may have spaces without inner quotes
+        command = shlex.quote(command)
     text = re.sub(r"^((?:\w+=\S* +)*)((poetry|uv) run +)?(python[\d.]* +(-u +)?)?", r"\1", command)
     text = re.sub(
         r"^((?:\w+=\S* +)*)-m +([\w.]+)",
@@ -297,7 +310,10 @@ def _given(command: str, folder: Path) -> _Given:
         raise PlanError(f"{command!r} is no command: {error}.") from error
     name = next((word for word in words if word.endswith(".py")), "")
     if not (folder / name).is_file() or ".." in Path(name).parts or Path(name).is_absolute():
-        raise PlanError(f"{command!r} names no script in {folder}; write its path from there.")
+        raise PlanError(
+            f"{command!r} names no script in {folder}; write its path from there, in quotes of "
+            "its own if it has spaces."
+        )
     index = words.index(name)
     environment = tuple(word.partition("=")[::2] for word in words[:index])
     call = Call(tuple(words[index + 1 :]), environment)

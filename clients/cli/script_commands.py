@@ -95,7 +95,12 @@ def client_commands(
         return _from_runs(whole, least)
     examples = [command for one in shown for command in one.commands]
     if len(family) > 1:
-        return _for_own_scripts([read(path) for path in family], examples)
+        scripts = [read(path) for path in family]
+        for one in shown:
+            started = {command.script.path for command in one.commands}
+            if len(started) > 1 and started < set(family):
+                return _some_or_all(one, scripts)
+        return _for_own_scripts(scripts, examples)
     if not family:
         return Decision()
     return _inferred(read(family[0]), [one for one in examples if one.script.path == family[0]])
@@ -248,6 +253,19 @@ def stated_count(command: Command) -> Count | None:
         if one.choices:
             return Count(len(one.choices), f"the choices of {one.name} in {command.script.name}")
     return None
+
+
+def _some_or_all(shown: _Shown, scripts: Sequence[Script]) -> Decision:
+    """Return the question for a document that starts several numbered scripts, but not all."""
+    started = {one.script.path: one for one in shown.commands}
+    everyone = [started.get(one.path) or Command(one).completed() for one in scripts]
+    left_out = ", ".join(one.name for one in scripts if one.path not in started)
+    candidates = [
+        (as_flags("--client", shown.commands), f"as in {shown.place}"),
+        (as_flags("--client", everyone), "if each script is a site"),
+    ]
+    text = f"{shown.place} does not start {left_out}. Give --client once for each node:"
+    return Decision(question=text + _listed(candidates))
 
 
 def _for_own_scripts(scripts: Sequence[Script], examples: Sequence[Command]) -> Decision:

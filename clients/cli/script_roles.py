@@ -78,6 +78,9 @@ def likeliest_servers(roles: Roles, runs: Sequence[Run], clients: Sequence[Path]
     """
     launched = {launch.script for run in runs for launch in run.servers}
     with_clients = {launch.script for run in runs for launch in run.servers if run.clients}
+    # Shell scripts get run, so they are less often out of date than documents.
+    programs = [run for run in runs if run.is_program and run.clients]
+    in_programs = {launch.script for run in programs for launch in run.servers}
 
     def rank(path: Path) -> list[int]:
         own = roles[path]
@@ -87,6 +90,7 @@ def likeliest_servers(roles: Roles, runs: Sequence[Run], clients: Sequence[Path]
             sum(_nearness(path, client) for client in clients),
             is_shown or not own >= {"server", "client"},  # else it may only launch the others
             is_shown or "simulation" in own or bool(own_clients(path, roles)),
+            path in in_programs,
             path in launched,
             -len(path.parts),
             {"main": 2, "server": 1}.get(path.stem.lower(), 0),

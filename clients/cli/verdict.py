@@ -14,7 +14,7 @@ from ...server_free.unsupported import why_unsupported
 from .configured_code import ConfiguredCode
 from .conversion import Conversion
 from .modules import Module
-from .old_flower import outdated
+from .old_flower import old_calls, removed
 from .project_code import Code, Value
 from .project_settings import Settings
 
@@ -54,7 +54,10 @@ def judge(
     def place(node: ast.AST) -> str:
         return conversion.place(code.module[node], node)
 
-    for node, advice in outdated(code):
+    for node, advice in removed(code):
+        conversion.notes[advice].append(place(node))
+        conversion.outdated.append(place(node))
+    for node, advice in old_calls(code):
         conversion.notes[advice].append(place(node))
     for node in code.live:
         package, _, name = code.module[node].full_name(node).rpartition(".")

@@ -298,7 +298,24 @@ def test_scripts_that_may_be_versions_are_not_taken_for_sites(tmp_path, names):
 def test_a_document_that_shows_some_of_the_scripts_loses_no_site(tmp_path):
     scripts(tmp_path, "server.py client1.py client2.py client3.py")
     write(tmp_path, {"README.md": "python client1.py\npython client2.py\nand so on"})
+    (question,) = plan_conversion(tmp_path).obstacles
+    assert question.startswith("README.md:1 does not start client3.py.")
+    assert '--client "client1.py" --client "client2.py"  # as in README.md:1' in question
+    assert '--client "client1.py" --client "client2.py" --client "client3.py"' in question
+    write(tmp_path, {"README.md": "For example:\npython client1.py"})
     assert plan_conversion(tmp_path).num_nodes == 3
+
+
+def test_the_server_of_a_shell_script_goes_before_that_of_a_document(tmp_path):
+    files = {
+        "large.py": SERVER,
+        "run.sh": loop("for i in 0 1 2").replace("server.py", "large.py"),
+        "README.md": "Run `python server.py` and `python client.py`.",
+    }
+    conversion = plan(tmp_path, files)
+    config = config_of(conversion)
+    assert (config["server-command"], config["client-command"]) == ("large.py", FROM_0)
+    assert conversion.num_nodes == 3
 
 
 @pytest.mark.parametrize(
