@@ -257,11 +257,22 @@ def _as_used(one: Input, node: ast.expr, module: Module) -> Input:
                 loads_part = re.search(r"(?i)load|partition|shard", ast.unparse(func))
                 variable = "index" if loads_part else ""
                 break
+            case ast.FormattedValue() if kind == "int" and not one.prefix:
+                variable = "index" if _names_file_to_read(outer, module) else ""
+                break
             case _:
                 break
         inner = outer
     address = _address_part(node, module)
     return replace(one, type=kind, variable=variable, address=address)
+
+
+def _names_file_to_read(value: ast.FormattedValue, module: Module) -> bool:
+    """Return whether the f-string around a value is the only argument of a call that reads it."""
+    match module.enclosing(value)[:2]:
+        case [ast.JoinedStr(), ast.Call(func, [_])]:
+            return bool(re.search(r"(?i)(^|\.)(open$|load|read)", ast.unparse(func)))
+    return False
 
 
 def _address_part(node: ast.AST, module: Module, depth: int = 0) -> str:

@@ -354,3 +354,10 @@ fl.client.start_client(server_address="", client=Client().to_client())
     assert plan_conversion(tmp_path).num_nodes == conversion.num_nodes == 3
     mean = re.search(r"mean \[\(1, ([\d.]+)", run_app_in_process(tmp_path, 3, ""))
     assert float(mean[1]) == pytest.approx((3 + 12 + 27) / 3)
+
+
+def test_the_only_input_is_the_index_if_it_numbers_a_file_that_is_read(tmp_path):
+    client = "import sys, flwr\nrows = open(f'site_{int(sys.argv[1])}.csv')\n"
+    conversion = plan(tmp_path, {"client.py": client + "flwr.client.start_client(client=rows)"})
+    assert not conversion.obstacles
+    assert "client.py {partition-id}" in conversion.changes[tmp_path / "pyproject.toml"][1]
