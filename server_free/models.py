@@ -171,7 +171,7 @@ def check_signature(model: Model, expected: Signature, whose: str) -> None:
         raise ModelError(
             f"{whose} has other tensors than the initial model, which differ in {odd[:5]}: it has "
             f"{len(names)} tensors, expected are {len(allowed)} ({allowed[:5]}...). "
-            "Every node must use the same model."
+            "Every node must use the same model, and the initial arrays need all of its tensors."
         )
     for spec in expected:
         array = model[spec.name]

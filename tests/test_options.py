@@ -94,6 +94,9 @@ BESIDE: dict[str, dict[str, Any]] = {
 NEEDS_A_SLOW_NODE = [("peer_timeout", 60.0), ("max_staleness", 2), ("codec", "auto")]
 """With Flower clients, their effect is tested in test_concurrent, test_over_grpc, test_codecs."""
 
+NEEDS_A_PARTIAL_REPLY = ("unreturned", "drop")
+"""Its effect is tested in test_reply_forms."""
+
 NEEDS_A_NEW_NODE = ("admit_new_nodes", True)
 """Its effect is tested in test_members."""
 
@@ -265,7 +268,7 @@ def test_a_runtime_does_what_the_table_says(
     else:
         assert warned == []
         is_exact = runtime == "vectorized with a network"
-        needs_more = (name, value) in (*NEEDS_A_SLOW_NODE, NEEDS_A_NEW_NODE)
+        needs_more = (name, value) in (*NEEDS_A_SLOW_NODE, NEEDS_A_NEW_NODE, NEEDS_A_PARTIAL_REPLY)
         assert outcome != without or (needs_more and not is_exact)
 
 

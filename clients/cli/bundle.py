@@ -22,7 +22,7 @@ from ...server_free.flower_internals import app_files, bundled_names
 from .conversion import Conversion
 from .modules import Module, find_module, read_modules
 from .project_table import some_of
-from .script_project import escaped, has_scripts, hydra_patterns, named_beside_code, script_modules
+from .script_project import escaped, has_scripts, hydra_patterns, script_modules
 
 Files = Mapping[str, Path | bytes]
 
@@ -45,12 +45,8 @@ _RESULTS = {
 _RESULT_FILES = ("config.json", "metrics.jsonl", "pending.json", "run.jsonl")
 
 _HYDRA = (
-    "Hydra looks for its configuration next to the script, and only code is sent. If every site "
-    "may see these files, add to fab-include: {}"
-)
-_BESIDE = (
-    "A path that starts from __file__ leads into the bundle, not into project-dir. If the scripts "
-    "read one of these files that way, and every site may see it, add to fab-include: {}"
+    "Only code is sent, so each site needs Hydra's configuration in its project-dir. To send it "
+    "instead, if every site may see these files, add to fab-include: {}"
 )
 _NOT_SENT = (
     "Not sent: {}. The scripts find such files by relative paths in project-dir. To send one to "
@@ -174,9 +170,7 @@ def build_bundle(conversion: Conversion, on_disk: Files) -> Bundle:
     if has_scripts(app):
         left_out = [name for name in _passing(_settings(files), {}) if name not in names]
         if patterns := hydra_patterns(modules, conversion.folder, left_out):
-            problems[_HYDRA.format(_quoted(patterns))] = [_PROJECT]
-        if beside := named_beside_code(modules, left_out):
-            notes.append(_BESIDE.format(_quoted(f"/{escaped(name)}" for name in beside)))
+            notes.append(_HYDRA.format(_quoted(patterns)))
         if left_out:
             notes.append(_NOT_SENT.format(some_of(left_out)))
     elif any(name.endswith(_SETTINGS) and name != _PROJECT for name in names):

@@ -93,6 +93,13 @@ def client_commands(
     whole = [one for one in shown if _starts_several(one, family)]
     if whole:
         return _from_runs(whole, least)
+    for one in shown:  # a program that numbers its clients in a way that cannot be followed
+        first = one.commands[0]
+        hidden = [index.name for index in _indices(first.script) if index.name in first.unknown]
+        if one.run.is_program and hidden:
+            flags = as_flags("--client", [suggestion(first.script)])
+            text = f"{one.place} does not show the values of {hidden[0]}."
+            return Decision(question=f"{text} {_HOW} For example: {flags}")
     examples = [command for one in shown for command in one.commands]
     if len(family) > 1:
         scripts = [read(path) for path in family]

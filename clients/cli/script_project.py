@@ -126,16 +126,6 @@ def hydra_patterns(modules: Sequence[Module], folder: Path, left_out: Sequence[s
     return list(dict.fromkeys(patterns))
 
 
-def named_beside_code(modules: Sequence[Module], left_out: Sequence[str]) -> list[str]:
-    """Return the left-out files whose names occur in a module that uses ``__file__``."""
-    names = set()
-    for module in modules:
-        if any(isinstance(node, ast.Name) and node.id == "__file__" for node in module.nodes):
-            constants = [node.value for node in module.nodes if isinstance(node, ast.Constant)]
-            names |= {text.rpartition("/")[2] for text in constants if isinstance(text, str)}
-    return [name for name in left_out if name.rpartition("/")[2] in names]
-
-
 def escaped(name: str) -> str:
     """Return the pattern of .gitignore and fab-include that matches only this name."""
     return re.sub(r"([\\*?\[\]]|^[!#])", r"\\\1", name)

@@ -9,6 +9,7 @@ from weakref import WeakSet
 
 from flwr.app import Message, RecordDict
 
+from ...server_free.algorithms.server_optimizers import FedAdagrad
 from ...server_free.errors import PlanError
 from ...server_free.layouts import DROP
 from ...server_free.logs import log
@@ -55,7 +56,9 @@ class Serverless(Decentralized):
         # A node that may lie about its model may also lie about its examples.
         weighting = EQUAL if options.get("robust") and not self.optimizer else EXAMPLES
         given: Any = {"weighting": weighting, **options}
-        given["unreturned"] = options.get("unreturned") or DROP
+        # Flower's adaptive optimizers keep the initial arrays and their order; all others follow.
+        if not options.get("unreturned") and not isinstance(self.optimizer, FedAdagrad):
+            given["unreturned"] = DROP
         given["fraction_evaluate"] = float(traits.evaluates)
         given |= {name: getattr(strategy, name) for name in _KEYS if not traits.is_old}
         if self.optimizer:

@@ -140,15 +140,17 @@ def test_a_named_file_is_sent_listed_and_kept(tmp_path, convert):
 def test_the_line_for_hydra_sends_its_files_and_no_others(tmp_path, convert, arguments, needed):
     server = f"import hydra\n@hydra.main({arguments})\ndef main(config): ...\n{SERVER}"
     said = convert(SCRIPTS | PRIVATE | dict.fromkeys(needed, "") | {"server.py": server})
-    assert "Done." not in said
+    assert "needs Hydra's configuration in its project-dir" in said
     add_pattern(tmp_path, said.split("add to fab-include: ")[1].splitlines()[0])
     assert sent_besides_code(tmp_path) == needed
-    assert "Hydra looks" not in convert({})
+    assert "Hydra's configuration" not in convert({})
 
 
-def test_a_file_that_is_read_beside_the_code_is_named(convert):
+def test_a_file_that_is_read_beside_the_code_stays_at_home(convert):
     client = f"{CLIENT}open(os.path.dirname(__file__) + '/db.yaml')"
-    assert 'add to fab-include: "/db.yaml"\n' in convert(SCRIPTS | PRIVATE | {"client.py": client})
+    said = convert(SCRIPTS | PRIVATE | {"client.py": client})
+    assert "db.yaml" in said.partition("Not sent: ")[2]
+    assert "add to fab-include" not in said
 
 
 def test_only_the_printed_command_has_the_folder(tmp_path, convert):

@@ -1,5 +1,7 @@
 """``convert`` reads a project's number of nodes and default strategy, and notes outdated code."""
 
+import sys
+
 import pytest
 from typer.testing import CliRunner
 
@@ -222,7 +224,8 @@ strategy = Punctual()"""
 
 
 def test_an_error_in_the_server_code_keeps_its_place(tmp_path, monkeypatch):
-    monkeypatch.syspath_prepend(make_app(tmp_path, "float('half')", name="halves"))
+    make_app(tmp_path, "float('half')", name="halves")
+    monkeypatch.setattr(sys, "path", list(sys.path))  # the command adds the app's folder
     done = CliRunner().invoke(app, ["simulate", str(tmp_path), "--nodes", "2"])
     assert done.exit_code == 1
     assert 'halves_server.py", line 9' in done.stderr

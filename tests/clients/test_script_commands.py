@@ -140,6 +140,7 @@ def lines(*arguments):
         ({"a.sh": loop("for i in 0 1") + loop("for i in a b", "--data $i")}, "different ways"),
         ({"a.sh": loop("for i in 0 1", "--id $i --data $1")}, "the value of --data"),
         ({"a.sh": loop("for i in 0 1", "--id $i --data /home/me/$i")}, "the value of --data"),
+        ({"a.sh": loop("for ((i=0;i<6;i+=2))")}, "the values of --id"),
         ({"a.sh": loop("for i in 0 1 0 1")}, "some clients twice"),
         (
             {"a.sh": "for d in a b; do (cd $d; python ../client.py) & done"}
@@ -152,7 +153,7 @@ def lines(*arguments):
         ),
         (
             {"a.sh": loop("for i in 1 2", "<<< $i"), "client.py": CLIENT + "cid = input()"},
-            "values of cid are unclear",
+            "does not show the values of cid",
         ),
         ({"a.sh": loop("for i in 0 1", "--id 0")}, "the same --id"),
         (

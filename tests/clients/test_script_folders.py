@@ -23,9 +23,10 @@ config = {{ project-dir = '{folder}' }}
 """
 CLIENT = """
 import sys
+from sys import path as import_path
 from pathlib import Path
 import flwr as fl
-sys.path.append(str(Path(__file__).parent / "tools"))
+import_path.append(str(Path(__file__).parent / "tools"))
 import loader
 from pieces.inner import reader
 

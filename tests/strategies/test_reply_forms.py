@@ -114,6 +114,11 @@ def test_the_replies_are_handed_out_as_by_fedavg(update, deployed, caplog):
     assert warnings_of(caplog) == []
 
 
+def test_an_adaptive_optimizer_keeps_the_initial_order_as_flowers_does():
+    found = final(serverless(FedAdam(**QUIET)), reordered, LAYERS)
+    assert_same(found, final(FedAdam(**QUIET), reordered, LAYERS))
+
+
 @pytest.mark.parametrize("update", [prefixed, as_list])
 def test_gossip_takes_other_names(update):
     strategy = Gossip("complete", weighting="examples", **QUIET)
