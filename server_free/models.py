@@ -179,6 +179,8 @@ def check_signature(model: Model, expected: Signature, whose: str) -> None:
             advice = "Every node must use the same model."
             if array.dtype.kind == "f" and np.dtype(spec.dtype).kind in "biu":
                 advice += " For fractions, give this array as floats in initial_arrays."
+            if array.shape != spec.shape:
+                advice += " If all of them return this shape, give it to the initial array too."
             if any(one.shape == (0,) and model[one.name].size for one in expected):
                 advice = (
                     "With robust, no array may get its length in the training, as observers do: "
