@@ -154,6 +154,10 @@ def _missing_rounds(
     for one in missing:
         if not one.reason.endswith(SITS_OUT):
             holders[one.round].add(one.holder)
+            # If all trainings have failed, the slot that stands in for them has no entry.
+            stand_in = re.fullmatch(r"the untrained model of slot (\d{1,9})", one.used)
+            if stand_in and 0 < one.round <= last and int(stand_in[1]) < plan.num_slots:
+                holders[one.round] |= {plan.active(one.round)[int(stand_in[1])]} - {VACANT}
     newcomers = range(plan.num_nodes - len(plan.joined), plan.num_nodes)
     joined = dict(zip(newcomers, plan.joined, strict=True))
     firsts = [first for first, _ in plan.live if first <= last] or [1]
