@@ -147,7 +147,7 @@ def _same_log_level() -> Iterator[None]:
 @pytest.fixture(scope="session", autouse=True)
 def _no_package_index() -> Iterator[None]:
     """Keep ``convert`` from asking a package index; test_resolution.py has one of its own."""
-    from flwr_gossip.clients.cli import resolution
+    from flwr_gossip.clients.cli.convert.packaging import resolution
 
     unknown = resolution.Resolution(None, "this test has no package index.")
     with pytest.MonkeyPatch.context() as patch:

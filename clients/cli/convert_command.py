@@ -1,4 +1,4 @@
-"""The steps of ``flwr-gossip convert``, and what it prints. ``convert.py`` plans the changes."""
+"""The steps of ``flwr-gossip convert``, and what it prints. ``convert/`` plans the changes."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ import typer
 
 from ...server_free.errors import FlowerVersionError
 from ...server_free.logs import printable
-from . import resolution
-from .bundle import Bundle, build_bundle, list_files, plan_gitignore
-from .conversion import Conversion
-from .convert import plan_conversion
-from .dependency import VENDORED, conflicts
-from .script_project import has_scripts
+from .convert.conversion import Conversion
+from .convert.packaging import resolution
+from .convert.packaging.bundle import Bundle, build_bundle, list_files, plan_gitignore
+from .convert.packaging.dependency import VENDORED, conflicts
+from .convert.planning import plan_conversion
+from .convert.scripts.script_project import has_scripts
 
 _PROJECT = "pyproject.toml"
 _BY_HAND = "To check them yourself: uv sync --dry-run --no-install-project"

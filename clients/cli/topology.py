@@ -18,7 +18,7 @@ from ...server_free.topologies import from_spec
 from ...server_free.topologies.specs import maker_of
 from ...server_free.validation import check_size
 from .flags import TopologyOptions, parse_size
-from .tables import advice_facts, facts, print_advice, print_topology, read_losses
+from .topology_output import advice_facts, facts, print_advice, print_topology, read_losses
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

@@ -11,7 +11,7 @@ from flwr.cli.build import build_fab_from_disk
 from flwr.cli.install import install_from_fab
 from flwr.common.config import parse_config_args
 
-from flwr_gossip.clients.cli import dependency
+from flwr_gossip.clients.cli.convert.packaging import dependency
 from flwr_gossip.clients.cli.convert_command import convert_app
 from flwr_gossip.clients.cli.new import new_app
 from flwr_gossip.clients.scripts.old_bundles import warn_of_old_bundle

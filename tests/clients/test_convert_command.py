@@ -9,8 +9,9 @@ import pytest
 from click.testing import Result
 from typer.testing import CliRunner
 
-from flwr_gossip.clients.cli import conversion, dependency
 from flwr_gossip.clients.cli.app import app
+from flwr_gossip.clients.cli.convert import conversion
+from flwr_gossip.clients.cli.convert.packaging import dependency
 from flwr_gossip.server_free.runs import read_run
 from simulated_apps import run_app_in_process
 

@@ -5,9 +5,9 @@ import sys
 import pytest
 from typer.testing import CliRunner
 
-from flwr_gossip.clients.cli import dependency
 from flwr_gossip.clients.cli.app import app
-from flwr_gossip.clients.cli.convert import plan_conversion
+from flwr_gossip.clients.cli.convert.packaging import dependency
+from flwr_gossip.clients.cli.convert.planning import plan_conversion
 from flwr_gossip.server_free.errors import PlanError
 from script_projects import write
 from simulated_apps import run_app_in_process

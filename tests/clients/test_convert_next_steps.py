@@ -7,8 +7,8 @@ import tomllib
 import pytest
 from typer.testing import CliRunner
 
-from flwr_gossip.clients.cli import dependency
 from flwr_gossip.clients.cli.app import app
+from flwr_gossip.clients.cli.convert.packaging import dependency
 from script_projects import write
 
 SERVER = "import flwr as fl\nfl.server.start_server()\n"

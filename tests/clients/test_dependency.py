@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 from flwr.cli.build import build_fab_from_files
 
-from flwr_gossip.clients.cli import dependency
-from flwr_gossip.clients.cli.dependency import VENDORED, with_dependency
+from flwr_gossip.clients.cli.convert.packaging import dependency
+from flwr_gossip.clients.cli.convert.packaging.dependency import VENDORED, with_dependency
 
 PROJECT = '[project]  # mine\nname = "a"\nversion = "1.0.0"\ndependencies = ["flwr"]  # more\n'
 HATCH = '[build-system]\nbuild-backend = "hatchling.build"\n'

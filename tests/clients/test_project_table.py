@@ -6,9 +6,9 @@ import tomllib
 
 import pytest
 
-from flwr_gossip.clients.cli import dependency
-from flwr_gossip.clients.cli.poetry import specifier
-from flwr_gossip.clients.cli.project_table import with_project_table
+from flwr_gossip.clients.cli.convert.packaging import dependency
+from flwr_gossip.clients.cli.convert.packaging.poetry import specifier
+from flwr_gossip.clients.cli.convert.packaging.project_table import with_project_table
 from script_projects import write
 
 LIST = "# ours\nnumpy>=1.26  # arrays\n\npandas[excel] \\\n  ==2.2.0\ntqdm; os_name == 'nt'\n"

@@ -6,9 +6,9 @@ import zipfile
 
 import pytest
 
-from flwr_gossip.clients.cli import dependency, resolution
+from flwr_gossip.clients.cli.convert.packaging import dependency, resolution
+from flwr_gossip.clients.cli.convert.packaging.resolution import resolve
 from flwr_gossip.clients.cli.convert_command import convert_app
-from flwr_gossip.clients.cli.resolution import resolve
 from script_projects import write
 
 SCRIPTS = {

@@ -6,8 +6,8 @@ import tomllib
 
 import pytest
 
-from flwr_gossip.clients.cli import dependency
-from flwr_gossip.clients.cli.convert import plan_conversion
+from flwr_gossip.clients.cli.convert.packaging import dependency
+from flwr_gossip.clients.cli.convert.planning import plan_conversion
 from script_projects import write
 from simulated_apps import run_app_in_process
 

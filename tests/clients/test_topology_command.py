@@ -17,7 +17,7 @@ from rich.console import Console
 from typer.testing import CliRunner
 
 from flwr_gossip.clients.cli.app import app
-from flwr_gossip.clients.cli.tables import (
+from flwr_gossip.clients.cli.topology_output import (
     EXAMPLE,
     blocks,
     facts,

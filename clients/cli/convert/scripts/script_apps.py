@@ -13,16 +13,17 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from ...server_free.errors import PlanError
-from ...server_free.files import read_text
+from .....server_free.errors import PlanError
+from .....server_free.files import read_text
+from ..conversion import Conversion
+from ..node_count import Count, minimum, settle_count
+from ..obstacles import judge
+from ..source.configured_code import ConfiguredCode
+from ..source.modules import Module, project_files
+from ..source.project_code import Code
+from ..source.project_settings import strategy_files
 from .commands import Command, as_flags, command_of, script_settings
-from .configured_code import ConfiguredCode
-from .conversion import Conversion
 from .launches import Launch, Run, find_runs
-from .modules import Module, project_files
-from .node_count import Count, minimum, settle_count
-from .project_code import Code
-from .project_settings import strategy_files
 from .script_arguments import Script, read_script, script_modules
 from .script_commands import (
     Decision,
@@ -36,7 +37,6 @@ from .script_commands import (
 from .script_project import APP, plan_project
 from .script_roles import Roles, families, find_scripts, likeliest_servers, main_family, own_clients
 from .shell import Call
-from .verdict import judge
 
 _APP_TEXT = '''\
 """Runs this project's scripts as a Flower app. Their commands are in pyproject.toml."""

@@ -10,8 +10,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from ...server_free.errors import PlanError
-from ...server_free.files import read_saved_text
+from .....server_free.errors import PlanError
+from .....server_free.files import read_saved_text
 from .requirements import Declared, portable, read_requirements
 
 _MAX_BYTES = 1 << 20

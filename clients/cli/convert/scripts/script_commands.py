@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from ..node_count import Count
 from .commands import Command, as_flags, command_of, for_all_nodes, node_number
 from .launches import Launch, Run
-from .node_count import Count
 from .script_arguments import Input, Kind, Script
 from .shell import UNKNOWN
 

@@ -8,8 +8,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from ..source.project_settings import Setting, Settings, file_settings, hydra_settings, typed
 from .launches import Launch
-from .project_settings import Setting, Settings, file_settings, hydra_settings, typed
 from .script_arguments import Input, Kind, Script
 from .shell import UNKNOWN
 

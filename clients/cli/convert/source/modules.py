@@ -13,9 +13,9 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from platform import python_version
 
-from ...server_free.errors import PlanError
-from ...server_free.files import read_text
-from .dependency import VENDORED
+from .....server_free.errors import PlanError
+from .....server_free.files import read_text
+from ..packaging.dependency import VENDORED
 
 Node = ast.expr | ast.stmt | ast.keyword | ast.alias
 

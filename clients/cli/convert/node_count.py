@@ -10,11 +10,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ...server_free.files import read_text
-from .configured_code import ConfiguredCode
+from ....server_free.files import read_text
 from .conversion import Conversion
-from .project_settings import flattened, read_table
-from .script_arguments import COUNT
+from .scripts.script_arguments import COUNT
+from .source.configured_code import ConfiguredCode
+from .source.project_settings import flattened, read_table
 
 _MINIMUM = re.compile(r"min_(available|fit|train|evaluate)_(clients|nodes)")
 _NOT_NODES = re.compile(r".*(worker|device|user|edge|center|centre).*")  # often something else

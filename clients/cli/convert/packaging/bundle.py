@@ -16,13 +16,13 @@ from typing import Any
 
 import tomlkit
 
-from ...server_free.errors import PlanError
-from ...server_free.files import LOCK_FILE, read_text
-from ...server_free.flower_internals import app_files, bundled_names
-from .conversion import Conversion
-from .modules import Module, find_module, read_modules
+from .....server_free.errors import PlanError
+from .....server_free.files import LOCK_FILE, read_text
+from .....server_free.flower_internals import app_files, bundled_names
+from ..conversion import Conversion
+from ..scripts.script_project import escaped, has_scripts, hydra_patterns, script_modules
+from ..source.modules import Module, find_module, read_modules
 from .project_table import some_of
-from .script_project import escaped, has_scripts, hydra_patterns, script_modules
 
 Files = Mapping[str, Path | bytes]
 

@@ -8,9 +8,9 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
-from ...server_free.errors import PlanError
+from .....server_free.errors import PlanError
+from ..source.modules import Module, importers, project_files
 from .launches import Run
-from .modules import Module, importers, project_files
 from .script_arguments import SITE, script_modules
 
 _STARTS = {

@@ -17,13 +17,13 @@ from typing import Any
 
 import tomlkit
 
-from ...server_free.errors import PlanError
-from ...server_free.files import read_text
-from ..scripts.old_bundles import old_code_patterns, old_data_patterns
-from .conversion import Conversion
-from .dependency import NAME, table_at
-from .modules import Module, read_modules
-from .project_table import FIRST_VERSION, flower_name
+from .....server_free.errors import PlanError
+from .....server_free.files import read_text
+from ....scripts.old_bundles import old_code_patterns, old_data_patterns
+from ..conversion import Conversion
+from ..packaging.dependency import NAME, table_at
+from ..packaging.project_table import FIRST_VERSION, flower_name
+from ..source.modules import Module, read_modules
 
 APP = "serverless_app"
 

@@ -13,22 +13,21 @@ import tomllib
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
-from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from ...server_free.errors import PlanError
-from ...server_free.files import read_text
-from .configured_code import ConfiguredCode
+from ....server_free.errors import PlanError
+from ....server_free.files import read_text
 from .conversion import Conversion
-from .modules import find_module, importers, project_files, read_modules
 from .node_count import documented_counts, federation_counts, settle_count
-from .project_code import Code
-from .project_settings import file_settings, flattened, hydra_settings
-from .script_apps import plan_scripts, stored_num_nodes
-from .script_project import APP, plan_repair
-from .script_roles import find_scripts
-from .verdict import SCRIPTS, is_none, judge, strategy_places, uses
+from .obstacles import SCRIPTS, is_none, judge, strategy_places, uses
+from .scripts.script_apps import plan_scripts, stored_num_nodes
+from .scripts.script_project import APP, plan_repair
+from .scripts.script_roles import find_scripts
+from .source.configured_code import ConfiguredCode
+from .source.modules import find_module, importers, project_files, read_modules
+from .source.project_code import Code
+from .source.project_settings import file_settings, flattened, hydra_settings
 
 _NO_STRATEGY = (
     "This ServerApp starts no strategy of Flower. A protocol of its own needs the server. If it "
@@ -51,13 +50,6 @@ _STILL_A_SERVER = (
     "all models to a server. To convert it, name it with --server SCRIPT."
 )
 _HIDDEN = "The source does not show the argument {0}. Write {0}=... in this call."
-
-
-def __getattr__(name: str) -> Any:
-    """Keep the old place of ``convert_app`` working. Planning itself never needs it."""
-    if name != "convert_app":
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return import_module(".convert_command", __package__).convert_app
 
 
 def plan_conversion(

@@ -9,14 +9,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
 
-from ...server_free.strategy_source import INSTEAD, base_advice, objections
-from ...server_free.unsupported import why_unsupported
-from .configured_code import ConfiguredCode
+from ....server_free.strategy_source import INSTEAD, base_advice, objections
+from ....server_free.unsupported import why_unsupported
 from .conversion import Conversion
-from .modules import Module
 from .old_flower import old_calls, removed
-from .project_code import Code, Value
-from .project_settings import Settings
+from .source.configured_code import ConfiguredCode
+from .source.modules import Module
+from .source.project_code import Code, Value
+from .source.project_settings import Settings
 
 STRATEGY = r"flwr\.(compat\.)?server(app)?\.strategy\.(\w+\.)?(?!Result)[A-Z]\w+"
 _SERVER = r"flwr\.(\w+\.)+Server"

@@ -14,8 +14,8 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import Any
 
-from .modules import Module, read_modules
-from .project_settings import hydra_settings
+from ..source.modules import Module, read_modules
+from ..source.project_settings import hydra_settings
 
 SITE = (
     "client|partition|node|site|user|device|worker|party|participant|hospital|silo|shard|agent|"

@@ -11,7 +11,7 @@ from importlib import import_module
 from importlib.metadata import version
 from importlib.util import find_spec
 
-from .project_code import Code
+from .source.project_code import Code
 
 _STARTS = r"flwr\.(\w+\.)+start_(server|client|numpy_client|simulation)"
 _RENAMED = {

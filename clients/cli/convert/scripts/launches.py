@@ -12,9 +12,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from ...server_free.errors import PlanError
-from .modules import project_files
-from .project_settings import read_table
+from .....server_free.errors import PlanError
+from ..source.modules import project_files
+from ..source.project_settings import read_table
 from .shell import UNKNOWN, Call, Shell
 
 _SHELL = re.compile(r".*\.(sh|bash|zsh|slurm|sbatch)")

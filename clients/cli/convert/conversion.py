@@ -10,11 +10,11 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ...server_free.errors import PlanError
-from ...server_free.files import read_text, write_whole
-from .dependency import VENDORED, conflicts, local_source, raised_limits, with_dependency
-from .modules import Module
-from .project_table import with_project_table
+from ....server_free.errors import PlanError
+from ....server_free.files import read_text, write_whole
+from .packaging.dependency import VENDORED, conflicts, local_source, raised_limits, with_dependency
+from .packaging.project_table import with_project_table
+from .source.modules import Module
 
 
 @dataclass(slots=True)

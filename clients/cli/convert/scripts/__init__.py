@@ -1,0 +1,1 @@
+"""Converts a project of scripts: finds them and their commands, and writes an app around them."""

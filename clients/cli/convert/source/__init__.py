@@ -1,0 +1,1 @@
+"""Reads a project's Python code and its default settings, without running anything."""
