@@ -30,19 +30,21 @@ from ..server_free.algorithms import Algorithm, State, Tensors
 from ..server_free.algorithms.overlap import START
 from ..server_free.backoff import Backoff
 from ..server_free.errors import GossipError, ModelError, ModError, PlanMismatch, one_line
-from ..server_free.flower_internals import ClientAppCallable, to_record
+from ..server_free.flower_internals import ClientAppCallable, from_record, to_record
 from ..server_free.layouts import ArrayLayout
 from ..server_free.logs import log
 from ..server_free.messages import (
     BUDGET_RECORD,
     EVALUATION_RECORD,
+    GIVEN_RECORD,
+    OTHER_SHAPES,
     RECORD,
     SITS_OUT,
     OddMetrics,
     Report,
     SegmentRequest,
 )
-from ..server_free.models import Model
+from ..server_free.models import Model, same_bits
 from ..server_free.peers.client.connect import PeerClient
 from ..server_free.peers.late_models import AwaitedModel
 from ..server_free.peers.types import SegmentEnded, Traffic
@@ -59,14 +61,18 @@ from .adapters import (
     views_of,
 )
 from .exchange import Mixed
+from .first_reply import FirstReply
 from .noise import NoisyTraining
 from .privacy import PrivacyBudget
 from .records import free_content, join, record_of, state_key, users_records
 from .session import Session, config_in, open_session, reply_content, user_config
+from .trained import OtherShapes
 from .user_errors import explained, log_traceback
 
 HalfStep = tuple[dict[str, np.ndarray], dict[str, np.ndarray]]
 """The half-step model h, and the arrays that only the slot's next holder needs."""
+
+_NO_START = "no model has arrived, and the initial arrays have other shapes than the trained ones."
 
 
 def run_segment(
@@ -89,6 +95,10 @@ def run_segment(
     added = users_records(msg.content, request.run.config_key)
     runner = _Runner(request, adapter, msg, ctxt, train, evaluate, config, evaluate_config, added)
     report = runner.report
+    runner.given = record_of(msg.content, GIVEN_RECORD, ArrayRecord)
+    kept = FirstReply.take_from(ctxt.state)
+    runner.repeated = None if runner.given is None else kept
+    del kept
     try:
         with open_session(request, msg, ctxt, report) as session:
             if request.final_key and session.link.info.save_models:
@@ -100,6 +110,8 @@ def run_segment(
     except Exception as error:
         report.traceback = log_traceback(error, "train", request)
         report.failure = f"{runner.where()}: {explained(error, msg.content, 'train_config')}"
+    if runner.first_reply and report.returned is None:
+        runner.first_reply.keep_in(ctxt.state)
     return Message(runner.reply(), reply_to=msg)
 
 
@@ -156,6 +168,10 @@ class _Runner:
     evaluations_s: list[float] = field(default_factory=list)
     backoff: Backoff = field(default_factory=Backoff)
     layout: ArrayLayout = field(init=False)
+    given: ArrayRecord | None = None
+    repeated: FirstReply | None = None
+    first_reply: FirstReply | None = None
+    lacks_start: bool = False
 
     def __post_init__(self) -> None:
         self.layout = self.request.run.layout
@@ -226,6 +242,16 @@ class _Runner:
             ready_at = time.monotonic()
             self._follow_others(session, round)
             self.report.stale_models += mixed.stale
+            if self._awaits_shapes(session, slot, mixed):
+                round = mixed.next_round
+                session.exchange.publish_failure(
+                    slot, round, mixed.model, mixed.missing, OTHER_SHAPES
+                )
+                self.current_round = 0
+                return round
+            self.lacks_start = self.layout.has_stand_ins and (
+                round == 1 or (not mixed.is_average and _is_initial(session, slot, mixed.model))
+            )
             unchanged = {} if passes_on else dict(mixed.model)
             h, private = self._train_mixed(session, budget, mixed, slot, unchanged)
         free_content(self.msg)
@@ -235,6 +261,8 @@ class _Runner:
         examples = examples_in(self.metrics[-1], key) if key and has_trained else 0.0
         left_out = SITS_OUT if self.request.sits_out else ""
         if not passes_on and (failure := self.report.failed_rounds.get(round, left_out)):
+            if round == 1 and self.first_reply:
+                failure = OTHER_SHAPES
             session.exchange.publish_failure(slot, round, unchanged, mixed.missing, failure)
         else:
             session.exchange.publish(
@@ -247,6 +275,13 @@ class _Runner:
             self.report.rounds.append(round)
         self.current_round = 0
         return round
+
+    def _awaits_shapes(self, session: Session, slot: int, mixed: Mixed) -> bool:
+        """Return whether the segment is likely to begin again, so that a training would be lost."""
+        if self.request.first > 1 or self.report.returned is not None:
+            return False
+        is_told = self.first_reply or any(OTHER_SHAPES in one.reason for one in mixed.missing)
+        return bool(is_told) and _is_initial(session, slot, mixed.model)
 
     def _follow_others(self, session: Session, round: int) -> None:
         """Take the layout from the mixed models, unless this node has trained the round before."""
@@ -338,6 +373,9 @@ class _Runner:
         self.msg.content = self.adapter.wrap(start, self.layout, beside, config, evaluating=False)
         untrained = views_of(start, self.layout, self.msg.content)
         _share_memory(unchanged, join(start, beside), join(*untrained))
+        if self.given is not None and round == 1:
+            given = from_record(self.given)
+            self.msg.content = self.adapter.wrap(given, ArrayLayout(), {}, config, evaluating=False)
         self.msg.content.update(self.added)
         start.clear()
         beside.clear()
@@ -368,28 +406,48 @@ class _Runner:
 
         The model is valid, or None if it has no weight because the node has no examples.
         """
-        began = time.perf_counter()
-        try:
-            with in_round(self.adapter, self.msg, self.current_round):
-                reply = budget.train(self.msg, self.ctxt)
-        finally:
-            self.report.call_s = time.perf_counter() - began
+        if self.lacks_start and self.current_round > 1:
+            raise ModError(_NO_START)
+        reply = self._reply_of_train(budget.train)
         if reply.has_error():
             raise ModError(reply.error.reason or f"error code {reply.error.code}")
-        trained = self.adapter.arrays(reply.content, given, self.layout)
-        self.report.travelled = sorted({*self.report.travelled, *trained.beside})
+        key = self.request.run.options.weighted_by
+        try:
+            trained = self.adapter.arrays(reply.content, given, self.layout)
+        except OtherShapes as error:
+            if not key or examples_in(self.adapter.metrics(reply.content), key):
+                if self.current_round == 1 and self.layout.follows_shapes:
+                    self.report.shapes = error.shapes
+                    seeds = budget.train.drew_seeded, budget.train.is_predictable
+                    self.first_reply = FirstReply(reply.content, self.report.call_s or 0.0, *seeds)
+                raise
+        else:
+            self.report.travelled = sorted({*self.report.travelled, *trained.beside})
         metrics = self.adapter.metrics(reply.content)
         if self.request.run.wants_train_records and (
             records := records_in(self.adapter, reply, without=reply.content.keys())
         ):
             self.report.train_records[self.current_round] = records
-        key = self.request.run.options.weighted_by
         if key and not examples_in(metrics, key):  # whatever it has returned
             return None, metrics
         session.exchange.validator.check(join(trained.model, trained.beside), "its trained model")
         if isinstance(self.adapter, PrivateLayers):
             self.adapter.keep()
         return trained, metrics
+
+    def _reply_of_train(self, train: NoisyTraining) -> Message:
+        """Call the user's train function, unless its reply for this round was kept."""
+        kept, self.repeated = self.repeated, None
+        if kept and self.current_round == 1:
+            self.report.call_s = kept.call_s
+            train.drew_seeded, train.is_predictable = kept.drew_seeded, kept.is_predictable
+            return Message(kept.content, reply_to=self.msg)
+        began = time.perf_counter()
+        try:
+            with in_round(self.adapter, self.msg, self.current_round):
+                return train(self.msg, self.ctxt)
+        finally:
+            self.report.call_s = time.perf_counter() - began
 
     def _add_failure(self, round: int, error: Exception) -> None:
         """Report that the training of ``round`` has failed."""
@@ -500,6 +558,11 @@ class _Runner:
         if self.report.rounds:
             return f"after round {self.request.last}"
         return f"before round {self.request.first}"
+
+
+def _is_initial(session: Session, slot: int, model: Model) -> bool:
+    initial = session.exchange.mix(slot, 0).model
+    return all(same_bits(model[name], array) for name, array in initial.items())
 
 
 def _share_memory(model: dict[str, np.ndarray], originals: Model, views: Model) -> None:

@@ -13,12 +13,25 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from ..server_free.errors import ModError
+from ..server_free.errors import ModelError, ModError
 from ..server_free.layouts import ArrayLayout, Names
-from ..server_free.models import Model
+from ..server_free.models import Model, Signature, check_dtypes, difference, signature
 
 Places = dict[str, str]
 """The name of a returned array -> that of the initial array whose place it takes."""
+
+_NEEDS_SHAPES = (
+    " If all nodes return these arrays, give them as the initial ones: a codec, an algorithm and "
+    "the options private, roles, robust and unreturned='keep' need their shapes from the start."
+)
+
+
+class OtherShapes(ModelError):
+    """A reply has arrays for which the run's model has no place; ``shapes`` are all of them."""
+
+    def __init__(self, message: str, shapes: Signature) -> None:
+        super().__init__(message)
+        self.shapes = shapes
 
 
 def completed(
@@ -26,24 +39,23 @@ def completed(
 ) -> tuple[dict[str, NDArray[Any]], Names]:
     """Return the trained model in the form of ``given``, and the names in the reply.
 
-    Arrays that were not returned are those of ``given``. A model that does not fit is left for the
-    validation to refuse. ``growing`` are the vectors that may have any length.
+    Arrays that were not returned are those of ``given``. ``growing`` are the vectors that may have
+    any length.
 
-    Raises ``ModError`` if the place of an array is not certain, and matters.
+    Raises ``OtherShapes`` if an array has no place, and ``ModError`` if its place is not certain,
+    and matters.
     """
+    if not returned and not given:
+        raise ModError("the initial arrays are empty, and the training has returned none either.")
     places = _by_name(returned, given)
     taken = set(places.values())
     others = {name: array for name, array in returned.items() if name not in places}
     free = {name: array for name, array in given.items() if name not in taken}
     found, is_certain = _by_shape(others, free, growing)
-    if found is None and _is_list(returned) and len(returned) != len(given):
-        raise ModError(
-            f"its trained model does not fit: the training returned {len(returned)} arrays, "
-            f"allowed are the {len(given)} initial ones, or some of them, with the same shapes. "
-            "Every node must use the same model."
-        )
-    if found is None:
-        return dict(returned), ()
+    if found is None or not all(_fits(returned[o], n, given, growing) for o, n in places.items()):
+        check_dtypes(returned, "its trained model")
+        advice = "" if layout.follows_shapes or layout.has_stand_ins else _NEEDS_SHAPES
+        raise OtherShapes(_misfit(returned, given, growing) + advice, signature(returned))
     is_named = not _is_list(returned)
     if is_named and others and len(returned) < len(given):
         is_certain = False  # a new array may just have the shape of one that is left out
@@ -140,6 +152,21 @@ def _in_order_of_names(places: Places, given: Model) -> Places:
 
 def _fits(array: NDArray[Any], name: str, given: Model, growing: Collection[str]) -> bool:
     return array.shape == given[name].shape or (name in growing and array.ndim == 1)
+
+
+def _misfit(returned: Model, given: Model, growing: Collection[str]) -> str:
+    """Describe how arrays without a place differ from the ``given`` ones."""
+    if _is_list(returned) and len(returned) != len(given):
+        return (
+            f"its trained model does not fit: the training returned {len(returned)} arrays, "
+            f"allowed are the {len(given)} initial ones, or some of them, with the same shapes. "
+            "Every node must use the same model."
+        )
+    shared = [name for name in returned if name in given]
+    odd = [name for name in shared if not _fits(returned[name], name, given, growing)]
+    if odd:
+        returned, given = ({name: model[name] for name in odd} for model in (returned, given))
+    return difference(returned, signature(given), "its trained model")
 
 
 def _uncertain(returned: Model, given: Model, layout: ArrayLayout) -> str:

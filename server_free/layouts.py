@@ -1,12 +1,13 @@
 """The form in which the user's code gets a model: its names, their order, and integer dtypes.
 
 With FedAvg, the model after a round has the arrays that the clients have returned, under their
-names. Between nodes, a model always has the signature of the initial arrays. A :class:`ArrayLayout`
-turns such a model into the one that FedAvg would have.
+names. Between nodes, a model always has the signature of the run, which is usually that of the
+initial arrays. An :class:`ArrayLayout` turns such a model into the one that FedAvg would have.
 """
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 import msgspec
@@ -14,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from .logs import brief
-from .models import SEPARATOR, Model, Signature
+from .models import SEPARATOR, Model, Signature, signature_bytes
 from .roles import checksum
 
 Array = NDArray[Any]
@@ -30,6 +31,10 @@ DROP = "drop"
 UNRETURNED = (KEEP, DROP)
 
 MAX_NAME = 1000
+
+_MAX_ARRAYS = 100_000
+_MAX_DIMENSIONS = 32
+_DTYPES = frozenset(np.dtype(code).name for code in "?bhiqBHIQefdFD")
 
 _ROUNDING = 1e-14
 """The mean of equal numbers in float64 differs from them by less than this share."""
@@ -47,6 +52,10 @@ class ArrayLayout(msgspec.Struct, frozen=True, omit_defaults=True):
     any_place : bool
         Whether a returned array may take the place of any initial one of its shape. That is so if
         models are only averaged, and all places are treated alike.
+    follows_shapes : bool
+        Whether the run takes the shapes of the first training, if they are not the initial ones.
+    has_stand_ins : bool
+        Whether it has done so. Zeros then stand in for the initial arrays that had other shapes.
     integers : dict of str to (str, int)
         The integer and bool arrays that travel in float64, which is the dtype of FedAvg's mean,
         with their initial dtype and :func:`checksum`. They have that dtype again while they are
@@ -56,6 +65,8 @@ class ArrayLayout(msgspec.Struct, frozen=True, omit_defaults=True):
     names: Names = ()
     drops: bool = False
     any_place: bool = False
+    follows_shapes: bool = False
+    has_stand_ins: bool = False
     integers: dict[str, tuple[str, int]] = {}
 
     def after(self, returned: Names, whole: Signature) -> ArrayLayout:
@@ -98,6 +109,22 @@ def widened(array: Array) -> Array | None:
     wide = array.astype(np.float64)
     with np.errstate(invalid="ignore"):
         return wide if np.array_equal(wide.astype(array.dtype), array) else None
+
+
+def check_shapes(shapes: Signature, max_bytes: int) -> None:
+    """Raise ``ValueError`` unless a model of at most ``max_bytes`` can have this signature."""
+    if len(shapes) > _MAX_ARRAYS:
+        raise ValueError(f"it has {len(shapes)} arrays, allowed are {_MAX_ARRAYS}")
+    for spec in shapes:
+        name = brief(spec.name)
+        if spec.dtype not in _DTYPES:
+            raise ValueError(f"{name!r} has the dtype {brief(spec.dtype)!r}, which has no mean")
+        is_valid = len(spec.shape) <= _MAX_DIMENSIONS and min(spec.shape, default=0) >= 0
+        if not is_valid or math.prod(length or 1 for length in spec.shape) > max_bytes:
+            raise ValueError(f"{name!r} has the impossible shape {brief(str(spec.shape))}")
+    check_names(tuple((spec.name, spec.name) for spec in shapes), shapes)
+    if signature_bytes(shapes) > max_bytes:
+        raise ValueError(f"it has {signature_bytes(shapes)} bytes, allowed are {max_bytes}")
 
 
 def check_names(names: Names, whole: Signature) -> None:

@@ -41,6 +41,12 @@ INITIAL_RECORD = "flwr-gossip.initial"
 PRIVATE_RECORD = "flwr-gossip.private"
 """Key of the private layers in a node's first message, and name of them in its Flower context."""
 
+GIVEN_RECORD = "flwr-gossip.given"
+"""Key of the arrays that round 1 hands out, if others stand in for them in ``INITIAL_RECORD``."""
+
+FIRST_REPLY_RECORD = "flwr-gossip.first-reply"
+"""Name of a reply with other shapes than the initial ones, in the node's Flower context."""
+
 BUDGET_RECORD = "flwr-gossip.budget"
 """Name of a copy of the node's privacy budget in its Flower context."""
 
@@ -384,6 +390,8 @@ EARLIER_MODEL = "slot {slot} of round {round} from node {node}"
 
 SITS_OUT = "configure_train has left it out"
 """The end of ``MissingModel.reason`` if nothing has failed: the node was not to train."""
+OTHER_SHAPES = "the first training returns other shapes than the initial ones"
+"""The end of ``MissingModel.reason`` if the ServerApp is likely to begin the segment again."""
 FOR_ALL_NODES = f"{OTHER_MODELS}, as all nodes did"
 """Value of ``MissingModel.used`` if one simulated node reports for all readers."""
 
@@ -610,6 +618,9 @@ class Report(Payload, frozen=False, kw_only=True):  # type: ignore[misc]
         The unchanged and tied arrays that the model of the segment's last round has left out.
     returned : Names, optional
         The names in the reply of the last training whose model counts; None if there was none.
+    shapes : tuple of TensorSpec
+        The arrays that the training of round 1 has returned, if they do not fit the initial ones
+        and the run may follow them.
     checksums : dict of str to int
         The CRC-32 of each of ``Roles.watched`` after that training.
     findings : dict of Finding to list of str
@@ -650,6 +661,7 @@ class Report(Payload, frozen=False, kw_only=True):  # type: ignore[misc]
     published: tuple[Count, Count] = (0, 0)
     omitted: list[str] = []
     returned: Names | None = None
+    shapes: Signature = ()
     checksums: dict[str, Count] = {}
     findings: dict[Finding, list[str]] = {}
 

@@ -163,12 +163,16 @@ def num_bytes(model: Model) -> int:
 
 def check_signature(model: Model, expected: Signature, whose: str) -> None:
     """Raise ``ModelError`` if a model has another signature; ``whose`` names it in the message."""
-    if signature(model) == expected:
-        return
+    if signature(model) != expected:
+        raise ModelError(difference(model, expected, whose))
+
+
+def difference(model: Model, expected: Signature, whose: str) -> str:
+    """Describe the first difference between a model's signature and the ``expected`` one."""
     names, allowed = list(model), [spec.name for spec in expected]
     if names != allowed:
         odd = sorted(set(names) ^ set(allowed)) or names
-        raise ModelError(
+        return (
             f"{whose} has other tensors than the initial model, which differ in {odd[:5]}: it has "
             f"{len(names)} tensors, expected are {len(allowed)} ({allowed[:5]}...). "
             "Every node must use the same model, and the initial arrays need all of its tensors."
@@ -179,17 +183,16 @@ def check_signature(model: Model, expected: Signature, whose: str) -> None:
             advice = "Every node must use the same model."
             if array.dtype.kind == "f" and np.dtype(spec.dtype).kind in "biu":
                 advice += " For fractions, give this array as floats in initial_arrays."
-            if array.shape != spec.shape:
-                advice += " If all of them return this shape, give it to the initial array too."
             if any(one.shape == (0,) and model[one.name].size for one in expected):
                 advice = (
                     "With robust, no array may get its length in the training, as observers do: "
                     "run one batch through the model before you take its initial arrays."
                 )
-            raise ModelError(
+            return (
                 f"{whose} has {spec.name!r} of shape {array.shape} and dtype {array.dtype.name}, "
                 f"expected is shape {spec.shape} and dtype {spec.dtype}. {advice}"
             )
+    return ""
 
 
 def check_dtypes(model: Model, whose: str) -> None:

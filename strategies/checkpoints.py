@@ -49,7 +49,7 @@ from ..server_free.messages import (
 )
 from ..server_free.migrations.formats import CHECKPOINT
 from ..server_free.model_files import read_model, to_parts
-from ..server_free.models import Model, check_signature, signature
+from ..server_free.models import Model, Signature, check_signature, signature
 from ..server_free.peers.client.connect import describe
 from ..server_free.plans import Plan
 from ..server_free.runs.verdict import Verdict
@@ -77,12 +77,19 @@ _WAIT_S = 10.0
 """Seconds to wait for the lock of the folder, since processes of a killed run may still exit."""
 
 
+class Reshaped(msgspec.Struct, frozen=True):
+    """The training that took the place of the first one; see :mod:`.first_shapes`."""
+
+    training: str
+    shapes: Signature
+
+
 class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segment"):
     """The additions of a segment to the plan and the result; see :class:`GossipResult`.
 
     ``lost`` are the nodes that the run has lost in this segment, and ``failing`` is that of
     :class:`.Retries`. They decide who takes part in the next segments. ``names`` are those of the
-    :class:`.ArrayLayout`, if they have changed.
+    :class:`.ArrayLayout`, if they have changed. Only the first segment can be ``reshaped``.
     """
 
     last: int
@@ -106,6 +113,7 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
     lost: list[int] = []
     failing: dict[int, Backoff] = {}
     names: Names | None = None
+    reshaped: Reshaped | None = None
 
     @staticmethod
     def of(last: int, result: GossipResult, written: dict[str, int]) -> SavedSegment:
@@ -224,6 +232,7 @@ class SavedRun:
     failing: dict[int, Backoff] = field(default_factory=dict)
     names: Names = ()
     members: Members = field(default_factory=Members)
+    reshaped: Reshaped | None = None
 
     def check(self, strategy: str, settings: Settings, plan: Plan, initial: ArrayRecord) -> None:
         """Raise ``CheckpointError`` for the first field in which the new run differs."""
@@ -399,6 +408,9 @@ class Checkpoint:
             segment.failing = training.retries.failing
             names = training.planner.arrays.layout.names
             segment.names = None if names == self._names else names
+            planner = training.planner
+            if planner.initial.layout.has_stand_ins and planner.checkpoint == 0:
+                segment.reshaped = Reshaped(planner.training, planner.signature)
             now, before = dict(result.node_evaluations), self._evaluations
             changed = (node for node in before | now if now.get(node) is not before.get(node))
             segment.node_evaluations = {node: now.get(node) for node in changed}
@@ -456,6 +468,7 @@ class Checkpoint:
                 saved.members = self._members = entry
             else:
                 saved.last, saved.lost, saved.failing = entry.last, entry.lost, entry.failing
+                saved.reshaped = saved.reshaped or entry.reshaped
                 if entry.names is not None:
                     saved.names = self._names = entry.names
                 entry.restore(saved.result)

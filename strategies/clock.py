@@ -191,13 +191,6 @@ class RunClock:
         guess = Cost(float(network.compute_per == "call"), coded, 0, planner.model_bytes)
         self._unit = Network(compute_per=network.compute_per)  # its times are the costs' amounts
         self._costs = Costs(plan.num_nodes, guess)
-        self._new_timeline = partial(
-            AppTimeline,
-            initial_bytes=planner.model_bytes,
-            whole_bytes=planner.model_bytes if planner.allows_parts else 0,
-            timeout_s=planner.settings.peer_timeout,
-            max_staleness=planner.settings.max_staleness,
-        )
         self._warm_up = WarmUp()
         self._segments = Segments(planner, plan.num_rounds, network)
         self._ahead: AppTimeline | None = None
@@ -324,6 +317,17 @@ class RunClock:
     @property
     def _depends_on_time(self) -> bool:
         return self.network.availability is not None or self._allows_stale
+
+    @property
+    def _new_timeline(self) -> Callable[..., AppTimeline]:
+        planner = self._planner  # its sizes may change with the first training
+        return partial(
+            AppTimeline,
+            initial_bytes=planner.model_bytes,
+            whole_bytes=planner.model_bytes if planner.allows_parts else 0,
+            timeout_s=planner.settings.peer_timeout,
+            max_staleness=planner.settings.max_staleness,
+        )
 
     def _timeline(self, last_round: Callable[[int, float], int], replans: bool) -> AppTimeline:
         timeline = self._new_timeline(

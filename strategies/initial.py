@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import dataclass
+from dataclasses import replace as with_fields
 from logging import INFO, WARNING
 
 import numpy as np
@@ -13,11 +14,11 @@ from msgspec.structs import replace
 from ..server_free.algorithms import DSGD
 from ..server_free.algorithms.server_optimizers import ServerOptimizer
 from ..server_free.compression.codec import NONE
-from ..server_free.errors import PlanError
+from ..server_free.errors import ModelError, PlanError
 from ..server_free.flower_internals import from_record, to_record
-from ..server_free.layouts import DROP, ArrayLayout, widened
+from ..server_free.layouts import DROP, KEEP, ArrayLayout, widened
 from ..server_free.logs import counted, listed, log
-from ..server_free.models import MIN_SHARED_BYTES, Model, num_bytes, same_bits
+from ..server_free.models import MIN_SHARED_BYTES, Model, Signature, num_bytes, same_bits, signature
 from ..server_free.roles import (
     Role,
     Roles,
@@ -40,7 +41,7 @@ class InitialModel:
     Parameters
     ----------
     whole : ArrayRecord
-        All arrays.
+        All arrays, as they were given.
     shared : ArrayRecord
         The same with empty arrays in place of the private ones, which keeps their order. This is
         the form in which nodes exchange their models.
@@ -67,11 +68,11 @@ class InitialModel:
         """Split a model as the option ``private`` says, and find the roles of its arrays.
 
         Raises ``PlanError`` for a pattern that matches no array, or if no other array is left, and
-        ``ModelError`` for NaN.
+        ``ModelError`` for NaN, or for an empty model in a run that needs the initial shapes.
         """
         model, patterns = from_record(record), settings.private
         private = {name for pattern in patterns for name in matching("private", pattern, model)}
-        if len(private) == len(model):
+        if private and len(private) == len(model):
             raise PlanError(f"private is {list(patterns)!r}, which leaves no array to exchange.")
         chosen = chosen_roles(model, settings.roles or {})
         is_exact = settings.codec == NONE and not settings.robust
@@ -80,21 +81,40 @@ class InitialModel:
         as_server = replaces_server and is_exact and is_flowers
         counters = {name for name, role in chosen.items() if role == Role.COUNTERS}
         floats = _as_floats(model, without=private | counters) if as_server else {}
+        needs_shapes = not (is_exact and only_averages) or bool(private or chosen)
+        follows_shapes = not needs_shapes and settings.unreturned != KEEP
+        if not model and not follows_shapes:
+            raise ModelError(
+                "initial_arrays is empty, but a codec, an algorithm, robust and unreturned='keep' "
+                "need the shapes from the start. Give ArrayRecord(model.state_dict()), or with the "
+                "old API initial_parameters or a method get_parameters."
+            )
         layout = ArrayLayout(
             drops=settings.unreturned == DROP,
-            any_place=settings.unreturned == DROP and is_exact and only_averages,
+            any_place=settings.unreturned == DROP and not needs_shapes,
+            follows_shapes=follows_shapes,
             integers={
                 name: (model[name].dtype.name, checksum(one)) for name, one in floats.items()
             },
         )
-        if private or chosen:  # they are about certain places
-            layout = replace(layout, any_place=False)
         model |= floats
         roles = _roles(model, settings, as_server, private)
         own = {name: array for name, array in model.items() if name in private}
         empty = {name: np.empty(0, array.dtype) for name, array in own.items()}
         shared = ArrayRecord({**record, **to_record(floats | empty)}) if floats or own else record
         return InitialModel(record, shared, to_record(own), roles, layout, as_server)
+
+    def reshaped(self, shapes: Signature, settings: Settings) -> InitialModel:
+        """Return the initial model of a run whose first training has returned these arrays.
+
+        Zeros stand in for those that the given model lacks. They are never trained.
+        """
+        given = from_record(self.whole)
+        same = set(signature(given))
+        model = {s.name: given[s.name] if s in same else np.zeros(s.shape, s.dtype) for s in shapes}
+        new = InitialModel.of(to_record(model), settings, self.as_server)
+        layout = replace(new.layout, follows_shapes=False, has_stand_ins=True)
+        return with_fields(new, whole=self.whole, layout=layout)
 
     @property
     def fits_parts(self) -> bool:

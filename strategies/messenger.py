@@ -37,6 +37,7 @@ from ..server_free.runs.rows import Metrics
 from ..server_free.unsupported import why_unsupported
 from .budgets import PrivacyLedger
 from .client_errors import lacks_evaluate, reason_of
+from .first_shapes import BeginAgain, agreed_shapes, may_change_shapes
 from .joining import AWAY
 from .replies import PendingMessages, Reported, per_round, read_reply
 from .results import GossipResult, TrafficTotal
@@ -142,6 +143,9 @@ class Messenger:
         """Send the messages, process the reports in the replies, and return the replies.
 
         A node that does not reply is absent from then on. ``meanwhile`` is called while waiting.
+
+        Raises ``BeginAgain`` if the first training has returned other shapes than the initial ones.
+        No report counts then.
         """
         roster, timeout_s = self.roster, self.planner.timeout_s
         requests = self.requests = {
@@ -161,10 +165,16 @@ class Messenger:
         for message in pending.push(messages):
             why_silent[message.metadata.dst_node_id] = _REFUSED
         replies: list[Message] = []
+        held: list[tuple[Message, Reported]] = []
+        is_open = may_change_shapes(request)  # until a training returns the initial shapes
         give_up_at = math.inf
         for fresh in pending.poll(timeout_s):
             for reply in fresh:
-                self._process_reply(plan, reply)
+                if reported := self._read(reply):
+                    held.append((reply, reported))
+                    is_open = is_open and reported.report.returned is None
+                while held and not is_open:
+                    self._add_report(plan, *held.pop(0))
                 replies.append(reply)
                 waiting.restart()
             if not pending.messages:
@@ -179,6 +189,9 @@ class Messenger:
             if time.monotonic() >= give_up_at:
                 break
             waiting.update(f"{what}: still waiting for {node_list(silent)}")
+        shapes = agreed_shapes({one.request.node: one.report for _, one in held})
+        for reply, reported in () if shapes else held:
+            self._add_report(plan, reply, reported)
         answered = {reply.metadata.src_node_id for reply in replies}
         dead = roster.reported_dead()
         for node_id in requests:
@@ -186,6 +199,8 @@ class Messenger:
                 node = roster.node_of(node_id)
                 roster.mark_absent(node, dead.get(node, why_silent[node_id]))
         roster.log_exchange()
+        if shapes:
+            raise BeginAgain(shapes)
         if self.planner.relays:
             self.planner.relays.log_new(self.result.relayed)
         self.privacy.add(requests.values(), self.reports)
@@ -212,22 +227,27 @@ class Messenger:
         rounds = f"round {first}" if first == last else f"rounds {first} to {last}"
         return rounds, (last - first + 1) * (self.scheduler.seconds_per_round or 0.0)
 
-    def _process_reply(self, plan: Plan, reply: Message) -> None:
+    def _read(self, reply: Message) -> Reported | None:
+        """Return the validated contents of a reply; if there are none, record the failure."""
         requests = self.requests
         node_id = reply.metadata.src_node_id
         node = self.roster.node_of(node_id)
         if node_id not in requests:
             log(WARNING, "Ignored a reply from Flower node %d: it was asked nothing.", node_id)
-            return
+            return None
         evaluating = isinstance(requests[node_id], EvaluationRequest)
         try:
             if reply.has_error():
                 raise ModError(reason_of(reply.error))
             self._traffic.bytes_through_server += content_bytes(reply.content)
-            reported = read_reply(requests[node_id], reply.content)
+            return read_reply(requests[node_id], reply.content)
         except GossipError as error:
             self._failed(node, reply, str(error), evaluating=evaluating)
-            return
+            return None
+
+    def _add_report(self, plan: Plan, reply: Message, reported: Reported) -> None:
+        node = reported.request.node
+        evaluating = isinstance(reported.request, EvaluationRequest)
         report, self.reports[node] = reported.report, reported
         # A missing model is reported more than once: a holder's readers pass on which models it was
         # missing, sometimes several segments later.

@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 from ..server_free.errors import GossipError, ModError, PlanError, one_line
 from ..server_free.flower_internals import announced_replies, from_record, metrics_of, unavailable
-from ..server_free.layouts import check_names
+from ..server_free.layouts import check_names, check_shapes
 from ..server_free.logs import brief, log
 from ..server_free.messages import (
     RECORD,
@@ -34,6 +34,7 @@ from ..server_free.messages import (
     read,
 )
 from ..server_free.models import Model, signature
+from ..server_free.platforms import machine_bytes
 from ..server_free.sketches import NUM_BUCKETS
 
 _FAST_S, _SLOW_S = 0.02, 0.5
@@ -234,6 +235,9 @@ def read_reply(request: WorkRequest, content: RecordDict) -> Reported:
                 raise ValueError(f"{stale} is impossible in the rounds of its request")
         name = "returned"
         check_names(report.returned or (), request.run.signature)
+        name = "shapes"
+        if report.shapes:  # the ServerApp makes several copies of such a model
+            check_shapes(report.shapes, machine_bytes() // 4)
         name = "sketches"
         sketches = {round: _sketch(content) for round, content in report.sketches.items()}
         name = "train_records"

@@ -5,19 +5,20 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from logging import WARNING
+from logging import INFO, WARNING
 
-from flwr.app import ConfigRecord, Message
+from flwr.app import ConfigRecord, Message, RecordDict
 
 from ..server_free.algorithms.overlap import Overlap, warn_if_unstable
 from ..server_free.errors import CheckpointError
-from ..server_free.logs import brief, log, node_list
+from ..server_free.logs import brief, counted, log, node_list
 from ..server_free.messages import FROM_SCRATCH, MAX_TEXT, RECORD, EvaluationRequest
 from ..server_free.plans import VACANT, Plan
 from ..server_free.topologies import num_parts, resized
 from .arrivals import Arrivals
 from .clock import RunClock
 from .evaluations import Evaluations
+from .first_shapes import BeginAgain
 from .mean_model import MeanModel
 from .messenger import Messenger
 from .quorum import QUORUM, last_affordable
@@ -237,7 +238,16 @@ class TrainingRun:
                 self.last = shorten_segment(self.messenger, first, self.last)
 
         sent = time.monotonic()
-        replies = self.exchange(messages, meanwhile)
+        # Copies, since clients in this process empty their messages.
+        contents = [RecordDict(dict(one.content.items())) for one in messages if first == 1]
+        try:
+            replies = self.exchange(messages, meanwhile)
+        except BeginAgain as again:
+            text = "The training returns other shapes than the initial ones: %s from now on."
+            log(INFO, text, counted(len(again.shapes), "array"))
+            self.last = planned
+            self.planner.begin_again(self.plan, again.shapes)
+            return self.train(first, self.planner.repeated(self.plan, contents), is_stop_requested)
         if self.last < planned:
             self.evaluations.due = [round for round in self.evaluations.due if round < self.last]
             # Nodes whose turns were all later have not been asked to train after all.

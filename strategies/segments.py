@@ -8,17 +8,19 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from statistics import median
 from typing import Any
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from flwr.app import ConfigRecord, Message, MessageType, RecordDict
+from msgspec import structs
 
 from ..server_free.compression.codec import NONE
 from ..server_free.flower_internals import from_record
 from ..server_free.messages import (
     EVALUATION_RECORD,
+    GIVEN_RECORD,
     INITIAL_RECORD,
     MAX_SECONDS,
     PRIVATE_RECORD,
@@ -29,6 +31,7 @@ from ..server_free.messages import (
     RunSetup,
     SegmentRequest,
     WorkRequest,
+    read_request,
 )
 from ..server_free.models import Signature, signature
 from ..server_free.peers.late_models import signed_text
@@ -287,6 +290,39 @@ class SegmentPlanner:
         }
         return self._messages(SegmentRequest, plan, first, config, own)
 
+    def begin_again(self, plan: Plan, shapes: Signature) -> None:
+        """Go on as a new training with these shapes, of which the peers have no models yet."""
+        self.training = secrets.token_hex(16)
+        self.initial = initial = self.initial.reshaped(shapes, self.settings)
+        self.whole_models = not initial.fits_parts
+        self.compression = CodecChoice(self.settings, self.runtime, initial, plan, {})
+        self.__post_init__()
+        self.arrays = replace(
+            self.arrays, signature=self.signature, roles=initial.roles, layout=initial.layout
+        )
+        if host := self.runtime.host:
+            host.open(self.training, self.key, self.resumed, self.run_no)
+            host.put_initial(self.training, from_record(initial.shared))
+
+    def repeated(self, plan: Plan, contents: Iterable[RecordDict]) -> list[Message]:
+        """Return messages for the new training, with the ``contents`` of the first segment."""
+        run, messages = self._setup(plan), []
+        asked = [(read_request(dict(one[RECORD].items())), one) for one in contents]
+        starting = sorted(self.roster.live & {request.node for request, _ in asked})
+        self.started = set(starting)
+        for request, records in (pair for pair in asked if pair[0].node in self.started):
+            request = structs.replace(request, run=run)
+            if self.relays:
+                start_s = run.options.start_s
+                access = self.relays.access(run.training, request.node, starting, start_s)
+                request = structs.replace(request, relays=access)
+            records[RECORD] = ConfigRecord(request.to_values())
+            records[GIVEN_RECORD] = self.initial.whole
+            if self.runtime.deployed:
+                records[INITIAL_RECORD] = self.initial.shared
+            messages.append(self._message(records, request.node, MessageType.TRAIN))
+        return messages
+
     def spread(
         self, slots: Iterable[int], is_online: Callable[[int], bool] | None = None
     ) -> list[int]:
@@ -465,9 +501,11 @@ class SegmentPlanner:
             # Flower passes an evaluation only to an app that has an evaluate function.
             evaluates = kind is EvaluationRequest and fields.get("evaluate", True)
             message_type = MessageType.EVALUATE if evaluates else MessageType.TRAIN
-            node_id = self.roster.members[node].node_id
-            message = Message(records, node_id, message_type)
-            # Flower drops a message, and its reply, when its time to live has passed.
-            message.metadata.ttl = max(message.metadata.ttl, min(2.0 * self.timeout_s, MAX_SECONDS))
-            messages.append(message)
+            messages.append(self._message(records, node, message_type))
         return messages
+
+    def _message(self, records: RecordDict, node: int, message_type: str) -> Message:
+        message = Message(records, self.roster.members[node].node_id, message_type)
+        # Flower drops a message, and its reply, when its time to live has passed.
+        message.metadata.ttl = max(message.metadata.ttl, min(2.0 * self.timeout_s, MAX_SECONDS))
+        return message

@@ -499,10 +499,8 @@ def check_arguments(
             f"initial_arrays is {_kind(initial)}, allowed is an ArrayRecord: "
             "ArrayRecord(model.state_dict()), or ArrayRecord([...]) of numpy arrays."
         )
-    if not initial:
-        raise ModelError("initial_arrays is empty; give ArrayRecord(model.state_dict()).")
     model = from_record(initial)
-    if all(array.dtype.name == "uint8" and array.ndim == 1 for array in model.values()):
+    if model and all(array.dtype.name == "uint8" and array.ndim == 1 for array in model.values()):
         raise ModelError(
             "initial_arrays has only bytes (dtype uint8): a serialized model, such as XGBoost's or "
             "a pickle, which cannot be averaged. Return the parameters as arrays, or use one of "

@@ -118,6 +118,11 @@ def open_run(
         training_id, resumed, result = saved.head.training, saved.last, saved.result
         run_no = checkpoint.begin_resumed(saved)
         initial = InitialModel.of(to_record(saved.initial), settings, saved.head.as_server)
+    whole_models = saved.head.whole_models if saved else not initial.fits_parts
+    if saved and saved.reshaped:
+        training_id = saved.reshaped.training
+        initial = initial.reshaped(saved.reshaped.shapes, settings)
+        whole_models = not initial.fits_parts
     arrays = ObservedArrays(
         signature=signature(from_record(initial.shared)),
         roles=initial.roles,
@@ -153,7 +158,7 @@ def open_run(
             run_no=run_no,
             relays=relays,
             checkpoint=resumed if checkpoint else -1,
-            whole_models=saved.head.whole_models if saved else not initial.fits_parts,
+            whole_models=whole_models,
         )
         pauses = arguments.evaluate_fn is not None or waits
         scheduler = SegmentScheduler(

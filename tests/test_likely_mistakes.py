@@ -200,7 +200,10 @@ MISTAKES: dict[str, tuple[Callable[[], object], str]] = {
         r"returned NoneType, allowed is a Message: return Message\(content, reply_to=msg\)",
     ),
     "another model returned": (
-        lambda: run(replying(lambda _: RecordDict({"arrays": ArrayRecord([np.zeros(2)])}))),
+        lambda: run(
+            replying(lambda _: RecordDict({"arrays": ArrayRecord([np.zeros(2)])})),
+            Gossip("ring", momentum=0.5),
+        ),
         r"its trained model .* Every node must use the same model",
     ),
     # Arguments.

@@ -25,6 +25,7 @@ from ...server_free.logs import RateLimitedLog, brief
 from ...server_free.messages import (
     EARLIER_MODEL,
     FROM_SCRATCH,
+    OTHER_SHAPES,
     Arrived,
     ExchangeOptions,
     MissingModel,
@@ -381,7 +382,7 @@ class Fetcher:
         """Log the missing models and add them to the report; ``used`` is what replaced them."""
         slot = slot if self.reader_slot is None else self.reader_slot
         for source, answer in missing:
-            if self.log_context:
+            if self.log_context and not answer.reason.endswith(OTHER_SHAPES):
                 self.log.warning(
                     f"gossip: missing {self.log_context} round={answer.id.round} "
                     f"slot={source.slot} node={source.node} reader={self.node} reader-slot={slot}: "

@@ -9,7 +9,7 @@ from typing import Any
 
 from flwr.app import ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 
-from ...server_free.errors import GossipError, ModelError, PlanError
+from ...server_free.errors import GossipError, PlanError
 from ...server_free.flower_internals import after_fit, old, old_evaluation, running_server
 from ...server_free.logs import log
 from ...server_free.messages import OLD_METRICS, OLD_RESULT
@@ -130,11 +130,6 @@ class _Run:
         """Begin the run of the server that has called, and have it ``close`` the run at its end."""
         self.server, config, self.grid = _running_server()
         rounds, serverless = self.rounds, self.rounds.strategy
-        if not parameters.tensors:
-            raise ModelError(
-                "there are no initial parameters, from which all nodes must start: give the "
-                "strategy initial_parameters, or the client a method get_parameters."
-            )
         serverless.selects |= self._has_own_manager
         rounds.config_of = self._config_of
         own = "" if type(self.server) is old.Server else f"{type(self.server).__name__} is a Server"

@@ -233,7 +233,7 @@ def test_bad_models_of_all_nodes_are_one_error(what: str) -> None:
 
     says = r"^no node is left in the training: nodes 0 to 2: round 1: .*[.)]$"
     with pytest.raises(NoNodesLeft, match=says):
-        play(Gossip("ring"), app, 3, 2, initial("float64"))
+        play(Gossip("ring", unreturned="keep"), app, 3, 2, initial("float64"))
 
 
 def test_a_train_function_that_returns_none() -> None:
@@ -329,7 +329,7 @@ def test_a_legacy_fit_that_returns_another_number_of_arrays() -> None:
 
     app = ClientApp(client_fn, mods=[gossip_mod])
     with pytest.raises(NoNodesLeft, match=r"training returned 5 arrays, allowed are the 4"):
-        play(Gossip("ring", fraction_evaluate=0.0), app, 2, 1)
+        play(Gossip("ring", codec="bf16", fraction_evaluate=0.0), app, 2, 1)
 
 
 def test_a_legacy_client_without_fit_is_told() -> None:

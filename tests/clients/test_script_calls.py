@@ -235,3 +235,26 @@ def test_a_script_that_exits_after_an_error_keeps_its_place(tmp_path):
     with pytest.raises(ValueError, match="half") as caught:
         run(tmp_path, "try:\n    float('half')\nexcept Exception:\n    sys.exit(1)")
     assert with_place(caught.value).endswith(f"(server.py, line {HEAD.count(chr(10)) + 2})")
+
+
+@pytest.mark.parametrize("wrap", [plain, serverless])
+def test_a_script_may_begin_with_an_unfitted_model(tmp_path, wrap):
+    client = """
+class Unfitted(Client):
+    calls = 0
+
+    def get_parameters(self, config):
+        return []
+
+    def fit(self, parameters, config):
+        self.calls += 1
+        return [sum(parameters, np.full((1, 2), float(self.calls)))], 1, {}
+
+start_client(server_address="x", client=Unfitted().to_client())
+"""
+    server = """
+look = lambda round, arrays, config: note([array.tolist() for array in arrays])
+strategy = fl.server.strategy.FedAvg(fraction_evaluate=0, evaluate_fn=look)
+start_server(strategy=strategy, config=fl.server.ServerConfig(num_rounds=2))
+"""
+    assert run(tmp_path, server, client, wrap) == [[[]], [[[[1, 1]]]], [[[[3, 3]]]]]

@@ -1,0 +1,228 @@
+"""A run takes its shapes from the first training, with FedAvg's numbers and calls."""
+
+from collections import Counter
+
+import numpy as np
+import pytest
+from flwr.app import ArrayRecord, ConfigRecord, Context, RecordDict
+from flwr.client import NumPyClient
+from flwr.clientapp import ClientApp
+from flwr.server import ServerAppComponents, ServerConfig
+from flwr.server import strategy as old
+from flwr.serverapp import ServerApp
+from flwr.serverapp.strategy import FedAdam, FedAvg
+
+from flwr_gossip.clients import gossip_mod
+from flwr_gossip.server_free.errors import ModelError, NoNodesLeft
+from flwr_gossip.server_free.flower_internals import from_record, to_record
+from flwr_gossip.server_free.layouts import check_shapes
+from flwr_gossip.server_free.models import TensorSpec
+from flwr_gossip.server_free.simulation import InProcessGrid, Network
+from flwr_gossip.strategies import Gossip, Teleportation, serverless
+
+from .test_reply_forms import (
+    NODES,
+    QUIET,
+    RUNTIMES,
+    app_of,
+    assert_same,
+    final,
+    grid_of,
+    warnings_of,
+)
+
+TRAINED = {"coef": np.zeros((1, 3)), "intercept": np.zeros(1)}
+INITIALS = {
+    "other shapes": {"coef": np.ones((2, 3)), "intercept": np.ones(2)},
+    "fewer arrays": {"coef": np.ones((1, 3))},
+    "empty": {},
+}
+
+
+def fitting(given, node, round, state, size=3):
+    """Depend on the given arrays and on the number of calls, so that a second one would show."""
+    calls = state.setdefault("calls", ConfigRecord({"count": 0}))
+    calls["count"] += 1
+    start = sum(array.mean() for array in given.values()) / 4 + sum(map(len, given.values()))
+    return {
+        "coef": np.full((1, size), start + node * calls["count"]),
+        "intercept": np.array([start - node]),
+        "classes": np.arange(2),
+    }
+
+
+@RUNTIMES
+@pytest.mark.parametrize("initial", INITIALS.values(), ids=INITIALS)
+def test_serverless_has_the_numbers_of_fedavg(initial, deployed, caplog):
+    strategy = serverless(FedAvg(**QUIET), rounds_per_message=3)
+    with grid_of(app_of(fitting), deployed) as grid:
+        result = strategy.start(grid, to_record(initial), 4)
+    assert_same(from_record(result.arrays), final(FedAvg(**QUIET), fitting, initial))
+    assert (result.failures, result.missing_models, warnings_of(caplog)) == ({}, [], [])
+    assert list(result.train_metrics_clientapp) == [1, 2, 3, 4]
+
+
+@RUNTIMES
+@pytest.mark.parametrize(
+    "make", [lambda **k: Gossip("ring", **k), lambda **k: Teleportation(2, **k)]
+)
+def test_other_strategies_train_as_if_the_shapes_had_been_given(make, deployed):
+    calls = Counter()
+
+    def update(given, node, round, state):
+        calls[node, round] += 1
+        return fitting(TRAINED if round == 1 else given, node, round, state)
+
+    def run(initial):
+        strategy = make(rounds_per_message=4, weighting="equal", **QUIET)
+        return final(strategy, update, initial, 4, deployed)
+
+    found = run({})
+    assert set(calls.values()) == {1}
+    assert_same(found, run(TRAINED | {"classes": np.arange(2)}))
+
+
+def test_large_models_are_averaged_in_parts_afterwards():
+    def update(*arguments):
+        return fitting(*arguments, size=30_000)
+
+    found = final(serverless(FedAvg(**QUIET)), update, {}, 3, deployed=True)
+    assert_same(found, final(FedAvg(**QUIET), update, {}, 3))
+
+
+@RUNTIMES
+def test_a_node_whose_first_training_fails_goes_on_with_the_mean(deployed):
+    def update(given, node, round, state):
+        if (node, round) == (1, 1):
+            raise ValueError("no data yet")
+        return fitting(given, node, round, state)
+
+    initial = INITIALS["other shapes"]
+    with grid_of(app_of(update), deployed) as grid:
+        result = serverless(FedAvg(**QUIET)).start(grid, to_record(initial), 3)
+    assert_same(from_record(result.arrays), final(FedAvg(**QUIET), update, initial, 3))
+    ((node, (reason,)),) = result.failures.items()
+    assert node == 1 and "no data yet" in reason
+
+
+def test_the_zeros_that_stand_in_are_never_trained():
+    def update(given, node, round, state):
+        assert node != 1 or round > 1
+        assert "classes" not in given or given["coef"].any()
+        return fitting(given, node, round, state)
+
+    with grid_of(app_of(update)) as grid:
+        result = Gossip("alone", **QUIET).start(grid, to_record(INITIALS["other shapes"]), 2)
+    assert list(result.failures) == [1]
+    assert "no model has arrived" in result.failures[1][-1]
+
+
+@RUNTIMES
+def test_a_client_of_the_old_api_may_begin_without_parameters(deployed):
+    class Unfitted(NumPyClient):
+        def __init__(self, context):
+            self.node, self.state = context.node_config["partition-id"], context.state
+
+        def get_parameters(self, config):
+            return []
+
+        def fit(self, parameters, config):
+            trained = fitting(dict(enumerate(parameters)), self.node, 0, self.state)
+            return [trained["coef"], trained["intercept"]], 1 + self.node, {}
+
+    def means(wrap, deployed):
+        seen = []
+        strategy = old.FedAvg(
+            min_available_clients=NODES, evaluate_fn=lambda t, a, c: seen.append(a), **QUIET
+        )
+        parts = ServerAppComponents(strategy=wrap(strategy), config=ServerConfig(num_rounds=3))
+        app = ClientApp(lambda context: Unfitted(context).to_client(), mods=[gossip_mod])
+        with grid_of(app, deployed) as grid:
+            ServerApp(server_fn=lambda _: parts)(grid, Context(1, 1, {}, RecordDict(), {}))
+        return seen
+
+    for found, right in zip(means(serverless, deployed), means(lambda s: s, False), strict=True):
+        assert_same(dict(enumerate(found)), dict(enumerate(right)))
+
+
+@RUNTIMES
+def test_a_resumed_run_keeps_the_shapes(tmp_path, deployed):
+    def update(given, node, round, state):
+        return fitting(given, node, round, RecordDict())
+
+    with grid_of(app_of(update), deployed) as grid:
+        serverless(FedAvg(**QUIET), checkpoint=tmp_path).start(grid, ArrayRecord(), 2)
+        for rounds in (3, 4, 4):
+            result = serverless(FedAvg(**QUIET), resume=tmp_path).start(grid, ArrayRecord(), rounds)
+    assert_same(from_record(result.arrays), final(FedAvg(**QUIET), update, {}))
+
+
+def test_the_simulated_clock_moves_the_trained_model():
+    def run(initial):
+        network = Network(compute_s=1, upload_bytes_per_s=1e4)
+        app = app_of(lambda given, node, round, state: {"w": np.full(30_000, node + round + 0.5)})
+        with InProcessGrid(app, NODES, network=network) as grid:
+            result = Gossip("complete", weighting="equal", **QUIET).start(grid, initial, 3)
+        return result.simulated_seconds
+
+    assert run(ArrayRecord()) == run(to_record({"w": np.zeros(30_000)}))
+
+
+@RUNTIMES
+def test_nodes_that_disagree_are_named(deployed):
+    def update(given, node, round, state):
+        return {"coef": np.ones((3 if node == 2 else 1, 3)), "bias": np.ones(2)}
+
+    says = r"nodes 0, 1 and 3: 'coef' \(1, 3\) float64; node 2: 'coef' \(3, 3\) float64"
+    with pytest.raises(ModelError, match=says):
+        final(serverless(FedAvg(**QUIET)), update, {}, deployed=deployed)
+
+
+@RUNTIMES
+def test_one_node_cannot_change_the_shapes_for_the_others(deployed):
+    def update(given, node, round, state):
+        return {"w": np.ones(5) if (node, round) == (2, 1) else given["w"] + 1}
+
+    with grid_of(app_of(update), deployed) as grid:
+        strategy = Gossip("ring", rounds_per_message=3, weighting="equal", **QUIET)
+        result = strategy.start(grid, to_record({"w": np.zeros(2)}), 3)
+    assert from_record(result.arrays)["w"] == pytest.approx([3, 3])
+    ((node, (reason,)),) = result.failures.items()
+    assert node == 2 and "'w' of shape (5,)" in reason
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: Gossip(codec="bf16", **QUIET),
+        lambda: Gossip(momentum=0.5, **QUIET),
+        lambda: Gossip(private=["intercept"], **QUIET),
+        lambda: serverless(FedAdam(**QUIET)),
+    ],
+)
+def test_options_that_need_the_shapes_say_so(make):
+    with pytest.raises(NoNodesLeft, match="need their shapes from the start"):
+        final(make(), fitting, INITIALS["other shapes"])
+
+
+def test_a_serialized_model_is_refused():
+    with pytest.raises(ModelError, match="returns only bytes"):
+        final(serverless(FedAvg(**QUIET)), lambda *_: {"0": np.ones(9, "u1")}, {})
+
+
+@pytest.mark.parametrize(
+    "specs",
+    [
+        [("w", (-1,), "float32")],
+        [("w", (0, 2**62), "float32")],
+        [("w", (1,) * 99, "float32")],
+        [("w", (200,), "float64")],
+        [("w", (1,), "object")],
+        [("w\x1fx", (1,), "float32")],
+        [("w", (1,), "float32"), ("w", (2,), "float32")],
+    ],
+)
+def test_impossible_shapes_are_refused(specs):
+    check_shapes((TensorSpec("w", (100,), "float64"),), 1000)
+    with pytest.raises(ValueError, match=r"'w|bytes"):
+        check_shapes(tuple(TensorSpec(*spec) for spec in specs), 1000)
