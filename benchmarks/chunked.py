@@ -20,7 +20,8 @@ from rich.table import Table
 
 from common.workers import Worker
 from flwr_gossip.clients.exchange import Exchange
-from flwr_gossip.server_free import models, parts, topologies
+from flwr_gossip.server_free import topologies
+from flwr_gossip.server_free.arrays import models, parts
 from flwr_gossip.server_free.messages import ExchangeOptions
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.server.host import PeerHost

@@ -32,6 +32,7 @@ from common.apps import over_grpc, peers, play
 from common.learning_data import Dataset, by_dirichlet, load
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free import theory
+from flwr_gossip.server_free.arrays.models import Model, num_bytes
 from flwr_gossip.server_free.compression import (
     Codec,
     Compressor,
@@ -42,10 +43,9 @@ from flwr_gossip.server_free.compression import (
 )
 from flwr_gossip.server_free.compression.choco import Choco
 from flwr_gossip.server_free.flower_internals import from_record
-from flwr_gossip.server_free.models import Model, num_bytes
 from flwr_gossip.server_free.plans import Plan
-from flwr_gossip.server_free.rng import random_words
 from flwr_gossip.server_free.schedules import AllActive, Teleport
+from flwr_gossip.server_free.support.rng import random_words
 from flwr_gossip.server_free.topologies import from_spec
 from flwr_gossip.strategies import Gossip
 

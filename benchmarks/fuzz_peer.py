@@ -37,6 +37,7 @@ from google.protobuf.message import DecodeError, Message
 from google.protobuf.message_factory import GetMessageClass
 
 from common.workers import peak_bytes, rss_bytes
+from flwr_gossip.server_free.arrays.serialization import Chunk, Decoder
 from flwr_gossip.server_free.errors import GossipError
 from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers import wire as frames
@@ -44,7 +45,6 @@ from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.peer_pb2_grpc import PeerStub
 from flwr_gossip.server_free.peers.types import FetchTimeouts, Missing, ModelId, RunContext
 from flwr_gossip.server_free.peers.wire import pack, unpack
-from flwr_gossip.server_free.serialization import Chunk, Decoder
 
 KEY = b"k" * 32
 GOOD = ModelId(1, 0, 0)

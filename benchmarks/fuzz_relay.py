@@ -28,10 +28,10 @@ from typing import Any
 import msgspec
 
 from common.tunnels import Relay, echo_site, open_tunnel, running_relay, who_answers
-from flwr_gossip.server_free.logs import LOGGER
 from flwr_gossip.server_free.peers.tunnel import protocol
 from flwr_gossip.server_free.peers.tunnel.connection import Connection
 from flwr_gossip.server_free.peers.tunnel.protocol import Accepted, Answer, Hold, Read, Refused
+from flwr_gossip.server_free.support.logs import LOGGER
 
 HARMLESS = {"refused", "closed"}
 ODD = (None, True, -1, 1 << 63, 1e308, "", "\0", "x" * 300, b"", b"x" * 33, [], [[]], {}, {"": 0})

@@ -53,12 +53,12 @@ from common.workers import (
     rss_bytes,
     shared_bytes,
 )
-from flwr_gossip.server_free.models import Model
+from flwr_gossip.server_free.arrays.models import Model
+from flwr_gossip.server_free.arrays.serialization import CHUNK_BYTES
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.server.network_service import MOST_CHUNKS
 from flwr_gossip.server_free.peers.server.subprocess import PeerProcess
 from flwr_gossip.server_free.peers.types import FetchTimeouts, Missing, ModelId, RunContext
-from flwr_gossip.server_free.serialization import CHUNK_BYTES
 
 KEY = b"k" * 32
 NUM_TENSORS = 8

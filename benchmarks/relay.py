@@ -31,8 +31,8 @@ import numpy as np
 
 from common.tunnels import Relay, echo_site, open_tunnel
 from common.workers import Worker, cpu_s, peak_bytes, reset_peak, rss_bytes
+from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.membership import Membership
-from flwr_gossip.server_free.models import Model
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.limits import allow_more_files

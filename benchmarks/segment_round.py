@@ -39,7 +39,9 @@ from rich.console import Console
 from rich.table import Table
 
 from common.workers import Worker, cpu_s
-from flwr_gossip.server_free import models, topologies
+from flwr_gossip.server_free import topologies
+from flwr_gossip.server_free.arrays import models
+from flwr_gossip.server_free.arrays.serialization import CHUNK_BYTES
 from flwr_gossip.server_free.messages import ExchangeOptions
 from flwr_gossip.server_free.peers.client.channels import open_channel
 from flwr_gossip.server_free.peers.client.connect import connect
@@ -48,9 +50,8 @@ from flwr_gossip.server_free.peers.server.subprocess import PeerProcess
 from flwr_gossip.server_free.peers.types import RunContext
 from flwr_gossip.server_free.peers.wire import CHANNEL_OPTIONS
 from flwr_gossip.server_free.plans import Plan
-from flwr_gossip.server_free.platforms import keep_free_memory
 from flwr_gossip.server_free.schedules import AllActive
-from flwr_gossip.server_free.serialization import CHUNK_BYTES
+from flwr_gossip.server_free.support.platforms import keep_free_memory
 
 KEY = b"k" * 32
 CASES = "4:60000,8:60000,4:1000000,4:10000000,4:100000000"

@@ -116,7 +116,7 @@ def train(training: Training) -> Outcome:
     """Run one training in simulated time."""
     import torch
 
-    from flwr_gossip.server_free import parts
+    from flwr_gossip.server_free.arrays import parts
     from flwr_gossip.server_free.simulation import Network, NodeData, simulate
     from flwr_gossip.strategies import Gossip, Teleportation
 

@@ -15,12 +15,12 @@ from typing import Any, ClassVar, NamedTuple
 import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 
+from ..server_free.arrays.layouts import ArrayLayout, Names
+from ..server_free.arrays.models import Model, same_bits
+from ..server_free.arrays.roles import Roles
 from ..server_free.errors import ModelError, ModError
 from ..server_free.flower_internals import Placement, from_record, metrics_of, to_record
-from ..server_free.layouts import ArrayLayout, Names
 from ..server_free.messages import OLD_METRICS, OLD_RESULT, PRIVATE_RECORD, PlainRecords, RunSetup
-from ..server_free.models import Model, same_bits
-from ..server_free.roles import Roles
 from .records import plain_records, record_of, records_of, state_key
 from .trained import completed, fits_in_order
 

@@ -12,17 +12,17 @@ from flwr.app import (
     MetricRecord,
 )
 
+from ..server_free.arrays.models import Model, content_digest, short
 from ..server_free.errors import GossipError, one_line
 from ..server_free.flower_internals import ClientAppCallable
-from ..server_free.logs import log
 from ..server_free.messages import (
     EvaluationRequest,
     Report,
 )
-from ..server_free.models import Model, content_digest, short
 from ..server_free.peers.late_models import awaited_path, final_metadata
 from ..server_free.peers.types import Traffic
 from ..server_free.runs.saved_models import ModelInfo, save_model
+from ..server_free.support.logs import log
 from .adapters import Adapter, PrivateLayers, checked_reply, in_round, records_in
 from .records import users_records
 from .session import config_in, open_session, reply_content, user_config

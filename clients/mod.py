@@ -22,7 +22,6 @@ from flwr.app import ConfigRecord, Context, Message, MessageType, RecordDict
 
 from ..server_free.errors import FlowerVersionError, GossipError, ModError, PlanMismatch
 from ..server_free.flower_internals import ClientAppCallable, Placement, find_placement
-from ..server_free.logs import log
 from ..server_free.messages import (
     MAX_SECONDS,
     RECORD,
@@ -38,8 +37,9 @@ from ..server_free.messages import (
 from ..server_free.peers.client.connect import check_relays
 from ..server_free.peers.client.connect import describe as describe_peer
 from ..server_free.peers.types import WIRE_VERSION
+from ..server_free.support.logs import log
+from ..server_free.support.versions import mixed_versions
 from ..server_free.unsupported import why_unsupported
-from ..server_free.versions import mixed_versions
 from .adapters import adapter_for
 from .evaluation import run_evaluation
 from .records import record_of, records_of

@@ -24,6 +24,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from flwr.app import ArrayRecord, Context, Message
 
+from ..server_free.arrays.models import Model
 from ..server_free.errors import ModError
 from ..server_free.flower_internals import (
     LOCAL_DP_MODS,
@@ -34,7 +35,6 @@ from ..server_free.flower_internals import (
     with_mods,
 )
 from ..server_free.messages import RunSetup
-from ..server_free.models import Model
 from .adapters import checked_reply
 from .records import records_of
 

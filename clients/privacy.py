@@ -22,15 +22,15 @@ from typing import Any, NamedTuple
 import numpy as np
 from flwr.app import ArrayRecord, RecordDict
 
+from ..server_free.arrays.models import metadata_of, with_metadata
 from ..server_free.errors import ModError, PeerError
 from ..server_free.flower_internals import LOCAL_DP_MODS, Mod, from_record, to_record
-from ..server_free.logs import brief
 from ..server_free.messages import BUDGET_RECORD, LOCAL_DP, OPACUS, Mechanism, PrivacySpent
 from ..server_free.migrations.formats import PRIVACY_COUNT
-from ..server_free.models import metadata_of, with_metadata
 from ..server_free.peers.client.connect import PeerClient
 from ..server_free.peers.types import FetchTimeouts, Missing, ModelId
-from ..server_free.validation import check_number
+from ..server_free.support.logs import brief
+from ..server_free.support.validation import check_number
 from .noise import NoisyTraining, deviation_of
 
 _OPACUS_METRICS = {

@@ -28,11 +28,13 @@ from flwr.app import (
 
 from ..server_free.algorithms import Algorithm, State, Tensors
 from ..server_free.algorithms.overlap import START
+from ..server_free.arrays.layouts import ArrayLayout
+from ..server_free.arrays.models import Model, same_bits
+from ..server_free.arrays.sketches import sketch
+from ..server_free.arrays.weighting import examples_in
 from ..server_free.backoff import Backoff
 from ..server_free.errors import GossipError, ModelError, ModError, PlanMismatch, one_line
 from ..server_free.flower_internals import ClientAppCallable, from_record, to_record
-from ..server_free.layouts import ArrayLayout
-from ..server_free.logs import log
 from ..server_free.messages import (
     BUDGET_RECORD,
     EVALUATION_RECORD,
@@ -44,13 +46,11 @@ from ..server_free.messages import (
     Report,
     SegmentRequest,
 )
-from ..server_free.models import Model, same_bits
 from ..server_free.peers.client.connect import PeerClient
 from ..server_free.peers.late_models import AwaitedModel
 from ..server_free.peers.types import SegmentEnded, Traffic
-from ..server_free.sketches import sketch
-from ..server_free.versions import plugin_version
-from ..server_free.weighting import examples_in
+from ..server_free.support.logs import log
+from ..server_free.support.versions import plugin_version
 from .adapters import (
     Adapter,
     PrivateLayers,

@@ -12,9 +12,9 @@ from flwr.app import ArrayRecord, ConfigRecord, Context, Message, RecordDict
 
 from ..server_free.algorithms import State, Tensors
 from ..server_free.algorithms.server_optimizers import ServerOptimizer
+from ..server_free.arrays.models import Model
 from ..server_free.errors import ModError, PeerError
 from ..server_free.flower_internals import from_record
-from ..server_free.logs import log
 from ..server_free.messages import (
     INITIAL_RECORD,
     RECORD,
@@ -26,13 +26,13 @@ from ..server_free.messages import (
     WorkRequest,
     missing_to_table,
 )
-from ..server_free.models import Model
 from ..server_free.peers.client.auto import AUTO, NO_PEER, ensure_peer
 from ..server_free.peers.client.connect import PeerClient, connect, describe
 from ..server_free.peers.types import INITIAL, PeerInfo, RunContext, Traffic
 from ..server_free.plans import Plan
-from ..server_free.platforms import process_bytes
 from ..server_free.reachability import Probed
+from ..server_free.support.logs import log
+from ..server_free.support.platforms import process_bytes
 from .exchange import Exchange, Mixed
 from .records import record_of, records_of, split
 

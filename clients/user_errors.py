@@ -11,9 +11,9 @@ from traceback import walk_tb
 
 from flwr.app import ConfigRecord, RecordDict
 
-from ..server_free.logs import log
 from ..server_free.messages import Request
-from ..server_free.tracebacks import last_frame, short_traceback, with_place
+from ..server_free.support.logs import log
+from ..server_free.support.tracebacks import last_frame, short_traceback, with_place
 
 
 def log_traceback(error: Exception, function: str, request: Request) -> str:

@@ -16,9 +16,9 @@ from datetime import UTC, datetime
 from statistics import median
 from typing import TypeVar
 
-from .logs import brief, counted, duration_text, size_text
 from .plans import VACANT, Plan
 from .reachability import Unreachable, relayed_text
+from .support.logs import brief, counted, duration_text, size_text
 
 Pair = tuple[int, int]
 """(reader, holder)"""

@@ -20,17 +20,17 @@ from typing import Annotated, Any, ClassVar, Final, Literal, TypeVar
 
 import msgspec
 
+from .arrays.layouts import ArrayLayout, Names
+from .arrays.models import Signature, signature_bytes
+from .arrays.roles import BY_NAME, Roles
 from .compat.members import OldStaleModel
 from .errors import PlanError, PlanMismatch
 from .files import to_json
-from .layouts import ArrayLayout, Names
-from .logs import brief
 from .membership import Membership
-from .models import Signature, signature_bytes
 from .plans import Plan, PlanContent
 from .reachability import Probed, RelayAccess, Relayed
-from .roles import BY_NAME, Roles
-from .versions import mixed_versions, plugin_version
+from .support.logs import brief
+from .support.versions import mixed_versions, plugin_version
 
 RECORD = "flwr-gossip"
 """Key of the plugin's own ConfigRecord in a message, both ways."""

@@ -18,7 +18,7 @@ from .algorithms.registry import keeps_noise
 from .algorithms.server_optimizers import ServerOptimizer
 from .compression.codec import AUTO, CHOICE, Codec
 from .errors import PlanError
-from .logs import log
+from .support.logs import log
 from .topologies import Topology, resized
 
 Chosen = Mapping[str, Any]

@@ -16,10 +16,10 @@ from .algorithms import DSGD, Momentum
 from .algorithms.overlap import Overlap
 from .errors import PlanError
 from .forecast import WORTHWHILE
-from .logs import counted, duration_text
 from .options import Chosen, Place, refuse
 from .plans import Plan
 from .schedules import AllActive
+from .support.logs import counted, duration_text
 
 MORE_ROUNDS = Fraction(7, 5)
 """Rounds with overlap that count as much as one without, at most; see docs/rehearsal.md."""

@@ -25,9 +25,9 @@ from .errors import PlanError
 from .files import to_json
 from .migrations.formats import PLAN
 from .schedules import AllActive, Schedule, Teleport
+from .support.validation import check_int
 from .topologies import Topology
 from .topologies.live import extended
-from .validation import check_int
 
 MAX_ELEMENTS = 1 << 16
 """Limit on the elements of all results in a cache; about 10 MB."""
@@ -125,7 +125,7 @@ class Plan:
     algorithm : Algorithm (default: D-SGD)
         What a slot publishes after its local training; see :mod:`.algorithms`.
     robust : int (default: 0)
-        Number of lying neighbours that each slot tolerates; see :func:`.mixing.kept_parts`.
+        Number of lying neighbours that each slot tolerates; see :func:`.arrays.mixing.kept_parts`.
     joined : tuple of int
         The round before which each of the last nodes was admitted to the run; see
         :meth:`with_newcomers`. Empty if all nodes were there at the start.

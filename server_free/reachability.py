@@ -11,10 +11,10 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 
 from .errors import PlanError
-from .logs import size_text
 from .plans import Plan
-from .rng import sample
 from .schedules import AllActive
+from .support.logs import size_text
+from .support.rng import sample
 
 KINDS = (
     *("refused", "timed-out", "no-such-name", "no-route", "certificate", "plain-text"),

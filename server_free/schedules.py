@@ -2,7 +2,7 @@
 
 ``AllActive`` is decentralized SGD (Lian et al. 2017, arXiv:1705.09056); ``Teleport`` is the
 random active set of Teleportation (Takezawa & Stich, ICLR 2025, arXiv:2501.15259,
-Algorithm 1). The random numbers are those of :mod:`.rng`, which no library version changes.
+Algorithm 1). The random numbers are those of :mod:`.support.rng`, which no library version changes.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from .errors import PlanError
-from .rng import check_seed, sample
-from .validation import check_int
+from .support.rng import check_seed, sample
+from .support.validation import check_int
 
 __all__ = ["AllActive", "Schedule", "Teleport", "check_seed", "sample"]
 

@@ -15,9 +15,9 @@ from .algorithms import DSGD, Algorithm
 from .errors import PlanError
 from .plans import Plan
 from .schedules import Teleport, check_seed
+from .support.validation import check_int
 from .topologies import from_spec
 from .topologies.specs import SIDE_BY_SIDE
-from .validation import check_int
 
 
 @dataclass(frozen=True, slots=True)

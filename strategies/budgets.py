@@ -14,7 +14,6 @@ from logging import INFO
 
 from msgspec.structs import replace
 
-from ..server_free.logs import brief, log, node_list, warn_once
 from ..server_free.messages import (
     LOCAL_DP,
     MAX_TEXT,
@@ -24,8 +23,9 @@ from ..server_free.messages import (
     SegmentRequest,
     WorkRequest,
 )
+from ..server_free.support.logs import brief, log, node_list, warn_once
+from .nodes.replies import Reported
 from .quorum import QUORUM
-from .replies import Reported
 from .results import GossipResult, SearchResult
 from .settings import Settings
 

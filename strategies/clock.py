@@ -22,14 +22,14 @@ from flwr.app import Message, MetricRecord
 from msgspec.structs import replace
 
 from ..server_free import overlap_advice
+from ..server_free.arrays.models import num_bytes
+from ..server_free.arrays.weighting import EXAMPLES
 from ..server_free.compression import Codec, coded_bytes
 from ..server_free.compression.choco import WHOLE_EVERY
 from ..server_free.compression.codec import NONE
 from ..server_free.errors import NoNodesLeft, PlanError
 from ..server_free.flower_internals import from_record
-from ..server_free.logs import warn_once
 from ..server_free.messages import Measured, Report
-from ..server_free.models import num_bytes
 from ..server_free.peers.types import ModelId
 from ..server_free.plans import VACANT, Plan
 from ..server_free.runs.devices import DeviceStates
@@ -39,9 +39,9 @@ from ..server_free.simulation.network.networks import Network
 from ..server_free.simulation.network.replay import replayed_advice
 from ..server_free.simulation.network.timeline import Step
 from ..server_free.simulation.warm_up import WarmUp, call_of
-from ..server_free.weighting import EXAMPLES
+from ..server_free.support.logs import warn_once
 from .deliveries import Deliveries, is_online
-from .replies import Reported
+from .nodes.replies import Reported
 from .results import GossipResult
 from .segments import SegmentPlanner, SegmentScheduler
 

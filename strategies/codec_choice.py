@@ -10,9 +10,9 @@ from ..server_free.algorithms.registry import keeps_noise
 from ..server_free.compression import Codec, choose_codec, coded_sizes
 from ..server_free.compression.codec import AUTO, CHOICE, EXACT_CHOICE, NONE
 from ..server_free.flower_internals import from_record
-from ..server_free.logs import duration_text, log
 from ..server_free.messages import Measured, Report
 from ..server_free.plans import Plan
+from ..server_free.support.logs import duration_text, log
 from .initial import InitialModel
 from .runtimes import Runtime
 from .settings import Settings

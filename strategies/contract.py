@@ -12,11 +12,11 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
 
 from ..server_free.aggregation import aggregate, has_nan, with_examples
+from ..server_free.arrays.weighting import EXAMPLES, SizeCheck
 from ..server_free.errors import PlanError
 from ..server_free.flower_internals import metrics_of
-from ..server_free.logs import log, warn_once
 from ..server_free.plans import Plan
-from ..server_free.weighting import EXAMPLES, SizeCheck
+from ..server_free.support.logs import log, warn_once
 from .run import TrainingRun
 from .settings import Settings
 

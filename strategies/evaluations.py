@@ -10,12 +10,12 @@ from typing import Any
 
 from flwr.app import Message, MetricRecord, RecordDict
 
+from ..server_free.arrays.sketches import estimate
 from ..server_free.flower_internals import metrics_of
-from ..server_free.logs import log
 from ..server_free.plans import VACANT, Plan
-from ..server_free.sketches import estimate
-from .client_errors import NO_EVALUATE, lacks_evaluate
+from ..server_free.support.logs import log
 from .messenger import Messenger
+from .nodes.client_errors import NO_EVALUATE, lacks_evaluate
 from .results import GossipResult, NodeEvaluation, rounds_left
 from .segments import SegmentPlanner, Task
 

@@ -10,10 +10,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from ..server_free.arrays.models import Signature, TensorSpec
 from ..server_free.errors import ModelError
-from ..server_free.logs import brief, listed, node_list
 from ..server_free.messages import Report, SegmentRequest, WorkRequest
-from ..server_free.models import Signature, TensorSpec
+from ..server_free.support.logs import brief, listed, node_list
 
 _MOST_GROUPS = 4
 

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from typing import Unpack
 
+from ..server_free.arrays.mixing import kept_parts
+from ..server_free.arrays.weighting import EXAMPLES
 from ..server_free.errors import PlanError
-from ..server_free.mixing import kept_parts
 from ..server_free.options import refuse
 from ..server_free.plans import Plan
 from ..server_free.schedules import AllActive
 from ..server_free.topologies import Topology
-from ..server_free.weighting import EXAMPLES
 from .settings import DefaultSpec, Options, check_topology, topology_for
 from .strategy import Decentralized
 

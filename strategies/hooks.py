@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 from flwr.app import ArrayRecord, ConfigRecord, Message, MessageType, RecordDict
 from msgspec.structs import replace
 
-from ..server_free.logs import warn_once
 from ..server_free.messages import RECORD, SegmentRequest, read_request
+from ..server_free.support.logs import warn_once
 from .contract import SegmentStrategy, overrides
 from .run import TrainingRun
 from .settings import Settings

@@ -13,13 +13,16 @@ from msgspec.structs import replace
 
 from ..server_free.algorithms import DSGD
 from ..server_free.algorithms.server_optimizers import ServerOptimizer
-from ..server_free.compression.codec import NONE
-from ..server_free.errors import ModelError, PlanError
-from ..server_free.flower_internals import from_record, to_record
-from ..server_free.layouts import DROP, KEEP, ArrayLayout, widened
-from ..server_free.logs import counted, listed, log
-from ..server_free.models import MIN_SHARED_BYTES, Model, Signature, num_bytes, same_bits, signature
-from ..server_free.roles import (
+from ..server_free.arrays.layouts import DROP, KEEP, ArrayLayout, widened
+from ..server_free.arrays.models import (
+    MIN_SHARED_BYTES,
+    Model,
+    Signature,
+    num_bytes,
+    same_bits,
+    signature,
+)
+from ..server_free.arrays.roles import (
     Role,
     Roles,
     as_at_a_server,
@@ -29,6 +32,10 @@ from ..server_free.roles import (
     in_doubt,
     matching,
 )
+from ..server_free.compression.codec import NONE
+from ..server_free.errors import ModelError, PlanError
+from ..server_free.flower_internals import from_record, to_record
+from ..server_free.support.logs import counted, listed, log
 from .settings import Settings
 
 _FEW = 0.01

@@ -16,12 +16,12 @@ from flwr.app import Message, MessageType
 from flwr.serverapp.strategy import Strategy
 
 from ..server_free.algorithms.registry import warn_of_bias
-from ..server_free.logs import log
 from ..server_free.runs.reader import STOP
+from ..server_free.support.logs import log
 from .contract import SegmentStrategy
 from .hooks import Hooks
-from .provenance import Provenance
 from .quorum import ends_run
+from .records.provenance import Provenance
 from .run import TrainingRun
 from .startup import StartArguments
 

@@ -10,13 +10,13 @@ from typing import Literal
 import numpy as np
 from flwr.app import ArrayRecord
 
+from ..server_free.arrays.mixing import mix
+from ..server_free.arrays.models import Model, content_digest
 from ..server_free.flower_internals import to_record
 from ..server_free.messages import SegmentRequest
-from ..server_free.mixing import mix
-from ..server_free.models import Model, content_digest
 from ..server_free.plans import VACANT, Plan
 from ..server_free.topologies import num_parts
-from .replies import Reported
+from .nodes.replies import Reported
 from .results import GossipResult
 from .segments import SegmentPlanner, Task
 

@@ -20,7 +20,6 @@ from flwr.app import (
 
 from ..server_free.errors import GossipError, ModError, PlanError
 from ..server_free.flower_internals import content_bytes
-from ..server_free.logs import WaitLog, brief, log, node_list
 from ..server_free.messages import (
     EVALUATION_RECORD,
     RECORD,
@@ -34,14 +33,15 @@ from ..server_free.messages import (
 )
 from ..server_free.plans import Plan
 from ..server_free.runs.rows import Metrics
+from ..server_free.support.logs import WaitLog, brief, log, node_list
 from ..server_free.unsupported import why_unsupported
 from .budgets import PrivacyLedger
-from .client_errors import lacks_evaluate, reason_of
 from .first_shapes import BeginAgain, agreed_shapes, may_change_shapes
-from .joining import AWAY
-from .replies import PendingMessages, Reported, per_round, read_reply
+from .nodes.client_errors import lacks_evaluate, reason_of
+from .nodes.joining import AWAY
+from .nodes.replies import PendingMessages, Reported, per_round, read_reply
+from .nodes.roster import Roster
 from .results import GossipResult, TrafficTotal
-from .roster import Roster
 from .segments import SegmentPlanner, SegmentScheduler
 
 _GRACE_S = 5.0

@@ -10,11 +10,11 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from logging import WARNING
 
-from ..server_free.layouts import ArrayLayout, Names
-from ..server_free.logs import listed, log, node_list
+from ..server_free.arrays.layouts import ArrayLayout, Names
+from ..server_free.arrays.models import Signature
+from ..server_free.arrays.roles import Role, Roles
 from ..server_free.messages import Finding, Report
-from ..server_free.models import Signature
-from ..server_free.roles import Role, Roles
+from ..server_free.support.logs import listed, log, node_list
 
 _ROUNDED = (
     "Integer arrays are averaged and rounded, which loses small changes: {names}. To keep those, "

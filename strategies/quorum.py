@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Set
 from logging import INFO
 
-from ..server_free.logs import log, node_list
 from ..server_free.messages import PrivacySpent
 from ..server_free.plans import VACANT, Plan
+from ..server_free.support.logs import log, node_list
 from .results import rounds_left
 
 QUORUM = 0.75

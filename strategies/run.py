@@ -11,19 +11,19 @@ from flwr.app import ConfigRecord, Message, RecordDict
 
 from ..server_free.algorithms.overlap import Overlap, warn_if_unstable
 from ..server_free.errors import CheckpointError
-from ..server_free.logs import brief, counted, log, node_list
 from ..server_free.messages import FROM_SCRATCH, MAX_TEXT, RECORD, EvaluationRequest
 from ..server_free.plans import VACANT, Plan
+from ..server_free.support.logs import brief, counted, log, node_list
 from ..server_free.topologies import num_parts, resized
-from .arrivals import Arrivals
 from .clock import RunClock
 from .evaluations import Evaluations
 from .first_shapes import BeginAgain
 from .mean_model import MeanModel
 from .messenger import Messenger
+from .nodes.arrivals import Arrivals
+from .nodes.retries import Retries
 from .quorum import QUORUM, last_affordable
 from .results import GossipResult
-from .retries import Retries
 from .segments import SegmentPlanner, SegmentScheduler, Task
 from .stopping import shorten_segment
 

@@ -17,16 +17,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from ..server_free.arrays.models import Model, num_bytes
 from ..server_free.errors import PlanError, RosterError
-from ..server_free.logs import size_text
-from ..server_free.models import Model, num_bytes
 from ..server_free.options import Place
 from ..server_free.peers.client.auto import NO_PEER
 from ..server_free.plans import Plan
-from ..server_free.platforms import check_peers_can_run, machine_bytes
 from ..server_free.simulation.network.networks import Network
-from .membership import check_keys
-from .roster import Roster
+from ..server_free.support.logs import size_text
+from ..server_free.support.platforms import check_peers_can_run, machine_bytes
+from .nodes.membership import check_keys
+from .nodes.roster import Roster
 
 if TYPE_CHECKING:
     from ..server_free.peers.in_process_peer import InProcessPeer

@@ -12,10 +12,10 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg, Result, Strategy
 
 from ..server_free.flower_internals import from_record, is_simulation
-from ..server_free.logs import log
 from ..server_free.runs.rows import EndRow, EvaluationRow, RoundRow, Row, ServerEvaluationRow
 from ..server_free.runs.writer import RunWriter, claim, default_folder
-from ..server_free.simulation.server_runs import RUN_FOLDER, server_run_config
+from ..server_free.simulation.baselines.server_runs import RUN_FOLDER, server_run_config
+from ..server_free.support.logs import log
 from .results import METRICS, GossipResult, storable
 
 

@@ -15,17 +15,17 @@ from typing import Unpack
 
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord
 
+from ..server_free.arrays.models import content_digest
 from ..server_free.errors import PlanError
-from ..server_free.logs import log
-from ..server_free.models import content_digest
 from ..server_free.options import Place, refuse
 from ..server_free.plans import VACANT, Plan
 from ..server_free.searches import Pass, Search, SearchCandidate
-from .client_errors import NO_EVALUATE, lacks_evaluate
+from ..server_free.support.logs import log
 from .contract import train_metrics
 from .loop import evaluate_at_server, run_segments
+from .nodes.client_errors import NO_EVALUATE, lacks_evaluate
+from .nodes.roster import Roster
 from .results import SearchResult, TrafficTotal, Trial
-from .roster import Roster
 from .run import TrainingRun
 from .settings import ONE_PEER, Options, check_spec, topology_of_slots
 from .startup import StartArguments, open_run

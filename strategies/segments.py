@@ -16,6 +16,8 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from flwr.app import ConfigRecord, Message, MessageType, RecordDict
 from msgspec import structs
 
+from ..server_free.arrays.models import Signature, signature
+from ..server_free.arrays.weighting import EXAMPLES
 from ..server_free.compression.codec import NONE
 from ..server_free.flower_internals import from_record
 from ..server_free.messages import (
@@ -33,18 +35,16 @@ from ..server_free.messages import (
     WorkRequest,
     read_request,
 )
-from ..server_free.models import Signature, signature
 from ..server_free.peers.late_models import signed_text
 from ..server_free.peers.own_keys import make_key
 from ..server_free.plans import VACANT, Plan, PlanContent
 from ..server_free.schedules import sample
-from ..server_free.weighting import EXAMPLES
 from .codec_choice import CodecChoice
 from .initial import InitialModel
-from .membership import member_list
+from .nodes.membership import member_list
+from .nodes.relays import Relays
+from .nodes.roster import Roster
 from .observed_arrays import ObservedArrays
-from .relays import Relays
-from .roster import Roster
 from .runtimes import Runtime
 from .settings import Settings
 

@@ -14,20 +14,20 @@ from flwr.app import ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 
 from ..server_free.algorithms import DSGD, Algorithm, Momentum, get_algorithm
 from ..server_free.algorithms.overlap import Overlap
+from ..server_free.arrays.layouts import UNRETURNED
+from ..server_free.arrays.models import check_dtypes
+from ..server_free.arrays.roles import check_option
+from ..server_free.arrays.weighting import EQUAL, EXAMPLES, WEIGHTINGS
 from ..server_free.compression import Codec
 from ..server_free.errors import GossipError, ModelError, PlanError
 from ..server_free.flower_internals import from_record
-from ..server_free.layouts import UNRETURNED
 from ..server_free.messages import INITIAL_RECORD, RECORD
-from ..server_free.models import check_dtypes
 from ..server_free.options import Chosen, Place, refuse
-from ..server_free.roles import check_option
 from ..server_free.schedules import check_seed
+from ..server_free.support.validation import check_int, check_number
 from ..server_free.topologies import SPECS, Topology, from_spec
 from ..server_free.topologies.specs import maker_of
-from ..server_free.validation import check_int, check_number
-from ..server_free.weighting import EQUAL, EXAMPLES, WEIGHTINGS
-from .roster import UNREACHABLE_MODES
+from .nodes.roster import UNREACHABLE_MODES
 
 T = TypeVar("T", bound=str | Topology)
 MetricsFn = Callable[[list[RecordDict], str], MetricRecord]

@@ -13,24 +13,24 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result
 from msgspec.structs import replace
 
+from ..server_free.arrays.models import signature
 from ..server_free.flower_internals import from_record, to_record
-from ..server_free.logs import log
-from ..server_free.models import signature
 from ..server_free.plans import Plan
-from .checkpoints import Checkpoint, SavedRun
+from ..server_free.support.logs import log
 from .codec_choice import CodecChoice
 from .contract import SegmentStrategy, overrides
 from .evaluations import Evaluations
 from .initial import InitialModel
-from .joining import assemble
 from .mean_model import MeanModel, Serves
+from .nodes.joining import assemble
+from .nodes.relays import open_relays
+from .nodes.roster import Roster
 from .observed_arrays import ObservedArrays
-from .recording import Recording
-from .relays import open_relays
+from .records.checkpoints import Checkpoint, SavedRun
+from .records.recording import Recording
+from .records.run_log import RunLog
 from .results import GossipResult
-from .roster import Roster
 from .run import TrainingRun
-from .run_log import RunLog
 from .runtimes import open_runtime
 from .segments import SegmentPlanner, SegmentScheduler
 from .settings import Settings

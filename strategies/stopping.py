@@ -7,9 +7,9 @@ from logging import WARNING
 from msgspec import structs
 
 from ..server_free.errors import GossipError, PeerUnreachable, one_line
-from ..server_free.logs import log, node_list
 from ..server_free.messages import SegmentRequest
 from ..server_free.peers.types import MAX_HOLD_S
+from ..server_free.support.logs import log, node_list
 from .messenger import Messenger
 
 _NO_NODE = (1 << 31) - 1

@@ -19,29 +19,29 @@ from flwr.app import ArrayRecord, ConfigRecord
 from flwr.serverapp import Grid
 
 from ..server_free.algorithms import Algorithm, Tensors, check_algorithm
+from ..server_free.arrays.weighting import SizeCheck
 from ..server_free.compression import Codec
 from ..server_free.errors import GossipError, PlanError
 from ..server_free.flower_internals import from_record
-from ..server_free.logs import log
 from ..server_free.options import Place, check_run, refuse
 from ..server_free.plans import Plan
-from ..server_free.simulation.timed_runs import paused_timing
-from ..server_free.validation import check_int
-from ..server_free.weighting import SizeCheck
-from .alone import train_alone
-from .checkpoints import open_checkpoint
+from ..server_free.simulation.baselines.timed_runs import paused_timing
+from ..server_free.support.logs import log
+from ..server_free.support.validation import check_int
 from .contract import SegmentStrategy
 from .initial import InitialModel
 from .loop import evaluate_at_server, run_segments, stop_requests
+from .nodes.roster import Roster
 from .quorum import lacks_quorum
-from .recording import Recording
-from .rehearsal import rehearse
+from .records.checkpoints import open_checkpoint
+from .records.recording import Recording
+from .records.run_log import RunLog
 from .results import GossipResult
-from .roster import Roster
 from .run import TrainingRun
-from .run_log import RunLog
 from .settings import Options, Settings, check_arguments
 from .startup import EvaluateFn, OnRound, ShouldStop, StartArguments, open_run
+from .trials.alone import train_alone
+from .trials.rehearsal import rehearse
 
 
 class Decentralized(SegmentStrategy):

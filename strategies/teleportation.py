@@ -13,10 +13,10 @@ from ..server_free.errors import PlanError
 from ..server_free.plans import Plan
 from ..server_free.schedules import Teleport
 from ..server_free.searches import Search
+from ..server_free.support.validation import as_int
 from ..server_free.topologies import Topology, from_spec, resized
-from ..server_free.validation import as_int
+from .nodes.roster import Roster
 from .results import GossipResult
-from .roster import Roster
 from .search import TeleportationSearch
 from .settings import ONE_PEER, Options, check_spec, check_topology, topology_for, topology_of_slots
 from .startup import StartArguments

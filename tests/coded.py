@@ -8,10 +8,10 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from common.reference import Code, Train, Vector, choco, dense, with_algorithm
+from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.compression import Codec, compress, decompress
-from flwr_gossip.server_free.models import Model
 from flwr_gossip.server_free.plans import Plan
-from flwr_gossip.server_free.rng import random_words
+from flwr_gossip.server_free.support.rng import random_words
 
 __all__ = ["reference"]
 

@@ -214,11 +214,12 @@ def write_samples():
 
 def numbers():
     """Return the numbers of all formats and protocols, with their fields or a digest of them."""
-    from flwr_gossip.server_free import messages, plans, reachability, roles
+    from flwr_gossip.server_free import messages, plans, reachability
+    from flwr_gossip.server_free.arrays import roles
     from flwr_gossip.server_free.migrations import formats
     from flwr_gossip.server_free.peers import peer_pb2, types
     from flwr_gossip.server_free.runs.rows import Row
-    from flwr_gossip.strategies.checkpoints import RunHead, SavedSegment
+    from flwr_gossip.strategies.records.checkpoints import RunHead, SavedSegment
 
     def digest(content):
         return hashlib.sha256(content).hexdigest()[:16]

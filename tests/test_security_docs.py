@@ -13,13 +13,13 @@ from scipy.optimize import brentq
 from scipy.stats import norm
 
 from flwr_gossip.clients.privacy import local_noise, total_epsilon
-from flwr_gossip.server_free import logs
 from flwr_gossip.server_free.peers import auth as tokens
 from flwr_gossip.server_free.peers import wire
 from flwr_gossip.server_free.peers.server import limits, network_service
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.tls import check_files
 from flwr_gossip.server_free.peers.types import TlsFiles
+from flwr_gossip.server_free.support import logs
 
 ROOT = Path(__file__).parent.parent
 PAGES = ("security.md", "security-model.md", "privacy.md")

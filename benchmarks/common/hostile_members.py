@@ -12,13 +12,13 @@ from unittest.mock import patch
 import grpc
 import numpy as np
 
+from flwr_gossip.server_free.arrays.serialization import EncodedModel, encode
 from flwr_gossip.server_free.compression.encoding import COMPRESSION
 from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers.server import host
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.network_service import NetworkService
 from flwr_gossip.server_free.peers.types import INITIAL
-from flwr_gossip.server_free.serialization import EncodedModel, encode
 
 __all__ = ["BEHAVIOURS", "HostilePeer", "any_behaviour"]
 

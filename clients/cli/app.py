@@ -20,8 +20,8 @@ from typing import Annotated, Any
 import typer
 
 from ...server_free.errors import GossipError
-from ...server_free.logs import printable
-from ...server_free.tracebacks import is_from_user_code, short_traceback
+from ...server_free.support.logs import printable
+from ...server_free.support.tracebacks import is_from_user_code, short_traceback
 from .flags import TopologyOptions
 from .new import new_app
 from .peer import run_peer, run_supernode
@@ -41,7 +41,7 @@ app = typer.Typer(
 
 def _print_version(wanted: bool) -> None:
     if wanted:
-        from ...server_free.versions import plugin_version
+        from ...server_free.support.versions import plugin_version
 
         print(f"flwr-gossip {plugin_version()}")
         raise typer.Exit

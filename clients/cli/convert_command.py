@@ -12,7 +12,7 @@ import tomlkit
 import typer
 
 from ...server_free.errors import FlowerVersionError
-from ...server_free.logs import printable
+from ...server_free.support.logs import printable
 from .convert.conversion import Conversion
 from .convert.packaging import resolution
 from .convert.packaging.bundle import Bundle, build_bundle, list_files, plan_gitignore

@@ -11,8 +11,8 @@ from typing import Annotated, Any
 import typer
 
 from ...server_free.errors import PlanError
-from ...server_free.logs import BYTES_PER_MBIT, log
-from ...server_free.validation import check_number
+from ...server_free.support.logs import BYTES_PER_MBIT, log
+from ...server_free.support.validation import check_number
 
 _PRESETS = ("lan", "sites", "home", "mobile")
 _TRAINING = {"train_seconds": "call", "example_seconds": "example", "slowdown": "measured"}

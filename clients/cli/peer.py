@@ -23,10 +23,10 @@ from typing import Annotated
 import typer
 
 from ...server_free.files import TemporaryFolder
-from ...server_free.logs import LOGGER
 from ...server_free.peers.server.host import PeerHost
 from ...server_free.peers.server.limits import allow_more_files
-from ...server_free.validation import CONFIG_PAIR
+from ...server_free.support.logs import LOGGER
+from ...server_free.support.validation import CONFIG_PAIR
 from .flags import PeerOptions
 
 OPTION = "--node-config"

@@ -25,9 +25,8 @@ from urllib.parse import urlparse
 
 import typer
 
+from ...server_free.arrays.models import short
 from ...server_free.errors import RunError
-from ...server_free.logs import brief, listed, printable
-from ...server_free.models import short
 from ...server_free.runs.display import Show, clock_text, line_printer, run_display
 from ...server_free.runs.pending import read_pending
 from ...server_free.runs.reader import (
@@ -43,6 +42,7 @@ from ...server_free.runs.reader import (
 from ...server_free.runs.rows import EndRow
 from ...server_free.runs.saved_models import list_models
 from ...server_free.runs.writer import RUNS_VARIABLE, is_held
+from ...server_free.support.logs import brief, listed, printable
 from .network_flags import NetworkFlags
 
 POLL_S = 0.5

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING
 from rich.console import Console
 
 from ...server_free.errors import PlanError
-from ...server_free.pictures import check_picture, save_picture
+from ...server_free.support.pictures import check_picture, save_picture
+from ...server_free.support.validation import check_size
 from ...server_free.theory.advice import DEFAULT_GAMMA, recommend
 from ...server_free.theory.plots import check_drawable, draw_curves, draw_topology
 from ...server_free.topologies import from_spec
 from ...server_free.topologies.specs import maker_of
-from ...server_free.validation import check_size
 from .flags import TopologyOptions, parse_size
 from .topology_output import advice_facts, facts, print_advice, print_topology, read_losses
 

@@ -18,11 +18,11 @@ from rich.measure import Measurement
 from rich.table import Table
 from rich.text import Text
 
-from ...server_free import tables
 from ...server_free.algorithms import ALGORITHMS
 from ...server_free.errors import PlanError
 from ...server_free.files import read_saved_text
-from ...server_free.logs import counted, duration_text, size_text
+from ...server_free.support import tables
+from ...server_free.support.logs import counted, duration_text, size_text
 from ...server_free.theory.advice import Recommendation
 from ...server_free.theory.candidates import Candidate
 from ...server_free.theory.neighbors import effective_neighbors

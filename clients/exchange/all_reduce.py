@@ -1,6 +1,6 @@
 """Exact averages in parts: each node of a group averages one part of the models for all others.
 
-See :mod:`.parts` for the idea. A node publishes its half-step model in parts, each for
+See :mod:`.arrays.parts` for the idea. A node publishes its half-step model in parts, each for
 the node that averages it. When these nodes start the next round, they fetch their part of all
 models, publish its average, and fetch the other averages.
 
@@ -17,16 +17,16 @@ from functools import partial
 
 import numpy as np
 
-from ...server_free import parts
+from ...server_free.arrays import parts
+from ...server_free.arrays.mixing import mix
+from ...server_free.arrays.models import LazyModel, Model, metadata_of, with_metadata
+from ...server_free.arrays.parts import Array
+from ...server_free.arrays.roles import Handling
 from ...server_free.compression import Codec
 from ...server_free.compression.encoding import rounded_names
 from ...server_free.messages import OTHER_MODELS, OWN_MODEL
-from ...server_free.mixing import mix
-from ...server_free.models import LazyModel, Model, metadata_of, with_metadata
-from ...server_free.parts import Array
 from ...server_free.peers.types import Kind, Missing, ModelId
 from ...server_free.plans import VACANT, in_turn
-from ...server_free.roles import Handling
 from . import ties
 from .averaging import Averaging, Mixed, Publication
 from .fetcher import Fetcher, NotArrived

@@ -8,8 +8,8 @@ from typing import NamedTuple, Protocol
 
 import numpy as np
 
+from ...server_free.arrays.models import Model
 from ...server_free.messages import MissingModel, StaleModel
-from ...server_free.models import Model
 from ...server_free.peers.types import ModelId
 
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from ...server_free.logs import brief
-from ...server_free.mixing import Mixture
-from ...server_free.models import Model, metadata_of, with_metadata
+from ...server_free.arrays.mixing import Mixture
+from ...server_free.arrays.models import Model, metadata_of, with_metadata
+from ...server_free.arrays.roles import BY_NAME, Roles
+from ...server_free.arrays.weighting import EXAMPLES, MAX_EXAMPLES, WeightedMixture, is_examples
 from ...server_free.peers.types import Missing, ModelId
-from ...server_free.roles import BY_NAME, Roles
-from ...server_free.weighting import EXAMPLES, MAX_EXAMPLES, WeightedMixture, is_examples
+from ...server_free.support.logs import brief
 
 
 @dataclass(slots=True)

@@ -12,15 +12,15 @@ import numpy as np
 from ...server_free.algorithms import Momentum, State
 from ...server_free.algorithms.server_optimizers import ServerOptimizer
 from ...server_free.algorithms.weights_only import WeightsOnly, for_clients
+from ...server_free.arrays.layouts import Names
+from ...server_free.arrays.models import Model, Signature, with_metadata
 from ...server_free.compression import Codec, Compressor, Direct
 from ...server_free.compression.choco import Choco
-from ...server_free.layouts import Names
-from ...server_free.logs import brief
 from ...server_free.messages import Arrived, ExchangeOptions, Finding, MissingModel
-from ...server_free.models import Model, Signature, with_metadata
 from ...server_free.peers.client.connect import PeerClient
 from ...server_free.peers.types import FAILED, MAX_REASON, FetchTimeouts, Kind, ModelId, Traffic
 from ...server_free.plans import VACANT, Plan
+from ...server_free.support.logs import brief
 from ..records import join, split
 from .all_reduce import AllReduce
 from .averaging import Averaging, Mixed

@@ -11,9 +11,11 @@ import weakref
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
-from ...server_free import models
 from ...server_free.algorithms.overlap import START
 from ...server_free.algorithms.server_optimizers import ServerOptimizer
+from ...server_free.arrays import models
+from ...server_free.arrays.models import LazyModel, Model, Signature
+from ...server_free.arrays.roles import ALL_WEIGHTS, Array, Handling, Roles
 from ...server_free.compression import (
     claimed_signature,
     decompress,
@@ -21,7 +23,6 @@ from ...server_free.compression import (
 )
 from ...server_free.compression.codec import NONE
 from ...server_free.errors import ModelError, PeerError, WireError
-from ...server_free.logs import RateLimitedLog, brief
 from ...server_free.messages import (
     EARLIER_MODEL,
     FROM_SCRATCH,
@@ -30,12 +31,11 @@ from ...server_free.messages import (
     ExchangeOptions,
     MissingModel,
 )
-from ...server_free.models import LazyModel, Model, Signature
 from ...server_free.peers.client.connect import PeerClient
 from ...server_free.peers.types import INITIAL, FetchTimeouts, Kind, Missing, ModelId
 from ...server_free.plans import Plan, Source
-from ...server_free.platforms import keep_free_memory, return_free_memory
-from ...server_free.roles import ALL_WEIGHTS, Array, Handling, Roles
+from ...server_free.support.logs import RateLimitedLog, brief
+from ...server_free.support.platforms import keep_free_memory, return_free_memory
 from ..records import MIN_COLLECTED_BYTES, join, plain, split
 from .examples import Examples
 from .model_parts import ModelParts

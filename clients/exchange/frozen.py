@@ -6,9 +6,9 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from ...server_free.models import Model, Signature, metadata_of, same_bits, with_metadata
+from ...server_free.arrays.models import Model, Signature, metadata_of, same_bits, with_metadata
+from ...server_free.arrays.roles import Roles
 from ...server_free.peers.types import Missing
-from ...server_free.roles import Roles
 
 FROZEN = "frozen"
 """Name of the metadata with a 1 for each frozen array of a model, and a 0 for each other one."""

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from ...server_free import models
+from ...server_free.arrays import models
+from ...server_free.arrays.layouts import ArrayLayout
+from ...server_free.arrays.models import Model, content_digest
 from ...server_free.errors import PeerError
-from ...server_free.layouts import ArrayLayout
-from ...server_free.logs import brief
-from ...server_free.models import Model, content_digest
 from ...server_free.peers.types import Kind, Missing, ModelId, final_id
 from ...server_free.plans import VACANT, Source
+from ...server_free.support.logs import brief
 from .fetcher import Fetcher
 from .frozen import only_rounded
 from .whole_models import Shapes, add_model

@@ -9,10 +9,10 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 
-from ...server_free import parts
+from ...server_free.arrays import parts
+from ...server_free.arrays.models import Model
+from ...server_free.arrays.parts import Array, Part
 from ...server_free.messages import MissingModel
-from ...server_free.models import Model
-from ...server_free.parts import Array, Part
 from ...server_free.peers.types import Kind, Missing, ModelId, Traffic
 from ...server_free.plans import Plan
 from . import ties

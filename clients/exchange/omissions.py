@@ -15,9 +15,7 @@ import msgspec
 import numpy as np
 
 from ...server_free.algorithms import Algorithm, Momentum
-from ...server_free.errors import PeerError, WireError
-from ...server_free.logs import brief
-from ...server_free.models import (
+from ...server_free.arrays.models import (
     MIN_SHARED_BYTES,
     SEPARATOR,
     Model,
@@ -29,10 +27,12 @@ from ...server_free.models import (
     signature_bytes,
     with_metadata,
 )
+from ...server_free.arrays.roles import Array
+from ...server_free.arrays.serialization import encoded_bytes
+from ...server_free.errors import PeerError, WireError
 from ...server_free.peers.client.connect import PeerClient
 from ...server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId
-from ...server_free.roles import Array
-from ...server_free.serialization import encoded_bytes
+from ...server_free.support.logs import brief
 from ..records import plain
 from .validator import ModelValidator
 

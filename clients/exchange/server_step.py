@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 
 from ...server_free.algorithms.server_optimizers import START, ServerOptimizer
-from ...server_free.models import Model, content_digest, with_metadata
+from ...server_free.arrays.models import Model, content_digest, with_metadata
 from ...server_free.peers.types import Missing, ModelId
 from ...server_free.plans import in_turn
 from ..records import join, split

@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Hashable
 from dataclasses import dataclass, field, replace
 
+from ...server_free.arrays.mixing import Mixture
+from ...server_free.arrays.models import Model
 from ...server_free.compression import Codec
 from ...server_free.messages import FOR_ALL_NODES
-from ...server_free.mixing import Mixture
-from ...server_free.models import Model
 from ...server_free.peers.types import FAILED, Missing, ModelId, Traffic
 from ...server_free.plans import VACANT, Source
 from .averaging import Mixed

@@ -12,8 +12,14 @@ from itertools import islice
 
 import numpy as np
 
-from ...server_free.models import Model, Signature, metadata_of, signature_bytes, with_metadata
-from ...server_free.parts import MIN_PART_BYTES, Array
+from ...server_free.arrays.models import (
+    Model,
+    Signature,
+    metadata_of,
+    signature_bytes,
+    with_metadata,
+)
+from ...server_free.arrays.parts import MIN_PART_BYTES, Array
 
 TIED = "tied"
 """Name of the metadata with the arrays of a model that are equal, as pairs of their places."""

@@ -19,6 +19,16 @@ from itertools import islice
 import numpy as np
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
+from ...server_free.arrays.models import (
+    LazyModel,
+    Model,
+    ReadOnlyModel,
+    content_digest,
+    metadata_of,
+    same_bits,
+    with_metadata,
+)
+from ...server_free.arrays.roles import ALL_WEIGHTS, Handling
 from ...server_free.compression import (
     Codec,
     Compressor,
@@ -29,19 +39,9 @@ from ...server_free.compression import (
     is_compressed,
 )
 from ...server_free.errors import WireError
-from ...server_free.logs import brief
-from ...server_free.models import (
-    LazyModel,
-    Model,
-    ReadOnlyModel,
-    content_digest,
-    metadata_of,
-    same_bits,
-    with_metadata,
-)
 from ...server_free.peers.types import Kind, Missing, ModelId
 from ...server_free.plans import VACANT
-from ...server_free.roles import ALL_WEIGHTS, Handling
+from ...server_free.support.logs import brief
 from .fetcher import Fetcher
 from .omissions import sent_bytes
 

@@ -8,8 +8,11 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from ...server_free import models
 from ...server_free.algorithms.server_optimizers import START
+from ...server_free.arrays import models
+from ...server_free.arrays.layouts import Names, check_names
+from ...server_free.arrays.models import Model, Signature, TensorSpec
+from ...server_free.arrays.roles import BY_NAME, Roles
 from ...server_free.compression import (
     Compressor,
     Direct,
@@ -18,12 +21,9 @@ from ...server_free.compression import (
     is_compressed,
 )
 from ...server_free.errors import ModelError, PlanError, WireError
-from ...server_free.layouts import Names, check_names
-from ...server_free.logs import brief
 from ...server_free.messages import MissingModel
-from ...server_free.models import Model, Signature, TensorSpec
 from ...server_free.peers.types import FAILED, MAX_REASON, Kind, Missing, ModelId
-from ...server_free.roles import BY_NAME, Roles
+from ...server_free.support.logs import brief
 from ..records import split, travels_alone
 from .frozen import Frozen
 

@@ -17,15 +17,15 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
+from ...server_free.arrays.mixing import Mixture, RobustMixture
+from ...server_free.arrays.models import Model, with_metadata
+from ...server_free.arrays.weighting import WeightedMixture
 from ...server_free.compression import Codec
 from ...server_free.compression.choco import with_residual
 from ...server_free.compression.codec import NONE
 from ...server_free.messages import OTHER_MODELS, OWN_MODEL, StaleModel
-from ...server_free.mixing import Mixture, RobustMixture
-from ...server_free.models import Model, with_metadata
 from ...server_free.peers.types import FAILED, Missing, ModelId
 from ...server_free.plans import Source, in_turn
-from ...server_free.weighting import WeightedMixture
 from ..records import shown
 from .averaging import Mixed, Publication
 from .fetcher import ROUND, Fetcher, NotArrived, OwnModel

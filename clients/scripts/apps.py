@@ -21,9 +21,9 @@ from flwr.serverapp import Grid, ServerApp
 
 from ...server_free.errors import PlanError
 from ...server_free.flower_internals import ClientAppCallable, Mod, is_simulation, start_grid
-from ...server_free.logs import WaitLog, log
 from ...server_free.runs.writer import RUNS_VARIABLE
 from ...server_free.simulation.in_process import InProcessGrid
+from ...server_free.support.logs import WaitLog, log
 from ..noise import as_script
 from .calls import Call
 from .client_script import ClientScript, secret_of

@@ -17,8 +17,8 @@ from flwr.app import Context
 
 from ...server_free.errors import PlanError
 from ...server_free.flower_internals import old
-from ...server_free.logs import log
-from ...server_free.validation import check_int
+from ...server_free.support.logs import log
+from ...server_free.support.validation import check_int
 
 _CLIENT = ("server_address", "client", "grpc_max_message_length", "root_certificates")
 # Flower 0.x took these by position too.

@@ -13,8 +13,8 @@ from typing import Any, TypeVar, cast
 from flwr.app import ConfigRecord, Context
 
 from ...server_free.errors import PlanError
-from ...server_free.logs import log
-from ...server_free.tracebacks import with_place
+from ...server_free.support.logs import log
+from ...server_free.support.tracebacks import with_place
 from .calls import Call
 from .process import Process, Start, refusing
 from .randomness import SECRET_BYTES, Streams, generators_in

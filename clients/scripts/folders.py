@@ -21,7 +21,7 @@ from typing import Any
 from flwr.app import Context
 
 from ...server_free.errors import PlanError
-from ...server_free.tracebacks import with_place
+from ...server_free.support.tracebacks import with_place
 
 _KEY = "project-dir"
 _CONFIGURATION = (".json", ".jsonl", ".toml", ".yaml", ".yml")  # Flower may bundle them

@@ -13,8 +13,8 @@ from flwr.serverapp import Grid
 
 from ...server_free.errors import PlanError
 from ...server_free.flower_internals import old
-from ...server_free.logs import brief, counted, log
 from ...server_free.simulation.in_process import FIRST_NODE_ID, InProcessGrid
+from ...server_free.support.logs import brief, counted, log
 from .calls import Call
 
 QUESTION = "query.partition_of_script"

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from logging import WARNING
 from pathlib import Path
 
-from ...server_free.logs import log
+from ...server_free.support.logs import log
 from .folders import is_installed_app
 
 _KINDS = ("toml", "yaml", "yml", "json", "jsonl")

@@ -10,8 +10,8 @@ from typing import Any, ClassVar, Self
 import numpy as np
 from numpy.typing import NDArray
 
+from ..arrays.roles import BY_NAME
 from ..errors import PlanError
-from ..roles import BY_NAME
 from ..topologies import Topology
 
 Vector = Any

@@ -20,8 +20,8 @@ from typing import ClassVar
 import numpy as np
 
 from ..errors import PlanError
+from ..support.validation import check_number
 from ..topologies import Topology, lazy
-from ..validation import check_number
 from .algorithm import Algorithm, State, Vector
 
 LOWEST_EIGENVALUE = -1 / 3

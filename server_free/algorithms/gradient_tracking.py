@@ -18,7 +18,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import ClassVar
 
-from ..validation import check_number
+from ..support.validation import check_number
 from .algorithm import Algorithm, State, Vector
 
 

@@ -26,7 +26,7 @@ from typing import Any, ClassVar
 import numpy as np
 
 from ..errors import PlanError
-from ..logs import log
+from ..support.logs import log
 from ..topologies import Topology, resized
 from .algorithm import State, Vector, elementwise
 from .momentum import Momentum

@@ -12,8 +12,8 @@ import msgspec
 import numpy as np
 
 from ..errors import PlanError, one_line
-from ..logs import log
-from ..tracebacks import with_place
+from ..support.logs import log
+from ..support.tracebacks import with_place
 from .algorithm import Algorithm, State, Vector
 from .dsgd import DSGD
 from .exact_diffusion import ExactDiffusion

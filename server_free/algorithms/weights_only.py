@@ -8,9 +8,9 @@ from typing import Any
 
 import numpy as np
 
-from ..mixing import mix
-from ..models import Model, same_bits
-from ..roles import Array, Role, Roles
+from ..arrays.mixing import mix
+from ..arrays.models import Model, same_bits
+from ..arrays.roles import Array, Role, Roles
 from .algorithm import Algorithm, State, Tensors
 from .dsgd import DSGD
 from .overlap import START, Overlap, is_partly_pruned

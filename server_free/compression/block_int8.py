@@ -15,7 +15,7 @@ from typing import ClassVar
 import numpy as np
 from numpy.typing import NDArray
 
-from ..rng import Words
+from ..support.rng import Words
 from .half import Array, pieces, sixteen_bits
 
 BLOCK = 256

@@ -24,8 +24,8 @@ from collections.abc import Callable
 
 import numpy as np
 
-from ..models import Model, same_bits
-from ..roles import ALL_WEIGHTS, BY_NAME, Handling, Roles
+from ..arrays.models import Model, same_bits
+from ..arrays.roles import ALL_WEIGHTS, BY_NAME, Handling, Roles
 from .encoding import NoBase, compress, decompress, is_compressed
 from .half import Array
 from .quantizers import Quantizer

@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
+from ..arrays.models import Model
+from ..arrays.roles import BY_NAME, Roles
 from ..compat.members import OldCodec
 from ..errors import PlanError
-from ..models import Model
-from ..roles import BY_NAME, Roles
 from .encoding import coded_bytes
 from .quantizers import FOR_MODELS, TAPERED_INT4, TAPERED_INT8, Quantizer
 

@@ -22,9 +22,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from ..errors import ModelError, WireError
-from ..files import to_json
-from ..models import (
+from ..arrays.models import (
     LazyModel,
     Model,
     ReadOnlyModel,
@@ -34,9 +32,11 @@ from ..models import (
     signature,
     with_metadata,
 )
-from ..rng import Words, random_words
-from ..roles import ALL_WEIGHTS, BY_NAME, Handling, Roles
-from ..serialization import MAX_DIMENSIONS
+from ..arrays.roles import ALL_WEIGHTS, BY_NAME, Handling, Roles
+from ..arrays.serialization import MAX_DIMENSIONS
+from ..errors import ModelError, WireError
+from ..files import to_json
+from ..support.rng import Words, random_words
 from .deflate import deflate, inflate
 from .half import WORD
 from .quantizers import Quantizer, get_quantizer

@@ -13,7 +13,7 @@ from typing import ClassVar
 import numpy as np
 from numpy.typing import NDArray
 
-from ..rng import Words
+from ..support.rng import Words
 
 Array = NDArray[np.generic]
 

@@ -7,7 +7,7 @@ from typing import ClassVar, Protocol
 import numpy as np
 
 from ..errors import WireError
-from ..rng import Words
+from ..support.rng import Words
 from .block_int8 import BlockInt4, BlockInt8
 from .half import Array, BFloat16, Float16
 from .tapered import Tapered

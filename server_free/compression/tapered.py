@@ -25,7 +25,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ..errors import WireError
-from ..rng import Words
+from ..support.rng import Words
 from .block_int8 import BLOCK, BlockInt8, in_blocks, num_blocks, peaks_of, scaled
 from .deflate import Bytes, deflate, inflate
 from .half import PIECE, Array, pieces, sixteen_bits

@@ -12,8 +12,8 @@ from flwr.app import Message
 from flwr.serverapp import Grid
 
 from ..errors import FlowerVersionError
-from ..logs import log
-from ..versions import TESTED_FLOWER, flower_version, plugin_version
+from ..support.logs import log
+from ..support.versions import TESTED_FLOWER, flower_version, plugin_version
 
 # Flower moves its old API into flwr.compat piece by piece, and keeps the names of the modules.
 _OLD_TYPES = ("flwr.common", "flwr.compat.common.typing")

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 from flwr.app import Array, ArrayRecord, MetricRecord, RecordDict
 
-from ..models import Model
+from ..arrays.models import Model
 from .lookup import missing
 
 _NUMPY = "numpy.ndarray"

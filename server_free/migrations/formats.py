@@ -16,8 +16,8 @@ from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from ..errors import CheckpointError, GossipError, PeerError, PlanError, RunError
-from ..logs import brief
-from ..versions import plugin_version
+from ..support.logs import brief
+from ..support.versions import plugin_version
 from . import checkpoints, fields, run_folders, stores
 
 T = TypeVar("T")

@@ -6,8 +6,8 @@ import json
 from contextlib import suppress
 from pathlib import Path
 
+from ..arrays.models import content_digest
 from ..files import to_json
-from ..models import content_digest
 from .fields import MISSING_FIELDS, Json
 
 SavedModel = tuple[Path, dict[str, str]]

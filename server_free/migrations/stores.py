@@ -7,8 +7,8 @@ from base64 import b64encode
 
 import msgspec
 
-from ..models import TensorSpec
-from ..serialization import Chunk, EncodedModel, decode, encode
+from ..arrays.models import TensorSpec
+from ..arrays.serialization import Chunk, EncodedModel, decode, encode
 from .fields import Json
 
 ModelFile = tuple[Json, tuple[Chunk, ...]]

@@ -16,11 +16,11 @@ from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Self
 
+from ..arrays.models import Model
+from ..arrays.serialization import SharedModel
 from ..errors import PeerError, PeerUnreachable
-from ..models import Model
 from ..reachability import Unreachable
-from ..serialization import SharedModel
-from ..versions import plugin_version
+from ..support.versions import plugin_version
 from .auth import fingerprint
 from .client.deadlines import FetchDeadline
 from .client.interface import PeerClient

@@ -30,12 +30,12 @@ import msgspec
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
+from ..arrays.models import Model, content_digest, metadata_of, short
 from ..errors import PeerError, one_line
 from ..files import to_json, write_whole
-from ..logs import log, printable
 from ..migrations.formats import AWAITED_MODEL
-from ..models import Model, content_digest, metadata_of, short
 from ..runs.saved_models import ModelInfo, save_model
+from ..support.logs import log, printable
 from .client.connect import connect
 from .types import FetchTimeouts, Missing, RunContext, final_id
 

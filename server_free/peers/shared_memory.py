@@ -26,10 +26,10 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self, overload
 
+from ..arrays.models import Model
+from ..arrays.serialization import Chunk, StoredChunks, stream
 from ..errors import WireError
 from ..files import TemporaryFolder
-from ..models import Model
-from ..serialization import Chunk, StoredChunks, stream
 from .event_loop import in_thread
 
 MEMORY = "/dev/shm"

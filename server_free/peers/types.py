@@ -7,10 +7,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from enum import StrEnum
 
+from ..arrays.serialization import ModelBuffer
 from ..errors import PeerError
 from ..membership import NO_MEMBERS, Membership
 from ..reachability import RelayAccess, Relayed
-from ..serialization import ModelBuffer
 
 WIRE_VERSION = 13
 """Version of the protocol between peers; peers with different versions refuse each other."""

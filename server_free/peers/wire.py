@@ -18,10 +18,10 @@ from typing import Any, NamedTuple, TypeVar
 import grpc
 from google.protobuf.message import DecodeError, Message
 
+from ..arrays.models import TensorSpec
+from ..arrays.serialization import CHUNK_BYTES, MAX_DIMENSIONS, Chunk, EncodedModel, check_specs
 from ..errors import WireError
-from ..logs import brief
-from ..models import TensorSpec
-from ..serialization import CHUNK_BYTES, MAX_DIMENSIONS, Chunk, EncodedModel, check_specs
+from ..support.logs import brief
 from . import peer_pb2 as pb
 from .auth import NONCE_BYTES, fingerprint, make_nonce, make_token
 from .peer_pb2_grpc import (

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from io import StringIO
 from typing import TYPE_CHECKING
 
-from ..pictures import color_of, new_figure
+from ..support.pictures import color_of, new_figure
 from .reading import Evaluation, Reading, is_loss, plain
 from .verdicts import axes_of
 

@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterator, Sequence
 from statistics import fmean
 from typing import Any
 
-from ..logs import BYTES_PER_MBIT
 from ..runs.display import time_text
 from ..runs.rows import DevicesRow, State
+from ..support.logs import BYTES_PER_MBIT
 from .reading import Reading, is_finite, plain
 
 _DRAWN: tuple[State, ...] = ("training", "transfer", "absent")  # waiting is the background

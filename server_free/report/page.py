@@ -8,9 +8,9 @@ from pathlib import Path
 
 from ..errors import RunError
 from ..files import FOR_ALL, write_whole
-from ..logs import counted, size_text
-from ..pictures import save_picture
 from ..runs.display import epsilon_text, time_text
+from ..support.logs import counted, size_text
+from ..support.pictures import save_picture
 from . import devices, verdicts
 from .charts import MAX_RUNS, NARROW, WIDE, as_svg, draw, points
 from .race import Race, race_of

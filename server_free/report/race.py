@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from ..errors import RunError
-from ..logs import listed
 from ..runs.display import time_text
+from ..support.logs import listed
 from .devices import differences, late_start
 from .reading import SERVED, Evaluation, Reading, common_metrics, is_loss
 from .verdicts import as_text

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, TypeGuard
 
 import numpy as np
 
+from ..arrays.weighting import EXAMPLES
 from ..errors import PlanError, RunError
 from ..messages import SITS_OUT
 from ..plans import Plan
@@ -23,7 +24,6 @@ from ..runs.single_file import read_single_file
 from ..runs.verdict import MissingTally, Verdict
 from ..schedules import Teleport
 from ..topologies.live import num_parts
-from ..weighting import EXAMPLES
 
 MAX_SETTINGS = 100
 _LOSS = re.compile("loss|error|perplexity|ms[el]|mae|nll|entropy", re.IGNORECASE)

@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from ..logs import listed
 from ..runs.reader import ALONE
+from ..support.logs import listed
 from .reading import Reading, is_finite, is_loss, measured
 
 FEWEST = 10

@@ -11,9 +11,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from ..logs import counted, listed, node_list, size_text
 from ..messages import SITS_OUT
 from ..runs.display import outlier_text
+from ..support.logs import counted, listed, node_list, size_text
 from .reading import Evaluation, Reading, is_finite, is_loss, plain
 from .sites import GAINED, LOST, NOTHING, Site, baseline, overall, sites, summary
 

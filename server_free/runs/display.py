@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, TextIO
 
-from ..logs import printable, size_text
+from ..support.logs import printable, size_text
 from .reader import RunConfig
 from .rows import EndRow, EvaluationRow, Metrics, RoundRow, Row, SegmentRow, SimulatedRow
 

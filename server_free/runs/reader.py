@@ -22,10 +22,10 @@ from ..compat.arguments import old_run_fields
 from ..compat.members import OldRun
 from ..errors import RunError
 from ..files import to_json
-from ..logs import counted
 from ..messages import MissingModel
 from ..migrations.formats import RUN_CONFIG, RUN_ROWS
 from ..plans import Plan
+from ..support.logs import counted
 from .rows import (
     CrossSiteRow,
     DevicesRow,

@@ -14,11 +14,11 @@ from typing import Any
 
 import numpy as np
 
+from ..arrays.models import Model
 from ..errors import RunError
 from ..files import write_whole
-from ..logs import log
 from ..migrations.formats import SAVED_MODEL
-from ..models import Model
+from ..support.logs import log
 from .reader import MODEL
 
 FORMAT_KEY = "flwr-gossip-format"

@@ -14,9 +14,9 @@ import msgspec
 
 from ..errors import PlanError, RunError
 from ..files import read_text
-from ..logs import listed, log
 from ..messages import Count
 from ..migrations.formats import RUN_ROWS
+from ..support.logs import listed, log
 from .reader import Run, RunConfig, sorted_rows
 from .rows import SegmentRow, parse_row
 

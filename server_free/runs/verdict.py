@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from ..logs import counted, node_list
+from ..support.logs import counted, node_list
 
 FEW_ROUNDS = 3
 """So many rounds may lack a model without a word in the verdict, unless they are most of a run."""

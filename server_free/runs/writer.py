@@ -13,10 +13,10 @@ from logging import WARNING
 from pathlib import Path
 from typing import Any, TextIO
 
+from ..arrays.models import Model, content_digest
 from ..errors import RunError
 from ..files import LOCK_FILE, FolderInUse, FolderLock, write_whole
-from ..logs import log
-from ..models import Model, content_digest
+from ..support.logs import log
 from .reader import CONFIG, METRICS, MODEL, RunConfig
 from .rows import EndRow, Row, to_line
 from .saved_models import ModelInfo, write_model

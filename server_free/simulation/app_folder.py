@@ -17,9 +17,9 @@ from flwr.serverapp import ServerApp
 from ..errors import PlanError
 from ..files import read_saved_text
 from ..flower_internals import flatten_dict, parse_config_args
-from ..validation import CONFIG_PAIR
+from ..support.validation import CONFIG_PAIR
+from .baselines.server_runs import recorded_starts
 from .in_process import InProcessGrid
-from .server_runs import recorded_starts
 
 
 def run_flower_app(

@@ -17,7 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ..errors import PlanError
-from ..pictures import check_picture, color_of, new_figure, save_picture
+from ..support.pictures import check_picture, color_of, new_figure, save_picture
 from .vectorized.jsonl import Record, read_jsonl
 
 if TYPE_CHECKING:

@@ -21,13 +21,13 @@ from flwr.serverapp import Grid
 
 from ..errors import FlowerVersionError, PlanError
 from ..flower_internals import ErrorCode, empty_run, set_message_id, set_task_identity
-from ..logs import WaitLog, log
-from ..tracebacks import short_traceback
-from ..validation import check_int, check_number, check_size
+from ..support.logs import WaitLog, log
+from ..support.tracebacks import short_traceback
+from ..support.validation import check_int, check_number, check_size
+from .baselines.server_runs import ServerRunRecorder, check_unrecorded, wrapped_loops
+from .baselines.timed_runs import ServerTiming, timing_of
 from .network.networks import Network
 from .network.server_clock import OutOfTime
-from .server_runs import ServerRunRecorder, check_unrecorded, wrapped_loops
-from .timed_runs import ServerTiming, timing_of
 from .warm_up import CALL, TimedCall
 
 _SERVER_NODE_ID = 1

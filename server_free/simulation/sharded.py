@@ -27,15 +27,15 @@ import ray
 from flwr.app import Message, UserConfig
 from flwr.clientapp import ClientApp
 
+from ..arrays.models import Model, ReadOnlyModel, metadata_of, signature
+from ..arrays.serialization import ModelBuffer, SharedModel, encoded_bytes
 from ..errors import PlanError, one_line
 from ..flower_internals import unavailable
-from ..logs import WaitLog, brief, log
-from ..models import Model, ReadOnlyModel, metadata_of, signature
 from ..peers.in_process_peer import InProcessPeer
 from ..peers.server.mailbox import Mailbox
 from ..peers.types import Absent, Answer, ModelId, NotReady, Ready
-from ..platforms import machine_bytes
-from ..serialization import ModelBuffer, SharedModel, encoded_bytes
+from ..support.logs import WaitLog, brief, log
+from ..support.platforms import machine_bytes
 from .in_process import FIRST_NODE_ID, InProcessGrid
 from .network.networks import Network
 

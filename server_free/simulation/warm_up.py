@@ -9,7 +9,7 @@ from typing import NamedTuple, TypeVar
 
 from flwr.app import Message
 
-from ..logs import log
+from ..support.logs import log
 
 K = TypeVar("K")
 

@@ -16,9 +16,9 @@ from math import inf
 
 from ..algorithms import ExactDiffusion
 from ..errors import PlanError
-from ..logs import counted, duration_text
+from ..support.logs import counted, duration_text
+from ..support.validation import check_int, check_size
 from ..topologies import from_spec
-from ..validation import check_int, check_size
 from .calibration import fit_gamma
 from .candidates import Candidate, Excluded, Scenario, possible, predicted
 

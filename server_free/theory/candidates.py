@@ -25,12 +25,12 @@ from math import ceil, inf, isqrt, log, log1p
 from statistics import fmean
 from typing import Literal
 
-from .. import parts
+from ..arrays import parts
 from ..errors import PlanError
 from ..plans import Plan
 from ..schedules import AllActive
+from ..support.validation import check_int, check_number
 from ..topologies import Topology, from_spec
-from ..validation import check_int, check_number
 from .neighbors import effective_neighbors
 from .quadratics import best_learning_rate, best_rate
 from .tuning import Tuned, rounds_to_reach
@@ -140,7 +140,7 @@ class Candidate:
     models_received : int
         Maximum number of models that an active node receives in a round: the degree and, for
         Teleportation, also the model of its slot. Nodes that average exactly share the work, and
-        then receive less than two (:mod:`..parts`).
+        then receive less than two (:mod:`..arrays.parts`).
     models_per_round : float
         Number of models that all nodes receive in a round, averaged over a period.
     bytes_received, bytes_per_round : int or None

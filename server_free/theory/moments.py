@@ -24,8 +24,8 @@ from typing import TypedDict, Unpack
 import numpy as np
 
 from ..errors import PlanError
+from ..support.validation import check_int, check_number
 from ..topologies import Topology
-from ..validation import check_int, check_number
 from .responses import Response, response
 from .variances import Counts, Vector
 

@@ -9,8 +9,8 @@ import numpy as np
 
 from ..compat.arguments import old_form
 from ..errors import PlanError
+from ..support.validation import check_number
 from ..topologies import Topology
-from ..validation import check_number
 from . import neighbors, quadratics, variances
 from .variances import DENSE_LIMIT, Estimate, Matrix, Mode, Variance
 

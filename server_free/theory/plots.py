@@ -9,8 +9,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ..errors import PlanError
-from ..logs import counted
-from ..pictures import color_of, new_figure
+from ..support.logs import counted
+from ..support.pictures import color_of, new_figure
 from ..topologies import Topology, from_spec
 from .neighbors import effective_neighbors, effective_neighbors_limit
 from .variances import Mode, noise_variance

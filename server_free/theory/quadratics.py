@@ -24,8 +24,8 @@ from math import exp, log, sqrt
 
 from ..compat.arguments import old_arguments
 from ..errors import PlanError
+from ..support.validation import check_number
 from ..topologies import Topology
-from ..validation import check_number
 from .variances import Variance, noise_variance
 
 _GRID = 48

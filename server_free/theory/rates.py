@@ -19,8 +19,8 @@ from collections.abc import Callable, Iterable
 from math import cbrt, inf, sqrt
 
 from ..errors import PlanError
+from ..support.validation import check_int, check_number
 from ..topologies import Topology
-from ..validation import check_int, check_number
 from . import spectra
 from .tuning import candidate_topologies
 

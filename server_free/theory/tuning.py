@@ -16,8 +16,8 @@ from typing import Unpack
 import numpy as np
 
 from ..errors import PlanError
+from ..support.validation import check_int, check_number
 from ..topologies import Topology, from_spec
-from ..validation import check_int, check_number
 from .moments import Problem, Quadratics, check_learning_rate
 from .responses import response
 

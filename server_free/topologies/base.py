@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 
 from ..compat.members import OldModes
 from ..errors import PlanError
-from ..validation import check_int, check_size
+from ..support.validation import check_int, check_size
 
 if TYPE_CHECKING:
     from scipy.sparse import csr_array

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from itertools import accumulate
 from math import isqrt, prod
 
-from ..validation import check_int
+from ..support.validation import check_int
 from .base import Topology, Weights, cayley, check_num_nodes
 
 Factors = tuple[int, ...]

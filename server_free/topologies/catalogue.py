@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 import numpy as np
 
 from ..errors import PlanError
-from ..validation import check_int
+from ..support.validation import check_int
 from .base import Modes, Shift, Topology, Weights, cayley, check_num_nodes, circulant, undirected
 from .base_graphs import hyper_hypercube
 

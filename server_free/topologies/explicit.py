@@ -16,7 +16,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from ..errors import PlanError
 from ..migrations.formats import TOPOLOGY
-from ..validation import check_size
+from ..support.validation import check_size
 from .base import Topology, Weights, check_num_nodes, check_sums, undirected
 from .graph_files import in_order, read_graph
 

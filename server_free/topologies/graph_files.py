@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 from ..errors import PlanError
 from ..files import read_saved_text
-from ..logs import brief, log
-from ..tables import ERROR_CELL, Row, Table, is_number, parse_number
+from ..support.logs import brief, log
+from ..support.tables import ERROR_CELL, Row, Table, is_number, parse_number
 
 if TYPE_CHECKING:
     import networkx as nx

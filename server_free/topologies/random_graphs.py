@@ -1,10 +1,10 @@
 """Random graphs, which depend on nothing but the seed in their spec.
 
 Only the spec travels: every node draws the same graph by itself, with random numbers that do not
-depend on library versions (see :mod:`..rng`). The random regular topology, which has a new graph in
-each round, is EL-Oracle of M. de Vos et al., "Epidemic Learning: Boosting Decentralized Learning
-with Randomized Communication", NeurIPS 2023, arXiv:2310.01972. The edges are drawn by these
-algorithms:
+depend on library versions (see :mod:`..support.rng`). The random regular topology, which has a new
+graph in each round, is EL-Oracle of M. de Vos et al., "Epidemic Learning: Boosting Decentralized
+Learning with Randomized Communication", NeurIPS 2023, arXiv:2310.01972. The edges are drawn by
+these algorithms:
 
 - D-regular: pairing of stubs after A. Steger & N. Wormald, "Generating random regular graphs
   quickly", Combinatorics, Probability and Computing 8 (1999).
@@ -24,8 +24,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ..errors import PlanError
-from ..rng import Words, check_seed, iter_words, randbelow, random_words, shuffled, uniforms
-from ..validation import as_int, check_int
+from ..support.rng import Words, check_seed, iter_words, randbelow, random_words, shuffled, uniforms
+from ..support.validation import as_int, check_int
 from .base import Modes, Topology, Weights, check_graph_size, undirected
 from .explicit import connected_parts
 

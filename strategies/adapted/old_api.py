@@ -11,8 +11,8 @@ from flwr.app import ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 
 from ...server_free.errors import GossipError, PlanError
 from ...server_free.flower_internals import after_fit, old, old_evaluation, running_server
-from ...server_free.logs import log
 from ...server_free.messages import OLD_METRICS, OLD_RESULT
+from ...server_free.support.logs import log
 from ..results import GossipResult
 from .rounds import Replies, Rounds
 from .strategy import Facade

@@ -15,8 +15,8 @@ from typing import Any
 from flwr.app import ConfigRecord, Message, RecordDict
 from msgspec.structs import replace
 
-from ...server_free.logs import log
 from ...server_free.messages import RECORD, SegmentRequest, read_request
+from ...server_free.support.logs import log
 from ..hooks import with_records
 from ..run import TrainingRun
 from ..startup import StartArguments

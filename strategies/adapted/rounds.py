@@ -13,8 +13,8 @@ from flwr.serverapp import Grid
 
 from ...server_free.errors import PeerError, PlanError
 from ...server_free.flower_internals import metrics_of
-from ...server_free.logs import counted, log, size_text
 from ...server_free.plans import VACANT
+from ...server_free.support.logs import counted, log, size_text
 from ..hooks import with_records
 from ..loop import Loop, add_evaluation, stop_requests
 from ..results import GossipResult

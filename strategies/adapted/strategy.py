@@ -10,13 +10,13 @@ from weakref import WeakSet
 from flwr.app import Message, RecordDict
 
 from ...server_free.algorithms.server_optimizers import FedAdagrad
+from ...server_free.arrays.layouts import DROP
+from ...server_free.arrays.weighting import EQUAL, EXAMPLES
 from ...server_free.errors import PlanError
-from ...server_free.layouts import DROP
-from ...server_free.logs import log
 from ...server_free.options import refuse
 from ...server_free.plans import Plan
+from ...server_free.support.logs import log
 from ...server_free.topologies import Topology, from_spec
-from ...server_free.weighting import EQUAL, EXAMPLES
 from ..gossip import Gossip
 from ..settings import Options
 from ..strategy import Decentralized

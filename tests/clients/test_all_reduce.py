@@ -13,11 +13,11 @@ import pytest
 
 from flwr_gossip.clients.exchange import Exchange
 from flwr_gossip.clients.exchange.validator import ModelValidator
-from flwr_gossip.server_free import models, parts
+from flwr_gossip.server_free.arrays import models, parts
+from flwr_gossip.server_free.arrays.mixing import mix
+from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.compression import Codec, Direct
 from flwr_gossip.server_free.messages import ExchangeOptions
-from flwr_gossip.server_free.mixing import mix
-from flwr_gossip.server_free.models import Model
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import Missing, ModelId, RunContext

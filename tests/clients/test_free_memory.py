@@ -12,7 +12,9 @@ from common.workers import anonymous_bytes
 from flwr_gossip.clients.exchange import Exchange, fetcher
 from flwr_gossip.clients.exchange.validator import ModelValidator
 from flwr_gossip.clients.records import MIN_COLLECTED_BYTES
-from flwr_gossip.server_free import models, topologies
+from flwr_gossip.server_free import topologies
+from flwr_gossip.server_free.arrays import models
+from flwr_gossip.server_free.arrays.weighting import WeightedMixture
 from flwr_gossip.server_free.messages import ExchangeOptions
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.server.host import PeerHost
@@ -20,7 +22,6 @@ from flwr_gossip.server_free.peers.server.subprocess import PeerProcess
 from flwr_gossip.server_free.peers.types import Missing, ModelId, RunContext
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.schedules import AllActive
-from flwr_gossip.server_free.weighting import WeightedMixture
 
 NUM_TENSORS = 32
 

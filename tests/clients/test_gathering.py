@@ -9,7 +9,9 @@ import pytest
 
 from flwr_gossip.clients.exchange import Exchange
 from flwr_gossip.clients.exchange.fetcher import initial_arrays
-from flwr_gossip.server_free import models, topologies
+from flwr_gossip.server_free import topologies
+from flwr_gossip.server_free.arrays import models
+from flwr_gossip.server_free.arrays.serialization import decode, encode
 from flwr_gossip.server_free.compression import compress, get_quantizer
 from flwr_gossip.server_free.errors import ModelError, PeerError
 from flwr_gossip.server_free.messages import ExchangeOptions
@@ -18,7 +20,6 @@ from flwr_gossip.server_free.peers.in_process_peer import InProcessPeer
 from flwr_gossip.server_free.peers.types import INITIAL, FetchTimeouts, Missing, ModelId, RunContext
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.schedules import AllActive
-from flwr_gossip.server_free.serialization import decode, encode
 
 SMALL = {"w": np.ones(3, np.float32)}
 LARGE = {"w": np.ones(4, np.float32)}

@@ -7,9 +7,9 @@ import pytest
 
 from flwr_gossip.clients.exchange.validator import MISSING as NAME
 from flwr_gossip.clients.exchange.validator import noted_missing, with_note
+from flwr_gossip.server_free.arrays.models import with_metadata
 from flwr_gossip.server_free.errors import WireError
 from flwr_gossip.server_free.messages import MissingModel
-from flwr_gossip.server_free.models import with_metadata
 
 MODEL = {"w": np.arange(3.0)}
 MISSING = MissingModel(

@@ -18,19 +18,19 @@ from common.apps import over_grpc, peers, play
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.clients.exchange import Exchange
 from flwr_gossip.clients.exchange.omissions import OMITTED, OmittingLink
-from flwr_gossip.server_free import models, roles
+from flwr_gossip.server_free.arrays import models, roles
+from flwr_gossip.server_free.arrays.models import Model, content_digest, with_metadata
 from flwr_gossip.server_free.errors import PeerError
 from flwr_gossip.server_free.flower_internals import from_record, to_record
 from flwr_gossip.server_free.forecast import MeasuredSpeed
 from flwr_gossip.server_free.messages import ExchangeOptions
-from flwr_gossip.server_free.models import Model, content_digest, with_metadata
 from flwr_gossip.server_free.peers.client.connect import PeerClient, connect
 from flwr_gossip.server_free.peers.in_process_peer import InProcessPeer
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import INITIAL, Missing, ModelId, RunContext
 from flwr_gossip.server_free.simulation import InProcessGrid, Network
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
-from flwr_gossip.strategies.rehearsal import Rehearsal
+from flwr_gossip.strategies.trials.rehearsal import Rehearsal
 
 NODES, ROUNDS = 4, 3
 RNG = np.random.default_rng(0)
@@ -188,7 +188,7 @@ def test_a_rehearsal_counts_no_frozen_array(
     links = {(a, b): 100.0 for a in range(NODES) for b in range(NODES) if a != b}
     speed = MeasuredSpeed([1.0] * NODES, [1.0] * NODES, [0.0] * NODES, links)
     monkeypatch.setattr(Rehearsal, "_speed", lambda self: speed)
-    monkeypatch.setattr("flwr_gossip.strategies.rehearsal.MOST_ROUNDS", 1)
+    monkeypatch.setattr("flwr_gossip.strategies.trials.rehearsal.MOST_ROUNDS", 1)
     for role, helps in (("weights", True), ("statistics", False)):
         options = {"topology": "ring", "rehearsal": True, "roles": {"head.*": role}}
         savings = run(options, MODEL, **over_grpc(hosts)).forecast.savings

@@ -9,7 +9,7 @@ from flwr_gossip.clients import Scripts, gossip_mod
 from flwr_gossip.clients.scripts import apps
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.simulation import InProcessGrid
-from flwr_gossip.server_free.tracebacks import with_place
+from flwr_gossip.server_free.support.tracebacks import with_place
 from flwr_gossip.strategies import serverless
 from script_projects import write
 

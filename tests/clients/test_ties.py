@@ -12,10 +12,10 @@ from flwr_gossip.clients.exchange import ties
 from flwr_gossip.clients.exchange.examples import Examples
 from flwr_gossip.clients.exchange.model_parts import ModelParts
 from flwr_gossip.clients.exchange.validator import ModelValidator
+from flwr_gossip.server_free.arrays.models import num_bytes, signature, with_metadata
+from flwr_gossip.server_free.arrays.roles import find_roles
 from flwr_gossip.server_free.flower_internals import from_record, to_record
-from flwr_gossip.server_free.models import num_bytes, signature, with_metadata
 from flwr_gossip.server_free.peers.types import ModelId
-from flwr_gossip.server_free.roles import find_roles
 from flwr_gossip.strategies import Gossip
 
 NODES, ROUNDS = 4, 4

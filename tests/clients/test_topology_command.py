@@ -27,7 +27,7 @@ from flwr_gossip.clients.cli.topology_output import (
 )
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.logs import size_text
+from flwr_gossip.server_free.support.logs import size_text
 from flwr_gossip.server_free.theory.advice import recommend
 from flwr_gossip.server_free.theory.neighbors import effective_neighbors
 from flwr_gossip.server_free.theory.spectra import consensus_rate, spectral_gap

@@ -16,7 +16,8 @@ from safetensors.numpy import save_file
 
 import flwr_gossip
 from common.apps import play
-from flwr_gossip.server_free import messages, model_files, simulation, topologies
+from flwr_gossip.server_free import messages, simulation, topologies
+from flwr_gossip.server_free.arrays import model_files
 from flwr_gossip.server_free.errors import (
     CheckpointError,
     NoNodesLeft,

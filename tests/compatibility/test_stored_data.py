@@ -15,14 +15,14 @@ from typer.testing import CliRunner
 
 from flwr_gossip.clients.cli.app import app
 from flwr_gossip.server_free import simulation, topologies
-from flwr_gossip.server_free.models import content_digest
+from flwr_gossip.server_free.arrays.models import content_digest
+from flwr_gossip.server_free.arrays.serialization import encode
 from flwr_gossip.server_free.peers.late_models import AwaitedModel
 from flwr_gossip.server_free.peers.server.mailbox import Mailbox
 from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.peers.types import Kind, ModelId
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.runs.saved_models import list_models
-from flwr_gossip.server_free.serialization import encode
 from stored_data import (
     NODES,
     ROUNDS,

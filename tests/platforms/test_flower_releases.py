@@ -15,7 +15,7 @@ from common.apps import play, quadratic_app
 from flwr_gossip.server_free.flower_internals import announced_replies
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip
-from flwr_gossip.strategies.joining import join_request
+from flwr_gossip.strategies.nodes.joining import join_request
 from message_fields import fields_of
 
 

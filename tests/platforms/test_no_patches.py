@@ -16,7 +16,7 @@ from common.apps import initial, quadratic_app
 from flower_state import changes, snapshot
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import InProcessGrid, Network, OnlineTrace
-from flwr_gossip.server_free.simulation.server_runs import recorded_starts
+from flwr_gossip.server_free.simulation.baselines.server_runs import recorded_starts
 from flwr_gossip.server_free.simulation.wrapping import wrapped
 from source_tree import ROOT, module_name, source_files
 

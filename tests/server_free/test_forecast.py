@@ -17,10 +17,10 @@ from flwr_gossip.server_free.forecast import (
     finish_times,
     holders,
 )
-from flwr_gossip.server_free.logs import duration_text
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.reachability import Unreachable
 from flwr_gossip.server_free.schedules import AllActive, Teleport
+from flwr_gossip.server_free.support.logs import duration_text
 from flwr_gossip.server_free.topologies import from_spec
 
 SITE = SiteForecast("partition-id 0", 10.0, 3_000_000, 4_000_000, 0, 80_000_000)

@@ -15,6 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from flwr_gossip.server_free import messages as orders
+from flwr_gossip.server_free.arrays.models import TensorSpec
 from flwr_gossip.server_free.errors import ModelError, PlanError, PlanMismatch, one_line
 from flwr_gossip.server_free.messages import (
     MAX_SECONDS,
@@ -35,12 +36,11 @@ from flwr_gossip.server_free.messages import (
     missing_from_table,
     read,
 )
-from flwr_gossip.server_free.models import TensorSpec
 from flwr_gossip.server_free.plans import Plan, PlanContent
 from flwr_gossip.server_free.reachability import Probed, RelayAccess, Relayed, Unreachable
 from flwr_gossip.server_free.schedules import Teleport
+from flwr_gossip.server_free.support.versions import plugin_version
 from flwr_gossip.server_free.topologies import ring
-from flwr_gossip.server_free.versions import plugin_version
 
 PLAN = Plan(ring(3), Teleport(5, 3, seed=2), 9).with_live(4, [0, 1, 3])
 RUN = RunSetup(

@@ -16,9 +16,9 @@ from hypothesis import strategies as st
 from common.reference import dense
 from common.reference import weights as applied_weights
 from flwr_gossip.server_free import topologies
+from flwr_gossip.server_free.arrays.mixing import mix
+from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.mixing import mix
-from flwr_gossip.server_free.models import Model
 from flwr_gossip.server_free.plans import VACANT, Plan
 from flwr_gossip.server_free.schedules import AllActive, Schedule, Teleport
 

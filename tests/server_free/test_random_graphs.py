@@ -18,8 +18,8 @@ from scipy.stats import binomtest, chi2_contingency, chisquare, ks_2samp
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.plans import Plan
-from flwr_gossip.server_free.rng import random_words
 from flwr_gossip.server_free.schedules import AllActive
+from flwr_gossip.server_free.support.rng import random_words
 from flwr_gossip.server_free.topologies import Topology, random_graphs
 from flwr_gossip.server_free.topologies.random_graphs import (
     erdos_renyi,

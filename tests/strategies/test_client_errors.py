@@ -6,7 +6,7 @@ import pytest
 from flwr.app import Error
 from flwr.common.constant import ErrorCode
 
-from flwr_gossip.strategies.client_errors import at_first_contact, reason_of
+from flwr_gossip.strategies.nodes.client_errors import at_first_contact, reason_of
 
 RAY = """<class 'ray.exceptions.RayTaskError(ClientAppException)'>:<'\
 ray::ClientAppActor.run() (pid=1, repr=<flwr.simulation.ClientAppActor object at 0x7f>)

@@ -21,7 +21,7 @@ from hypothesis import strategies as st
 from common.apps import Calls, initial, local_update, play, quadratic_app, to_vector
 from common.reference import dense, evaluated
 from flwr_gossip.clients import gossip_mod
-from flwr_gossip.server_free.models import Model
+from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.peers import in_process_peer as memory
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.types import ModelId, RunContext

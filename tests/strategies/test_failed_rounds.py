@@ -30,10 +30,10 @@ from common.apps import (
 from common.reference import with_algorithm
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.clients.exchange import Exchange
-from flwr_gossip.server_free import parts
 from flwr_gossip.server_free.algorithms import ExactDiffusion, GradientTracking
+from flwr_gossip.server_free.arrays import parts
+from flwr_gossip.server_free.arrays.models import SEPARATOR, Model
 from flwr_gossip.server_free.errors import NoNodesLeft
-from flwr_gossip.server_free.models import SEPARATOR, Model
 from flwr_gossip.strategies import Gossip, Teleportation
 
 pytestmark = pytest.mark.usefixtures("running_clock")

@@ -13,10 +13,10 @@ from flwr.serverapp import ServerApp
 from flwr.serverapp.strategy import FedAdam, FedAvg
 
 from flwr_gossip.clients import gossip_mod
+from flwr_gossip.server_free.arrays.layouts import check_shapes
+from flwr_gossip.server_free.arrays.models import TensorSpec
 from flwr_gossip.server_free.errors import ModelError, NoNodesLeft
 from flwr_gossip.server_free.flower_internals import from_record, to_record
-from flwr_gossip.server_free.layouts import check_shapes
-from flwr_gossip.server_free.models import TensorSpec
 from flwr_gossip.server_free.simulation import InProcessGrid, Network
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
 

@@ -14,7 +14,13 @@ from common.apps import quadratic_app
 from flwr_gossip.server_free.errors import GossipError, ModError, RosterError
 from flwr_gossip.server_free.messages import RECORD, JoinReply
 from flwr_gossip.server_free.simulation import InProcessGrid
-from flwr_gossip.strategies.joining import Member, assemble, join_request, ordered, read_join_reply
+from flwr_gossip.strategies.nodes.joining import (
+    Member,
+    assemble,
+    join_request,
+    ordered,
+    read_join_reply,
+)
 
 pytestmark = pytest.mark.usefixtures("running_clock")
 

@@ -10,7 +10,8 @@ from flwr.app import Context, Message, MetricRecord, RecordDict
 from common.apps import Crash, CrashingApp, initial
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.simulation import InProcessGrid
-from flwr_gossip.strategies import Gossip, arrivals
+from flwr_gossip.strategies import Gossip
+from flwr_gossip.strategies.nodes import arrivals
 
 
 def test_an_unanswered_join_request_is_repeated(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -25,8 +25,8 @@ from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.runs.reader import read_config
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
-from flwr_gossip.strategies.joining import Member, assemble, read_join_reply
-from flwr_gossip.strategies.roster import Roster
+from flwr_gossip.strategies.nodes.joining import Member, assemble, read_join_reply
+from flwr_gossip.strategies.nodes.roster import Roster
 
 X0 = initial("float64")
 ADMIT = {"admit_new_nodes": True, "rounds_per_message": 4, "evaluate_every": 100}
@@ -180,7 +180,7 @@ def test_a_closed_newcomer_on_another_machine_needs_a_relay(monkeypatch, caplog)
         member = read_join_reply(reply)
         return Member(member.node_id, replace(member.join_reply, host="elsewhere"))
 
-    monkeypatch.setattr("flwr_gossip.strategies.arrivals.read_join_reply", elsewhere)
+    monkeypatch.setattr("flwr_gossip.strategies.nodes.arrivals.read_join_reply", elsewhere)
     with sites(3, {2: 1}, own_key=True) as grid:
         result = Gossip(**ADMIT).start(grid, X0, 8, timeout=60)
     assert (result.plan.num_nodes, result.failures) == (2, {})

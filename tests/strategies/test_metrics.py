@@ -10,7 +10,7 @@ from flwr.app import MetricRecord, RecordDict
 from flwr_gossip.clients.rounds import stacked
 from flwr_gossip.strategies import Settings
 from flwr_gossip.strategies.contract import mean_metrics, train_metrics
-from flwr_gossip.strategies.replies import per_round
+from flwr_gossip.strategies.nodes.replies import per_round
 
 KEY = "num-examples"
 

@@ -26,7 +26,7 @@ from common.apps import (
     to_vector,
 )
 from common.reference import dense, momentum, with_stale
-from flwr_gossip.server_free import parts
+from flwr_gossip.server_free.arrays import parts
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.topologies import Topology, from_networkx

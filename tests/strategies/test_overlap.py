@@ -16,8 +16,8 @@ from flwr.serverapp.strategy import FedAdam, FedAvg
 from common import reference
 from common.apps import Calls, Crash, initial, local_update, play, quadratic_app, to_vector
 from flwr_gossip.clients import gossip_mod
-from flwr_gossip.server_free import parts
 from flwr_gossip.server_free.algorithms.overlap import is_stable
+from flwr_gossip.server_free.arrays import parts
 from flwr_gossip.server_free.errors import CheckpointError, PlanError
 from flwr_gossip.server_free.flower_internals import from_record, to_record
 from flwr_gossip.server_free.topologies import Topology, from_matrix, from_spec

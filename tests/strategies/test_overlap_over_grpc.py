@@ -25,7 +25,7 @@ from common.apps import (
     to_vector,
 )
 from flwr_gossip.clients.exchange import Exchange
-from flwr_gossip.server_free import parts
+from flwr_gossip.server_free.arrays import parts
 from flwr_gossip.server_free.errors import PeerError, PeerUnreachable
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.client.subprocess import _send

@@ -19,16 +19,11 @@ from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.server_free.forecast import Forecast
 from flwr_gossip.server_free.peers.server import local_service
-from flwr_gossip.server_free.platforms import process_bytes
 from flwr_gossip.server_free.runs.reader import read_run
-from flwr_gossip.strategies import (
-    Gossip,
-    GossipResult,
-    Teleportation,
-    TeleportationSearch,
-    rehearsal,
-)
+from flwr_gossip.server_free.support.platforms import process_bytes
+from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, TeleportationSearch
 from flwr_gossip.strategies.strategy import Decentralized
+from flwr_gossip.strategies.trials import rehearsal
 
 NODES, ROUNDS = 6, 40
 

@@ -42,9 +42,9 @@ from flwr_gossip.server_free.peers.types import RunContext
 from flwr_gossip.server_free.report import page, read_all
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
-from flwr_gossip.strategies.joining import Member, assemble
-from flwr_gossip.strategies.relays import Relays, open_relays
-from flwr_gossip.strategies.roster import Roster
+from flwr_gossip.strategies.nodes.joining import Member, assemble
+from flwr_gossip.strategies.nodes.relays import Relays, open_relays
+from flwr_gossip.strategies.nodes.roster import Roster
 from proxies import Nat, free_port
 
 pytestmark = pytest.mark.usefixtures("patient_probes", "running_clock")

@@ -17,9 +17,9 @@ from safetensors.numpy import load_file
 from common.apps import over_grpc, peers
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.clients.exchange.validator import NAMES, ModelValidator
+from flwr_gossip.server_free.arrays.models import content_digest, signature, with_metadata
 from flwr_gossip.server_free.errors import NoNodesLeft
 from flwr_gossip.server_free.flower_internals import from_record, to_record
-from flwr_gossip.server_free.models import content_digest, signature, with_metadata
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import ModelId
 from flwr_gossip.server_free.runs import read_run

@@ -13,10 +13,10 @@ from flwr.app import Message
 
 from common.apps import SIZE, Calls, Vector, initial, local_update, play, quadratic_app, to_vector
 from common.reference import dense
+from flwr_gossip.server_free.arrays.mixing import RobustMixture, mix
+from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.messages import RECORD
-from flwr_gossip.server_free.mixing import RobustMixture, mix
-from flwr_gossip.server_free.models import Model
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.simulation import InProcessGrid

@@ -18,10 +18,10 @@ from flwr.serverapp.strategy import FedAvg
 from common.apps import over_grpc, peers
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.algorithms import Algorithm, State
+from flwr_gossip.server_free.arrays.models import same_bits
+from flwr_gossip.server_free.arrays.roles import Role, find_roles
 from flwr_gossip.server_free.errors import ModelError, NoNodesLeft, PlanError
 from flwr_gossip.server_free.flower_internals import from_record, to_record
-from flwr_gossip.server_free.models import same_bits
-from flwr_gossip.server_free.roles import Role, find_roles
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, Teleportation
 from flwr_gossip.strategies.codec_choice import _safe_codecs

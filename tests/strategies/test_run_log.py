@@ -16,7 +16,8 @@ from flwr.clientapp import ClientApp
 from common.apps import Crash, play, quadratic_app
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.runs import read_run
-from flwr_gossip.strategies import Gossip, Teleportation, TeleportationSearch, recording, run_log
+from flwr_gossip.strategies import Gossip, Teleportation, TeleportationSearch
+from flwr_gossip.strategies.records import recording, run_log
 from report_pages import page_of
 
 ROUNDS = 20

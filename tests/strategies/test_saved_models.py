@@ -27,7 +27,7 @@ from common.reference import dense
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.clients.cli.app import app as cli
 from flwr_gossip.clients.exchange.mean import MeanExchange
-from flwr_gossip.server_free.models import Model, content_digest
+from flwr_gossip.server_free.arrays.models import Model, content_digest
 from flwr_gossip.server_free.peers import late_models
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.runs import saved_models

@@ -19,7 +19,7 @@ from common.apps import Calls, initial, local_update, over_grpc, quadratic_app, 
 from common.offices import Office
 from common.reference import dense, overlap
 from common.tunnels import running_relay
-from flwr_gossip.server_free import parts
+from flwr_gossip.server_free.arrays import parts
 from flwr_gossip.server_free.membership import Membership
 from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers.auth import stop_text

@@ -25,8 +25,8 @@ from flwr_gossip.server_free.peers.types import FetchTimeouts, Missing, ModelId,
 from flwr_gossip.server_free.reachability import Probed, Unreachable
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
-from flwr_gossip.strategies.joining import assemble
-from flwr_gossip.strategies.roster import Roster
+from flwr_gossip.strategies.nodes.joining import assemble
+from flwr_gossip.strategies.nodes.roster import Roster
 from flwr_gossip.strategies.strategy import Decentralized
 from proxies import free_port
 

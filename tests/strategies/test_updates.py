@@ -12,10 +12,10 @@ from flwr.serverapp.strategy import FedAvg
 from common.apps import Crash, CrashingApp, local_update, over_grpc, peers, play
 from common.reference import dense
 from flwr_gossip.clients import gossip_mod
+from flwr_gossip.server_free.arrays.models import with_metadata
 from flwr_gossip.server_free.compression import Codec, coding_words, compress, decompress
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.flower_internals import from_record
-from flwr_gossip.server_free.models import with_metadata
 from flwr_gossip.server_free.peers import in_process_peer
 from flwr_gossip.server_free.peers.types import Kind, Missing, ModelId
 from flwr_gossip.server_free.simulation import Network, OnOff

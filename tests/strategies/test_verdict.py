@@ -33,7 +33,7 @@ from flwr_gossip.strategies import (
     TeleportationSearch,
     serverless,
 )
-from flwr_gossip.strategies.provenance import Provenance
+from flwr_gossip.strategies.records.provenance import Provenance
 from flwr_gossip.strategies.strategy import Decentralized
 from proxies import free_port
 

@@ -15,12 +15,12 @@ from common.reference import by_examples
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.clients.exchange.examples import Examples
 from flwr_gossip.server_free import topologies
+from flwr_gossip.server_free.arrays.models import with_metadata
+from flwr_gossip.server_free.arrays.weighting import SizeCheck, WeightedMixture
 from flwr_gossip.server_free.errors import CheckpointError, NoNodesLeft, PlanError
-from flwr_gossip.server_free.models import with_metadata
 from flwr_gossip.server_free.peers.types import Missing, ModelId
 from flwr_gossip.server_free.report import read_all
 from flwr_gossip.server_free.simulation import NodeData, simulate
-from flwr_gossip.server_free.weighting import SizeCheck, WeightedMixture
 from flwr_gossip.strategies import Gossip, Teleportation, TeleportationSearch
 
 SIZES = (2000, 12, 300, 1, 45)

@@ -19,9 +19,9 @@ from urllib.request import getproxies_environment
 
 from ...errors import PeerError
 from ...files import POLL_S, FolderInUse, FolderLock, flower_home, private_folder
-from ...logs import brief
-from ...platforms import check_peers_can_run
-from ...versions import plugin_version
+from ...support.logs import brief
+from ...support.platforms import check_peers_can_run
+from ...support.versions import plugin_version
 from ..types import WIRE_VERSION
 
 AUTO = "auto"

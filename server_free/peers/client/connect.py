@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from ...errors import PeerUnreachable
-from ...platforms import check_peers_can_run
+from ...support.platforms import check_peers_can_run
 from ..types import PeerInfo, RunContext
 from .interface import PeerClient as PeerClient
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, field
 
-from ...serialization import CHUNK_BYTES
+from ...arrays.serialization import CHUNK_BYTES
 from ..types import Absent, FetchTimeouts, Missing, ModelId, NotReady, RunContext
 
 MIN_PATIENCE, MAX_PATIENCE = 2.0, 3.0

@@ -18,10 +18,10 @@ from typing import Any
 
 import grpc
 
+from ...arrays.models import Model
+from ...arrays.serialization import Decoder
 from ...errors import WireError
-from ...logs import brief
-from ...models import Model
-from ...serialization import Decoder
+from ...support.logs import brief
 from .. import peer_pb2 as pb
 from ..types import MAX_REASON, Absent, Missing, NotReady, RunContext, TlsFiles
 from ..wire import ModelHeader, chunks_of, fetch_request, from_frame, parse, unpack

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from types import TracebackType
 from typing import Protocol, Self
 
-from ...models import Model
+from ...arrays.models import Model
 from ...reachability import Unreachable
 from ..types import FetchTimeouts, Missing, ModelId, PeerInfo, RunContext, Traffic
 

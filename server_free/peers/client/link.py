@@ -21,8 +21,8 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 
+from ...arrays.models import Model
 from ...errors import PeerError, PeerUnreachable, one_line
-from ...models import Model
 from ...reachability import Unreachable
 from .. import wire as frames
 from ..event_loop import LoopThread, suspend_during_forks

@@ -16,9 +16,9 @@ from typing import Any, NoReturn, TypeVar
 
 import grpc
 
+from ...arrays.models import Model, metadata_of
+from ...arrays.serialization import CHUNK_BYTES, Chunk, stream
 from ...errors import MailboxFull, PeerError, PeerUnreachable
-from ...models import Model, metadata_of
-from ...serialization import CHUNK_BYTES, Chunk, stream
 from .. import peer_pb2 as pb
 from .. import wire as frames
 from ..auth import fingerprint

@@ -7,7 +7,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 
-from ...logs import brief
+from ...support.logs import brief
 from ..types import MAX_REASON, FetchTimeouts, ModelId, NotReady, RunContext
 from .deadlines import FetchDeadline, patience
 

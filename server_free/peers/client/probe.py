@@ -20,7 +20,7 @@ from urllib.parse import urlsplit
 import grpc
 
 from ...reachability import KINDS, NO_WAY, Unreachable
-from ...versions import mixed_versions, plugin_version
+from ...support.versions import mixed_versions, plugin_version
 from .. import peer_pb2 as pb
 from ..addresses import HostPort, parse_host_port
 from ..auth import fingerprint, make_nonce, make_token

@@ -12,7 +12,7 @@ from contextlib import suppress
 import numpy as np
 from numpy.typing import NDArray
 
-from ...platforms import keep_free_memory
+from ...support.platforms import keep_free_memory
 
 WINDOW_BYTES = 64 << 20
 """The limit for all admitted models of one call together."""

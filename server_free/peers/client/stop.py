@@ -12,7 +12,7 @@ import grpc
 
 from ...errors import PeerUnreachable
 from ...files import TemporaryFolder, write_whole
-from ...logs import brief, log
+from ...support.logs import brief, log
 from .. import peer_pb2 as pb
 from ..addresses import HostPort
 from ..auth import stop_text

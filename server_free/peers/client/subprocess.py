@@ -23,6 +23,8 @@ from typing import Any
 import msgspec
 import numpy as np
 
+from ...arrays.models import Model, ReadOnlyModel, Signature, metadata_of, signature
+from ...arrays.serialization import DTYPES
 from ...errors import (
     MailboxFull,
     ModelError,
@@ -31,10 +33,8 @@ from ...errors import (
     WireError,
     one_line,
 )
-from ...models import Model, ReadOnlyModel, Signature, metadata_of, signature
-from ...platforms import process_bytes
 from ...reachability import Unreachable
-from ...serialization import DTYPES
+from ...support.platforms import process_bytes
 from ..types import FetchTimeouts, Missing, ModelId, PeerInfo, RunContext, SegmentEnded, Traffic
 from .interface import PeerClient
 from .link import GrpcPeerClient

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Self
 
-from ...models import Model
-from ...serialization import ModelBuffer, encode
+from ...arrays.models import Model
+from ...arrays.serialization import ModelBuffer, encode
 from ..types import INITIAL
 from .mailbox import Mailbox
 from .store import Store

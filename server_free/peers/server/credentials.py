@@ -11,7 +11,7 @@ from pathlib import Path
 
 import grpc
 
-from ...logs import log
+from ...support.logs import log
 from ..own_keys import own_files
 from ..tls import check_files, current_roots, own_certificate, read_files, valid_until
 from ..types import TlsFiles

@@ -16,8 +16,8 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
 from ...errors import PeerError
 from ...files import TemporaryFolder, private_folder
-from ...platforms import check_peers_can_run, keep_free_memory
-from ...versions import plugin_version
+from ...support.platforms import check_peers_can_run, keep_free_memory
+from ...support.versions import plugin_version
 from .. import peer_pb2 as pb
 from ..addresses import (
     MAX_UNIX_PATH_BYTES,
@@ -36,13 +36,13 @@ from ..types import WIRE_VERSION, PeerInfo, TlsFiles
 from ..wire import CHANNEL_OPTIONS, serve_local_peer, serve_peer, serve_relay
 from .base_host import BaseHost
 from .credentials import ServerCredentials
+from .forwarding import RelayService
 from .group import ClientGroup
 from .limits import ERRORS, MAX_REQUESTS, MESSAGE_TIMEOUT_S, ErrorInterceptor, network_options
 from .local_service import LOCAL_ERRORS, LocalService
 from .mailbox import DEFAULT_MAX_BYTES
 from .network_service import NetworkService, RelayPairs
 from .prometheus import Monitor, PeerMetrics
-from .relay import RelayService
 from .stops import Stops
 from .store import Store
 from .tunnels import Tunnels

@@ -14,7 +14,7 @@ import grpc
 from google.protobuf.message import DecodeError
 
 from ...errors import WireError, one_line
-from ...logs import RateLimitedLog
+from ...support.logs import RateLimitedLog
 from ..wire import keepalive_options
 
 MAX_CONNECTIONS = 4096

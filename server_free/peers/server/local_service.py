@@ -15,12 +15,12 @@ from functools import partial
 
 import grpc
 
+from ...arrays.models import TensorSpec
+from ...arrays.serialization import Chunk, EncodedModel
 from ...errors import MailboxFull, PeerError, WireError
 from ...membership import Membership
-from ...models import TensorSpec
-from ...platforms import process_bytes
 from ...reachability import Relayed
-from ...serialization import Chunk, EncodedModel
+from ...support.platforms import process_bytes
 from .. import peer_pb2 as pb
 from .. import wire as frames
 from ..event_loop import in_thread

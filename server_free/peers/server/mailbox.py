@@ -12,8 +12,8 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 
+from ...arrays.serialization import ModelBuffer
 from ...membership import NO_MEMBERS, Membership
-from ...serialization import ModelBuffer
 from ..types import Answer, ModelId, NotReady, Ready
 from .retention import Reservation, Trainings
 from .store import Store, record_of

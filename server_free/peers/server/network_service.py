@@ -16,10 +16,10 @@ from typing import Any
 
 import grpc
 
+from ...arrays.serialization import joined
 from ...membership import Membership
 from ...reachability import Relayed
-from ...serialization import joined
-from ...versions import plugin_version
+from ...support.versions import plugin_version
 from .. import peer_pb2 as pb
 from .. import wire as frames
 from ..auth import Challenge, fingerprint, stop_text, token_is_good

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any
 
 from ...errors import PeerError
-from ...logs import RateLimitedLog, brief
+from ...support.logs import RateLimitedLog, brief
 from .. import peer_pb2 as pb
 from ..addresses import HostPort, check_can_listen, parse_host_port
 from ..types import Absent, Ready

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from logging import INFO, WARNING
 
 from ...errors import MailboxFull
-from ...logs import log
 from ...membership import NO_MEMBERS, Membership
+from ...support.logs import log
 from ..auth import fingerprint
 from ..types import Kind, ModelId, StaleRun, Unregistered
 from .store import NoStore, Store

@@ -27,6 +27,8 @@ from typing import Annotated, TypeVar
 
 import msgspec
 
+from ...arrays.model_files import read_model, to_parts
+from ...arrays.serialization import EncodedModel
 from ...errors import PeerError, WireError
 from ...files import (
     FolderInUse,
@@ -36,12 +38,10 @@ from ...files import (
     to_json,
     write_whole,
 )
-from ...logs import RateLimitedLog, log
 from ...membership import NO_MEMBERS, Membership
 from ...migrations.formats import STORE
 from ...migrations.stores import with_kind
-from ...model_files import read_model, to_parts
-from ...serialization import EncodedModel
+from ...support.logs import RateLimitedLog, log
 from ..types import INITIAL, KEY_BYTES, Kind, ModelId
 from .training import StoredModel, TrainingState
 

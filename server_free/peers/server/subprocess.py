@@ -13,8 +13,8 @@ import sys
 from pathlib import Path
 from typing import IO, Self, cast
 
+from ...arrays.models import Model
 from ...errors import PeerError
-from ...models import Model
 from ..client.connect import connect
 from ..types import INITIAL, RunContext
 from .host import PeerHost

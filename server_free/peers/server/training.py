@@ -12,9 +12,9 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
+from ...arrays.serialization import EncodedModel, ModelBuffer
 from ...errors import PeerError
 from ...membership import NO_MEMBERS, Membership
-from ...serialization import EncodedModel, ModelBuffer
 from ..types import Absent, Answer, Kind, ModelId, NotReady, Ready
 
 

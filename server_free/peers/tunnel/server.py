@@ -16,7 +16,7 @@ from pathlib import Path
 
 from ...errors import WireError
 from ...files import FolderLock, private_folder, write_whole
-from ...logs import RateLimitedLog, brief
+from ...support.logs import RateLimitedLog, brief
 from ..addresses import HostPort
 from ..own_keys import make_key
 from .connection import IDLE_S, Connection, cancel, forward, race, serve

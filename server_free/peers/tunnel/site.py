@@ -21,7 +21,7 @@ from contextlib import ExitStack, closing, suppress
 from http import HTTPStatus
 from typing import Any
 
-from ...logs import RateLimitedLog, brief, log
+from ...support.logs import RateLimitedLog, brief, log
 from ..addresses import HostPort, parse_host_port
 from .connection import Connection, cancel, forward, serve
 from .protocol import (

@@ -16,7 +16,7 @@ from msgspec import Meta
 
 from ...errors import PlanError, WireError
 from ...files import flower_home, read_text
-from ...logs import brief
+from ...support.logs import brief
 from ..addresses import parse_host_port
 
 TOKEN_VARIABLE = "FLWR_GOSSIP_RELAY_TOKEN"

@@ -18,7 +18,7 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from ...errors import PlanError
-from ...validation import check_number
+from ...support.validation import check_number
 
 Bools = NDArray[np.bool_]
 Floats = NDArray[np.float64]

@@ -17,7 +17,7 @@ from numpy.typing import ArrayLike
 
 from ...errors import PlanError
 from ...schedules import check_seed
-from ...validation import check_int, check_number
+from ...support.validation import check_int, check_number
 from .availability import Availability, OnlineTrace, OnOff
 from .distributions import Bools, Distribution, Floats, Ints, LogNormal, uniforms
 

@@ -6,9 +6,9 @@ that are still being trained. It trains when all have arrived or are given up. A
 latency, and then the time for its bytes at the rate that :mod:`.jobs` determines. Transfers within
 a node take no time. :mod:`.clock` describes the effect of offline nodes.
 
-Nodes that average exactly share the work, as in a deployment (:mod:`...parts`): each first fetches
-one part of all models, and then the averages of the other parts. If models are missing, real nodes
-send some parts again, which is not simulated.
+Nodes that average exactly share the work, as in a deployment (:mod:`...arrays.parts`): each first
+fetches one part of all models, and then the averages of the other parts. If models are missing,
+real nodes send some parts again, which is not simulated.
 
 With overlap, a node that has published its model of round t - 1 begins to train round t at once,
 or at the start of the segment. It fetches as above meanwhile, and publishes when both are done.
@@ -32,13 +32,13 @@ from math import ceil, inf, isnan, nan
 import numpy as np
 from numpy.typing import NDArray
 
-from ... import parts
+from ...arrays import parts
 from ...compat.members import OldStep
 from ...errors import NoNodesLeft, PlanError
 from ...plans import VACANT, Plan
 from ...runs.devices import DeviceStates
+from ...support.validation import check_int
 from ...topologies import Topology
-from ...validation import check_int
 from .clock import Clock
 from .distributions import Floats
 from .jobs import Job, Round, Transfer

@@ -13,7 +13,7 @@ start of the run. ``from_s`` is included, ``to_s`` is not; ``inf`` means until t
     0,0,600
     0,660,inf
 
-Both may have any form that :mod:`flwr_gossip.server_free.tables` reads.
+Both may have any form that :mod:`flwr_gossip.server_free.support.tables` reads.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from typing import Any
 
 from ...errors import PlanError
 from ...files import read_saved_text
-from ...tables import Row, Table
-from ...validation import MAX_NODES
+from ...support.tables import Row, Table
+from ...support.validation import MAX_NODES
 from .availability import OnlineTrace
 from .networks import QUANTITIES, RATES, Network
 

@@ -16,11 +16,11 @@ from torch.func import functional_call, grad_and_value, vmap
 from torch.nn.parameter import is_lazy
 from torch.random import fork_rng
 
+from ...arrays.models import Signature, TensorSpec
 from ...compat.members import OldLayout
 from ...errors import ModelError, PlanError, one_line
-from ...logs import listed, log
-from ...models import Signature, TensorSpec
-from ...rng import random_words, uniforms
+from ...support.logs import listed, log
+from ...support.rng import random_words, uniforms
 from ..network.distributions import Ints
 
 Function = Callable[..., Any]

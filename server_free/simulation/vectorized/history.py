@@ -26,7 +26,7 @@ from ...runs.rows import EndRow, SimulatedRow, Status
 from ...runs.verdict import Verdict
 from ...runs.writer import RunFolder, RunWriter, now
 from ...schedules import Teleport
-from ...versions import plugin_version
+from ...support.versions import plugin_version
 from ..network.recording import described
 from ..network.timeline import NodeUsage, Timeline
 from .batched import Layout

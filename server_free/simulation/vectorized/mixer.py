@@ -16,10 +16,10 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from ... import parts
+from ...arrays import parts
+from ...arrays.mixing import kept_parts
+from ...arrays.parts import Part
 from ...compression import Quantizer, as_decoded, coding_words
-from ...mixing import kept_parts
-from ...parts import Part
 from ...plans import VACANT, Plan
 from ...topologies import Topology
 from ..network.distributions import Floats, Ints
@@ -78,10 +78,10 @@ class Mixer:
     ) -> None:
         """Write ``z = sum_r W_t[s, r] h_t[r]`` of all slots into ``out``, (k, width).
 
-        The weight of the models in ``missing`` goes to the own slot; see :func:`...mixing.mix`. If
-        the plan is robust, models are clipped as in :class:`...mixing.RobustMixture`. On
-        entry ``out`` must hold h of the previous round: a slot that receives no model at all keeps
-        it.
+        The weight of the models in ``missing`` goes to the own slot; see
+        :func:`...arrays.mixing.mix`. If the plan is robust, models are clipped as in
+        :class:`...arrays.mixing.RobustMixture`. On entry ``out`` must hold h of the previous round:
+        a slot that receives no model at all keeps it.
         """
         exchange = self.exchange(round, missing)
         kept = out[exchange.empty]
@@ -252,7 +252,7 @@ def _exchange(
 def _by_examples(
     planned: MixingMatrix, arrived: MixingMatrix, q: Floats, is_exact: NDArray[np.bool_]
 ) -> MixingMatrix:
-    """Return the entries that have ``arrived`` with the weights of :mod:`...weighting`."""
+    """Return the entries that have ``arrived`` with the weights of :mod:`...arrays.weighting`."""
     k, receivers, senders = len(q), arrived.receivers, arrived.senders
     places = np.searchsorted(planned.receivers * k + planned.senders, receivers * k + senders)
     is_mean = is_exact.copy()
@@ -285,7 +285,7 @@ def _matrix(num_slots: int, receivers: Ints, senders: Ints, weights: Tensor) -> 
 
 
 def _clipped(exchange: MixingMatrix, h: Tensor, liars: int) -> Tensor:
-    """Return the matrix W that clips the models h, (k, width); see :func:`...mixing.kept_parts`."""
+    """Return the matrix W that clips the models h, (k, width), by the rule of ``kept_parts``."""
     weights = dict(enumerate(exchange.weights.tolist()))
     ends = np.cumsum(np.bincount(exchange.receivers, minlength=len(h)))
     for slot, (start, end) in enumerate(zip([0, *ends], ends, strict=False)):

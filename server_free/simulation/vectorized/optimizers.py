@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from ...errors import PlanError
-from ...validation import check_number
+from ...support.validation import check_number
 from ..network.distributions import Ints
 from .batched import Views
 

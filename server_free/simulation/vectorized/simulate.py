@@ -24,19 +24,20 @@ from typing import Any, Protocol
 import torch
 from torch import nn
 
-from ... import overlap_advice, parts
+from ... import overlap_advice
 from ...algorithms import check_algorithm
 from ...algorithms.registry import warn_of_bias
+from ...arrays import parts
+from ...arrays.weighting import EXAMPLES
 from ...compression import coded_bytes
 from ...compression.codec import NONE, Codec
 from ...errors import PlanError
-from ...logs import log
 from ...options import Place, check_run, refuse
 from ...plans import Plan
 from ...runs.devices import DeviceStates
 from ...runs.verdict import Verdict
-from ...validation import check_int, check_number
-from ...weighting import EXAMPLES
+from ...support.logs import log
+from ...support.validation import check_int, check_number
 from ..network.distributions import Floats
 from ..network.networks import Network
 from ..network.replay import replayed_advice

@@ -20,8 +20,8 @@ from ...errors import PlanError
 from ...plans import Plan
 from ...schedules import Schedule
 from ...searches import Search
+from ...support.validation import check_int, check_number
 from ...topologies import from_spec
-from ...validation import check_int, check_number
 from .batched import BatchedModel, LossFunction
 from .evaluation import Evaluator, Metric, mean_model
 from .history import SimulationResult

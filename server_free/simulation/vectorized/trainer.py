@@ -17,7 +17,7 @@ from ...algorithms import State
 from ...plans import VACANT, Plan
 from ...runs.verdict import MissingTally
 from ...schedules import check_seed
-from ...validation import check_int
+from ...support.validation import check_int
 from ..network.distributions import Floats, Ints, Words
 from ..network.timeline import MissingEdge, NodeUsage, Step, Timeline, absent_in_topology
 from .batched import BatchedModel

@@ -5,9 +5,9 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
+from flwr_gossip.server_free.arrays.mixing import mix
 from flwr_gossip.server_free.compression import Compressor, Direct, NoBase, get_quantizer
 from flwr_gossip.server_free.compression.choco import Choco, with_residual
-from flwr_gossip.server_free.mixing import mix
 from flwr_gossip.server_free.topologies import Topology, from_spec
 
 SIZE = 1024  # shorter arrays get more bits

@@ -11,12 +11,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 
-from flwr_gossip.server_free import serialization as codecs
+from flwr_gossip.server_free.arrays import serialization as codecs
+from flwr_gossip.server_free.arrays.models import Model, num_bytes, signature, with_metadata
 from flwr_gossip.server_free.compression import Direct, NoBase, compress, decompress, get_quantizer
 from flwr_gossip.server_free.compression.encoding import COMPRESSION, as_decoded, coding_words
 from flwr_gossip.server_free.errors import ModelError, WireError
-from flwr_gossip.server_free.models import Model, num_bytes, signature, with_metadata
-from flwr_gossip.server_free.rng import random_words
+from flwr_gossip.server_free.support.rng import random_words
 
 NAMES = ["fp16", "bf16", "block-int8", "tapered-int8"]
 arrays = st.sampled_from(

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 
 from flwr_gossip.server_free.compression import Quantizer, get_quantizer
-from flwr_gossip.server_free.rng import Words, random_words
+from flwr_gossip.server_free.support.rng import Words, random_words
 
 Array = np.ndarray
 NAMES = ["fp16", "bf16", "block-int8"]

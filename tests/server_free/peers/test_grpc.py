@@ -23,6 +23,7 @@ import numpy as np
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
+from flwr_gossip.server_free.arrays.serialization import Chunk, EncodedModel, encode
 from flwr_gossip.server_free.errors import MailboxFull, PeerError, PeerUnreachable
 from flwr_gossip.server_free.peers import auth as tokens
 from flwr_gossip.server_free.peers import peer_pb2 as pb
@@ -41,7 +42,6 @@ from flwr_gossip.server_free.peers.wire import (
     raw_publish_whole,
     unpack,
 )
-from flwr_gossip.server_free.serialization import Chunk, EncodedModel, encode
 from proxies import Proxy, free_port, mute_socket
 
 pytestmark = pytest.mark.usefixtures("running_clock")

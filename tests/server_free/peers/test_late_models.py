@@ -15,8 +15,8 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from safetensors.numpy import load_file
 
+from flwr_gossip.server_free.arrays.models import Model, content_digest, with_metadata
 from flwr_gossip.server_free.membership import Membership
-from flwr_gossip.server_free.models import Model, content_digest, with_metadata
 from flwr_gossip.server_free.peers import late_models
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.late_models import AwaitedModel, final_metadata, signed_text

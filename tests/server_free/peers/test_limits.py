@@ -17,6 +17,7 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from common.hostile_strangers import head
+from flwr_gossip.server_free.arrays.serialization import encode
 from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers import wire as frames
 from flwr_gossip.server_free.peers.client.connect import connect
@@ -26,7 +27,6 @@ from flwr_gossip.server_free.peers.server import limits, network_service
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import WIRE_VERSION, FetchTimeouts, ModelId, RunContext
 from flwr_gossip.server_free.peers.wire import parse, raw_fetch
-from flwr_gossip.server_free.serialization import encode
 from running_clock import RunningClock
 
 pytestmark = pytest.mark.usefixtures("running_clock")

@@ -11,6 +11,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from flwr_gossip.server_free.arrays.serialization import encode
 from flwr_gossip.server_free.errors import MailboxFull, PeerError
 from flwr_gossip.server_free.peers.auth import fingerprint
 from flwr_gossip.server_free.peers.server import retention
@@ -27,7 +28,6 @@ from flwr_gossip.server_free.peers.types import (
     StaleRun,
     final_id,
 )
-from flwr_gossip.server_free.serialization import encode
 from flwr_gossip.strategies import segments
 
 KEY, OTHER_KEY = b"k" * 32, b"o" * 32

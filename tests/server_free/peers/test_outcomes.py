@@ -12,12 +12,12 @@ import numpy as np
 import pytest
 
 from common.offices import Office
+from flwr_gossip.server_free.arrays.serialization import encode
 from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers import wire as frames
 from flwr_gossip.server_free.peers.peer_pb2_grpc import PeerStub
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import ModelId, RunContext, TlsFiles
-from flwr_gossip.server_free.serialization import encode
 
 DOCS = Path(__file__).parents[3] / "docs" / "security-model.md"
 FIRST = ModelId(1, 0, 0)

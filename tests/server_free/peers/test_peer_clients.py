@@ -11,8 +11,8 @@ from typing import Any
 import numpy as np
 import pytest
 
+from flwr_gossip.server_free.arrays.models import signature
 from flwr_gossip.server_free.errors import MailboxFull, PeerError, PeerUnreachable
-from flwr_gossip.server_free.models import signature
 from flwr_gossip.server_free.peers.client.connect import connect, describe
 from flwr_gossip.server_free.peers.types import (
     INITIAL,

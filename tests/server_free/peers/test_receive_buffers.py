@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 from numpy.typing import NDArray
 
-from flwr_gossip.server_free.models import Model
+from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.peers.client.connect import PeerClient, connect
 from flwr_gossip.server_free.peers.client.receive import ReceiveBuffers
 from flwr_gossip.server_free.peers.server.host import PeerHost

@@ -11,10 +11,11 @@ import numpy as np
 import pytest
 
 from flwr_gossip.clients.exchange import Exchange
-from flwr_gossip.server_free import models, topologies
-from flwr_gossip.server_free import serialization as codecs
+from flwr_gossip.server_free import topologies
+from flwr_gossip.server_free.arrays import models
+from flwr_gossip.server_free.arrays import serialization as codecs
+from flwr_gossip.server_free.arrays.mixing import mix
 from flwr_gossip.server_free.messages import ExchangeOptions
-from flwr_gossip.server_free.mixing import mix
 from flwr_gossip.server_free.peers.client import receive
 from flwr_gossip.server_free.peers.client.connect import PeerClient, connect
 from flwr_gossip.server_free.peers.server.host import PeerHost

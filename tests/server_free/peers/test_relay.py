@@ -17,7 +17,7 @@ from common.offices import Office
 from flwr_gossip.server_free.peers import wire as frames
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.peer_pb2_grpc import RelayStub
-from flwr_gossip.server_free.peers.server import relay
+from flwr_gossip.server_free.peers.server import forwarding as relay
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import FetchTimeouts, Missing, ModelId, RunContext
 from flwr_gossip.server_free.reachability import Relayed

@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from common.apps import Calls, initial, local_update, play, quadratic_app, to_vector
 from common.reference import dense
-from flwr_gossip.server_free.models import content_digest, with_metadata
+from flwr_gossip.server_free.arrays.models import content_digest, with_metadata
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.client.local_peer import LocalPeerClient
 from flwr_gossip.server_free.peers.late_models import AwaitedModel, final_metadata, signed_text

@@ -14,6 +14,7 @@ import grpc
 import numpy as np
 import pytest
 
+from flwr_gossip.server_free.arrays.serialization import Chunk, encode
 from flwr_gossip.server_free.errors import MailboxFull, PeerError, WireError
 from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers import shared_memory
@@ -25,7 +26,6 @@ from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.peers.shared_memory import FileWriter, SharedFiles
 from flwr_gossip.server_free.peers.types import FetchTimeouts, ModelId, RunContext
-from flwr_gossip.server_free.serialization import Chunk, encode
 
 KEY = b"k" * 32
 FIRST = ModelId(1, 0, 0)

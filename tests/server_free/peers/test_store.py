@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from flwr_gossip.server_free.arrays.serialization import decode, encode
 from flwr_gossip.server_free.errors import MailboxFull, PeerError
 from flwr_gossip.server_free.peers.auth import fingerprint
 from flwr_gossip.server_free.peers.in_process_peer import InProcessPeer
@@ -25,7 +26,6 @@ from flwr_gossip.server_free.peers.server.mailbox import Mailbox
 from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.peers.server.training import StoredModel
 from flwr_gossip.server_free.peers.types import INITIAL, Absent, ModelId, Ready
-from flwr_gossip.server_free.serialization import decode, encode
 
 KEY, OTHER_KEY = b"k" * 32, b"o" * 32
 ARRAYS = {

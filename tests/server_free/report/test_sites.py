@@ -28,7 +28,7 @@ from flwr_gossip.server_free.report.verdicts import remarks, verdict
 from flwr_gossip.server_free.runs.reader import ALONE
 from flwr_gossip.server_free.runs.rows import CrossSiteRow, EvaluationRow, Metrics, Row
 from flwr_gossip.server_free.schedules import AllActive
-from flwr_gossip.server_free.simulation.server_runs import server_run_config
+from flwr_gossip.server_free.simulation.baselines.server_runs import server_run_config
 from flwr_gossip.server_free.topologies import from_spec
 from report_pages import page_of, rows_of, write_fedavg
 from run_samples import sample_config, write_sample

@@ -9,7 +9,7 @@ from flwr.clientapp import ClientApp
 
 from common.apps import over_grpc, peers
 from flwr_gossip.clients import gossip_mod
-from flwr_gossip.server_free import parts
+from flwr_gossip.server_free.arrays import parts
 from flwr_gossip.server_free.simulation import InProcessGrid, Network, simulate
 from flwr_gossip.strategies import Gossip, Teleportation
 from flwr_gossip.strategies.strategy import Decentralized

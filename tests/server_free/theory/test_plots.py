@@ -174,7 +174,7 @@ def test_matplotlib_is_imported_late_and_pyplot_never(tmp_path: Path) -> None:
     code = f"""
 import sys
 from pathlib import Path
-from flwr_gossip.server_free.pictures import save_picture
+from flwr_gossip.server_free.support.pictures import save_picture
 from flwr_gossip.server_free.theory import plots
 from flwr_gossip.server_free import topologies
 assert "matplotlib" not in sys.modules

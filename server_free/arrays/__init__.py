@@ -1,0 +1,1 @@
+"""Models as named arrays: their roles, their mixing and weighting, and their serialization."""

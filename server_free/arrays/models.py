@@ -1,0 +1,223 @@
+"""Models: named numpy arrays in a fixed order, with their metadata, signatures and validation."""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from functools import cached_property, lru_cache
+from types import MappingProxyType
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from ..errors import ModelError
+
+Model = Mapping[str, NDArray[np.generic]]
+"""Tensor name -> array of any shape (0-d and empty included) and of a bool or numeric dtype."""
+
+SEPARATOR = "\x1f"
+"""Stands between the names of a further record and of its array; no ordinary name contains it."""
+
+MIN_SHARED_BYTES = 64
+"""Smaller arrays are sent and copied even if they are unchanged: a note would save nothing."""
+
+_FIRST = 16
+"""Most arrays that differ do so in this many numbers."""
+
+_BLOCK = 1 << 16
+_FINITE_BLOCK = 1 << 18
+
+
+class ReadOnlyModel(dict[str, NDArray[np.generic]]):
+    """A model in the form in which nodes exchange it: read-only arrays, and metadata about them.
+
+    Since it never changes, the results of its validation are cached on it.
+
+    Attributes
+    ----------
+    metadata : mapping of str to str
+        What the publishing node says about the model, such as how it is compressed.
+    valid_signature : tuple of TensorSpec or None
+        The signature against which the model was validated; None before that.
+    decoded : ReadOnlyModel or None
+        The decompressed model, if this one is compressed and was decompressed before.
+    content_digest : str
+        The result of :func:`content_digest`, or "" before it was computed.
+    restored : ReadOnlyModel or None
+        The model with all its arrays, if this one omits some and was read before.
+    sent_bytes : int or None
+        The size of the message from which this model was restored, if it was.
+    """
+
+    metadata: Mapping[str, str] = MappingProxyType({})
+    valid_signature: Signature | None = None
+    decoded: ReadOnlyModel | None = None
+    content_digest: str = ""
+    restored: ReadOnlyModel | None = None
+    sent_bytes: int | None = None
+
+
+class LazyModel(Model):
+    """A model that is computed when it is first read, since it is seldom needed."""
+
+    def __init__(self, compute: Callable[[], Model]) -> None:
+        self._compute = compute
+
+    @cached_property
+    def _model(self) -> Model:
+        return self._compute()
+
+    def __getitem__(self, name: str) -> NDArray[np.generic]:
+        return self._model[name]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._model)
+
+    def __len__(self) -> int:
+        return len(self._model)
+
+
+def with_metadata(model: Model, **metadata: str) -> ReadOnlyModel:
+    """Return the same arrays with this metadata, added to what the model has already."""
+    annotated = ReadOnlyModel(model)
+    annotated.metadata = {**metadata_of(model), **metadata}
+    return annotated
+
+
+def metadata_of(model: Model) -> Mapping[str, str]:
+    """Return the metadata of a model, which is empty for ordinary arrays."""
+    return model.metadata if isinstance(model, ReadOnlyModel) else {}
+
+
+@dataclass(frozen=True, slots=True)
+class TensorSpec:
+    """Name, shape and dtype (numpy name, e.g. ``"float32"``) of one tensor."""
+
+    name: str
+    shape: tuple[int, ...]
+    dtype: str
+
+
+Signature = tuple[TensorSpec, ...]
+
+
+def signature(model: Model) -> Signature:
+    """Return the specs of all tensors, in the model's order."""
+    return tuple(_spec(name, array.shape, array.dtype) for name, array in model.items())
+
+
+@lru_cache(maxsize=4096)
+def _spec(name: str, shape: tuple[int, ...], dtype: np.dtype[Any]) -> TensorSpec:
+    return TensorSpec(name, shape, dtype.name)  # cached, because numpy's dtype.name is slow
+
+
+def signature_bytes(specs: Signature) -> int:
+    """Return the size of the arrays of a model with this signature."""
+    return sum(math.prod(spec.shape) * np.dtype(spec.dtype).itemsize for spec in specs)
+
+
+def content_digest(model: Model) -> str:
+    """Return the SHA-256 digest of a model's names, shapes, dtypes and values.
+
+    It does not depend on the order of the tensors. Two sites that have the same digest have the
+    same model, bit by bit.
+    """
+    if isinstance(model, ReadOnlyModel) and model.content_digest:
+        return model.content_digest
+    found = hashlib.sha256()
+    for name, array in sorted(model.items()):
+        found.update(repr((name, array.shape, array.dtype.name)).encode())
+        found.update(np.ascontiguousarray(array).data)
+    if isinstance(model, ReadOnlyModel):
+        model.content_digest = found.hexdigest()
+    return found.hexdigest()
+
+
+def short(digest: str) -> str:
+    """Return the first digits of a digest, for people to compare."""
+    return digest[:12]
+
+
+def same_bits(one: NDArray[Any], other: NDArray[Any]) -> bool:
+    """Return whether two arrays have the same shape, dtype and bytes."""
+    if one is other:
+        return True
+    if (one.shape, one.dtype) != (other.shape, other.dtype):
+        return False
+    if one.flat[:_FIRST].tobytes() != other.flat[:_FIRST].tobytes():
+        return False
+    left, right = (np.ascontiguousarray(array).reshape(-1).view(np.uint8) for array in (one, other))
+    starts = range(0, left.size, _BLOCK)
+    return all(
+        left[at : at + _BLOCK].tobytes() == right[at : at + _BLOCK].tobytes() for at in starts
+    )
+
+
+def num_bytes(model: Model) -> int:
+    """Return the size of all arrays in bytes."""
+    return sum(array.nbytes for array in model.values())
+
+
+def check_signature(model: Model, expected: Signature, whose: str) -> None:
+    """Raise ``ModelError`` if a model has another signature; ``whose`` names it in the message."""
+    if signature(model) != expected:
+        raise ModelError(difference(model, expected, whose))
+
+
+def difference(model: Model, expected: Signature, whose: str) -> str:
+    """Describe the first difference between a model's signature and the ``expected`` one."""
+    names, allowed = list(model), [spec.name for spec in expected]
+    if names != allowed:
+        odd = sorted(set(names) ^ set(allowed)) or names
+        return (
+            f"{whose} has other tensors than the initial model, which differ in {odd[:5]}: it has "
+            f"{len(names)} tensors, expected are {len(allowed)} ({allowed[:5]}...). "
+            "Every node must use the same model, and the initial arrays need all of its tensors."
+        )
+    for spec in expected:
+        array = model[spec.name]
+        if (array.shape, array.dtype.name) != (spec.shape, spec.dtype):
+            advice = "Every node must use the same model."
+            if array.dtype.kind == "f" and np.dtype(spec.dtype).kind in "biu":
+                advice += " For fractions, give this array as floats in initial_arrays."
+            if any(one.shape == (0,) and model[one.name].size for one in expected):
+                advice = (
+                    "With robust, no array may get its length in the training, as observers do: "
+                    "run one batch through the model before you take its initial arrays."
+                )
+            return (
+                f"{whose} has {spec.name!r} of shape {array.shape} and dtype {array.dtype.name}, "
+                f"expected is shape {spec.shape} and dtype {spec.dtype}. {advice}"
+            )
+    return ""
+
+
+def check_dtypes(model: Model, whose: str) -> None:
+    """Raise ``ModelError`` if a tensor has a dtype other than bool, integer, float or complex."""
+    for name, array in model.items():
+        if array.dtype.kind not in "biufc":
+            raise ModelError(
+                f"{whose} has {name!r} of dtype {array.dtype}, allowed are bool, integer, float "
+                "and complex dtypes."
+            )
+
+
+def check_finite(model: Model, whose: str) -> None:
+    """Raise ``ModelError`` if a tensor has NaN or infinite values."""
+    for name, array in model.items():
+        if array.dtype.kind in "fc" and not _is_finite(array):
+            raise ModelError(
+                f"{whose} has NaN or infinite values in {name!r}. "
+                "Lower the learning rate or clip gradients."
+            )
+
+
+def _is_finite(array: NDArray[Any]) -> bool:
+    """Return whether all numbers are finite; in blocks, which avoids a large temporary array."""
+    if array.size <= _FINITE_BLOCK or not array.flags.c_contiguous:
+        return bool(np.isfinite(array).all())
+    flat, starts = array.reshape(-1), range(0, array.size, _FINITE_BLOCK)
+    return all(np.isfinite(flat[at : at + _FINITE_BLOCK]).all() for at in starts)

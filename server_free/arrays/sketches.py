@@ -1,0 +1,84 @@
+"""Estimation of the consensus distance from count-sketches, which are far smaller than models.
+
+A count-sketch S (Charikar, Chen & Farach-Colton, ICALP 2002) adds every coordinate, with a
+random sign, into one of m buckets. ``E ||S x||^2 = ||x||^2`` and
+``Var ||S x||^2 <= (2/m) ||x||^4``, and S is linear, so the mean of ``||S z_i - mean S z||^2``
+estimates the consensus distance ``(1/k) sum ||z_i - mean z||^2`` with relative error about
+sqrt(2/m). Signs and buckets depend on the seed only, so they are the same on every node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import lru_cache
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from ..errors import ModelError
+from ..support.rng import random_words
+from .models import Model
+from .serialization import crc32
+
+NUM_BUCKETS = 1024
+"""m, a power of two: a sketch has 4 KiB as float32 and a relative error of about 4.4 %."""
+
+_CHUNK = 1 << 18
+
+# Frozen layers are the same in each evaluation, and at all nodes that share a process.
+_known: dict[object, NDArray[Any]] = {}
+_MOST_KNOWN = 1024  # 8 MiB
+
+
+def sketch(model: Model, seed: int) -> NDArray[np.float64]:
+    """Return the count-sketch of all float tensors, (``NUM_BUCKETS``,) float64, in O(d).
+
+    Parameters
+    ----------
+    model : Model
+        The tensors, in the same order on every node; bool and integer tensors are ignored.
+    seed : int
+        Seed of the signs and buckets; it must be the same on every node.
+    """
+    buckets, place = np.zeros(NUM_BUCKETS), 0
+    for array in model.values():
+        if not np.issubdtype(array.dtype, np.floating):
+            continue
+        flat = array.reshape(-1)
+        for start in range(0, flat.size, _CHUNK):
+            part = np.ascontiguousarray(flat[start : start + _CHUNK])
+            buckets += _of_chunk(part, seed, place)
+            place += part.size
+    return buckets
+
+
+def _of_chunk(part: NDArray[Any], seed: int, place: int) -> NDArray[Any]:
+    """Return the sketch of the coordinates from ``place`` on."""
+    key = seed, place, part.size, part.dtype, crc32(part.view(np.uint8).data)
+    if (found := _known.get(key)) is None:
+        if len(_known) >= _MOST_KNOWN:
+            _known.clear()
+        signs, places = _draw(seed, place, part.size)
+        found = _known[key] = np.bincount(places, signs * part.astype(np.float64), NUM_BUCKETS)
+    return found
+
+
+@lru_cache(maxsize=8)
+def _draw(seed: int, start: int, size: int) -> tuple[NDArray[np.int8], NDArray[np.uint16]]:
+    """Return the signs and buckets of ``size`` coordinates from ``start`` on.
+
+    The cache (about 6 MiB) saves nodes that share a process from drawing them again, for models of
+    up to 2 million parameters.
+    """
+    words = random_words(seed, 0, "sketch", start)(size)
+    signs = np.where(words >> np.uint64(63), np.int8(-1), np.int8(1))
+    return signs, (words & np.uint64(NUM_BUCKETS - 1)).astype(np.uint16)
+
+
+def estimate(sketches: Sequence[NDArray[np.float64]]) -> float:
+    """Return the consensus distance, estimated from the sketches of all models."""
+    if not sketches:
+        raise ModelError("estimate: there are no sketches, allowed is one or more.")
+    stacked = np.stack([np.asarray(one, dtype=np.float64) for one in sketches])
+    return float(np.square(stacked - stacked.mean(axis=0)).sum(axis=1).mean())

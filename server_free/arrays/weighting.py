@@ -1,0 +1,124 @@
+"""Weights by examples: each model counts by the number q of examples that it was trained on.
+
+A group that averages exactly computes FedAvg's mean over the models that arrived::
+
+    z = sum_r q_r h_r / sum_r q_r
+
+With another symmetric W, the weights are those of the Metropolis-Hastings rule, and the own slot
+gets the rest::
+
+    W'[s, r] = W[s, r] min(1, q_r / q_s)
+
+Both keep the mean of the models weighted by q, which is the final model. A slot whose own model is
+missing, or has q = 0, takes the mean of its neighbours weighted by W[s, r] q_r.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from logging import WARNING
+from typing import Any
+
+from ..errors import ModError
+from ..support.logs import brief, log
+from .mixing import Array, Mixture
+from .models import Model
+from .roles import BY_NAME, Roles
+
+EQUAL, EXAMPLES = "equal", "examples"
+WEIGHTINGS = (EQUAL, EXAMPLES)
+
+MAX_EXAMPLES = 1e15
+
+_UNEVEN = 3
+"""Nodes whose sizes differ by more than this factor get a warning if they count alike."""
+
+
+def is_examples(value: object) -> bool:
+    """Return whether ``value`` can be a number of examples."""
+    return isinstance(value, int | float) and 0 <= value <= MAX_EXAMPLES
+
+
+def examples_in(metrics: Mapping[str, Any], key: str) -> float:
+    """Return q from the metrics of a training; raises ``ModError`` if it is not among them."""
+    if not is_examples(value := metrics.get(key)):
+        raise ModError(
+            f"weighting is {EXAMPLES!r}, and the train metric {key!r} is {brief(repr(value))}; "
+            f"allowed is a number from 0 to {MAX_EXAMPLES:g}. Put it into the reply's "
+            "MetricRecord, or name another in the strategy's weighted_by_key."
+        )
+    return float(metrics[key])
+
+
+@dataclass(slots=True)
+class WeightedMixture:
+    """A :class:`.Mixture` by the rules above.
+
+    Unless it ``is_exact``, the model of the slot ``own`` must be added first. ``examples`` returns
+    q of a slot whose model has arrived.
+    """
+
+    own: int
+    examples: Callable[[int], float]
+    is_exact: bool
+    roles: Roles = BY_NAME
+    in_parts: bool = False
+    _mixture: Mixture = field(init=False)
+    _unit: float = 0.0  # the q of a model that gets its weight in W
+    _untrained: Mixture = field(init=False)  # for the case that no model has examples
+    _has_own: bool = False
+
+    def __post_init__(self) -> None:
+        self._mixture = Mixture(
+            self.own, own_gets_rest=False, roles=self.roles, in_parts=self.in_parts
+        )
+        self._untrained = Mixture(self.own, roles=self.roles, in_parts=self.in_parts)
+
+    def add(self, slot: int, model: Model, weight: float) -> None:
+        """Add the model of ``slot``, which has this ``weight`` in W."""
+        mixture, q = self._mixture, self.examples(slot)
+        if slot == self.own:
+            self._has_own = True
+            mixture.own_gets_rest = q > 0 and not self.is_exact
+        if q == 0:
+            if slot == self.own:
+                mixture.add(slot, model, 0.0)  # for its counters
+            elif not (self._unit or self._has_own):
+                self._untrained.add(slot, model, weight)
+            return
+        if q > self._unit and (slot == self.own or not mixture.own_gets_rest):
+            # Relative to the largest q, so that no sum overflows before it is divided.
+            mixture.scale(self._unit / q)
+            self._unit = q
+        mixture.add(slot, model, weight * min(1.0, q / self._unit))
+
+    def finish(self) -> dict[str, Array]:
+        """Return the mixed model. If no model has examples: the own one, or else the plain mean."""
+        return (self._mixture if self._unit or self._has_own else self._untrained).finish()
+
+
+@dataclass(slots=True)
+class SizeCheck:
+    """Warns once if nodes of very different sizes count alike."""
+
+    is_due: bool
+    _sizes: dict[int, float] = field(default_factory=dict)
+
+    def add(self, sizes: Iterable[tuple[int, object]]) -> None:
+        """Take note of the latest numbers of examples that nodes have reported."""
+        has_changed = False
+        for node, size in sizes if self.is_due else ():
+            if isinstance(size, int | float) and is_examples(size):
+                has_changed |= self._sizes.get(node) != size
+                self._sizes[node] = size
+        if not has_changed:
+            return
+        least, most = min(self._sizes.values()), max(self._sizes.values())
+        if most > _UNEVEN * least:
+            self.is_due = False
+            text = (
+                "Nodes have from %s to %s examples, but their models count alike. To weight them "
+                "as FedAvg does, write weighting='examples'; weighting='equal' ends this warning."
+            )
+            log(WARNING, text, f"{least:,.0f}", f"{most:,.0f}")

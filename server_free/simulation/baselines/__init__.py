@@ -1,0 +1,1 @@
+"""Strategies with a server in a simulation, timed and recorded for comparison."""

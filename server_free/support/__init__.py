@@ -1,0 +1,1 @@
+"""General helpers that know nothing of training: logs, validation, tables, random numbers."""

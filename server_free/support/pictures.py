@@ -1,0 +1,62 @@
+"""Figures and picture files, shared by all plots.
+
+matplotlib is imported late, since that takes long. pyplot is avoided because of its global state:
+it could open windows, keep figures in memory or interfere with the caller's own figures.
+"""
+
+from __future__ import annotations
+
+import os
+from io import BytesIO
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from ..errors import PlanError
+from ..files import FOR_ALL, write_whole
+
+if TYPE_CHECKING:
+    from matplotlib.figure import Figure
+
+
+FORMATS = (".pdf", ".png", ".svg")
+
+# The palette of Okabe & Ito, which colour-blind readers can distinguish too.
+_COLORS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#7f3c8d", "#444444")
+
+
+def check_picture(path: Path) -> None:
+    """Raise ``PlanError`` unless a picture can be written to ``path``."""
+    if path.suffix.lower() not in FORMATS:
+        raise PlanError(f"{path}: the name of a picture must end in one of {', '.join(FORMATS)}.")
+    if not path.parent.is_dir():
+        raise PlanError(f"{path}: the folder {path.parent} does not exist; create it first.")
+    if path.is_dir():
+        raise PlanError(f"{path} is a folder; name a file.")
+    if not os.access(path.parent, os.W_OK):
+        raise PlanError(f"{path} cannot be written: no permission in {path.parent}.")
+
+
+def save_picture(figure: Figure, path: Path) -> None:
+    """Write the figure to ``path`` atomically; the suffix selects the format."""
+    check_picture(path)
+    drawn = BytesIO()
+    figure.savefig(drawn, format=path.suffix[1:].lower())
+    try:
+        write_whole(path, [drawn.getbuffer()], mode=FOR_ALL)
+    except OSError as error:
+        raise PlanError(f"{path} cannot be written: {error.strerror}.") from error
+
+
+def new_figure(width: float, height: float) -> Figure:
+    """Return an empty figure; width and height are in inches."""
+    from matplotlib.backends.backend_agg import FigureCanvasAgg
+    from matplotlib.figure import Figure
+
+    figure = Figure(figsize=(width, height), dpi=110, layout="constrained")
+    FigureCanvasAgg(figure)
+    return figure
+
+
+def color_of(place: int) -> str:
+    """Return the colour of the curve with index ``place``; colours repeat after eight."""
+    return _COLORS[place % len(_COLORS)]

@@ -1,0 +1,76 @@
+"""Differences between operating systems.
+
+Windows lacks the module ``resource`` and many functions of ``os``. A run in one process does
+without them; peers that use gRPC do not.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import re
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import numpy as np
+
+from ..errors import PeerError
+
+MESSAGE_BLOCK_BYTES = 6 << 20
+"""More than a message of a stream takes with its copies."""
+MAX_MALLOC_THRESHOLD = (32 << 20) - (1 << 16)
+"""Just below the largest block that changes glibc's thresholds (DEFAULT_MMAP_THRESHOLD_MAX)."""
+
+
+def machine_bytes() -> int:
+    """Return the size of this machine's memory, or ``sys.maxsize`` if the system does not tell."""
+    if not hasattr(os, "sysconf"):
+        return sys.maxsize
+    return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+
+
+def process_bytes(peak: bool = False) -> int:
+    """Return the resident memory of this process, or its ``peak``. Without Linux it is the peak.
+
+    Except for the peak, it leaves out shared memory, in which a peer has its models.
+    """
+    # On Linux, the peak of getrusage can be that of the parent process.
+    field = rb"VmHWM:\s*(\d+)" if peak else rb"VmRSS:\s*(\d+)"
+    with suppress(OSError):
+        status = Path("/proc/self/status").read_bytes()
+        if found := re.search(field, status):
+            shared = None if peak else re.search(rb"RssShmem:\s*(\d+)", status)
+            return 1024 * (int(found[1]) - (int(shared[1]) if shared else 0))
+    import resource
+
+    unit = 1 if sys.platform == "darwin" else 1024
+    return unit * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+
+
+def keep_free_memory(nbytes: int = MESSAGE_BLOCK_BYTES) -> None:
+    """Make glibc keep blocks of ``nbytes`` for reuse instead of returning them to the kernel.
+
+    glibc adapts its thresholds to the largest block that was freed so far. Without this, every
+    message of a stream would get new pages. In return, each thread may keep twice ``nbytes``
+    unused. With other C libraries this has no effect.
+    """
+    np.empty(min(nbytes, MAX_MALLOC_THRESHOLD), np.uint8)
+
+
+def return_free_memory() -> None:
+    """Give freed memory back to the system. glibc keeps that of arrays below 32 MiB for reuse."""
+    if sys.platform == "linux" and (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)):
+        trim(0)
+
+
+def check_peers_can_run(what: str) -> None:
+    """Raise ``PeerError``, which names ``what``, on a system without POSIX.
+
+    Only the owner and the mode of its socket and files keep other users from writing to a peer.
+    """
+    if not hasattr(os, "geteuid"):
+        raise PeerError(
+            f"{what} needs Unix sockets and file permissions, which Windows lacks. Use Linux, or "
+            "simulate in one process: flwr-gossip simulate APP --nodes N"
+        )

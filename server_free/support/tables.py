@@ -1,0 +1,307 @@
+"""The reader of tables as people save them: edge lists, traces and measured losses.
+
+It accepts whatever has only one meaning. Anything else is a ``PlanError`` with the file, the line
+and the cause. docs/files.md has the rules.
+"""
+
+from __future__ import annotations
+
+import csv
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cached_property
+from itertools import chain, islice, product
+from math import isnan, nan
+from os import PathLike
+
+from ..errors import PlanError
+from .logs import brief, warn_once
+
+SEPARATORS = (",", ";", "\t", "|", " ")
+MAX_TITLE_LINES = 1_000
+MAX_HEADER_LENGTH = 100_000
+
+# Spreadsheets translate their errors, and show ### if a column is too narrow. Any other word after
+# a # begins a comment.
+_ERRORS = (
+    r"REF|DIV/0|VALUE|NAME|NUM|NULL|SPILL|CALC|ERROR|FIELD|BLOCKED|CONNECT|BUSY|UNKNOWN"
+    r"|BEZUG|WERT|ZAHL|ÜBERLAUF|KALK|VALEUR|NOM|NOMBRE|NUL|PROPAGATION|EPARS"
+    r"|VALOR|NÚM|NULO|DESBORDAMIENTO|NOME|RIF|VALORE|NULLO|VERW|DEEL/0|WAARDE|NAAM|GETAL|LEEG"
+    r"|ADR|DZIEL/0|ARG|NAZWA|LICZBA|ZERO|REFERENS|DIVISION/0|VÄRDEFEL|NAMN|OGILTIGT|SKÄRNING"
+    r"|REFERENCE|VÆRDI|VERDI|NAVN|VIITTAUS|JAKO/0|ARVO|NIMI|LUKU|ODKAZ|HODNOTA|NÁZEV|ČÍSLO"
+    r"|DĚLENÍ_NULOU|HIV|ÉRTÉK|NÉV|SZÁM|ZÉRÓOSZTÓ|BAŞV|SAYI/0|DEĞER|AD|SAYI"
+    r"|ССЫЛКА|ДЕЛ/0|ЗНАЧ|ИМЯ|ЧИСЛО|ПУСТО"
+)
+_NOT_AVAILABLE = r"N/[ABD]|N\.D\.|NV|I/T|SAKNAS|PUUTTUU|HIÁNYZIK|NENÍ_K_DISPOZICI|YOK|\u041d/Д"
+# In a file that is not UTF-8, each accented letter and ¡ is an escape; see read_saved_text.
+_WORDS = re.sub(
+    r"[¡-ž]", r"(?:\g<0>|\\\\x..)", rf"(?:¡|¿)?(?:{_ERRORS})[!?]|(?:{_NOT_AVAILABLE})!?"
+)
+ERROR_CELL = re.compile(rf'#(?:{_WORDS})|##+(?="?[,;\t|]"?\d)')
+_COMMENT = re.compile(rf'\s*"?(?!(?:{ERROR_CELL.pattern})"?(\s*[,;\t|]|\s+[\d#]))#')
+_NOTE = re.compile(r'(?<=[^,;|#"])#.*|^%.*')  # a comment in a table without a header
+_REST = re.compile(r"[-+.]?\d|inf|seed=")  # how a cell begins that a comma has cut off or moved
+_LINE = re.compile(r"([^\r\n]*)(?:\r\n?|\n|$)")
+_AMBIGUOUS = re.compile(r"[-+]?[1-9]\d{0,2}([.,])\d{3}")
+_GROUPED = re.compile(r"[-+]?[1-9]\d{0,2}([.,'\u2019\s])\d{3}(\1\d{3})*((?!\1)[.,]\d+)?")
+
+
+@dataclass(slots=True)
+class Row:
+    """A row of a table, with the number of its line from 1."""
+
+    table: Table
+    line: int
+    cells: list[str]
+
+    def text(self, column: str) -> str:
+        """Return a cell without the spaces and quotes around it."""
+        return self.cells[self.table.places[column]]
+
+    def number(self, column: str, *, whole: bool = False) -> float:
+        """Return the number in a cell, or NaN; raise ``PlanError`` if it could be two numbers."""
+        text = self.text(column)
+        unclear = _AMBIGUOUS.fullmatch(text)
+        if unclear and not self.table.is_decimal_mark(unclear[1], column, whole):
+            thousands = text.replace(unclear[1], "")
+            raise self.error(
+                column, f"an unambiguous number: {thousands} or, with decimals, {text}0"
+            )
+        return parse_number(text)[0]
+
+    def whole(self, column: str) -> int | None:
+        """Return the whole number from 0 in a cell, such as 3 or 3.0; None if it has none."""
+        value = self.number(column, whole=True)
+        return int(value) if value >= 0 and value.is_integer() else None
+
+    def error(self, column: str, allowed: str) -> PlanError:
+        """Return the error for a cell with an invalid value."""
+        text = self.text(column)
+        cause = " (a spreadsheet's error)" if ERROR_CELL.fullmatch(text) else ""
+        return PlanError(
+            f"{self.table.path}, line {self.line}, column {column}: {text[:40]!r}{cause}, "
+            f"allowed: {allowed}."
+        )
+
+
+class Table:
+    """The rows of a text, found by the names of their columns.
+
+    Parameters
+    ----------
+    path : str or path
+        The name of the file, for errors.
+    text : str
+        Its content.
+    columns : sequence of str
+        The columns to read. Without a header, they are the first cells of each row.
+    synonyms : sequence of sequences of str
+        For tables that need no header: other names that one may have for the columns.
+    tolerant : bool
+        Whether to read short rows, and doubtful ones with a warning, as files of losses may have.
+
+    Attributes
+    ----------
+    header : list of str
+        All cells of the header; empty if no line has the names.
+    """
+
+    def __init__(
+        self,
+        path: str | PathLike[str],
+        text: str,
+        columns: Sequence[str],
+        synonyms: Sequence[Sequence[str]] = (),
+        *,
+        tolerant: bool = False,
+    ) -> None:
+        self._tolerant = tolerant
+        self._warned: set[str] = set()
+        self.path = path
+        self._text = text
+        self.header: list[str] = []
+        self.separator = ""
+        self.places = {column: place for place, column in enumerate(columns)}
+        self._header_line = 0
+        self._find_header(columns, synonyms)
+
+    def __iter__(self) -> Iterator[Row]:
+        """Yield the rows below the header, or all rows as they are if there is none."""
+        lines = self._lines()
+        for number, line in lines:
+            is_skipped = number <= self._header_line or ("#" in line and _COMMENT.match(line))
+            if is_skipped and not self._is_row(number, line):
+                continue
+            cells = self._cells(number, line, lines) if self.header else _bare_cells(line)
+            if any(cells) and cells != self.header:  # joined files repeat their header
+                if self._tolerant and self.separator == "," and len(cells) > 1:
+                    cells += [""] * (len(self.header) - len(cells))
+                self._check_width(number, cells)
+                yield Row(self, number, cells)
+
+    def rows(self) -> Iterator[Row]:
+        """Return the rows below the header; raise ``PlanError`` if there is no header or no row."""
+        if not self.header:
+            # The line that has most of the names was probably meant as the header.
+            number, line = max(
+                (one for one in self._top() if one[1].strip()),
+                key=lambda one: sum(_key(column) in _key(one[1]) for column in self.places),
+                default=(1, "(none)"),
+            )
+            needed = f"needed is a header with {','.join(self.places)}"
+            raise self.error(number, f"the columns are {brief(line, 200)}; {needed}")
+        if next(iter(self), None) is None:
+            raise PlanError(f"{self.path} has no lines below its header.")
+        return iter(self)
+
+    def is_decimal_mark(self, mark: str, column: str, whole: bool) -> bool:
+        """Return whether the mark in a number such as 1.234 surely does not separate thousands."""
+        shown = set().union(*self._marks.values())
+        if not shown <= {mark}:
+            return False
+        # Semicolons usually come with decimal commas, and other separators with points.
+        is_usual = (mark == "," and bool(shown)) if self.separator == ";" else mark == "."
+        return mark in self._marks[column] or (is_usual and not whole)
+
+    @cached_property
+    def _marks(self) -> dict[str, set[str]]:
+        """The decimal marks in each column, of those numbers that can be read in only one way."""
+        marks: dict[str, set[str]] = {column: set() for column in self.places}
+        for row in self:
+            for column, place in self.places.items():
+                if place < len(row.cells) and not _AMBIGUOUS.fullmatch(row.cells[place]):
+                    marks[column].update(parse_number(row.cells[place])[1])
+        return marks
+
+    def error(self, line: int, cause: str) -> PlanError:
+        """Return the error for an invalid line."""
+        return PlanError(f"{self.path}, line {line}: {cause}.")
+
+    def _lines(self) -> Iterator[tuple[int, str]]:
+        # One at a time: a list of all lines would need several times the size of the file.
+        return enumerate((line[1] for line in _LINE.finditer(self._text) if line[0]), start=1)
+
+    def _top(self) -> list[tuple[int, str]]:
+        """Return the lines that may be the header, with the comments last."""
+        top = [(n, line[:MAX_HEADER_LENGTH]) for n, line in islice(self._lines(), MAX_TITLE_LINES)]
+        return sorted(top, key=lambda one: bool(_COMMENT.match(one[1])))
+
+    def _find_header(self, columns: Sequence[str], synonyms: Sequence[Sequence[str]]) -> None:
+        for (number, line), separator in product(self._top(), SEPARATORS):
+            # numpy writes the header as a comment, which counts only if a header is needed.
+            if synonyms and _COMMENT.match(line):
+                return
+            cells = _split(line.lstrip("#"), separator)
+            keys = [_key(cell) for cell in cells]
+            for names in ([_key(name) for name in one] for one in (columns, *synonyms)):
+                places = [keys.index(name) for name in names if name in keys]
+                # "Links from A to B" is a title.
+                is_title = synonyms and separator == " " and places != list(range(len(names)))
+                if len(places) < len(names) or is_title:
+                    continue
+                if twice := [cells[place] for place in places if keys.count(keys[place]) > 1]:
+                    exact = {cell: place for place, cell in enumerate(cells)}
+                    cause = f"there are two columns {twice[0]!r}; rename one"
+                    if not exact.keys() >= set(columns):
+                        raise self.error(number, cause)
+                    self._doubt(number, cause, "The last one with the exact name is read.")
+                    places = [exact[column] for column in columns]
+                self.header = cells
+                self.separator = separator
+                self.places = dict(zip(columns, places, strict=True))
+                self._header_line = number
+                return
+
+    def _cells(self, number: int, line: str, below: Iterator[tuple[int, str]]) -> list[str]:
+        """Return the cells of the row that begins in this line; a quoted cell may go on below."""
+        # One more cell stays a cell of its own, unless a quotation mark is still open.
+        if '"' not in line or _split(f"{line}{self.separator}x", self.separator)[-1] == "x":
+            return _split(line, self.separator)
+        lines = (f"{text}\n" for _, text in chain([(number, line)], below))
+        reader = csv.reader(lines, delimiter=self.separator, skipinitialspace=True, strict=True)
+        try:
+            return [cell.strip() for cell in next(reader)]
+        except csv.Error:
+            raise self.error(number, "a quotation mark is not closed") from None
+
+    def _doubt(self, number: int, cause: str, reading: str) -> None:
+        """Refuse a line, or warn how it is read if the table is tolerant."""
+        if not self._tolerant:
+            raise self.error(number, cause)
+        warn_once(self._warned, cause, "%s %s", self.error(number, cause), reading)
+
+    def _is_row(self, number: int, line: str) -> bool:
+        """Return whether what looks like a title or a comment is read as a row, or refuse it."""
+        if not self.header or number == self._header_line:
+            return False
+        cells = _split(line, self.separator)
+        read = [cells[place] for place in self.places.values() if place < len(cells)]
+        least = 1 if self._tolerant else 2  # a row of losses needs no number of nodes
+        if len(read) < len(self.places) or sum(map(is_number, read)) < least:
+            return False
+        if not _COMMENT.match(line):
+            raise self.error(number, "this row is above the header; move it below")
+        if 0 in self.places.values() or len(cells) != len(self.header):
+            return False
+        cause = "this may be a comment or a row; remove the # or the line"
+        self._doubt(number, cause, "Such lines are read as rows.")
+        return True
+
+    def _check_width(self, number: int, cells: list[str]) -> None:
+        """Refuse a row whose cells may have moved to other columns."""
+        if not self.header:
+            return
+        needed = max(self.places.values()) + 1
+        width = len(self.header)
+        unnamed = self.separator == "," and not any(self.header[needed : needed + 1])
+        moved = (len(cells) > width or unnamed) and _REST.match("".join(cells[needed : needed + 1]))
+        if moved and self._tolerant and "." in cells[needed - 1] and is_number(cells[needed - 1]):
+            moved = self.separator != "," and moved  # with a point, the number is complete
+        if moved or len(cells) < (width if self.separator == " " else needed):
+            cause = f"{len(cells)} values, allowed are {sum(map(bool, self.header))}, one for each"
+            cause += f" of {brief(','.join(self.header), 200)}"
+            if moved and self.separator == ",":
+                cause += ". Write decimal points, or put values with a comma in quotes"
+            raise self.error(number, cause)
+
+
+def parse_number(text: str) -> tuple[float, str]:
+    """Return the number in a text, or NaN, and its decimal mark, or "" if it shows none."""
+    mark = "." if "." in text else "," if "," in text else ""
+    try:
+        return float(text.replace(",", ".")), mark
+    except ValueError:
+        grouped = _GROUPED.fullmatch(text)
+    if grouped is None:
+        return nan, ""
+    value, mark = parse_number(text.replace(grouped[1], ""))
+    return value, {".": ",", ",": "."}.get(grouped[1], mark)
+
+
+def is_number(text: str) -> bool:
+    """Return whether a cell has a number."""
+    return not isnan(parse_number(text)[0])
+
+
+def _key(name: str) -> str:
+    """Return the letters and digits of a name, so that ``From (s)`` is ``from_s``."""
+    return re.sub(r"[\W_]", "", name.casefold())
+
+
+def _split(line: str, separator: str) -> list[str]:
+    if separator == " ":
+        line = " ".join(line.split())
+    cells = line.split(separator)
+    if '"' in line:
+        with suppress(csv.Error):  # a cell of over 128 KiB, which is neither a name nor a number
+            cells = next(csv.reader([line], delimiter=separator, skipinitialspace=True))
+    return [cell.strip().strip("'") for cell in cells]
+
+
+def _bare_cells(line: str) -> list[str]:
+    """Return the cells of a line in a table without a header, where lines may differ in form."""
+    line = _NOTE.sub("", line.strip()).strip()
+    after_first = re.match(r'(?:"[^"]*"|[^\s,;|]*)\s*([,;|]?)', line)
+    return _split(line, after_first[1] if after_first and after_first[1] else " ")

@@ -1,0 +1,63 @@
+"""Short tracebacks of user code, without the frames of this package and of Flower."""
+
+from __future__ import annotations
+
+import sysconfig
+import traceback
+from pathlib import Path
+
+from ..errors import one_line
+
+_MAX_FRAMES = 3
+_FRAMEWORKS = frozenset({"flwr", "flwr_gossip"})
+_LIBRARIES = ("site-packages", "dist-packages", sysconfig.get_path("stdlib"))
+
+
+def last_frame(error: BaseException) -> traceback.FrameSummary | None:
+    """Return the innermost frame of the user's code, or None if there is no traceback."""
+    return next(reversed(_user_frames(error)), None)
+
+
+def is_from_user_code(error: BaseException) -> bool:
+    """Return True if an exception has passed through a file of the user."""
+    for frame, _ in traceback.walk_tb(error.__traceback__):
+        # Not __name__, which is "__main__" for a module of ours under `python -m`.
+        package = (frame.f_globals.get("__package__") or "").partition(".")[0]
+        file = frame.f_code.co_filename
+        is_library = package in _FRAMEWORKS or any(part in file for part in _LIBRARIES)
+        if not is_library and not file.startswith("<"):  # such as "<frozen os>"
+            return True
+    return False
+
+
+def with_place(error: BaseException) -> str:
+    """Return an exception as one line, with the file and the line of the user's code."""
+    frame = last_frame(error)
+    place = f" ({Path(frame.filename).name}, line {frame.lineno})" if frame else ""
+    return f"{one_line(error)}{place}"
+
+
+def short_traceback(error: BaseException) -> str:
+    """Return a traceback in Python's format with the innermost frames of the user's code."""
+    lines = []
+    for frame in _user_frames(error)[-_MAX_FRAMES:]:
+        lines.append(f'  File "{frame.filename}", line {frame.lineno}, in {frame.name}')
+        lines += [f"    {frame.line}"] if frame.line else []
+    head = ["Traceback (most recent call last):"] if lines else []
+    cause = error.__cause__
+    because = [f"caused by {type(cause).__name__}: {cause}"] if cause else []
+    return "\n".join([*head, *lines, f"{type(error).__name__}: {error}", *because])
+
+
+def _user_frames(error: BaseException) -> list[traceback.FrameSummary]:
+    """Return the frames of the user's code; without any, those of libraries; else all frames."""
+    trace = error.__traceback__
+    modules = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(trace)]
+    frames = list(traceback.extract_tb(trace))
+    outside = [
+        frame
+        for module, frame in zip(modules, frames, strict=True)
+        if module.partition(".")[0] not in _FRAMEWORKS
+    ]
+    own = [frame for frame in outside if not any(part in frame.filename for part in _LIBRARIES)]
+    return own or outside or frames

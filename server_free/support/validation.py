@@ -1,0 +1,79 @@
+"""Validation of values that users pass."""
+
+from __future__ import annotations
+
+import re
+from math import inf, nan
+from numbers import Real
+from operator import index
+from typing import Any
+
+import numpy as np
+
+from ..errors import PlanError
+
+MAX_NODES = 10_000_000
+"""The most nodes for anything that needs memory for each. Formulas, such as a ring, need none."""
+
+CONFIG_PAIR = re.compile(r"(\S+?)=(\'[^\']*\'|\"[^\"]*\"|\S+)")
+"""Flower's own syntax: key=value pairs; a value that contains spaces is in quotes."""
+
+
+def as_int(value: Any) -> int | None:
+    """Return an integer as an ``int``, and None for anything else.
+
+    Integers are all values with ``__index__``, numpy's included, except for bools.
+    """
+    if isinstance(value, bool | np.bool_):
+        return None
+    try:
+        return index(value)
+    except TypeError:
+        return None
+
+
+def check_int(
+    name: str, value: Any, least: int = 1, most: int | None = None, advice: str = ""
+) -> int:
+    """Return ``value`` as an ``int`` if it is an integer from ``least`` to ``most`` (if given).
+
+    Raises ``PlanError`` for anything else. The message has the name, the value, the allowed range
+    and the advice.
+    """
+    count = as_int(value)
+    if count is None or count < least or (most is not None and count > most):
+        allowed = f"a whole number from {least}" if most is None else f"{least}..{most}"
+        raise PlanError(f"{name} is {value!r}, allowed is {allowed}{advice}.")
+    return count
+
+
+def check_size(name: str, value: int, most: int = MAX_NODES, advice: str = "") -> int:
+    """Return ``value``, or raise ``PlanError`` if it is more than memory is likely to hold."""
+    if value > most:
+        raise PlanError(f"{name} is {value:,}, above the limit of {most:,}{advice}.")
+    return value
+
+
+def check_number(
+    name: str,
+    value: Any,
+    least: float = 0.0,
+    most: float = inf,
+    *,
+    above: float = -inf,
+    below: float = inf,
+    infinite: bool = False,
+) -> None:
+    """Raise ``PlanError`` unless ``value`` is a number within these limits."""
+    number = nan
+    if not isinstance(value, bool) and isinstance(value, Real):
+        try:
+            number = float(value)
+        except OverflowError:  # an integer above 1e308
+            number = inf
+    if least <= number <= most and above < number and (infinite or number < below):
+        return
+    limit = f"above {above:g}" if above > -inf else f"from {least:g}"
+    upper = f", below {below:g}" if below < inf else f" to {most:g}" if most < inf else ""
+    size = "" if infinite or upper else "finite "
+    raise PlanError(f"{name} is {value!r}, allowed is a {size}number {limit}{upper}.")

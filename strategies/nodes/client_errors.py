@@ -1,0 +1,65 @@
+"""Turns Flower's error replies into one line that says what went wrong, and what to do.
+
+Flower sends the text of the client's exception. In a simulation it is surrounded by the tracebacks
+of two processes, and only one line of it names the cause.
+"""
+
+from __future__ import annotations
+
+import re
+
+from flwr.app import Error
+
+from ...server_free.errors import ModError
+from ...server_free.flower_internals import ErrorCode
+from ...server_free.support.logs import brief
+from ...server_free.unsupported import why_unsupported
+
+_MAX_REASON = 400
+_WRAPPED = re.compile(r"<class '(?:[\w.]+\.)?(\w+)'>:<'(.*)'>", re.DOTALL)
+_RAISED = re.compile(r"(?:[a-z_]\w*\.)*[A-Z]\w*(?::.*)?$")
+_NO_EVALUATE = re.compile(r"No evaluate function registered|not implement `evaluate`")
+_CAUSE = "\nThe above exception was the direct cause"
+
+NO_MOD = (
+    "Its ClientApp must be made with app = ClientApp(mods=[gossip_mod]) in client_app.py "
+    "(from flwr_gossip.clients import gossip_mod), gossip_mod first."
+)
+
+NO_EVALUATE = "Write one with @app.evaluate() above it, or set fraction_evaluate=0."
+
+
+def reason_of(error: Error) -> str:
+    """Return the reason for a client's failure as one line."""
+    text = error.reason or f"error code {error.code}"
+    inner, trace, _ = text.partition(_CAUSE)
+    if trace:  # a traceback from another process: the exception follows the last frame
+        lines = inner.splitlines()
+        frame = max((n for n, line in enumerate(lines) if line.startswith('  File "')), default=-1)
+        raised = [line for line in lines[frame + 1 :] if _RAISED.match(line)]
+        text = raised[0] if raised else inner
+    elif wrapped := _WRAPPED.fullmatch(text):
+        text = f"{wrapped[1]}: {wrapped[2]}"
+    return brief(" ".join(text.split()), _MAX_REASON)
+
+
+def at_first_contact(node: str, error: Error) -> ModError:
+    """Return the error for a node that failed on its first message, with advice for its owner."""
+    reason = reason_of(error)
+    if error.code in (ErrorCode.LOAD_CLIENT_APP_EXCEPTION, ErrorCode.CLIENT_APP_CRASHED):
+        return ModError(
+            f"{node} could not start its ClientApp: {reason}. See the log of its SuperNode; "
+            "often a package is not installed there. Install flwr-gossip from a clone of its "
+            "repository: pip install ./flwr-gossip"
+        )
+    advice = why_unsupported(reason) or NO_MOD
+    if "No module named" in reason:
+        advice = "Install that package there; on a cluster, on every machine."
+    if "No train function registered" in reason:
+        advice = "Its ClientApp needs a train function: write @app.train() above it."
+    return ModError(f"{node} failed at first contact: {reason}. {advice}")
+
+
+def lacks_evaluate(reason: str) -> bool:
+    """Return whether a node failed to evaluate because its app has no evaluate function."""
+    return _NO_EVALUATE.search(reason) is not None

@@ -1,0 +1,270 @@
+"""Joining a run: the ServerApp asks the nodes who they are, and numbers them.
+
+Before round 1 the ServerApp sends a join request to every connected SuperNode. Their
+replies contain an identity, and the nodes are numbered 0..n-1 in the order of their identities.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from logging import INFO
+
+from flwr.app import ConfigRecord, Message, MessageType, RecordDict
+from flwr.serverapp import Grid
+
+from ...server_free.errors import ModError, RosterError
+from ...server_free.flower_internals import ErrorCode, is_simulation
+from ...server_free.messages import RECORD, JoinReply, JoinRequest, read
+from ...server_free.peers.addresses import parse_host_port
+from ...server_free.peers.own_keys import name_of
+from ...server_free.support.logs import WaitLog, brief, log
+from .client_errors import NO_MOD, at_first_contact
+from .replies import PendingMessages
+
+_DEFAULT_MINIMUM = 2
+
+AWAY = {ErrorCode.NODE_UNAVAILABLE, ErrorCode.MESSAGE_UNAVAILABLE}
+"""Flower's error codes for a node that is offline, as opposed to one that failed."""
+
+_NAMELESS = "no identity"
+
+_WHY_SILENT = " (a SuperNode works for one run at a time, and replies when it has finished)"
+
+
+@dataclass(frozen=True, slots=True)
+class Member:
+    """A node with its Flower node id and its reply to the join request."""
+
+    node_id: int
+    join_reply: JoinReply
+
+    @property
+    def identity(self) -> str:
+        """The peer-name or partition-id, which stays the same when the Flower node id changes."""
+        reply = self.join_reply
+        if reply.name:
+            return f"peer-name {reply.name!r}"
+        return f"partition-id {reply.partition}" if reply.partition >= 0 else _NAMELESS
+
+
+def join_request(node_id: int, tickets: Iterable[bytes] = ()) -> Message:
+    """Return the join request to a node."""
+    record = ConfigRecord(JoinRequest(tickets=list(tickets)).to_values())
+    return Message(RecordDict({RECORD: record}), node_id, MessageType.TRAIN)
+
+
+def send_join_requests(
+    pending: PendingMessages, members: Collection[int], most: int | None = None
+) -> None:
+    """Send join requests to the connected nodes that are neither members nor asked already.
+
+    ``members`` has Flower node ids. At most ``most`` nodes are asked; None stands for all.
+    """
+    known = pending.node_ids.union(members)
+    new = [node_id for node_id in pending.grid.get_node_ids() if node_id not in known]
+    pending.push([join_request(node_id) for node_id in new[:most]])
+
+
+def read_join_reply(reply: Message) -> Member | None:
+    """Return the node that sent the reply to :func:`join_request`, or None if it is offline.
+
+    Raises ``ModError`` or ``RosterError``, which say what the node's owner has to do.
+    """
+    node = f"Flower node {reply.metadata.src_node_id}"
+    if reply.has_error():
+        if reply.error.code in AWAY:
+            return None
+        raise at_first_contact(node, reply.error)
+    record = reply.content.get(RECORD)
+    answer = dict(record.items()) if isinstance(record, ConfigRecord) else {}
+    # Without the mod there is no reply record, or the app sends our own request back.
+    if answer.get("kind", JoinRequest.KIND) == JoinRequest.KIND:
+        raise ModError(f"{node} answered without gossip_mod. {NO_MOD}")
+    member = Member(reply.metadata.src_node_id, read(JoinReply, answer, _site(node, answer)))
+    if member.join_reply.peer:  # other nodes will connect to it
+        try:
+            parse_host_port(member.join_reply.peer, f"the peer address of {node}")
+        except ValueError as error:
+            raise RosterError(f"{error}.") from None
+    if member.join_reply.certificate:  # other nodes will trust it
+        try:
+            name_of(member.join_reply.certificate)
+        except ValueError as error:
+            raise RosterError(
+                f"the certificate of {_site(node, answer)} is not valid: {error}."
+            ) from None
+    if member.join_reply.failure:
+        known = "" if member.identity == _NAMELESS else f" ({member.identity})"
+        raise RosterError(f"{node}{known} cannot take part: {member.join_reply.failure}")
+    return member
+
+
+def _site(node: str, answer: Mapping[str, object]) -> str:
+    """Return ``node`` with the identity in its reply, which may have any version's protocol."""
+    if name := answer.get("name"):
+        return f"{node} (peer-name {brief(str(name))!r})"
+    partition = answer.get("partition")
+    is_known = isinstance(partition, int) and partition >= 0
+    return f"{node} (partition-id {partition})" if is_known else node
+
+
+def assemble(grid: Grid, minimum: int | None, timeout_s: float, least: int = 0) -> list[Member]:
+    """Wait for enough nodes and return them in the order of their identities.
+
+    Enough are ``minimum``, by default the larger of ``least`` and the nodes' ``num-partitions``,
+    else 2. Raises ``RosterError`` if there are too few nodes after ``timeout_s`` seconds, or
+    earlier if no more can connect, and if identities are missing, duplicate or not contiguous.
+    Raises ``ModError`` for a client without the mod.
+    """
+
+    def required(members: Collection[Member]) -> int:
+        announced = max((m.join_reply.num_partitions for m in members), default=-1)
+        return minimum or max(announced, least, 0) or _DEFAULT_MINIMUM
+
+    members, silent = _gather(grid, timeout_s, lambda found: required(found) - len(found))
+    needed = required(members)
+    if len(members) >= needed:
+        return ordered(members)
+    if len(members) == _num_simulated(grid, members):
+        raise RosterError(
+            f"{len(members)} of the grid's {len(members)} node(s) are ready and no more can come, "
+            f"{needed} are needed (min_available_nodes, else num-partitions). Lower "
+            "min_available_nodes, or simulate more nodes: flwr run ... --federation-config "
+            f"'num-supernodes={needed}', flwr-gossip simulate ... --nodes {needed}."
+        )
+    raise RosterError(
+        f"{len(members)} node(s) were ready after join_timeout={timeout_s:g} s, {needed} are "
+        f"needed (min_available_nodes); connected but silent: {_describe_silent(silent)}. Start "
+        "more SuperNodes, lower min_available_nodes or raise join_timeout."
+    )
+
+
+def reassemble(
+    grid: Grid, roster: Sequence[JoinReply], awaited: Iterable[int], timeout_s: float
+) -> dict[int, Member]:
+    """Return node -> member for the nodes of an earlier run that are connected.
+
+    Waits up to ``timeout_s`` seconds for the nodes ``awaited``, then continues without those that
+    are missing. Stops waiting when a node has another ``num-partitions`` than before. Ignores
+    nodes that are not in the earlier roster. Raises ``RosterError`` if no node is ready.
+    """
+    nodes = {Member(-1, join_reply).identity: node for node, join_reply in enumerate(roster)}
+    identities = list(nodes)
+    wanted = {identities[node] for node in awaited}
+
+    def num_missing(members: Collection[Member]) -> int:
+        # Do not wait for more if the data is split differently: the run cannot be resumed.
+        known = (m for m in members if m.identity in nodes)
+        if any(
+            m.join_reply.num_partitions != roster[nodes[m.identity]].num_partitions for m in known
+        ):
+            return 0
+        return len(wanted - {member.identity for member in members})
+
+    members, silent = _gather(grid, timeout_s, num_missing)
+    _check_unique(members)
+    found = {nodes.get(member.identity, -1): member for member in members}
+    unknown = found.pop(-1, None)
+    if unknown is not None:
+        log(INFO, "Ignored %s, which is not in the roster of this run.", unknown.identity)
+    if not found:
+        raise RosterError(
+            f"none of the {len(roster)} nodes of the earlier run was ready after "
+            f"join_timeout={timeout_s:g} s: {identities}; connected but silent: "
+            f"{_describe_silent(silent)}. Start their SuperNodes, or raise join_timeout."
+        )
+    return dict(sorted(found.items()))
+
+
+def _gather(
+    grid: Grid, timeout_s: float, num_missing: Callable[[Collection[Member]], int]
+) -> tuple[list[Member], list[int]]:
+    """Ask the nodes to join until none is missing, no more can connect, or time is up.
+
+    Returns the members and the Flower node ids of the connected nodes that have not replied.
+    """
+    members: dict[int, Member] = {}
+    pending, waiting = PendingMessages(grid), WaitLog()
+    is_local = hasattr(grid, "num_nodes") or is_simulation(grid)
+    for replies in pending.poll(timeout_s):
+        for member in filter(None, map(read_join_reply, replies)):
+            members[member.node_id] = member
+        # In a simulation all nodes run the same app. Ask one first, so that a mistake in the app
+        # is reported once and not by every node.
+        first_only = is_local and not members
+        send_join_requests(pending, members, most=1 - len(pending.messages) if first_only else None)
+        missing = num_missing(members.values())
+        is_full = len(members) == _num_simulated(grid, members.values())
+        if not pending.messages and (missing <= 0 or is_full):
+            break
+        silent = sorted(pending.node_ids)
+        names = f"; no reply yet from Flower node(s) {silent[:8]}" if silent else ""
+        required = len(members) + max(missing, len(silent))
+        waiting.update(f"{len(members)} of {required} nodes are ready{names}: still waiting")
+    return list(members.values()), sorted(pending.node_ids)
+
+
+def _describe_silent(node_ids: Collection[int]) -> str:
+    """Describe the connected nodes that did not reply, for an error message."""
+    return f"{list(node_ids)}{_WHY_SILENT}" if node_ids else "none"
+
+
+def _num_simulated(grid: Grid, members: Iterable[Member]) -> int | None:
+    """Return the fixed number of nodes of a simulation; None if further nodes can still connect."""
+    sizes = {m.join_reply.num_partitions for m in members if m.join_reply.simulated}
+    return getattr(grid, "num_nodes", max(sizes, default=None))
+
+
+def ordered(members: Sequence[Member]) -> list[Member]:
+    """Return the members sorted by identity; raise ``RosterError`` for invalid identities."""
+    named = [member for member in members if member.join_reply.name]
+    if named and len(named) < len(members):
+        others = [m.node_id for m in members if not m.join_reply.name]
+        raise RosterError(
+            f"some nodes have a peer-name in their node-config, but Flower node(s) {others} have "
+            "none; give all a peer-name, or none (then partition-id counts)."
+        )
+    _check_unique(members)
+    if named:
+        return sorted(members, key=lambda member: member.join_reply.name)
+    nameless = [member.node_id for member in members if member.join_reply.partition < 0]
+    if nameless:
+        raise RosterError(
+            f"Flower node(s) {nameless} have no identity; start each SuperNode with --node-config "
+            "'partition-id=I num-partitions=N' (I from 0 to N-1) or 'peer-name=\"NAME\"'."
+        )
+    by_id = {member.join_reply.partition: member for member in members}
+    gaps = sorted(set(range(len(members))) - by_id.keys())
+    if gaps:
+        raise RosterError(
+            f"partition-id {gaps[0]} is missing among {len(members)} nodes, which have "
+            f"{sorted(by_id)}; allowed is 0..{len(members) - 1} without gaps."
+        )
+    return [by_id[index] for index in range(len(members))]
+
+
+def check_newcomer(new: Member, member: Member) -> None:
+    """Raise ``RosterError`` unless the node ``new`` could have started a run with ``member``."""
+    if new.identity == _NAMELESS or bool(new.join_reply.name) != bool(member.join_reply.name):
+        needed = "a peer-name" if member.join_reply.name else "a partition-id and no peer-name"
+    elif bool(new.join_reply.peer) != bool(member.join_reply.peer):
+        needed = "a gossip-peer" if member.join_reply.peer else "no gossip-peer"
+    else:
+        return
+    raise RosterError(
+        f"Flower node {new.node_id} ({new.identity}) cannot join: like the nodes of this run, it "
+        f"must have {needed} in its node-config."
+    )
+
+
+def _check_unique(members: Sequence[Member]) -> None:
+    counts = Counter(member.identity for member in members)
+    for identity, count in counts.items():
+        if count > 1 and identity != _NAMELESS:
+            nodes = [m.node_id for m in members if m.identity == identity]
+            raise RosterError(
+                f"{identity} is claimed by {count} nodes (Flower nodes {nodes}); every node "
+                "needs a partition-id or peer-name of its own in its node-config."
+            )

@@ -1,0 +1,131 @@
+"""The ServerApp's part of the option ``relay``: tickets, and a memory of the indirect pairs."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from logging import INFO, WARNING
+
+from flwr.app import ConfigRecord
+
+from ...server_free.errors import PeerUnreachable, RosterError
+from ...server_free.messages import RECORD
+from ...server_free.peers.tunnel.tickets import Token, find_token
+from ...server_free.reachability import USE_A_RELAY, RelayAccess, pair_list
+from ...server_free.support.logs import brief, log, node_list
+from .joining import Member, join_request
+from .replies import PendingMessages
+from .roster import Roster
+
+CHECK_S = 60.0
+"""How long the sites may take to try the relays. One that takes longer is not counted."""
+
+
+@dataclass(slots=True)
+class Relays:
+    """The relays of a run.
+
+    Parameters
+    ----------
+    tokens : dict of str to Token
+        Address -> the token of that relay. It never leaves the ServerApp's memory.
+    indirect : dict of int to tuple of int
+        Reader -> the holders that it reaches only through a relay, according to its last report.
+    """
+
+    roster: Roster
+    tokens: dict[str, Token]
+    indirect: dict[int, tuple[int, ...]] = field(default_factory=dict)
+    _logged: set[tuple[int, int]] = field(default_factory=set)
+
+    def access(
+        self, training: str, node: int, starting: Collection[int], start_s: float
+    ) -> RelayAccess:
+        """Return the part of a request with which ``node``, and no other, uses the relays."""
+        return RelayAccess(
+            tickets=self._tickets(training, node),
+            closed=tuple(n for n, one in enumerate(self.roster.members) if one.join_reply.closed),
+            indirect=self.indirect.get(node, ()),
+            starting=tuple(starting),
+            start_s=start_s,
+        )
+
+    def check(self) -> None:
+        """Let the sites try the relays; raise ``PeerUnreachable`` if half of them reach none.
+
+        The ServerApp cannot try that itself: the address is the one that the sites see.
+        """
+        roster, pending = self.roster, PendingMessages(self.roster.grid)
+        run = secrets.token_hex(16)  # a test must not displace a node's real registration
+        ids = {node: roster.members[node].node_id for node in sorted(roster.live)}
+        pending.push([join_request(id, self._tickets(run, node)) for node, id in ids.items()])
+        failed: dict[int, str] = {}
+        for replies in pending.poll(CHECK_S):
+            for reply in replies:
+                # Other errors of a node show with its first segment.
+                record = None if reply.has_error() else reply.content.get(RECORD)
+                if isinstance(record, ConfigRecord) and (failure := record.get("failure")):
+                    failed[roster.node_of(reply.metadata.src_node_id)] = str(failure)
+            if not pending.messages:
+                break
+        if failed:
+            text = (
+                f"relay is {', '.join(self.tokens)!r}, which {node_list(failed)} cannot use: "
+                f"{brief(failed[min(failed)], 600)}. Give the HOST:PORT at which the sites reach "
+                "`flwr-gossip relay`, and check that it runs and that its port is open."
+            )
+            if 2 * len(failed) >= len(roster.live):
+                raise PeerUnreachable(text)
+            log(WARNING, "%s", text)
+
+    def log_new(self, pairs: Collection[tuple[int, int]]) -> None:
+        """Log those of the relayed pairs (reader, holder) that are not in the log yet."""
+        if new := set(pairs) - self._logged:
+            self._logged |= new
+            log(INFO, "Through a relay (%s): %s.", ", ".join(self.tokens), pair_list(new))
+
+    def _tickets(self, run: str, node: int) -> tuple[bytes, ...]:
+        return tuple(
+            token.ticket(relay, run, node, self.roster.removed).encode()
+            for relay, token in self.tokens.items()
+        )
+
+
+def open_relays(addresses: Sequence[str], roster: Roster) -> Relays | None:
+    """Return the relays of a deployment, or None if it names none.
+
+    Raises ``PlanError`` if a token is not found, and the errors of :func:`check_routes` and
+    :meth:`Relays.check`.
+    """
+    check_routes(addresses, {node: roster.members[node] for node in sorted(roster.live)})
+    if not addresses and any(member.join_reply.closed for member in roster.members):
+        text = "Peers without a public port connect only because they are on one machine. %s"
+        log(INFO, text, USE_A_RELAY)
+    tokens = {one: find_token(one, n, len(addresses)) for n, one in enumerate(addresses)}
+    if not tokens:
+        return None
+    relays = Relays(roster, tokens)
+    relays.check()
+    return relays
+
+
+def check_routes(relays: Collection[str], members: Mapping[int, Member]) -> None:
+    """Raise an error if these nodes cannot be in one run that has these ``relays``.
+
+    It is ``RosterError`` if a relay would get plain text, and ``PeerUnreachable`` if there is no
+    relay although a peer needs one.
+    """
+    replies = {node: member.join_reply for node, member in members.items()}
+    closed = [node for node, reply in replies.items() if reply.closed]
+    # On one machine, loopback does connect.
+    if closed and not relays and len({reply.host for reply in replies.values()}) > 1:
+        raise PeerUnreachable(
+            f"other machines cannot read the models of {node_list(closed)}, since there is no "
+            f"public port. {USE_A_RELAY}"
+        )
+    if relays and (plain := [node for node, reply in replies.items() if not reply.tls]):
+        raise RosterError(
+            f"relay is {', '.join(relays)!r}, which would see the models of {node_list(plain)} "
+            "in plain text. Start the peers without --insecure; they then make their own keys."
+        )

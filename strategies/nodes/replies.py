@@ -1,0 +1,376 @@
+"""Sends messages to the nodes, waits for their replies, and validates these.
+
+A reply comes from another machine and is untrusted. Every field is checked here, so that an
+invalid one counts as a failure of its node and of nobody else.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from logging import WARNING
+from typing import Any
+
+import numpy as np
+from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
+from flwr.serverapp import Grid
+from numpy.typing import NDArray
+
+from ...server_free.arrays.layouts import check_names, check_shapes
+from ...server_free.arrays.models import Model, signature
+from ...server_free.arrays.sketches import NUM_BUCKETS
+from ...server_free.errors import GossipError, ModError, PlanError, one_line
+from ...server_free.flower_internals import announced_replies, from_record, metrics_of, unavailable
+from ...server_free.messages import (
+    RECORD,
+    MissingModel,
+    OddMetrics,
+    PlainRecords,
+    Report,
+    RunSetup,
+    SegmentRequest,
+    WorkRequest,
+    missing_from_table,
+    read,
+)
+from ...server_free.support.logs import brief, log
+from ...server_free.support.platforms import machine_bytes
+
+_FAST_S, _SLOW_S = 0.02, 0.5
+"""Bounds of the polling interval, in seconds. It grows while no replies arrive."""
+
+_ONLINE_CHECK_S = 1.0
+"""Seconds between two requests to Flower for the nodes that are online."""
+
+_MOST_LINES, _MOST_CHARACTERS = 12, 300
+"""Limits of a node's traceback in the log: lines, and characters per line."""
+
+_BROKEN_UPLOAD = "the upload of its reply to the SuperLink did not finish"
+
+
+@dataclass(slots=True)
+class PendingMessages:
+    """Messages without a reply, by message id.
+
+    A node that goes offline, or whose reply is lost in the upload, counts as having replied with an
+    error, so that the run does not wait for it. Up to release 1.42, Flower creates that reply; for
+    later releases, this class does.
+    """
+
+    grid: Grid
+    messages: dict[str, Message] = field(default_factory=dict)
+    _next_check: float = 0.0
+
+    @property
+    def node_ids(self) -> set[int]:
+        """The Flower node ids of the nodes that have not replied."""
+        return {message.metadata.dst_node_id for message in self.messages.values()}
+
+    def push(self, messages: Sequence[Message]) -> list[Message]:
+        """Send the messages and return those that Flower refused."""
+        accepted = set(self.grid.push_messages(messages)) if messages else set()
+        refused = []
+        for message in messages:
+            if message.metadata.message_id in accepted:
+                self.messages[message.metadata.message_id] = message
+            else:
+                refused.append(message)
+        return refused
+
+    def pull(self) -> list[Message]:
+        """Return the replies that arrived since the last call."""
+        replies = self._take(self.messages)
+        now = time.monotonic()
+        if self.messages and now >= self._next_check:
+            self._next_check = now + _ONLINE_CHECK_S
+            online = set(self.grid.get_node_ids())
+            offline = [i for i, m in self.messages.items() if m.metadata.dst_node_id not in online]
+            # A node may have replied just before it left: that reply counts, not the error.
+            replies += self._take(offline)
+            replies += [unavailable(self.messages.pop(i)) for i in offline if i in self.messages]
+        return replies
+
+    def poll(self, timeout_s: float) -> Iterator[list[Message]]:
+        """Yield the replies that arrived since the last poll, again and again until the deadline.
+
+        The caller leaves the loop earlier if it expects no more replies, and may push messages in
+        it.
+        """
+        deadline, pause = time.monotonic() + timeout_s, _FAST_S
+        while True:
+            # Read the clock before the replies. If this process was suspended past the deadline,
+            # the replies that arrived meanwhile still count.
+            now = time.monotonic()
+            replies = self.pull()
+            yield replies
+            if now >= deadline:
+                return
+            pause = _FAST_S if replies else min(_SLOW_S, pause * 1.3)
+            time.sleep(pause)
+
+    def _take(self, message_ids: Iterable[str]) -> list[Message]:
+        wanted = list(message_ids)
+        if not wanted:
+            return []
+        with announced_replies(self.grid) as announced:
+            pulled = list(self.grid.pull_messages(wanted))
+        replies = []
+        for reply in pulled:
+            message = self.messages.pop(reply.metadata.reply_to_message_id, None)
+            if message is not None and reply.has_error():
+                # Flower's own errors name the SuperLink as their sender, not the node.
+                reply = Message(reply.error, reply_to=message)
+            replies.append(reply)
+        lost = sorted(i for i in announced if i in self.messages)
+        return replies + [unavailable(self.messages.pop(i), _BROKEN_UPLOAD) for i in lost]
+
+
+@dataclass(frozen=True, slots=True)
+class Reported:
+    """The validated contents of the reply to a ``request``.
+
+    Parameters
+    ----------
+    report : Report
+        The report, with the traceback cut to a few lines.
+    missing : tuple of MissingModel
+        The models that did not arrive.
+    sketches : dict of int to ndarray
+        Round -> count-sketch of the mixed model, shape (``NUM_BUCKETS``,), float32.
+    model : Model, optional
+        The mixed model, if it was requested.
+    train_records, evaluate_records : dict of int to RecordDict
+        Round -> the records that the user's function returned, as far as the report has them.
+    """
+
+    request: WorkRequest
+    report: Report
+    missing: tuple[MissingModel, ...]
+    sketches: dict[int, NDArray[np.float32]]
+    model: Model | None
+    train_records: dict[int, RecordDict]
+    evaluate_records: dict[int, RecordDict]
+
+
+class _SentRecords(RecordDict):
+    """The records of a client. Whatever it named them, ``["metrics"]`` has all its metrics.
+
+    Iterating gives the records as they were sent, so that nothing counts twice.
+    """
+
+    def __getitem__(self, key: str) -> Any:
+        if key == "metrics":
+            own, merged = self._sent.get(key), metrics_of(self)
+            if own is None or (isinstance(own, MetricRecord) and len(own) < len(merged)):
+                return MetricRecord(merged | dict(own or {}))
+        return super().__getitem__(key)
+
+    def items(self) -> Any:
+        return self._sent.items()
+
+    def values(self) -> Any:
+        return self._sent.values()
+
+    @property
+    def metric_records(self) -> Any:
+        found = _MetricRecords(super().metric_records)
+        found.merged = self["metrics"]
+        return found
+
+    @property
+    def _sent(self) -> dict[str, Any]:
+        return {key: RecordDict.__getitem__(self, key) for key in self}
+
+
+class _MetricRecords(dict[str, MetricRecord]):
+    merged: MetricRecord
+
+    def __getitem__(self, key: str) -> MetricRecord:
+        return self.merged if key == "metrics" else super().__getitem__(key)
+
+
+def read_reply(request: WorkRequest, content: RecordDict) -> Reported:
+    """Validate a node's reply to a ``request``.
+
+    It may only report on rounds and slots that the request names. A model is ignored unless it was
+    requested, and its tensors must be those of the run. Impossible entries among the missing
+    models are skipped and logged instead of raising an error, since the node may only have passed
+    on what another node reported.
+
+    Raises
+    ------
+    ModError
+        If the reply has no report.
+    PlanError, PlanMismatch
+        If the report is of another version, or a field is invalid. The message names the node and
+        the field.
+    """
+    record = content.get(RECORD)
+    if not isinstance(record, ConfigRecord):
+        raise ModError(
+            "its reply has no report: gossip_mod does not wrap this function; write "
+            "ClientApp(mods=[gossip_mod]), not only @app.train(mods=[gossip_mod])"
+        )
+    node, num_nodes = request.node, request.run.plan_content.num_nodes
+    report = read(Report, dict(record.items()), f"node {node}")
+    asked = _asked(request)
+    name, model = "", None
+    try:  # ``name`` is the field that is read next, for the error message
+        for name, allowed in asked.items():
+            _check_asked(list(getattr(report, name)), allowed)
+        name = "missing_models"
+        missing = _plausible(missing_from_table(report.missing_models), request)
+        name = "probed"
+        report.probed.check(node, num_nodes)
+        name = "relayed"
+        if (holder := max([*report.relayed, *report.indirect], default=0)) >= num_nodes:
+            raise ValueError(f"it has a route to node {holder} of {num_nodes} nodes")
+        name = "measured"
+        if (holder := max(report.measured.links, default=0)) >= num_nodes:
+            raise ValueError(f"it has a link to node {holder} of {num_nodes} nodes")
+        name = "stale_models"
+        for stale in report.stale_models:
+            if not stale.fits(node, _rounds(request), num_nodes):
+                raise ValueError(f"{stale} is impossible in the rounds of its request")
+        name = "returned"
+        check_names(report.returned or (), request.run.signature)
+        name = "shapes"
+        if report.shapes:  # the ServerApp makes several copies of such a model
+            check_shapes(report.shapes, machine_bytes() // 4)
+        name = "sketches"
+        sketches = {round: _sketch(content) for round, content in report.sketches.items()}
+        name = "train_records"
+        trained = {round: _records(one) for round, one in report.train_records.items()}
+        name = "evaluate_records"
+        evaluated = {round: _records(one) for round, one in report.evaluate_records.items()}
+        if report.averaged or (isinstance(request, SegmentRequest) and request.collect):
+            name = request.run.arrays_key
+            model = _model(content.get(name), request.run)
+    except (GossipError, ValueError, IndexError, TypeError) as error:
+        raise PlanError(f"field {name!r} in the report of node {node}: {error}") from error
+    lines = report.traceback.splitlines()[:_MOST_LINES]
+    report.traceback = "\n".join(brief(line.expandtabs(4), _MOST_CHARACTERS) for line in lines)
+    return Reported(request, report, missing, sketches, model, trained, evaluated)
+
+
+def _rounds(request: WorkRequest) -> range:
+    first = request.first if isinstance(request, SegmentRequest) else request.last + 1
+    return range(first, request.last + 1)
+
+
+def _asked(request: WorkRequest) -> dict[str, Iterable[int]]:
+    """Return field of the report -> the rounds or slots that it may have."""
+    if not isinstance(request, SegmentRequest):
+        return dict.fromkeys(("rounds", "failed_rounds", "evaluated", "sketches", "averaged"), ())
+    return {
+        "rounds": _rounds(request),
+        "failed_rounds": _rounds(request),
+        "evaluated": [*request.evaluate_after, *request.evaluate_idle],
+        "sketches": [*request.sketch_after, *([request.last] if request.sketch else ())],
+        "averaged": request.average,
+    }
+
+
+def _check_asked(found: list[int], asked: Iterable[int]) -> None:
+    if found != sorted(set(found) & set(asked)):
+        raise ValueError(f"{found!r:.100} has more than was asked for, or is not ascending")
+
+
+def _plausible(missing: list[MissingModel], request: WorkRequest) -> tuple[MissingModel, ...]:
+    node, nodes = request.node, range(request.run.plan_content.num_nodes)
+    found = tuple(
+        one
+        for one in missing
+        if 0 <= one.round <= request.last
+        and min(one.slot, one.reader_slot) >= 0
+        and one.holder in nodes
+        and one.reader in nodes
+    )
+    if len(found) < len(missing):
+        skipped = len(missing) - len(found)
+        log(WARNING, "Skipped %d invalid entries in node %d's missing models.", skipped, node)
+    return found
+
+
+def _sketch(content: bytes) -> NDArray[np.float32]:
+    if len(content) != 4 * NUM_BUCKETS:
+        raise ValueError(f"{len(content)} bytes, expected are {4 * NUM_BUCKETS}")
+    sketch = np.frombuffer(content, "<f4")
+    if not np.isfinite(sketch).all():
+        raise ValueError("NaN or infinite values")
+    return sketch
+
+
+def _records(plain: PlainRecords) -> RecordDict:
+    """Return Flower's records, whose constructors check the types of the values."""
+    records = _SentRecords()
+    for key, (kind, values) in plain.items():
+        if kind == "metrics":
+            records[key] = MetricRecord({name: _checked_metric(v) for name, v in values.items()})
+        elif kind == "config":
+            records[key] = ConfigRecord(values)
+        else:
+            arrays = {
+                n: Array(dtype, tuple(shape), *rest) for n, (dtype, shape, *rest) in values.items()
+            }
+            records[key] = ArrayRecord(arrays)
+    return records
+
+
+def _model(record: Any, run: RunSetup) -> Model | None:
+    if not isinstance(record, ArrayRecord) or not record:
+        return None
+    try:
+        model = from_record(record)
+        found = signature(run.options.roles.ungrown(model))
+    except Exception as error:  # numpy raises EOFError, BadZipFile, MemoryError and others
+        raise ValueError(f"a tensor cannot be read: {one_line(error)}") from error
+    if found != run.signature:
+        raise ValueError("a model with other names, shapes or dtypes than the initial arrays")
+    run.options.roles.check_values(model, "it")
+    return model
+
+
+def per_round(
+    rounds: Sequence[int], stacked: Mapping[str, Any], odd: OddMetrics
+) -> dict[int, RecordDict]:
+    """Split the metrics that one node reports for a segment into round -> metrics.
+
+    Parameters
+    ----------
+    rounds : sequence of int
+        The rounds that the node completed.
+    stacked : mapping of str to list
+        Metric -> one value per round.
+    odd : dict
+        Metric -> round -> value, for metrics that are lists or absent in some rounds.
+
+    Raises
+    ------
+    PlanError
+        If the values do not fit the rounds. They come from a client and may be invalid.
+    """
+    try:
+        values: dict[int, dict[str, Any]] = {round: {} for round in rounds}
+        for key, column in stacked.items():
+            for round, value in zip(rounds, column, strict=True):
+                values[round][key] = value
+        for key, by_round in odd.items():
+            for round, value in by_round.items():
+                values[round][key] = _checked_metric(value)
+        return {t: RecordDict({"metrics": MetricRecord(found)}) for t, found in values.items()}
+    except (ValueError, TypeError, KeyError) as error:
+        raise PlanError(
+            f"they do not fit its {len(rounds)} completed rounds: {one_line(error)}"
+        ) from error
+
+
+def _checked_metric(value: Any) -> Any:
+    """Return ``value``; raise ``ValueError`` for an integer beyond 64 bits, unlike Flower's."""
+    for number in value if isinstance(value, list) else [value]:
+        if isinstance(number, int) and abs(number) >> 63:
+            raise ValueError(
+                f"an integer has {number.bit_length()} bits, allowed are 63 and a sign"
+            )
+    return value

@@ -1,0 +1,124 @@
+"""Decides when nodes whose training has failed try again, and when failures end a run."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from logging import INFO, WARNING
+
+from ...server_free.backoff import PATIENCE, Backoff
+from ...server_free.plans import Plan
+from ...server_free.support.logs import log, node_list
+from .replies import Reported
+from .roster import Roster
+
+_ENOUGH_NODES = 8
+"""If so many nodes fail before any has trained, the idle ones are not asked as well."""
+
+
+@dataclass(slots=True)
+class Retries:
+    """The nodes whose last training has failed.
+
+    Attributes
+    ----------
+    failing : dict of int to Backoff
+        Node -> its failures in a row.
+    has_trained : bool
+        Whether any node has completed a round in this run.
+    is_stalled : bool
+        Whether no node has completed the latest round.
+    wants_short_segment : bool
+        Whether the next segment should be short. A node that was lost in the latest one is asked
+        to join during it, and can train only afterwards. Two short ones never follow each other, or
+        a run with unreliable nodes would consist of pauses.
+    """
+
+    roster: Roster
+    failing: dict[int, Backoff] = field(default_factory=dict)
+    has_trained: bool = False
+    is_stalled: bool = False
+    wants_short_segment: bool = False
+    _invalid: set[int] = field(default_factory=set)  # nodes whose last failure was their model
+    _failed: set[int] = field(default_factory=set)  # nodes that have failed in this run
+    _logged: dict[int, int] = field(default_factory=dict)  # node -> end of its pause in the log
+
+    def add_segment(
+        self, plan: Plan, nodes: Iterable[int], reports: Mapping[int, Reported], last: int
+    ) -> None:
+        """Count the failures of the ``nodes`` that were asked to train up to round ``last``.
+
+        No node stays live if nodes fail and none has ever trained: the app has a mistake. Nor if
+        all keep returning invalid models: the training has diverged, and would do so again.
+        """
+        trained: set[int] = set()
+        failed: set[int] = set()
+        was_short = self.wants_short_segment
+        self.wants_short_segment = False
+        for node in nodes:
+            report = reports[node].report if node in reports else None
+            rounds, failures = (report.rounds, list(report.failed_rounds)) if report else ([], [])
+            trained.update(rounds)
+            failed.update(failures)
+            if has_crashed := node not in self.roster.live:  # it has lost the rest of the segment
+                failures.append(last)
+                self.wants_short_segment = not was_short
+            if report and report.is_invalid:
+                self._invalid.add(node)
+            elif failures:
+                self._invalid.discard(node)
+            if rounds:
+                self.failing.pop(node, None)
+                if self._logged.pop(node, 0):
+                    log(INFO, "node %d trains again.", node)
+            for round in failures:
+                if not rounds or round > rounds[-1]:
+                    self.failing.setdefault(node, Backoff()).add_failure(plan, round, has_crashed)
+                    self._failed.add(node)
+        self.has_trained |= bool(trained)
+        if self.has_trained:
+            if failed - trained and not self.is_stalled:
+                text = "No node has completed round %d. The models stay as they are until one does."
+                log(WARNING, text, min(failed - trained))
+            self.is_stalled = last not in trained
+            if self.roster.live <= self._invalid & self._persistent():
+                self.roster.live.clear()
+        elif self.roster.live <= self._failed or len(self._failed) >= _ENOUGH_NODES:
+            self.roster.live.clear()
+            for reasons in self.roster.failures.values():
+                del reasons[1:]  # the error names the last one, and later rounds only repeat it
+
+    def without_paused(self, nodes: set[int], first: int, num_rounds: int) -> set[int]:
+        """Return those of ``nodes`` that train in the segment that starts with ``first``.
+
+        If all of them keep failing, none pauses: there is nobody whom they could harm.
+        """
+        persistent = self._persistent()
+        if nodes <= persistent:
+            return nodes
+        paused = {node for node in nodes & persistent if self.failing[node].paused_until >= first}
+        new = dict({(n, self.failing[n].paused_until) for n in paused} - self._logged.items())
+        for end in sorted(set(new.values())):
+            group = {node for node in new if new[node] == end}
+            attempt = f"before round {end + 1}" if end < num_rounds else "in the rest of the run"
+            text = "%s: %d or more failures in a row, so no further attempt %s."
+            level = INFO if group <= self._logged.keys() else WARNING
+            log(level, text, node_list(group), PATIENCE, attempt)
+        self._logged |= new
+        return nodes - paused
+
+    def last_round(self, plan: Plan, first: int, last: int) -> int:
+        """Return the end of a segment: the first round of a node that has failed repeatedly.
+
+        If it fails again, the others are then not left with a gap in their topology for long.
+        A segment also ends with a pause, since only the next one can take the node back.
+        """
+        last = min([last, *(end for end in self._logged.values() if end >= first)])
+        doubtful = {n for n, one in self.failing.items() if one.count > 1 and not one.is_harmless}
+        nodes = plan.live_in(first) or range(plan.num_nodes)
+        if not doubtful or doubtful.isdisjoint(nodes) or doubtful.issuperset(nodes):
+            return last
+        return next((t for t in range(first, last) if doubtful.intersection(plan.active(t))), last)
+
+    def _persistent(self) -> set[int]:
+        return {node for node, one in self.failing.items() if one.count >= PATIENCE}

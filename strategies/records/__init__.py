@@ -1,0 +1,1 @@
+"""The records of a run: its checkpoint, its folder, its log and its verdict."""

@@ -1,0 +1,231 @@
+"""Writes the log of a run for people: a few lines about it, a table that grows, and the result."""
+
+from __future__ import annotations
+
+import shlex
+import time
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from logging import INFO, WARNING
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from flwr.app import ArrayRecord
+
+from ...server_free.arrays.models import short
+from ...server_free.plans import Plan
+from ...server_free.reachability import relayed_text
+from ...server_free.runs.display import clock_text, epsilon_text, time_text
+from ...server_free.support.logs import brief, log, size_text
+from ..results import GossipResult, SearchResult, storable
+from ..run import TrainingRun
+
+SILENCE_S = 60.0
+"""Longest time without a row in seconds, if segments are shorter."""
+
+_ROWS_PER_HEADER = 30
+_FEWEST_ROWS = 4
+
+Cells = dict[str, str]
+"""Column -> text of a row."""
+
+
+class RunLog:
+    """The log of one call of ``start``, through Flower's logger.
+
+    The table has a row for each evaluation. If there are none for long, a row with the train loss
+    shows that the run is alive.
+
+    Parameters
+    ----------
+    num_rounds : int
+        The number of rounds that the run was started with.
+    """
+
+    def __init__(self, num_rounds: int) -> None:
+        self.num_rounds = num_rounds
+        self._began = self._written = time.monotonic()
+        self._trained_s: float | None = None
+        self._widths: dict[str, int] = {}  # column -> characters, as in the last header
+        self._num_rows = 0
+        self._evaluates_early = False  # before the last round
+        self._last = 0  # the round of the newest row
+        self._before = (0, 0.0, 0)  # round, seconds and bytes at the end of the previous segment
+        self._advice = ""  # that of a simulated clock
+
+    def start(self, initial: ArrayRecord, every: int | None) -> None:
+        """Log the size of the run, and when it evaluates: after every ``every`` rounds, if ever."""
+        size = size_text(sum(len(array.data) for array in initial.values()))
+        text = f"{self.num_rounds} rounds, a model of {size}"
+        if every and self.num_rounds:
+            self._evaluates_early = every < self.num_rounds
+            rounds = [*range(every, self.num_rounds, every), self.num_rounds]
+            shown = rounds if len(rounds) < 5 else [*rounds[:3], "...", self.num_rounds]
+            listed = ", ".join(map(str, shown))
+            text += f"; evaluation after rounds {listed} (evaluate_every={every})"
+        log(INFO, "%s", text)
+
+    def start_clock(self) -> None:
+        """Count the time from now, when the nodes have joined, as the run folder does."""
+        if self._trained_s is None:  # the passes of a search share one clock
+            self._began = time.monotonic()
+
+    def end_rounds(self) -> None:
+        """Note the end of a segment's rounds. As in the run folder, its evaluation comes later."""
+        self._trained_s = self.seconds()
+
+    def add_segment(self, training: TrainingRun) -> None:
+        """Add the evaluations that are complete now, or else a sign of life if one is due."""
+        result, done = training.result, training.last_complete_round
+        nodes, server = result.evaluate_metrics_clientapp, result.evaluate_metrics_serverapp
+        now = (training.last, self._trained_s or 0.0, result.traffic.bytes_between_clients)
+        if self._before[0] >= training.last:  # the next pass of a search begins
+            self._before = (0, 0.0, 0)
+        if isinstance(result, SearchResult):  # the search adds the rows of its candidates itself
+            evaluated, num_silent = [], 0
+        else:
+            rounds = range(max(self._last + 1, training.planner.resumed), done + 1)
+            evaluated = [round for round in rounds if round in nodes or round in server]
+            num_silent = done - self._last
+            if training.evaluations.idle and self._evaluates_early and not self._before[0]:
+                log(INFO, "Idle nodes count in the metrics too, with their older models.")
+        for round in evaluated:
+            cells = _evaluation_cells(nodes.get(round, {}), storable(server.get(round)))
+            self._add(round, cells | self._cost_cells(round, now))
+        is_due = (
+            num_silent > self.num_rounds / _FEWEST_ROWS
+            or (num_silent and training.is_over)
+            or time.monotonic() - self._written >= SILENCE_S
+        )
+        if is_due and not evaluated:
+            trained = _metric_cells(result.train_metrics_clientapp.get(done, {}))
+            cells = {"train loss": trained["loss"]} if "loss" in trained else {}
+            self._add(done, cells | self._cost_cells(done, now), is_evaluation=False)
+        self._before = now
+        self._advice = training.clock.advice if training.clock else ""
+
+    def add_candidate(self, round: int, num_active: int, metrics: Mapping[str, Any]) -> None:
+        """Add the evaluation of a candidate of a search."""
+        time_cell = {"time": clock_text(self.seconds())}
+        self._add(round, {"active": str(num_active)} | _evaluation_cells(metrics, {}) | time_cell)
+
+    def end(self, result: GossipResult, folders: Iterable[Path]) -> None:
+        """Log the result, what it cost, what went wrong, where to see more, and the verdict."""
+        if result.forecast:
+            for line in str(result.forecast).splitlines():
+                log(INFO, "%s", line)
+            return
+        text = f"Finished in {clock_text(self.seconds())}"
+        evaluations = result.evaluate_metrics_clientapp or result.evaluate_metrics_serverapp
+        last = storable(evaluations[max(evaluations)]) if evaluations else {}
+        metrics = _metric_cells(last)
+        for name, value in list(metrics.items())[:1]:
+            text += f", with {name} {value}"
+            weighted = {k.removesuffix("-weighted"): v for k, v in last.items() if "-weighted" in k}
+            if (by_examples := _metric_cells(weighted).get(name, value)) != value:
+                text += f" ({by_examples} weighted by examples, as FedAvg reports it)"
+            if result.alone:  # the table above is that of the nodes alone
+                text += " after training together"
+        log(INFO, "%s.", text)
+        if result.simulated_seconds is not None:
+            log(INFO, "On the simulated network it took %s.", time_text(result.simulated_seconds))
+        if self._advice:
+            log(INFO, "%s", self._advice)
+        traffic = result.traffic
+        between, through = traffic.bytes_between_clients, traffic.bytes_through_server
+        text = "%s went between clients, %s through the server."
+        log(INFO, text, size_text(between), size_text(through))
+        if result.relayed:
+            log(INFO, "%s", relayed_text(result.relayed))
+        if result.epsilon:
+            log(INFO, "The largest epsilon of a node is %s.", epsilon_text(result.epsilon))
+        if result.digest:
+            log(INFO, "The final model has the digest %s.", short(result.digest))
+        if result.plan and result.plan.has_idle_nodes and not isinstance(result, SearchResult):
+            _log_turns(result.plan)
+        verdict = str(result.verdict)
+        for line in result.problems():
+            if line != verdict:
+                log(WARNING, "%s", line)
+        if names := shlex.join(map(str, folders)):
+            what = "what each site gained" if result.alone else "more"
+            log(INFO, "To see %s: flwr-gossip report %s", what, names)
+        if verdict:
+            log(WARNING, "%s", verdict)
+
+    def seconds(self) -> float:
+        """Return the seconds since the start."""
+        return time.monotonic() - self._began
+
+    def _cost_cells(self, round: int, now: tuple[int, float, int]) -> Cells:
+        """Return the traffic and the time until the end of a round, interpolated in its segment."""
+        rounds, seconds, traffic = zip(self._before, now, strict=True)
+        return {
+            "exchanged": size_text(float(np.interp(round, rounds, traffic))),
+            "time": clock_text(float(np.interp(round, rounds, seconds))),
+        }
+
+    def _add(self, round: int, cells: Cells, is_evaluation: bool = True) -> None:
+        """Log a row, below a new header if the evaluation has other columns than the last one."""
+        total = str(self.num_rounds)
+        cells = {"round": f"{round:{len(total)}}/{total}"} | cells
+        is_new = not self._widths or (is_evaluation and not cells.keys() <= self._widths.keys())
+        if is_new:
+            self._widths = {name: max(len(name), len(text), 6) for name, text in cells.items()}
+            self._widths["time"] = len("0:00:00")
+        if is_new or self._num_rows % _ROWS_PER_HEADER == 0:
+            log(INFO, "%s", "  ".join(f"{name:>{width}}" for name, width in self._widths.items()))
+        row = (f"{cells.get(name, ''):>{width}}" for name, width in self._widths.items())
+        log(INFO, "%s", "  ".join(row))
+        self._num_rows += 1
+        self._last, self._written = round, time.monotonic()
+
+
+def _log_turns(plan: Plan) -> None:
+    """Log how often the nodes were active, if some had less than a third of the turns of others."""
+    counts = Counter(node for t in range(1, plan.num_rounds + 1) for node in plan.active(t))
+    turns = [counts[node] for node in range(plan.num_nodes)]
+    if max(turns) > 3 * min(turns):
+        text = (
+            "The nodes had %d to %d turns to train; %d of %d had none. More rounds even this out."
+        )
+        log(INFO, text, min(turns), max(turns), turns.count(0), len(turns))
+
+
+def _evaluation_cells(nodes: Mapping[str, Any], server: Mapping[str, Any]) -> Cells:
+    """Return the metrics of the nodes; ``server`` has those of the mean model, if it was tested."""
+    if not (nodes and server):
+        return _metric_cells(nodes or server)
+    cells = _metric_cells(nodes)
+    if "accuracy" in cells:
+        cells.pop("loss", None)  # else a row would not fit into 80 columns
+    return cells | {"mean model": next(iter(_metric_cells(server).values()), "")}
+
+
+def _metric_cells(metrics: Mapping[str, Any]) -> Cells:
+    """Return the most telling metrics: the accuracy, its worst and best node, and the loss.
+
+    Without an accuracy these are the loss and its worst and best node, or those of any metric.
+    """
+    numbers = {name: float(v) for name, v in metrics.items() if isinstance(v, int | float)}
+    accuracy, loss, other = (
+        next((name for name in numbers if part in name.lower()), "") for part in ("acc", "loss", "")
+    )
+    main = accuracy or loss or other
+    if not main:
+        return {}
+    label = "accuracy" if accuracy else "loss" if loss else brief(other, 16)
+    worst, best = ("-max", "-min") if main == loss else ("-min", "-max")
+    columns = {label: main, "worst": f"{main}{worst}", "best": f"{main}{best}"}
+    if f"{main}-active" in numbers:  # instead of the best node, so that a row fits into 80 columns
+        del columns["best"]
+        columns["active"] = f"{main}-active"
+    found = {column: numbers[name] for column, name in columns.items() if name in numbers}
+    is_share = main == accuracy and max(found.values()) <= 1.0
+    cells = {name: f"{v:.1%}" if is_share else _digits(v) for name, v in found.items()}
+    return cells | ({"loss": _digits(numbers[loss])} if accuracy and loss else {})
+
+
+def _digits(value: float) -> str:
+    return f"{value:#.3g}".rstrip(".")

@@ -1,0 +1,1 @@
+"""Extra runs beside a training: the rehearsal, and training alone."""

@@ -1,0 +1,385 @@
+"""A rehearsal: a few rounds on all nodes, from which the duration of a whole run is forecast.
+
+The rounds are ordinary ones, so that the nodes exchange their models as they will in the run, at
+the same time and over the same lines. Each node reports how long it trained, and how long each
+model took from the moment when it was ready. Waiting for slow nodes is in neither of them.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from statistics import median
+
+from ...server_free import overlap_advice
+from ...server_free.arrays import parts
+from ...server_free.arrays.serialization import encoded_bytes
+from ...server_free.arrays.weighting import EXAMPLES
+from ...server_free.compression.codec import NONE, UPDATES
+from ...server_free.errors import PlanError
+from ...server_free.forecast import (
+    WORTHWHILE,
+    Forecast,
+    MeasuredSpeed,
+    Pair,
+    SiteForecast,
+    fetches,
+    fetches_per_node,
+    finish_times,
+    holders,
+)
+from ...server_free.messages import Measured
+from ...server_free.plans import Plan
+from ...server_free.topologies import from_spec
+from ..contract import SegmentStrategy
+from ..loop import evaluate_at_server, run_segments
+from ..nodes.roster import Roster
+from ..results import GossipResult
+from ..run import TrainingRun
+from ..segments import SegmentScheduler
+from ..startup import StartArguments, open_run
+from .alone import Alone
+
+MOST_ROUNDS = 15
+"""The most rounds of a rehearsal."""
+
+_LONGEST_S, _SHARE = 60.0, 0.01
+"""Limits of the rounds after the first one, which is always trained: seconds, or if that is more, a
+share of the whole run."""
+
+_MOST_STEPS = 300_000
+"""Trainings and transfers that are computed; a longer run goes on at the same pace."""
+
+_EVALUATED = 2
+"""The round whose model the nodes evaluate between two trainings, as they do in a run. The final
+evaluation has a process of its own, so its time includes imports and the loading of data."""
+
+_OVERLAP_START_S = 0.5
+"""Seconds for each message in which a client starts the process that fetches during a training."""
+
+
+def rehearse(
+    strategy: SegmentStrategy, roster: Roster, plan: Plan, arguments: StartArguments
+) -> GossipResult:
+    """Train a few rounds on all nodes, and return their result with the forecast for ``plan``."""
+    if plan.num_rounds == 0:
+        raise PlanError("num_rounds is 0, which leaves nothing to rehearse; allowed is 1..")
+    short = replace(arguments, evaluate_every=None, should_stop=None, on_round=None)
+    whole = strategy.rehearsal_plan(plan.num_nodes, MOST_ROUNDS + 1)
+    with open_run(strategy, roster, whole, short) as training:
+        evaluate_at_server(training, arguments)
+        rehearsal = Rehearsal(training, plan, arguments)
+        training.scheduler.fix_length(1)
+        run_segments(strategy, training, short, is_done=rehearsal.is_over)
+        forecast = rehearsal.forecast()
+    return replace(training.result, forecast=forecast)
+
+
+@dataclass(slots=True)
+class Rehearsal:
+    """Controls the rehearsal ``training``, and forecasts a run with ``plan`` and ``arguments``."""
+
+    training: TrainingRun
+    plan: Plan
+    arguments: StartArguments
+    _rounds: list[tuple[int, int, float]] = field(default_factory=list)  # first, last, seconds
+    _first_s: float = 0.0  # until the end of the first round
+    _message_s: float = 0.0  # for a Flower message that asks for nothing
+    _resumed_s: float = 0.0  # until the start of the latest message
+    _trained_s: float = 0.0  # until the end of the latest one
+
+    @property
+    def _sequential(self) -> bool:
+        return self.training.planner.runtime.sequential
+
+    def is_over(self) -> bool:
+        """Return whether to end the rehearsal; called after each message with rounds.
+
+        The first round may be slow, since clients load their data. Further ones show the pace of
+        the run, and are left out if they would take too long.
+        """
+        training, scheduler, clock = self.training, self.training.scheduler, self.arguments.log
+        now, last = clock.seconds(), training.last
+        is_first = not self._rounds
+        first = 1 if is_first else self._rounds[-1][1] + 1
+        took_s = now - self._resumed_s if self._sequential else training.messenger.segment_s(last)
+        self._rounds.append((first, last, took_s))
+        self._trained_s = now
+        if is_first:
+            self._first_s = now
+            if not self._sequential:
+                training.request({node: {} for node in training.roster.live})
+                self._trained_s = clock.seconds()
+                self._message_s = self._trained_s - now
+        self._resumed_s = clock.seconds()
+        round_s = scheduler.seconds_per_round or 1.0
+        limit_s = max(_LONGEST_S, _SHARE * self.plan.num_rounds * round_s)
+        most = min(MOST_ROUNDS, self.plan.num_rounds)
+        length = min(most - last, int((limit_s - (now - self._first_s)) / round_s))
+        scheduler.fix_length(1 if self._sequential else min(length, 2) if is_first else length)
+        evaluates = not self._sequential and scheduler.last_round(last + 1) == _EVALUATED + 1
+        training.evaluations.every = _EVALUATED if evaluates and length > 0 else None
+        return length < 1
+
+    def forecast(self) -> Forecast:
+        """Return the forecast, once the rehearsal has ended."""
+        training, plan, every = self.training, self.plan, self.arguments.evaluate_every
+        measured = speed = self._speed()
+        # The segment that has had the evaluation, by its last round.
+        interval = {_EVALUATED + 1: _EVALUATED} if self._with_evaluation() else {}
+        trained = [
+            finish_times(training.plan, speed, first, last, interval.get(last)).values()
+            for first, last, _ in self._rounds
+        ]
+        # ``segment_s`` is the time of the node that started last, which ends among the first ones.
+        expected = [max(times) if self._sequential else min(times) for times in trained]
+        factor = 1.0
+        if steady_s := sum(expected[1:]):
+            # What the model of a round leaves out, such as the mixing, is in this factor.
+            factor = sum(seconds for _, _, seconds in self._rounds[1:]) / steady_s
+            speed = speed.scaled(factor, factor)
+        # The rest is spent once: for joining, the initial models, and the common one at the end.
+        end_s = max(0.0, self.arguments.log.seconds() - self._trained_s - self._message_s)
+        once_s = end_s + max(0.0, self._first_s - self._message_s - factor * max(trained[0]))
+        seconds, num_messages = self._duration(plan, speed, every, end_s)
+        alone_s, alone_messages = self._comparison(speed)
+        total_s = once_s + seconds + alone_s
+        savings = {
+            option: (seconds - self._duration(*other, end_s)[0]) / total_s
+            for option, other in self._alternatives(speed).items()
+        }
+        savings = {option: share for option, share in savings.items() if share >= WORTHWHILE}
+        advice, planner = None, training.planner
+        other = overlap_advice.switched(plan, planner.settings.changed(), *planner.runtime.places)
+        if other and speed.links:  # a simulation tells nothing about the transfers of a deployment
+
+            def switched_s(rounds: int) -> float:
+                longer = replace(other, num_rounds=rounds)
+                return once_s + alone_s + self._duration(longer, speed, every, end_s)[0]
+
+            if advice := overlap_advice.compare(plan, total_s, switched_s):
+                savings[advice.option] = advice.saving
+        received, sent = self._traffic()
+        roster, reports = training.roster, training.messenger.measured
+        sites = tuple(
+            SiteForecast(
+                name=member.identity,
+                round_s=measured.round_s[node],
+                bytes_received=received[node],
+                bytes_sent=sent[node],
+                client_memory=max((one.memory for one in reports.get(node, ())), default=0),
+                peer_memory=max((one.peer_memory for one in reports.get(node, ())), default=0),
+                certificate_ends=member.join_reply.certificate_ends,
+            )
+            for node, member in enumerate(roster.members)
+        )
+        return Forecast(
+            seconds=total_s,
+            num_rounds=plan.num_rounds,
+            num_messages=num_messages + alone_messages,
+            sites=sites,
+            links=measured.links,
+            unreachable=tuple(training.result.unreachable),
+            relayed=dict(training.result.relayed),
+            failures={node: reasons[-1] for node, reasons in sorted(roster.failures.items())},
+            savings=savings,
+            overlap_advice=advice.text if advice else "",
+        )
+
+    def _speed(self) -> MeasuredSpeed:
+        """Return the speed of the nodes and links, as the nodes have measured it.
+
+        The first message does not count if there are others. A node without measurements is as
+        fast as the median of the others.
+        """
+        first: dict[int, float] = {}
+        steady: dict[int, float] = {}
+        counts: Counter[Pair] = Counter()
+        links_s: defaultdict[Pair, float] = defaultdict(float)
+        for node, reports in self.training.messenger.measured.items():
+            trained = [one.rounds_s for one in reports if one.rounds_s]
+            trained = trained[1:] or trained
+            if trained:
+                first[node] = median(rounds[0] for rounds in trained)
+                further = [seconds for rounds in trained for seconds in rounds[1:]]
+                steady[node] = median(further) if further else first[node]
+            for one in _with_fetches(reports):
+                for holder, (count, seconds) in one.links.items():
+                    counts[node, holder] += count
+                    links_s[node, holder] += seconds
+        links = {pair: links_s[pair] / count for pair, count in counts.items()}
+        within = self._evaluations_within(first)
+        evaluation_s = self._of_all(within) if within else self._final_evaluation_s()
+        return MeasuredSpeed(
+            self._of_all(first), self._of_all(steady), evaluation_s, links, self._sequential
+        )
+
+    def _evaluations_within(self, first_s: Mapping[int, float]) -> dict[int, float]:
+        """Return node -> the seconds that the evaluation has added to a segment, if it had one.
+
+        In a segment of one round it comes first. The training is then shorter than its usual
+        ``first_s``, since the evaluation has paid for the start of the process.
+        """
+        found: dict[int, float] = {}
+        for node, one in self._with_evaluation().items():
+            saved_s = first_s[node] - one.rounds_s[0] if len(one.rounds_s) == 1 else 0.0
+            found[node] = max(0.0, one.evaluation_s - max(0.0, saved_s))
+        return found
+
+    def _with_evaluation(self) -> dict[int, Measured]:
+        """Return node -> its report of the segment in which it has also evaluated."""
+        measured = self.training.messenger.measured.items()
+        return {n: one for n, own in measured for one in own if one.rounds_s and one.evaluation_s}
+
+    def _final_evaluation_s(self) -> list[float]:
+        """Return the seconds of each node's evaluation in a message of its own."""
+        found = {
+            node: max((one.evaluation_s for one in reports if not one.rounds_s), default=0.0)
+            for node, reports in self.training.messenger.measured.items()
+        }
+        return self._of_all(found)
+
+    def _of_all(self, found: dict[int, float]) -> list[float]:
+        usual = median(found.values()) if found else 0.0
+        return [found.get(node, usual) for node in range(self.plan.num_nodes)]
+
+    def _duration(
+        self, plan: Plan, speed: MeasuredSpeed, every: int | None, end_s: float
+    ) -> tuple[float, int]:
+        """Return the seconds of all messages with rounds, and their number.
+
+        If the ServerApp waits for an evaluation, this costs about as much as the end of a run.
+        """
+        arguments, settings = self.arguments, self.training.planner.settings
+        # With twice as many models, each takes twice as long on the same lines.
+        load = fetches_per_node(plan) / (fetches_per_node(self.training.plan) or 1.0)
+        speed = speed.scaled(1.0, load)
+        waits = arguments.should_stop is not None or self.training.evaluations.waits_for_metrics
+        pauses = arguments.evaluate_fn is not None or waits
+        fixed = (
+            1
+            if self._sequential or self.training.scheduler.by_round
+            else settings.rounds_per_message
+        )
+        num_rounds = self._num_computed(plan)
+        scheduler = SegmentScheduler(num_rounds, every, fixed, arguments.timeout_s, pauses)
+        evaluates_within = None if waits else every
+        has_helper = plan.algorithm.overlaps and self.training.planner.runtime.deployed
+        message_s = self._message_s + has_helper * _OVERLAP_START_S
+        evaluation_s = self._message_s + max(self._final_evaluation_s())
+        last, seconds, num_messages = 0, 0.0, 0
+        while last < num_rounds:
+            first, last = last + 1, scheduler.last_round(last + 1)
+            trained_s = max(finish_times(plan, speed, first, last, evaluates_within).values())
+            scheduler.record_duration(last - first + 1, trained_s, trained_s + message_s)
+            seconds += trained_s + message_s
+            num_messages += 1
+            if pauses and every and last % every == 0 and last < num_rounds:
+                within = 0.0 if arguments.should_stop else evaluation_s
+                seconds += max(0.0, end_s - within)
+        share = plan.num_rounds / num_rounds
+        return share * seconds, round(share * num_messages)
+
+    def _comparison(self, speed: MeasuredSpeed) -> tuple[float, int]:
+        """Return the seconds and messages for the option ``compare``, (0, 0) without it."""
+        settings, every = self.training.planner.settings, self.arguments.evaluate_every
+        if settings.compare == "none":
+            return 0.0, 0
+        alone = Alone(settings).plan_after(self.plan)
+        seconds, num_messages = self._duration(alone, speed, every, 0.0)
+        if settings.compare == "cross-site":
+            others = self.plan.num_nodes - 1
+            evaluation_s = (sum if self._sequential else max)(self._final_evaluation_s())
+            seconds += others * (self._message_s + evaluation_s)
+            num_messages += others
+        return seconds, num_messages
+
+    def _num_computed(self, plan: Plan) -> int:
+        """Return for how many rounds the times and the traffic are computed."""
+        per_round = plan.num_slots * (1 + fetches_per_node(plan))
+        return min(plan.num_rounds, max(200, int(_MOST_STEPS / per_round)))
+
+    def _alternatives(
+        self, speed: MeasuredSpeed
+    ) -> dict[str, tuple[Plan, MeasuredSpeed, int | None]]:
+        """Return option -> the plan, speed and evaluation interval with it, for some that may help.
+
+        Only options that leave the result about as accurate are among them.
+        """
+        planner, plan, every = self.training.planner, self.plan, self.arguments.evaluate_every
+        settings, found = planner.settings, dict[str, tuple[Plan, MeasuredSpeed, int | None]]()
+        compression = planner.compression
+        if compression.current == NONE:
+            for codec in ("bf16", *(one for one in compression.safe[-1:] if one in UPDATES)):
+                share = compression.sizes[codec] / max(1, compression.sizes[NONE])
+                found[f'codec="{codec}"'] = plan, speed.scaled(1.0, share), every
+        # Nodes that average in parts receive less than two models, so this would save little.
+        in_parts = planner.in_parts and parts.group(plan, 0, 1, planner.model_bytes)
+        needs_it = settings.needs_fixed_neighbours or settings.robust or settings.codec in UPDATES
+        if not (needs_it or in_parts or settings.weighting == EXAMPLES):  # the graph is directed
+            topology = from_spec("one-peer-exponential", plan.num_slots)
+            found[f'topology="{topology.spec}"'] = replace(plan, topology=topology), speed, every
+        if every and every < plan.num_rounds:
+            found[f"evaluate_every={plan.num_rounds}"] = plan, speed, plan.num_rounds
+        return found
+
+    def _traffic(self) -> tuple[Counter[int], Counter[int]]:
+        """Return node -> bytes that it receives from other nodes, and that it sends to them."""
+        plan, arguments, planner = self.plan, self.arguments, self.training.planner
+        last, computed, every = plan.num_rounds, self._num_computed(plan), arguments.evaluate_every
+        reports = [
+            one for own in self.training.messenger.measured.values() for one in _with_fetches(own)
+        ]
+        fetched = sum(one.bytes_fetched for one in reports)
+        half_step = fetched / max(1, sum(one.fetches for one in reports))  # maybe compressed
+        whole = encoded_bytes(planner.signature)
+        mean = whole - planner.model_bytes + planner.mean_bytes
+        received: Counter[int] = Counter()
+        sent: Counter[int] = Counter()
+
+        def add(pairs: Counter[Pair], nbytes: float) -> None:
+            for (reader, holder), number in pairs.items():
+                received[reader] += round(number * nbytes)
+                sent[holder] += round(number * nbytes)
+
+        share = (last - 1) / max(1, computed - 1)
+        for t in range(1, computed):
+            add(fetches(plan, t, holders(plan, t + 1)), share * half_step)
+            if not every or t % every:
+                continue
+            if arguments.evaluate_fn or arguments.should_stop:
+                add(fetches(plan, t, holders(plan, t)), share * half_step)
+            if arguments.evaluate_fn:
+                add(self._averaged(t)[1], share * mean)
+            if arguments.should_stop:
+                add(fetches(plan, t, planner.evaluators(plan, t)), share * half_step)
+        add(fetches(plan, last, holders(plan, last)), half_step)
+        mean_holder, averaged = self._averaged(last)
+        add(averaged, mean)
+        evaluators = planner.evaluators(plan, last) if self.training.evaluations.enabled else {}
+        if self.training.shares_mean and not plan.robust:
+            nodes = dict.fromkeys([*evaluators, *self.training.roster.saving])
+            sources = planner.mean_sources(nodes, mean_holder)
+            for node in sources.keys() - {mean_holder}:
+                source = sources[node]
+                add(Counter([(node, source)]), mean if source == mean_holder else whole)
+        else:
+            add(fetches(plan, last, evaluators), half_step)
+        return received, sent
+
+    def _averaged(self, round: int) -> tuple[int, Counter[Pair]]:
+        """Return the node that computes the mean model after ``round``, and what it fetches."""
+        roster, active = self.training.roster, self.plan.active(round)
+        slots = self.training.planner.spread(holders(self.plan, round).values())
+        serving = [active[slot] for slot in slots]
+        reader = roster.by_connections(roster.live if self._sequential else serving)[0]
+        if self.plan.robust:
+            serving = []  # the server gets them all
+        return reader, Counter((reader, holder) for holder in serving if holder != reader)
+
+
+def _with_fetches(reports: Sequence[Measured]) -> list[Measured]:
+    """Return the reports about the exchange of models, if possible during the training."""
+    fetching = [one for one in reports if one.fetches]
+    return [one for one in fetching if one.rounds_s] or fetching

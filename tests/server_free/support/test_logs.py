@@ -1,0 +1,62 @@
+"""Logging: text from other machines stays on one line, and floods are limited."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+from types import SimpleNamespace
+
+import pytest
+
+from flwr_gossip.server_free.support import logs
+from flwr_gossip.server_free.support.logs import RateLimitedLog, brief, node_list
+
+
+def test_lines_above_the_rate_limit_are_dropped_and_counted(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now = [0.0]
+    monkeypatch.setattr(logs, "LINES", 2)
+    monkeypatch.setattr(logs, "time", SimpleNamespace(monotonic=lambda: now[0]))
+    log = RateLimitedLog()
+    logger = logging.getLogger("flwr")
+    logger.addHandler(caplog.handler)
+    try:
+        for number in range(10):
+            log.warning(f"line {number}")
+        now[0] = 60.0
+        log.warning("later")
+        log.warning("last")
+    finally:
+        logger.removeHandler(caplog.handler)
+    messages = list(dict.fromkeys(caplog.messages))
+    left_out = "later (8 lines like this were dropped before)"
+    assert messages == ["line 0", "line 1", left_out, "last"]
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("mnist", "mnist"),
+        ("", "''"),
+        ("a\nINFO: forged", r"'a\nINFO: forged'"),
+        ("\x1b[2J", r"'\x1b[2J'"),
+        ("x" * 100, "x" * 64 + "..."),
+    ],
+)
+def test_text_from_others_becomes_one_short_line(text: str, expected: str) -> None:
+    assert brief(text) == expected
+
+
+@pytest.mark.parametrize(
+    ("nodes", "expected"),
+    [
+        ([3], "node 3"),
+        ([1, 0], "nodes 0 and 1"),
+        (range(8), "nodes 0 to 7"),
+        ([0, 2, *range(5, 10)], "nodes 0, 2 and 5 to 9"),
+        (range(0, 40, 2), "nodes 0, 2, 4, 6, 8, 10, 12, 14 and 12 others"),
+    ],
+)
+def test_node_lists_are_short(nodes: Iterable[int], expected: str) -> None:
+    assert node_list(nodes) == expected

@@ -1,0 +1,118 @@
+"""Tables as people save them: the right values, or an error with the line and the cause."""
+
+from __future__ import annotations
+
+import pickle
+from math import inf
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from code_blocks import blocks_of
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.files import read_saved_text
+from flwr_gossip.server_free.simulation import read_availability, read_network
+from flwr_gossip.server_free.support.tables import Table
+from source_tree import ROOT
+
+
+def read(text: str) -> list[tuple[int | None, float]]:
+    rows = Table("t.csv", text, ("node", "to_s")).rows()
+    return [(row.whole("node"), row.number("to_s")) for row in rows]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "node,to_s\r0,1.5\r1,1200",
+        "sep=;\nNode;To (s)\n0;1,5\n1;1200\n",
+        "node\tto_s\n0\t1,5\n1\t1.200,0\n",
+        "node | to_s\n0 | 1.5\n1 | 1'200\n",
+        "  node   to_s\n  0      1.5\n  1   1.2E+03\n",
+        "# node to_s\n0.0e+00 1.5\n1.0e+00 1200\n",
+        "# to_s node\nnode,to_s\n#5,7\n#WHY? 3 nodes\n#### old\n0,1.5\n1,1200\n",
+        '"node","to_s"\n"0" ,"1,5"\n"1","1 200"\n',
+        'My "trace,\nof 2 nodes, 2024\n,,\nnode,to_s,\n0,1.5,\n,,\n\n1,1200,a note\n',
+        ",to_s,site,node\n0,1.5,#N/A,0\n#REF!,1200,,1\n",
+        'node,note,to_s\n0,"two\n# lines, 7",1.5\n1,5" tablet,1200\n',
+        "node,to_s,note\n0,1.5\n1,1200,slow, old\n",
+        "node,to_s\n0,1.5\nnode,to_s\n1,1200\n",
+    ],
+)
+def test_all_forms_give_the_same_values(text: str) -> None:
+    assert read(text) == [(0, 1.5), (1, 1200)]
+
+
+@pytest.mark.parametrize(
+    ("text", "value"),
+    [
+        ("node,to_s\n0,1.250\n", 1.25),
+        ("node;to_s\n0;1,250\n1;0,5\n", 1.25),
+        ("node;to_s\n0;1.250\n1;0.5\n", 1.25),
+        ("node;to_s\n0;2.500.000\n", 2_500_000),
+        ('node,to_s\n0,"1,250.5"\n', 1250.5),
+    ],
+)
+def test_a_number_is_read_if_the_table_shows_its_decimal_mark(text: str, value: float) -> None:
+    assert read(text)[0] == (0, value)
+
+
+@pytest.mark.parametrize(
+    ("text", "says"),
+    [
+        ("node;to_s\n0;1.250\n", "line 2, column to_s: '1.250', .*1250 or, with decimals, 1.2500"),
+        ("node;to_s\n0;1,250\n", "line 2, column to_s: '1,250', allowed: an unambiguous"),
+        ("node;to_s\n0.0;1.250\n", "line 2, column to_s: '1.250'"),
+        ("node\tto_s\n0\t1.250\n1\t0,5\n", "line 2, column to_s: '1.250'"),
+        ("node,to_s\n1.000,0.5\n", "line 2, column node: '1.000'"),
+        ("node,to_s\n0,1,5\n", "line 2: 3 values, allowed are 2, .* Write decimal points"),
+        ("node,to_s,\n0,1,5\n", "line 2: 3 values, allowed are 2"),
+        ("node,to_s,site\n0,1,5,\n", "line 2: 4 values, allowed are 3"),
+        ("node to_s age\n0 7\n", "line 2: 2 values, allowed are 3"),
+        ("node,to_s,To_S\n0,1,2\n", "line 1: there are two columns 'to_s'"),
+        ("0,1\nnode,to_s\n1,2\n", "line 1: this row is above the header"),
+        ("id,node,to_s\n#1,0,1\n", "line 2: this may be a comment or a row"),
+        ('node,to_s,note\n0,1,"a\n1,2,b\n', "line 2: a quotation mark is not closed"),
+        ('node,to_s,note\n0,1,"a\n1,2,"b\n', "line 2: a quotation mark is not closed"),
+    ],
+)
+def test_ambiguous_tables_are_refused(text: str, says: str) -> None:
+    with pytest.raises(PlanError, match=f"t.csv, {says}"):
+        read(text)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "cp1252"])
+@pytest.mark.parametrize("cell", ["#N/A", "#DIV/0!", "#NAME?", "#NV", "#¡VALOR!", "#NÚM!", "####"])
+def test_an_error_cell_is_no_comment(tmp_path: Path, cell: str, encoding: str) -> None:
+    (path := tmp_path / "t.csv").write_text(f"node,from_s,to_s\n0,0,5\n{cell},7,9\n", encoding)
+    with pytest.raises(PlanError, match="line 3, column node: '#"):
+        read_availability(path)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "cp1252"])
+def test_encodings_of_spreadsheets(tmp_path: Path, encoding: str) -> None:
+    (path := tmp_path / "t.csv").write_text("node;site;to_s\n3;Zürich;0,5\n", encoding)
+    assert read(read_saved_text(path, 100)) == [(3, 0.5)]
+
+
+def test_the_docs_convert_traces_of_fedscale(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    devices = {k: {"computation": np.float32(20 * k), "communication": 1024.0 * k} for k in (1, 2)}
+    traces = {
+        7: {"active": [0, 50, 40], "inactive": [10, 120, 60], "finish_time": 100},
+        9: {"active": [], "inactive": [], "finish_time": 100},
+    }
+    Path("client_device_capacity").write_bytes(pickle.dumps(devices))
+    Path("client_behave_trace").write_bytes(pickle.dumps(traces))
+    [block] = [one for one in blocks_of(ROOT / "docs/files.md") if "pickle" in one.code]
+    exec(block.code.replace("7 * 24 * 3600", "200"), {})
+    network, nodes = read_network("network.csv"), np.array([0, 1, 999])
+    assert network.compute(nodes, 1) == pytest.approx([0.06, 0.12, 0.12])
+    assert network.rates(nodes)[0].tolist() == [131_072, 262_144, 262_144]
+    trace = read_availability("availability.csv")
+    for time, online, until in ((5, True, 10), (10, False, 40), (45, True, 110), (150, True, 200)):
+        states, times = trace.online(nodes[:2], time)
+        assert (states.tolist(), times.tolist()) == ([online, False], [until, inf])
