@@ -59,7 +59,7 @@ from flwr_gossip.server_free.schedules import AllActive
 from flwr_gossip.server_free.simulation import NodeData, simulate
 from flwr_gossip.server_free.simulation.vectorized.batched import BatchedModel
 from flwr_gossip.server_free.simulation.vectorized.mixer import Mixer
-from flwr_gossip.server_free.simulation.vectorized.optimizers import SGD
+from flwr_gossip.server_free.simulation.vectorized.sgd import SGD
 from flwr_gossip.server_free.simulation.vectorized.trainer import draw_batches
 from flwr_gossip.strategies import Gossip, Teleportation
 

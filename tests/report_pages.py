@@ -19,8 +19,8 @@ from flwr_gossip.server_free.runs.rows import (
     Row,
     SegmentRow,
 )
+from flwr_gossip.server_free.simulation.network.description import described
 from flwr_gossip.server_free.simulation.network.networks import Network
-from flwr_gossip.server_free.simulation.network.recording import described
 from run_samples import sample_config, sample_rows, write_sample
 
 HOSTILE = "<script>alert(1)</script>\"'&\x07\ud800$x_1$]]>"

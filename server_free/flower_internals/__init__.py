@@ -9,6 +9,7 @@ feature looks up what it needs when it runs (:mod:`.lookup`), and fails alone if
 from __future__ import annotations
 
 from .bundles import app_files, bundled_names
+from .error_replies import ErrorCode, unavailable
 from .grids import announced_replies, empty_run, is_simulation, set_message_id, set_task_identity
 from .lookup import is_flowers, missing, warn_missing
 from .mods import (
@@ -33,8 +34,7 @@ from .old_api import (
     start_grid,
     workflow_tensors,
 )
-from .records import content_of, from_record, metrics_of, record_with, to_record
-from .replies import ErrorCode, unavailable
+from .record_contents import content_of, from_record, metrics_of, record_with, to_record
 from .run_config import flatten_dict, parse_config_args
 from .scripts import start_functions
 from .sizes import content_bytes

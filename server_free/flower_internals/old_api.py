@@ -14,7 +14,7 @@ from flwr.app import Message, MessageType, RecordDict
 from flwr.serverapp import Grid
 
 from .lookup import PLACES, find, full_name, missing, require
-from .records import metrics_of
+from .record_contents import metrics_of
 
 _FEATURE = "Running a strategy of Flower's old API (server_fn, start_server)"
 _MAX_DEPTH = 200

@@ -11,7 +11,7 @@ from ..files import FOR_ALL, write_whole
 from ..runs.display import epsilon_text, time_text
 from ..support.logs import counted, size_text
 from ..support.pictures import save_picture
-from . import devices, verdicts
+from . import simulated_network, verdicts
 from .charts import MAX_RUNS, NARROW, WIDE, as_svg, draw, points
 from .race import Race, race_of
 from .reading import Reading, common_metrics, is_finite, is_loss, plain
@@ -73,7 +73,7 @@ def page(readings: Sequence[Reading], target: str | None = None) -> str:
         baseline=baseline,
         chart=chart,
         charted=charted,
-        devices=devices,
+        devices=simulated_network,
         epsilon_text=epsilon_text,
         metric=metrics[0] if metrics else "",
         metrics=metrics,

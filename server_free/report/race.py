@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from ..errors import RunError
 from ..runs.display import time_text
 from ..support.logs import listed
-from .devices import differences, late_start
 from .reading import SERVED, Evaluation, Reading, common_metrics, is_loss
+from .simulated_network import differences, late_start
 from .verdicts import as_text
 
 _SAME = 1.05  # times within this factor count as equal

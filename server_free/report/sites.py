@@ -39,7 +39,7 @@ class Score(NamedTuple):
     high: float = math.nan
 
 
-class Site(NamedTuple):
+class SiteComparison(NamedTuple):
     """The models that a site could use, evaluated on its own data.
 
     ``other`` is the best model that another site has trained alone. ``alone_everywhere`` is the own
@@ -75,7 +75,7 @@ def baseline(readings: Sequence[Reading], together: Reading) -> Reading | None:
     return min(found, key=lambda reading: reading.run.folder != inside, default=None)
 
 
-def sites(together: Reading, baseline: Reading, metric: str) -> list[Site]:
+def sites(together: Reading, baseline: Reading, metric: str) -> list[SiteComparison]:
     """Compare the last evaluations of two runs, for each node that took part in both."""
     ends = [reading.last(metric) for reading in (baseline, together)]
     own, common = (end.nodes if end else {} for end in ends)
@@ -88,7 +88,7 @@ def sites(together: Reading, baseline: Reading, metric: str) -> list[Site]:
         margin = _margin(alone, with_others)
         verdict = _verdict(-gain if is_loss(metric) else gain, margin, alone.value)
         size = _examples(own[node])
-        site = Site(
+        site = SiteComparison(
             node,
             size,
             alone,
@@ -104,7 +104,9 @@ def sites(together: Reading, baseline: Reading, metric: str) -> list[Site]:
     return found
 
 
-def overall(found: Sequence[Site], metric: str, weighted: bool = False) -> Site | None:
+def overall(
+    found: Sequence[SiteComparison], metric: str, weighted: bool = False
+) -> SiteComparison | None:
     """Return the mean over the sites that evaluated both models; None if there are none.
 
     If all sites have the same clear verdict, so has their mean. Otherwise two margins bound the
@@ -129,10 +131,10 @@ def overall(found: Sequence[Site], metric: str, weighted: bool = False) -> Site 
         combined = np.linalg.norm(weights * [_margin(s.alone, s.together) for s in known])
         margin = np.fmin(combined, t.ppf(0.975, len(known) - 1) * error)
         verdict = _verdict(gain, margin, before, UNCLEAR)
-    return Site(-1, float(sizes.sum()), Score(before), Score(after), verdict)
+    return SiteComparison(-1, float(sizes.sum()), Score(before), Score(after), verdict)
 
 
-def summary(found: Sequence[Site]) -> str:
+def summary(found: Sequence[SiteComparison]) -> str:
     """Return in a sentence how many of several sites have each verdict."""
     counts = Counter(site.verdict for site in found)
     if len(counts) == 1:

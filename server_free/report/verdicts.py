@@ -15,7 +15,7 @@ from ..messages import SITS_OUT
 from ..runs.display import outlier_text
 from ..support.logs import counted, listed, node_list, size_text
 from .reading import Evaluation, Reading, is_finite, is_loss, plain
-from .sites import GAINED, LOST, NOTHING, Site, baseline, overall, sites, summary
+from .sites import GAINED, LOST, NOTHING, SiteComparison, baseline, overall, sites, summary
 
 MAX_DISTANCE = 0.1  # nodes agree if their models are closer; see Reading.distance
 MAX_FALSE_ALARM = 0.01  # probability that any node is called odd if all are equally good
@@ -234,7 +234,7 @@ def _beats(one: Evaluation, other: Evaluation, metric: str) -> bool:
     return a - b > 2 * math.sqrt((a * (1 - a) + b * (1 - b)) / examples)
 
 
-def _mean_site(readings: Sequence[Reading], reading: Reading, metric: str) -> Site | None:
+def _mean_site(readings: Sequence[Reading], reading: Reading, metric: str) -> SiteComparison | None:
     """Return the mean over the sites of a run and its baseline, if it has the two runs' results.
 
     It has others if a site evaluated only one model, or if the app aggregates the metrics itself.
@@ -267,7 +267,7 @@ def _result_text(reading: Reading, metric: str) -> str:
     return f"{as_text(metric, _result(reading, metric))} {how}"
 
 
-def _gain_text(mean: Site, num_sites: int, how: str) -> str:
+def _gain_text(mean: SiteComparison, num_sites: int, how: str) -> str:
     """Return the verdict about the mean over the sites, as a sentence without its full stop."""
     subject = "On average, the sites" if num_sites > 1 else "The site"
     if mean.verdict == LOST:

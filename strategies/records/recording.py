@@ -35,7 +35,7 @@ from ...server_free.runs.rows import (
 )
 from ...server_free.runs.tensorboard import EventFiles, check_installed
 from ...server_free.runs.writer import RunWriter, claim, default_folder, now, recorded_settings
-from ...server_free.simulation.network.recording import described
+from ...server_free.simulation.network.description import described
 from ...server_free.support.logs import log
 from ...server_free.support.versions import plugin_version
 from ..contract import SegmentStrategy

@@ -24,7 +24,7 @@ from flower_projects import Project, assert_close
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free import flower_internals as internals
 from flwr_gossip.server_free.errors import FlowerVersionError, GossipError
-from flwr_gossip.server_free.flower_internals import lookup, mods, records, sizes
+from flwr_gossip.server_free.flower_internals import lookup, mods, record_contents, sizes
 from flwr_gossip.server_free.simulation import InProcessGrid, Network
 from flwr_gossip.strategies import Gossip, serverless
 
@@ -39,7 +39,7 @@ def fresh_lookups():
         lookup.module_at,
         lookup.warn_missing,
         mods._wrapper,
-        records._content_attribute,
+        record_contents._content_attribute,
         sizes._head_bytes,
     ]
     for cached in caches:

@@ -13,8 +13,8 @@ from flwr_gossip.server_free.runs.devices import DeviceStates
 from flwr_gossip.server_free.runs.rows import parse_row, to_line
 from flwr_gossip.server_free.schedules import AllActive
 from flwr_gossip.server_free.simulation.network.availability import OnlineTrace
+from flwr_gossip.server_free.simulation.network.description import described
 from flwr_gossip.server_free.simulation.network.networks import Network
-from flwr_gossip.server_free.simulation.network.recording import described
 from flwr_gossip.server_free.simulation.network.timeline import Timeline
 
 

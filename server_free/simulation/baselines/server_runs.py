@@ -58,7 +58,7 @@ from ...runs.rows import (
 from ...runs.writer import RunWriter, claim, default_folder, now, recorded_settings
 from ...support.logs import log
 from ...support.versions import plugin_version
-from ..network.recording import described
+from ..network.description import described
 from ..network.server_clock import OutOfTime
 from ..wrapping import wrapped
 from .timed_runs import ServerTiming, kind_of, take_result, timed, timed_old, timing_of

@@ -30,8 +30,8 @@ from ...errors import GossipError, NoNodesLeft, PlanError
 from ...flower_internals import content_bytes, is_flowers, is_protocol_step, metrics_of, unavailable
 from ...runs.devices import DeviceStates
 from ...support.logs import log, warn_once
+from ..network.description import add_work
 from ..network.networks import Network
-from ..network.recording import add_work
 from ..network.server_clock import OutOfTime, RoundTrip, ServerClock
 from ..warm_up import WarmUp, call_of
 

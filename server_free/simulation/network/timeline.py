@@ -40,10 +40,10 @@ from ...runs.devices import DeviceStates
 from ...support.validation import check_int
 from ...topologies import Topology
 from .clock import Clock
+from .description import add_work
 from .distributions import Floats
 from .jobs import Job, Round, Transfer
 from .networks import Network
-from .recording import add_work
 
 MissingEdge = tuple[int, int, int]
 """(receiving slot, round t, sending slot): a model of round t that a slot had to mix without."""

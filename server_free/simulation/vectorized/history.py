@@ -27,10 +27,10 @@ from ...runs.verdict import Verdict
 from ...runs.writer import RunFolder, RunWriter, now
 from ...schedules import Teleport
 from ...support.versions import plugin_version
-from ..network.recording import described
+from ..network.description import described
 from ..network.timeline import NodeUsage, Timeline
 from .batched import Layout
-from .evaluation import mean_model
+from .evaluator import mean_model
 from .jsonl import Record, write_jsonl
 
 if TYPE_CHECKING:

@@ -43,12 +43,12 @@ from ..network.networks import Network
 from ..network.replay import replayed_advice
 from ..network.timeline import Timeline
 from .batched import BatchedModel, LossFunction
-from .evaluation import Evaluator, Metric, consensus_distance, mean_model, spread
+from .evaluator import Evaluator, Metric, consensus_distance, mean_model, spread
 from .history import SimulationResult, run_record
 from .jsonl import Record
 from .mixer import Compression
 from .node_data import NodeData, Pair
-from .optimizers import SGD, LearningRate
+from .sgd import SGD, LearningRate
 from .trainer import Trainer
 
 _PEER_TIMEOUT = 10.0

@@ -23,7 +23,7 @@ from ...searches import Search
 from ...support.validation import check_int, check_number
 from ...topologies import from_spec
 from .batched import BatchedModel, LossFunction
-from .evaluation import Evaluator, Metric, mean_model
+from .evaluator import Evaluator, Metric, mean_model
 from .history import SimulationResult
 from .node_data import NodeData, Pair
 from .simulate import Checked, applied_options, simulate

@@ -24,7 +24,7 @@ from .batched import BatchedModel
 from .jsonl import Record
 from .mixer import Compression, Mixer
 from .node_data import NodeData
-from .optimizers import SGD, Momenta, rows_of
+from .sgd import SGD, Momenta, rows_of
 
 # The constants of SplitMix64 (Steele, Lea, Flood, "Fast splittable pseudorandom number generators",
 # OOPSLA 2014).

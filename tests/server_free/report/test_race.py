@@ -13,8 +13,8 @@ from typer.testing import CliRunner
 from flwr_gossip.clients.cli.app import app
 from flwr_gossip.server_free.errors import RunError
 from flwr_gossip.server_free.report import read_all
-from flwr_gossip.server_free.report.devices import assumptions
 from flwr_gossip.server_free.report.race import Race, race_of
+from flwr_gossip.server_free.report.simulated_network import assumptions
 from flwr_gossip.server_free.report.verdicts import failures
 from flwr_gossip.server_free.runs.rows import (
     DevicesRow,

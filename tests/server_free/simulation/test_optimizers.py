@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 torch = pytest.importorskip("torch")
-from flwr_gossip.server_free.simulation.vectorized.optimizers import Momenta  # noqa: E402
+from flwr_gossip.server_free.simulation.vectorized.sgd import Momenta  # noqa: E402
 
 
 def visit(momenta: Momenta, owners: list[int]) -> list[float]:
