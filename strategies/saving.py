@@ -12,9 +12,10 @@ from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg, Result, Strategy
 
 from ..server_free.flower_internals import from_record, is_simulation
-from ..server_free.runs.rows import EndRow, EvaluationRow, RoundRow, Row, ServerEvaluationRow
-from ..server_free.runs.writer import RunWriter, claim, default_folder
-from ..server_free.simulation.baselines.server_runs import RUN_FOLDER, server_run_config
+from ..server_free.runs.life_cycle import Ending, FinalModel, end_row, recorded_run
+from ..server_free.runs.rows import EvaluationRow, RoundRow, Row, ServerEvaluationRow
+from ..server_free.runs.server_config import RUN_FOLDER, server_run_config
+from ..server_free.runs.writer import default_folder
 from ..server_free.support.logs import log
 from .results import METRICS, GossipResult, storable
 
@@ -64,9 +65,9 @@ def save_result(
     if folder is None and (recorded := vars(result).get(RUN_FOLDER)):
         return Path(recorded)
     wanted = default_folder(name) if folder is None else Path(folder).expanduser().absolute()
-    claimed = claim(wanted)
-    if claimed is None:
+    if wanted is None:
         return None
+    model = from_record(result.arrays)
     last = max((round for field in METRICS for round in getattr(result, field)), default=0)
     num_nodes = len(list(grid.get_node_ids())) if grid else 0
     runtime = "unknown"
@@ -74,7 +75,7 @@ def save_result(
         runtime = "simulation" if is_simulation(grid) else "deployment"
     config = server_run_config(
         strategy,
-        result.arrays,
+        model,
         context.run_config if context else {},
         flower_run=context.run_id if context else None,
         runtime=runtime,
@@ -83,13 +84,16 @@ def save_result(
         num_rounds=last,
         started="",
     )
-    writer = RunWriter(claimed.path, config)
-    writer.write(_rows(result, strategy))
-    writer.model(lambda: from_record(result.arrays), last)
-    writer.end(EndRow(last, math.nan, "finished"))
-    claimed.release()
-    log(INFO, "The run's folder: %s", claimed.path)
-    return claimed.path
+
+    def ending(error: BaseException | None) -> Ending:
+        return Ending(end_row(last, math.nan, error), model=FinalModel(lambda: model, last))
+
+    with recorded_run(wanted, config, ending) as writer:
+        if writer is None:
+            return None
+        writer.write(_rows(result, strategy))
+    log(INFO, "The run's folder: %s", writer.folder)
+    return writer.folder
 
 
 def _num_trained(strategy: Strategy | str, num_nodes: int) -> int:

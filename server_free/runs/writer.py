@@ -75,6 +75,7 @@ class RunFolder:
     """
 
     def __init__(self, wanted: Path) -> None:
+        self._is_released = False
         try:
             self.path, self._lock = _create_and_lock(wanted)
         except OSError as error:
@@ -84,7 +85,10 @@ class RunFolder:
             ) from None
 
     def release(self) -> None:
-        """Release the lock, and delete the folder if nothing was written to it."""
+        """Release the lock, and delete the folder if it is empty; a second call does nothing."""
+        if self._is_released:  # another run may have the path by now
+            return
+        self._is_released = True
         if self._lock:
             self._lock.release()
         with suppress(OSError):
@@ -212,6 +216,10 @@ class RunWriter:
             error=row.error,
             plan_json=plan_json,
         )
+        self.close()
+
+    def close(self) -> None:
+        """Close the file of the rows."""
         if self._file is not None:
             # If the disk is full, closing fails too, as it tries to flush the buffer again.
             with suppress(OSError):

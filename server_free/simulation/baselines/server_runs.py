@@ -9,9 +9,9 @@ wrappers pass the call on.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import partial, wraps
 from inspect import getattr_static, isfunction, signature
 from io import BytesIO
@@ -25,7 +25,6 @@ from flwr.app import ArrayRecord, Message, MessageType, MetricRecord
 from flwr.serverapp.strategy import Result, Strategy
 
 from ...aggregation import aggregate
-from ...arrays.models import Model
 from ...errors import one_line
 from ...flower_internals import (
     content_bytes,
@@ -44,7 +43,6 @@ from ...flower_internals import (
     workflow_tensors,
 )
 from ...runs.devices import DeviceStates
-from ...runs.reader import RunConfig
 from ...runs.rows import (
     EndRow,
     EvaluationRow,
@@ -55,9 +53,9 @@ from ...runs.rows import (
     ServerEvaluationRow,
     Status,
 )
-from ...runs.writer import RunWriter, claim, default_folder, now, recorded_settings
+from ...runs.server_config import RUN_FOLDER, model_size, server_run_config
+from ...runs.writer import RunWriter, claim, default_folder
 from ...support.logs import log
-from ...support.versions import plugin_version
 from ..network.description import described
 from ..network.server_clock import OutOfTime
 from ..wrapping import wrapped
@@ -72,9 +70,6 @@ _STEP = "step"
 
 _always_recorded: list[Any] = []
 """The grid of ``flwr-gossip simulate``, while its app runs."""
-
-RUN_FOLDER = "_run_folder"
-"""Attribute of a ``Result`` that was recorded: the path of its run folder."""
 
 
 @dataclass(slots=True)
@@ -264,38 +259,6 @@ class ServerRunRecorder:
             self.writer.configure(num_slots=mean)
 
 
-def server_run_config(
-    strategy: Strategy | str, arrays: object, settings: Mapping[str, Any], **known: Any
-) -> RunConfig:
-    """Return the description of a run with a server; numbers that are not ``known`` are 0.
-
-    If ``arrays`` is no ``ArrayRecord``, the size of the model is unknown. The ``settings`` are the
-    app's run config and the train config, and ``known`` are other fields of :class:`RunConfig`.
-    """
-    name, options = strategy, dict[str, Any]()
-    if not isinstance(strategy, str):
-        name, options = type(strategy).__name__, recorded_settings(vars(strategy))
-    bases = (one.__name__ for one in type(strategy).__mro__ if one.__module__.startswith("flwr."))
-    plain = {k: v for k, v in options.items() if isinstance(v, bool | int | float | str)}
-    model = from_record(arrays) if isinstance(arrays, ArrayRecord) else {}
-    config = RunConfig(
-        version=plugin_version(),
-        training="",
-        flower_run=None,
-        runtime="unknown",
-        strategy={"name": name, "base": next(bases, name), "description": name, "settings": plain},
-        num_nodes=0,
-        num_slots=0,
-        num_rounds=0,
-        plan_json="",
-        nodes=(),
-        **_size_of(model),
-        started=now(),
-        hyperparameters=recorded_settings(settings),
-    )
-    return replace(config, **known)
-
-
 @contextmanager
 def _recording(
     grid: Any, strategy: Any, num_rounds: int, arrays: object = None, config: Any = None
@@ -312,7 +275,7 @@ def _recording(
     log(INFO, "The run's folder: %s", folder.path)
     about = server_run_config(
         strategy,
-        arrays,
+        from_record(arrays) if isinstance(arrays, ArrayRecord) else {},
         {**grid.run.override_config, **(config or {})},
         runtime="in-process",
         num_nodes=grid.num_nodes,
@@ -451,12 +414,5 @@ def _recording_old(
         # A project may serialize its model in its own way, as those with XGBoost do.
         if all(tensor.startswith(np.lib.format.MAGIC_PREFIX) for tensor in tensors()):
             model = {str(place): np.load(BytesIO(one)) for place, one in enumerate(tensors())}
-            run.writer.configure(**_size_of(model))
+            run.writer.configure(**model_size(model))
             run.writer.model(lambda: model, run.last_round())
-
-
-def _size_of(model: Model) -> dict[str, Any]:
-    return {
-        "parameters": sum(array.size for array in model.values()),
-        "model_bytes": sum(array.nbytes for array in model.values()),
-    }

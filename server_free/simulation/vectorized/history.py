@@ -7,7 +7,7 @@ import os
 import secrets
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -17,14 +17,15 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.nn.utils import vector_to_parameters
 
-from ...errors import PlanError, one_line
+from ...errors import PlanError
 from ...plans import Plan
 from ...runs.devices import DeviceStates
 from ...runs.display import Show, run_display
+from ...runs.life_cycle import Ending, FinalModel, end_row, recorded_run
 from ...runs.reader import RunConfig
-from ...runs.rows import EndRow, SimulatedRow, Status
+from ...runs.rows import SimulatedRow
 from ...runs.verdict import Verdict
-from ...runs.writer import RunFolder, RunWriter, now
+from ...runs.writer import RunWriter, now
 from ...schedules import Teleport
 from ...support.versions import plugin_version
 from ..network.description import described
@@ -40,42 +41,43 @@ if TYPE_CHECKING:
 class RunRecord:
     """Displays the rounds of a run and, with a writer, writes them to a folder."""
 
-    def __init__(self, writer: RunWriter | None, show: Show, states: DeviceStates | None) -> None:
-        self.writer, self._show = writer, show
-        self._states = states
-        self._simulated_s: float | None = None
-        self._began, self._last = time.monotonic(), 0
+    def __init__(self, writer: RunWriter | None, show: Show) -> None:
+        self.writer = writer
+        self._show = show
+        self._began = time.monotonic()
+        self._last: Record = {"round": 0}
+        self._result: SimulationResult | None = None
 
     def take(self, record: Record) -> None:
         """Display and write a round."""
-        self._last = int(record["round"])
-        self._simulated_s = record.get("seconds")
+        self._last = record
         self._show([SimulatedRow(record)])
         if self.writer:
             self.writer.write([SimulatedRow(record)])
 
     def finish(self, result: SimulationResult) -> None:
-        """Write the mean of the slots' models, and the status."""
-        if self.writer:
-            slots = ",".join(map(str, range(result.plan.num_slots)))
-            self.writer.model(result.mean_arrays, self._last, slots=slots)
-        end = result.diverged_at
-        self.end(
-            None if end is None else f"it diverged in round {end}", result.plan, result.verdict
-        )
+        """Take the result, of which the folder keeps the mean model and the status."""
+        self._result = result
 
-    def end(self, error: str | None, plan: Plan, verdict: Verdict | None = None) -> None:
-        """Display and write the end of the run, which failed if there is an error."""
-        status: Status = "failed" if error else "finished"
+    def end(
+        self, error: BaseException | str | None, plan: Plan, states: DeviceStates | None
+    ) -> Ending:
+        """Display the end of the run, and return the last entries of its folder."""
+        last = int(self._last["round"])
+        model = verdict = None
+        if result := self._result:
+            plan = result.plan
+            verdict = result.verdict
+            slots = ",".join(map(str, range(plan.num_slots)))
+            model = FinalModel(result.mean_arrays, last, about={"slots": slots})
+            if result.diverged_at is not None:
+                error = f"it diverged in round {result.diverged_at}"
         seconds = round(time.monotonic() - self._began, 3)
-        row = EndRow(
-            self._last, seconds, status, error, verdict=verdict, simulated_seconds=self._simulated_s
-        )
+        simulated_s = self._last.get("seconds")
+        row = end_row(last, seconds, error, verdict=verdict, simulated_seconds=simulated_s)
         self._show([row])
-        if self.writer:
-            if self._states and self._simulated_s:
-                self.writer.write([self._states.row(self._simulated_s)])
-            self.writer.end(row, plan.to_json())
+        devices = [states.row(simulated_s)] if self.writer and states and simulated_s else []
+        return Ending(row, devices, model, plan.to_json())
 
 
 @contextmanager
@@ -109,18 +111,17 @@ def run_record(
         started=now(),
         network=described(timeline.network) if timeline else None,
     )
-    with run_display(config, progress) as show, ExitStack() as stack:
-        writer = None
-        if folder:
-            kept = RunFolder(Path(folder).expanduser().absolute())
-            stack.callback(kept.release)
-            writer = RunWriter(kept.path, config)
-        run = RunRecord(writer, show, timeline.states if timeline else None)
-        try:
-            yield run
-        except BaseException as error:
-            run.end(one_line(error), plan)
-            raise
+    wanted = Path(folder).expanduser().absolute() if folder else None
+
+    def ending(error: BaseException | None) -> Ending:
+        return run.end(error, plan, timeline.states if timeline else None)
+
+    with (
+        run_display(config, progress) as show,
+        recorded_run(wanted, config, ending, required=True) as writer,
+    ):
+        run = RunRecord(writer, show)
+        yield run
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -27,8 +27,8 @@ from flwr_gossip.server_free.report.sites import (
 from flwr_gossip.server_free.report.verdicts import remarks, verdict
 from flwr_gossip.server_free.runs.reader import ALONE
 from flwr_gossip.server_free.runs.rows import CrossSiteRow, EvaluationRow, Metrics, Row
+from flwr_gossip.server_free.runs.server_config import server_run_config
 from flwr_gossip.server_free.schedules import AllActive
-from flwr_gossip.server_free.simulation.baselines.server_runs import server_run_config
 from flwr_gossip.server_free.topologies import from_spec
 from report_pages import page_of, rows_of, write_fedavg
 from run_samples import sample_config, write_sample
@@ -299,7 +299,7 @@ def test_a_site_without_a_result_does_not_bend_the_mean(odd: Metrics, tmp_path: 
 def test_subclasses_of_one_name_are_told_apart_by_their_bases(tmp_path: Path) -> None:
     mine = type("Mine", (FedAvg,), {})()
     config = replace(sample_config(), strategy={"name": "Mine"})
-    server = replace(config, strategy=server_run_config(mine, None, {}).strategy, plan_json="")
+    server = replace(config, strategy=server_run_config(mine, {}, {}).strategy, plan_json="")
     folders = [
         write_sample(tmp_path / name, one, []) for name, one in (("a", config), ("b", server))
     ]

@@ -1,0 +1,96 @@
+"""The life cycle of a run folder: it is claimed, written, ended and released."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from ..arrays.models import Model
+from ..errors import one_line
+from .reader import RunConfig
+from .rows import EndRow, Row
+from .writer import RunFolder, RunWriter, claim
+
+
+@dataclass(frozen=True, slots=True)
+class FinalModel:
+    """The model that a run folder keeps; see :class:`.ModelInfo`."""
+
+    arrays: Callable[[], Model]
+    """Called only if there is a folder, since it may copy a large model."""
+    round: int
+    metrics: Mapping[str, Any] | None = None
+    digest: str = ""
+    """By default it is computed."""
+    about: Mapping[str, str] = field(default_factory=dict)
+    """Further metadata."""
+
+
+@dataclass(frozen=True, slots=True)
+class Ending:
+    """The last entries of a run folder."""
+
+    row: EndRow
+    rows_before: Sequence[Row] = ()
+    model: FinalModel | None = None
+    plan_json: str = ""
+    """The plan as it was carried out; "" for a run with a server."""
+
+
+def end_row(round: int, seconds: float, error: BaseException | str | None, **more: Any) -> EndRow:
+    """Return the last row of a run, which has failed if there is an ``error``."""
+    if error is None:
+        return EndRow(round, seconds, "finished", **more)
+    reason = error if isinstance(error, str) else one_line(error)
+    return EndRow(round, seconds, "failed", reason, **more)
+
+
+@contextmanager
+def recorded_run(
+    folder: Path | RunFolder | None,
+    config: RunConfig,
+    ending: Callable[[BaseException | None], Ending],
+    *,
+    required: bool = False,
+) -> Iterator[RunWriter | None]:
+    """Claim a run folder and yield its writer; afterwards, write the ending and release it.
+
+    Parameters
+    ----------
+    folder : Path, RunFolder or None
+        The wanted folder; see :class:`.RunFolder`. A run that needs the path before it has a
+        ``config`` gives the folder that it has claimed already. Without a folder, None is yielded.
+    config : RunConfig
+        Description of the run.
+    ending : callable
+        Called once after the block, also without a folder. It gets the exception that has ended
+        the block, including ``KeyboardInterrupt``, or None. It may still use the writer.
+    required : bool
+        Raise ``RunError`` if the folder cannot be used. By default, that is a warning.
+    """
+    claimed = folder if isinstance(folder, RunFolder) else claim(folder, required)
+    with ExitStack() as stack:
+        writer = None
+        if claimed:
+            # The lock goes last: `watch` takes an unlocked folder without an end for a killed run.
+            stack.callback(claimed.release)
+            writer = stack.enter_context(closing(RunWriter(claimed.path, config)))
+        try:
+            yield writer
+        except BaseException as error:
+            _write(writer, ending(error))
+            raise
+        _write(writer, ending(None))
+
+
+def _write(writer: RunWriter | None, ending: Ending) -> None:
+    if writer is None:
+        return
+    writer.write(ending.rows_before)
+    # Before the last row, so that a reader who sees the end also finds the model.
+    if model := ending.model:
+        writer.model(model.arrays, model.round, model.metrics, model.digest, **model.about)
+    writer.end(ending.row, ending.plan_json)

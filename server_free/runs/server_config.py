@@ -1,0 +1,60 @@
+"""The description of a run with a server, such as one of Flower's FedAvg."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from ..arrays.models import Model
+from ..support.versions import plugin_version
+from .reader import RunConfig
+from .writer import now, recorded_settings
+
+RUN_FOLDER = "_run_folder"
+"""Attribute of a Flower ``Result`` that was recorded: the path of its run folder."""
+
+
+def server_run_config(
+    strategy: object, model: Model, settings: Mapping[str, Any], **known: Any
+) -> RunConfig:
+    """Return the description of a run with a server; numbers that are not ``known`` are 0.
+
+    ``strategy`` is the strategy or its name, and ``model`` is empty if its size is unknown. The
+    ``settings`` are the app's run config and the train config, and ``known`` are other fields of
+    :class:`RunConfig`.
+    """
+    config = RunConfig(
+        version=plugin_version(),
+        training="",
+        flower_run=None,
+        runtime="unknown",
+        strategy=_described(strategy),
+        num_nodes=0,
+        num_slots=0,
+        num_rounds=0,
+        plan_json="",
+        nodes=(),
+        **model_size(model),
+        started=now(),
+        hyperparameters=recorded_settings(settings),
+    )
+    return replace(config, **known)
+
+
+def model_size(model: Model) -> dict[str, Any]:
+    """Return the fields of :class:`RunConfig` that give the size of the model."""
+    return {
+        "parameters": sum(array.size for array in model.values()),
+        "model_bytes": sum(array.nbytes for array in model.values()),
+    }
+
+
+def _described(strategy: object) -> dict[str, Any]:
+    if isinstance(strategy, str):
+        return {"name": strategy, "base": strategy, "description": strategy, "settings": {}}
+    name = type(strategy).__name__
+    bases = (one.__name__ for one in type(strategy).__mro__ if one.__module__.startswith("flwr."))
+    options = recorded_settings(vars(strategy))
+    plain = {k: v for k, v in options.items() if isinstance(v, bool | int | float | str)}
+    return {"name": name, "base": next(bases, name), "description": name, "settings": plain}
