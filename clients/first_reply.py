@@ -8,6 +8,7 @@ the place of a second call, so the user's function runs once in each round, as w
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Any
 
 from flwr.app import ConfigRecord, RecordDict
 
@@ -44,6 +45,6 @@ class FirstReply:
         """Remove the reply from the node's Flower context and return it, if there is one."""
         if record_of(state, FIRST_REPLY_RECORD, ConfigRecord) is None:
             return None
-        observed = dict(state.pop(FIRST_REPLY_RECORD))
+        observed: dict[str, Any] = dict(state.pop(FIRST_REPLY_RECORD))
         content = RecordDict({key: state.pop(_PREFIX + key) for key in observed.pop("keys")})
         return FirstReply(content, **observed)
