@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from types import SimpleNamespace
 from typing import Any
 
-from flwr.app import Message, MessageType, RecordDict
+from flwr.app import Message, MessageType, RecordDict, UserConfig
 from flwr.serverapp import Grid
 
 from .lookup import find, full_name, missing, warn_missing
@@ -52,12 +52,14 @@ def _swap_identity(task: Any, identity: tuple[Any, Any, Any]) -> tuple[Any, Any,
     return before[0], before[1], before[2]
 
 
-def empty_run(run_id: int) -> Any:
+def empty_run(run_id: int, config: UserConfig) -> Any:
     """Return a value for ``Grid.run``; without Flower's class, one with the fields that we fill."""
     try:
-        return find("Run").create_empty(run_id)
+        run = find("Run").create_empty(run_id)
     except (AttributeError, TypeError):
-        return SimpleNamespace(run_id=run_id, override_config={})
+        run = SimpleNamespace(run_id=run_id)
+    run.override_config = config
+    return run
 
 
 def is_simulation(grid: Grid) -> bool:

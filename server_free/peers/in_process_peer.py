@@ -25,15 +25,15 @@ from .auth import fingerprint
 from .client.deadlines import FetchDeadline
 from .client.interface import PeerClient
 from .server.base_host import BaseHost
-from .server.mailbox import DEFAULT_MAX_BYTES, Attachment
+from .server.mailbox import DEFAULT_MAX_BYTES, Attachment, Mailbox
 from .server.store import Store
 from .types import (
     WIRE_VERSION,
-    Absent,
     Answer,
     FetchTimeouts,
     Missing,
     ModelId,
+    NotComing,
     PeerInfo,
     Ready,
     RunContext,
@@ -49,6 +49,11 @@ _hosts: dict[str, InProcessPeer] = {}
 _hosts_lock = threading.Lock()
 
 
+def new_address() -> str:
+    """Return an address for an :class:`InProcessPeer` that no other one has."""
+    return f"memory:{uuid.uuid4().hex}"
+
+
 class InProcessPeer(BaseHost):
     """A peer host that only this process can reach.
 
@@ -58,11 +63,22 @@ class InProcessPeer(BaseHost):
         The memory limit for all its models together.
     store : Store, optional
         Keeps the models on disk as well.
+    mailbox : Mailbox, optional
+        Is served instead of a new one with ``max_bytes`` and ``store``.
+    address : str, optional
+        The result of :func:`new_address`, for hosts in several processes that act as one.
     """
 
-    def __init__(self, max_bytes: int = DEFAULT_MAX_BYTES, store: Store | None = None) -> None:
-        super().__init__(max_bytes, LIMIT_HINT, store)
-        self.address = self.local_address = f"memory:{uuid.uuid4().hex}"
+    def __init__(
+        self,
+        max_bytes: int = DEFAULT_MAX_BYTES,
+        store: Store | None = None,
+        *,
+        mailbox: Mailbox | None = None,
+        address: str | None = None,
+    ) -> None:
+        super().__init__(mailbox or Mailbox(max_bytes, LIMIT_HINT, store))
+        self.address = self.local_address = address or new_address()
 
     @property
     def info(self) -> PeerInfo:
@@ -128,7 +144,7 @@ class InProcessPeerClient(PeerClient):
         self._host = find_host(local)
         self.info, self._mailbox = self._host.info, self._host.mailbox
         self._run = fingerprint(context.key)
-        self._lost = {**context.known, **context.cut}
+        self._not_awaited = {**context.known, **context.cut}
         self._bytes_fetched = self._bytes_published = self._fetches = 0
         self._closed = False
         self._mailbox.open(
@@ -239,9 +255,9 @@ class InProcessPeerClient(PeerClient):
             return self._received(id, answer)
         reason = self.known_missing.get(id.node)
         if reason is not None and not self.context.is_own(id):
-            return deadline.known(reason)
-        if isinstance(answer, Absent):
-            return deadline.absent(answer)
+            return deadline.already_missing(reason)
+        if isinstance(answer, NotComing):
+            return deadline.not_coming(answer)
         if not self._host.is_running:
             return deadline.missing("unreachable", "was stopped")
         now = time.monotonic()
@@ -270,7 +286,7 @@ class InProcessPeerClient(PeerClient):
     def known_missing(self) -> Mapping[int, str]:
         """Node -> reason: the nodes that the mailbox or the ServerApp considers missing."""
         found = self._mailbox.known_missing(self.context.training, self.context.segment)
-        return {**self._lost, **found}
+        return {**self._not_awaited, **found}
 
     @property
     def traffic(self) -> Traffic:

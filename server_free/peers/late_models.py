@@ -1,6 +1,6 @@
-"""The final model for nodes that were away when a run ended.
+"""The final model for nodes that were absent when a run ended.
 
-After the last round, the ServerApp asks the nodes to save the final model. A node that is away gets
+After the last round, the ServerApp asks the nodes to save the final model. An absent node gets
 no such message, and Flower delivers none of a run that has ended. So its peer gets the model from
 the others:
 

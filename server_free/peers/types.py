@@ -50,7 +50,7 @@ class Kind(StrEnum):
     MEAN = "mean"
     """The mean of the mixed models."""
     FINAL = "final"
-    """The final model. It has round 0, so it does not become outdated, and nodes that were away can
+    """The final model. It has round 0, so it does not become outdated, and absent nodes can
     ask for it without knowing after which round the run has ended."""
     ACCOUNT = "account"
     """A node's account of its privacy budget, with round 0. Only the node's own clients can read
@@ -123,8 +123,8 @@ class RunContext:
         of rounds before ``first`` and, if its client fails, none up to ``last`` (if ``last`` is 0,
         none at all).
     known : Mapping[int, str] (default: none)
-        Node -> reason: nodes that the ServerApp has lost. The client treats them as missing from
-        the start and does not report them to others.
+        Node -> reason: the absent nodes. The client does not wait for their models, and does not
+        report them to others. Files of :mod:`.late_models` have the field under this name.
     final : bool (default: False)
         Whether the training ends with this message. If so, its models may be dropped to free
         memory for other trainings.
@@ -399,14 +399,14 @@ class Ready:
 
 
 @dataclass(frozen=True, slots=True)
-class Absent:
+class NotComing:
     """The model will not come; ``kind`` and ``reason`` are those of :class:`Missing`."""
 
     kind: str
     reason: str
 
 
-Answer = Ready | NotReady | Absent
+Answer = Ready | NotReady | NotComing
 
 
 class Unregistered(PeerError):

@@ -38,9 +38,9 @@ from .types import (
     MAX_TENSORS,
     MISSING_KINDS,
     WIRE_VERSION,
-    Absent,
     Kind,
     ModelId,
+    NotComing,
     NotReady,
     PeerInfo,
     RunContext,
@@ -158,7 +158,7 @@ class ModelHeader:
 
 def from_frame(
     frame: pb.FetchFrame, max_bytes: int, max_tensors: int = MAX_TENSORS
-) -> ModelHeader | NotReady | Absent | bytes:
+) -> ModelHeader | NotReady | NotComing | bytes:
     """Return the validated content of a frame; bytes are a new challenge.
 
     No other code sees unchecked data of another peer. Texts are cut to one printable line, and
@@ -181,8 +181,8 @@ def from_frame(
         case "absent":
             kind, reason = frame.absent.kind, brief(frame.absent.reason, MAX_REASON)
             if kind in MISSING_KINDS:
-                return Absent(kind, reason)
-            return Absent("refused", f"{brief(kind)}: {reason}")  # a later version may know more
+                return NotComing(kind, reason)
+            return NotComing("refused", f"{brief(kind)}: {reason}")  # a later version may know more
         case kind:
             raise WireError(f"it sent an invalid frame of kind {kind}")
 
@@ -213,7 +213,7 @@ def not_ready_frame(answer: NotReady) -> pb.FetchFrame:
     return pb.FetchFrame(not_ready=state, known_missing=known_missing)
 
 
-def absent_frame(answer: Absent) -> pb.FetchFrame:
+def not_coming_frame(answer: NotComing) -> pb.FetchFrame:
     """Return the frame that says that a model will not come."""
     return pb.FetchFrame(absent=pb.Absent(kind=answer.kind, reason=answer.reason))
 

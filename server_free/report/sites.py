@@ -20,12 +20,12 @@ SMALL = 0.02
 """A difference that does not matter, as a share. If chance explains more, a test set is too small.
 """
 
-GAINED, NOTHING, LOST = "gained", "gained nothing", "better alone"
+GAINED, NOTHING, BETTER_ALONE = "gained", "gained nothing", "better alone"
 TOO_FEW, UNCLEAR = "too few examples to tell", "no clear difference"
 _PREDICATES = {
     GAINED: GAINED,
     NOTHING: NOTHING,
-    LOST: "did better alone",
+    BETTER_ALONE: "did better alone",
     TOO_FEW: "had too few test examples for a separate verdict",
 }
 _Z = 1.96  # 95 % of a normal distribution lie within this many standard deviations
@@ -185,5 +185,5 @@ def _verdict(gain: float, margin: float, alone: float, otherwise: str = TOO_FEW)
     if math.isnan(margin):
         margin = SMALL * abs(alone)
     if abs(gain) > margin:
-        return GAINED if gain > 0 else LOST
+        return GAINED if gain > 0 else BETTER_ALONE
     return NOTHING if margin <= SMALL * max(1.0, abs(alone)) else otherwise

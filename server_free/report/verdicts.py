@@ -15,7 +15,7 @@ from ..messages import SITS_OUT
 from ..runs.display import outlier_text
 from ..support.logs import counted, listed, node_list, size_text
 from .reading import Evaluation, Reading, is_finite, is_loss, plain
-from .sites import GAINED, LOST, NOTHING, SiteComparison, baseline, overall, sites, summary
+from .sites import BETTER_ALONE, GAINED, NOTHING, SiteComparison, baseline, overall, sites, summary
 
 MAX_DISTANCE = 0.1  # nodes agree if their models are closer; see Reading.distance
 MAX_FALSE_ALARM = 0.01  # probability that any node is called odd if all are equally good
@@ -54,8 +54,8 @@ def axes_of(readings: Sequence[Reading]) -> dict[str, str]:
 def failures(reading: Reading) -> list[Failure]:
     """Return the failures of nodes, the most frequent ones first.
 
-    The absences and lost models of a simulated network are assumptions, and no failures. Nor has a
-    node failed that the project's strategy did not select.
+    The offline nodes and missing models of a simulated network are assumptions, and no failures.
+    Nor has a node failed that the project's strategy did not select.
     """
 
     def is_real(reason: str) -> bool:
@@ -64,12 +64,12 @@ def failures(reading: Reading) -> list[Failure]:
 
     missing = [one for one in reading.run.missing_models if is_real(one.reason)]
     reasons = [(one.holder, one.reason, one.round) for one in missing]
-    known = {node for node, *_ in reasons}
+    holders = {node for node, *_ in reasons}
     for segment in reading.run.segments:  # nobody may have needed the model of a failed node
         reasons += [
             (n, why, segment.first)
             for n, why in segment.missing.items()
-            if n not in known and is_real(why)
+            if n not in holders and is_real(why)
         ]
     found: dict[tuple[int, str], set[int]] = {}
     for node, reason, round in reasons:
@@ -248,7 +248,7 @@ def _mean_site(readings: Sequence[Reading], reading: Reading, metric: str) -> Si
 
 def _is_better(readings: Sequence[Reading], one: Reading, other: Reading, metric: str) -> bool:
     """Return whether a run is clearly better; the sites decide between a run and its baseline."""
-    for together, alone, wanted in ((one, other, GAINED), (other, one, LOST)):
+    for together, alone, wanted in ((one, other, GAINED), (other, one, BETTER_ALONE)):
         is_pair = baseline(readings, together) is alone
         if is_pair and (mean := _mean_site(readings, together, metric)):
             return mean.verdict == wanted
@@ -270,7 +270,7 @@ def _result_text(reading: Reading, metric: str) -> str:
 def _gain_text(mean: SiteComparison, num_sites: int, how: str) -> str:
     """Return the verdict about the mean over the sites, as a sentence without its full stop."""
     subject = "On average, the sites" if num_sites > 1 else "The site"
-    if mean.verdict == LOST:
+    if mean.verdict == BETTER_ALONE:
         return f"{subject} did better alone than {how}"
     if mean.verdict in (GAINED, NOTHING):
         return f"{subject} {mean.verdict} by training {how}"

@@ -116,8 +116,7 @@ class InProcessGrid(Grid):
             # The caller's thread runs the client itself, so it cannot log that it is waiting.
             watched = (self._running, self._closed)
             Thread(target=_log_slow_clients, args=watched, daemon=True).start()
-        self._run = empty_run(1)
-        self._run.override_config = self._run_config
+        self._run = empty_run(1, self._run_config)
         undo = ExitStack()
         undo.callback(self._closed.set)
         # A finalizer also runs if the grid is garbage-collected without having been closed.

@@ -12,7 +12,6 @@ import os
 import socket
 import sys
 import time
-import uuid
 import warnings
 from bisect import bisect_right
 from collections import deque
@@ -31,9 +30,9 @@ from ..arrays.models import Model, ReadOnlyModel, metadata_of, signature
 from ..arrays.serialization import ModelBuffer, SharedModel, encoded_bytes
 from ..errors import PlanError, one_line
 from ..flower_internals import unavailable
-from ..peers.in_process_peer import InProcessPeer
+from ..peers.in_process_peer import InProcessPeer, new_address
 from ..peers.server.mailbox import Mailbox
-from ..peers.types import Absent, Answer, ModelId, NotReady, Ready
+from ..peers.types import Answer, ModelId, NotComing, NotReady, Ready
 from ..support.logs import WaitLog, brief, log
 from ..support.platforms import machine_bytes
 from .in_process import FIRST_NODE_ID, InProcessGrid
@@ -75,7 +74,7 @@ class ShardMailbox(Mailbox):
     def __init__(self, nodes: range, max_bytes: int, ask: Callable[..., Export]) -> None:
         super().__init__(max_bytes, "Use more machines, fewer nodes or a smaller model")
         self._nodes, self._ask = nodes, ask
-        self.leaving: Export = {}
+        self._leaving: Export = {}
         self._arrived: dict[tuple[str, ModelId], SharedModel] = {}
 
     def put(
@@ -93,7 +92,12 @@ class ShardMailbox(Mailbox):
         super().put(training, id, model, readers, **options)
         is_final = self.trainings.state(training).finished
         if id.round and (is_final or any(reader not in self._nodes for reader in readers)):
-            self.leaving |= exported(training, id, model)
+            self._leaving |= exported(training, id, model)
+
+    def take_leaving(self) -> Export:
+        """Return the models for other shards that were stored since the last call."""
+        leaving, self._leaving = self._leaving, {}
+        return leaving
 
     def get(self, training: str, key: bytes, id: ModelId, reader: int, segment: str) -> Answer:
         """Return a model of any shard, or why it is not here."""
@@ -101,10 +105,10 @@ class ShardMailbox(Mailbox):
         if isinstance(answer, Ready) or id.node < 0 or id.node in self._nodes:
             return answer
         if (training, id) not in self._arrived:
-            # Nobody knew that it would be read here. A node may have been away until now.
+            # Nobody knew that it would be read here. A node may have been absent until now.
             self._add(self._ask(training, key, id, reader))
         if (training, id) not in self._arrived:
-            return Absent("gone", "its shard does not have it")
+            return NotComing("gone", "its shard does not have it")
         state = NotReady(started=True, round=id.round, known_missing={})
         return Ready(self._arrived[training, id], state)
 
@@ -155,10 +159,7 @@ class Shard:
         self._grid = InProcessGrid(client_app, ends[-1], progress=False, **options)
         nodes = range(ends[number - 1] if number else 0, ends[number])
         self._mailbox = ShardMailbox(nodes, machine_bytes(), self._ask)
-        self._peer = InProcessPeer()
-        self._peer.mailbox = self._mailbox
-        self._peer.address = self._peer.local_address = address
-        self._peer.start()
+        self._peer = InProcessPeer(mailbox=self._mailbox, address=address).start()
         self._training = ""
         self._shards: Any = None
 
@@ -191,8 +192,8 @@ class Shard:
             with suppress(ray.exceptions.RayError):
                 exports.append(ray.get(reference))
         self._mailbox.receive(exports)
-        self._mailbox.leaving = {}
-        return [*map(self._grid.call, messages)], self._mailbox.leaving
+        replies = [self._grid.call(message) for message in messages]
+        return replies, self._mailbox.take_leaving()
 
     def _ask(self, training: str, key: bytes, id: ModelId, reader: int) -> Export:
         """Return a model of another shard; the result is empty if it is not there."""
@@ -428,7 +429,7 @@ class _Peer:
     """Tells the shards about the training; each of them holds the models of its own nodes."""
 
     def __init__(self) -> None:
-        self.address = self.local_address = f"memory:{uuid.uuid4().hex}"
+        self.address = self.local_address = new_address()
         self.max_bytes = int(ray.cluster_resources()["memory"])
         self.training: Training | None = None
         self._opened = ("", b"")

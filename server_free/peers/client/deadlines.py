@@ -14,7 +14,7 @@ import math
 from dataclasses import dataclass, field
 
 from ...arrays.serialization import CHUNK_BYTES
-from ..types import Absent, FetchTimeouts, Missing, ModelId, NotReady, RunContext
+from ..types import FetchTimeouts, Missing, ModelId, NotComing, NotReady, RunContext
 
 MIN_PATIENCE, MAX_PATIENCE = 2.0, 3.0
 """When fetches end in any case, in ceilings after the start of the client: the first for models
@@ -172,11 +172,11 @@ class FetchDeadline:
             "unreachable", f"could not be reached for {self.timeouts.silence_s:g} s: {detail}"
         )
 
-    def absent(self, answer: Absent) -> Missing:
+    def not_coming(self, answer: NotComing) -> Missing:
         """Return the peer's own statement that the model will not come."""
         return self.missing(answer.kind, f"says about {self.id}: {answer.reason}")
 
-    def known(self, reason: str) -> Missing:
+    def already_missing(self, reason: str) -> Missing:
         """Return that the holder was already known to be missing.
 
         A reason that another node reported begins with the holder and its address already.

@@ -23,7 +23,7 @@ from ...arrays.serialization import Decoder
 from ...errors import WireError
 from ...support.logs import brief
 from .. import peer_pb2 as pb
-from ..types import MAX_REASON, Absent, Missing, NotReady, RunContext, TlsFiles
+from ..types import MAX_REASON, Missing, NotComing, NotReady, RunContext, TlsFiles
 from ..wire import ModelHeader, chunks_of, fetch_request, from_frame, parse, unpack
 from .channels import Target
 from .deadlines import FetchDeadline
@@ -154,7 +154,7 @@ class Fetch:
             limit_s = max(0.01, ends - time.monotonic())
             if (reason := missing.reason(id)) is not None:
                 if missing.is_skipped(id.node):
-                    return deadline.known(reason)
+                    return deadline.already_missing(reason)
                 limit_s = min(limit_s, MISSING_REPLY_S)
             failure: Missing | None = None
             try:
@@ -194,7 +194,7 @@ class Fetch:
             # A missing holder gets no second chance, unless its model had begun to arrive.
             if not self._transfers and (reason := missing.reason(id)) is not None:
                 missing.skip(id.node, silence_s)
-                return deadline.known(reason)
+                return deadline.already_missing(reason)
             if failure is not None:
                 return failure
             await asyncio.sleep(retry_s)
@@ -266,10 +266,10 @@ class Fetch:
                     self._accept_challenge(answer, now)
                     return None
                 self._challenges = 0
-                if isinstance(answer, Absent):
+                if isinstance(answer, NotComing):
                     if (reason := shared.missing.reason(deadline.id)) is not None:
-                        return deadline.known(reason)
-                    return deadline.absent(answer)
+                        return deadline.already_missing(reason)
+                    return deadline.not_coming(answer)
                 state = answer.state if isinstance(answer, ModelHeader) else answer
                 deadline.update(state, now)
                 shared.missing.hear(deadline, state)
@@ -286,7 +286,7 @@ class Fetch:
                     return None
                 reason = shared.missing.reason(deadline.id)
                 if reason is not None and not shared.missing.may_start(deadline, state):
-                    return deadline.known(reason)
+                    return deadline.already_missing(reason)
                 if (late := deadline.overdue(state, now)) is not None:
                     return late
                 timer.reschedule(asyncio.get_running_loop().time() + timeouts.silence_s)
@@ -313,7 +313,7 @@ class Fetch:
         self._waits_from = self._waits_from or now
         reason = missing.reason(deadline.id)
         if reason is not None and not missing.may_start(deadline, state):
-            return deadline.known(reason)
+            return deadline.already_missing(reason)
         return deadline.overdue(state, now)
 
     def _accept_challenge(self, challenge: bytes, now: float) -> None:

@@ -448,7 +448,7 @@ class GrpcPeerClient(PeerClient):
             )
         deadline = self._missing.deadline_of(id, target.label if target else self._local, timeouts)
         if id.node in self.context.cut:
-            return deadline.known(self.context.cut[id.node])
+            return deadline.already_missing(self.context.cut[id.node])
         called = target if relay is None else target_of(self.context, relay)
         try:
             channel = self._channel(called)

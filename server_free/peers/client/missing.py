@@ -27,7 +27,7 @@ class MissingNodes:
 
     A node is missing from the moment when
 
-    - the ServerApp has lost it (:class:`RunContext`),
+    - the ServerApp counts it as absent (:class:`RunContext`),
     - a probe of this client does not reach it,
     - the caller reports it, because a model did not come in time, or
     - another peer reports it in a heartbeat. Such a report is ignored if this client has seen the
@@ -75,8 +75,8 @@ class MissingNodes:
         """
         if only_here:
             self._unreported.update(missing)
-        known = self.reasons.keys() | {self._context.node}
-        new = {n: brief(reason, MAX_REASON) for n, reason in missing.items() if n not in known}
+        ignored = self.reasons.keys() | {self._context.node}
+        new = {n: brief(reason, MAX_REASON) for n, reason in missing.items() if n not in ignored}
         self.reasons.update(new)
         soon = asyncio.get_running_loop().time() + MISSING_REPLY_S
         for timer in [timer for node in new for timer in self.waiting.get(node, ())]:

@@ -25,7 +25,7 @@ from .retention import MAX_AGE_S, Trainings
 from .store import Store
 
 IDLE_S = 3600.0
-"""Idle time after which the peer ends. Until then, nodes that were away can get a final model."""
+"""Idle time after which the peer ends. Until then, nodes that were absent can get a final model."""
 
 IDLE_IN_RUN_S = 24 * 3600.0
 """The same for a run whose end the peer has not seen. A node that Teleportation leaves idle gets no

@@ -8,14 +8,13 @@ from ...arrays.models import Model
 from ...arrays.serialization import ModelBuffer, encode
 from ..types import INITIAL
 from .mailbox import Mailbox
-from .store import Store
 
 
 class BaseHost:
     """Base of peer hosts: owns the mailbox, and starts and stops as a context manager."""
 
-    def __init__(self, max_bytes: int, limit_hint: str, store: Store | None) -> None:
-        self.mailbox = Mailbox(max_bytes, limit_hint, store)
+    def __init__(self, mailbox: Mailbox) -> None:
+        self.mailbox = mailbox
 
     def open(self, training: str, key: bytes, resumed: int = 0, run_no: int = 0) -> None:
         """Register ``training`` with the 32-byte ``key`` of its run.

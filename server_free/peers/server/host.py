@@ -40,7 +40,7 @@ from .forwarding import RelayService
 from .group import ClientGroup
 from .limits import ERRORS, MAX_REQUESTS, MESSAGE_TIMEOUT_S, ErrorInterceptor, network_options
 from .local_service import LOCAL_ERRORS, LocalService
-from .mailbox import DEFAULT_MAX_BYTES
+from .mailbox import DEFAULT_MAX_BYTES, Mailbox
 from .network_service import NetworkService, RelayPairs
 from .prometheus import Monitor, PeerMetrics
 from .stops import Stops
@@ -95,13 +95,15 @@ class PeerHost(BaseHost):
         Expose Prometheus metrics at ``HOST:PORT``, or at ``PORT`` of 127.0.0.1. Off if None.
     save_models : str | None (default: None)
         Folder in which the clients on this machine save the final model of each run. Created if it
-        does not exist. If they were away when a run ended, this peer gets the model from others.
+        does not exist. If they were absent when a run ended, this peer gets the model from others.
     own_key : bool | str (default: False)
         Make a key instead of using ``tls``, and keep it in this folder. With True the folder is the
         store, or else one in ``~/.flwr/gossip/keys`` (``FLWR_HOME``) that belongs to the peer's
         addresses. A peer with neither a store, a fixed port nor ``local`` has a temporary key.
     group : str | None (default: None)
         A Unix group whose members may be clients too. It needs ``local="unix:PATH"``.
+    limit_hint : str (default: LIMIT_HINT)
+        Advice on how to raise ``max_bytes``, for the error when it is reached.
 
     Raises
     ------
@@ -125,9 +127,10 @@ class PeerHost(BaseHost):
         save_models: str | None = None,
         own_key: bool | str = False,
         group: str | None = None,
+        limit_hint: str = LIMIT_HINT,
     ) -> None:
         check_peers_can_run("a peer")
-        super().__init__(max_bytes, LIMIT_HINT, store)
+        super().__init__(Mailbox(max_bytes, limit_hint, store))
         self._listen = parse_host_port(listen, "listen")
         self._advertise = _advertised(self._listen, advertise)
         self._local = local

@@ -325,7 +325,7 @@ class Mailbox:
     def known_missing(self, training: str, segment: str) -> Mapping[int, str]:
         """Return node -> reason for the nodes known to be missing in ``segment``."""
         with self._lock:
-            return self.trainings.state(training).missing.known(segment)
+            return self.trainings.state(training).missing.reasons(segment)
 
     def held(self, training: str) -> tuple[ModelId, ...]:
         """Return the ids of the stored models of ``training``."""

@@ -26,7 +26,7 @@ from ..auth import Challenge, fingerprint, stop_text, token_is_good
 from ..own_keys import has_signed
 from ..peer_pb2_grpc import PeerServicer
 from ..tls import covers
-from ..types import WIRE_VERSION, Absent, Answer, Kind, ModelId, NotReady, Ready, TlsFiles
+from ..types import WIRE_VERSION, Answer, Kind, ModelId, NotComing, NotReady, Ready, TlsFiles
 from ..wire import pack
 from .limits import Refusal
 from .mailbox import Mailbox
@@ -458,10 +458,10 @@ class Admission:
 class _Fetch(Admission):
     """A request for a model of this peer's own mailbox."""
 
-    async def send(self, answer: Ready | Absent, event: FetchEvent) -> None:
+    async def send(self, answer: Ready | NotComing, event: FetchEvent) -> None:
         """Write the model, or the reason why there is none."""
-        if isinstance(answer, Absent):
-            await self.write(frames.absent_frame(answer))
+        if isinstance(answer, NotComing):
+            await self.write(frames.not_coming_frame(answer))
             return
         encoded = answer.model.encoded()
         await self.write(frames.header_frame(encoded, answer.state))
@@ -497,9 +497,9 @@ class _Fetch(Admission):
         event.outcome = "later"
         if isinstance(answer, NotReady):
             return pack(frames.not_ready_frame(answer))
-        if isinstance(answer, Absent):
+        if isinstance(answer, NotComing):
             event.settle(answer)
-            return pack(frames.absent_frame(answer))
+            return pack(frames.not_coming_frame(answer))
         encoded = answer.model.encoded()
         frame = frames.header_frame(encoded, answer.state)
         if len(encoded.chunks) != 1:  # too large: the header alone tells the reader to use Fetch
@@ -519,7 +519,7 @@ class _Fetch(Admission):
         retry_s = min(2.0 * request.silence_s, MAX_RETRY_S)
         self._mailbox.delivered(request.training, self._id, request.requester, retry_s)
 
-    async def wait_for_answer(self) -> Ready | Absent:
+    async def wait_for_answer(self) -> Ready | NotComing:
         """Send heartbeats until the model is here or will not come."""
         with self._changes() as changed:
             if not self._is_admitted():

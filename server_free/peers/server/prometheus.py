@@ -17,7 +17,7 @@ from ...errors import PeerError
 from ...support.logs import RateLimitedLog, brief
 from .. import peer_pb2 as pb
 from ..addresses import HostPort, check_can_listen, parse_host_port
-from ..types import Absent, Ready
+from ..types import NotComing, Ready
 from .limits import Refusal
 from .mailbox import Mailbox
 
@@ -60,10 +60,10 @@ class FetchEvent:
     nbytes: int = 0
     _began: float = field(default_factory=time.monotonic)
 
-    def settle(self, answer: Ready | Absent) -> None:
+    def settle(self, answer: Ready | NotComing) -> None:
         """Record that the answer is known. A model only counts as served once it has been sent."""
         self.waited_s = time.monotonic() - self._began
-        if isinstance(answer, Absent):
+        if isinstance(answer, NotComing):
             self.outcome, self.reason = answer.kind, answer.reason
 
 

@@ -275,7 +275,7 @@ class Trainings:
             if name != training and not state.attached
             if state.finished or state.used_at < idle_since
         ]
-        # Final models go last: nodes that were away when a run ended may ask for them.
+        # Final models go last: nodes that were absent when a run ended may ask for them.
         for keep_final in (True, False):
             for *_, name in sorted(others):
                 if name in self.states and not self._fits(nbytes):

@@ -36,8 +36,7 @@ def main() -> None:
     max_bytes = int(sys.argv[1]) if len(sys.argv) > 1 else DEFAULT_MAX_BYTES
     # If an earlier run was killed, its peer may need a moment to notice and to unlock the store.
     store = Store(sys.argv[2], wait_s=WAIT_S) if len(sys.argv) > 2 else None
-    with PeerHost(max_bytes=max_bytes, store=store) as host:
-        host.mailbox.trainings.limit_hint = LIMIT_HINT
+    with PeerHost(max_bytes=max_bytes, store=store, limit_hint=LIMIT_HINT) as host:
         print(host.address, host.local_address, flush=True)
         # Returns at the end of the file. The operating system closes the pipe however the parent
         # ends, even if it is killed, so no peer is left behind.

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, replace
 from ...arrays.serialization import EncodedModel, ModelBuffer
 from ...errors import PeerError
 from ...membership import NO_MEMBERS, Membership
-from ..types import Absent, Answer, Kind, ModelId, NotReady, Ready
+from ..types import Answer, Kind, ModelId, NotComing, NotReady, Ready
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,7 +115,7 @@ class MissingReports:
         self._not_reading.clear()
         self._reasons = {name: self._reasons[name] for name in recent if name in self._reasons}
 
-    def known(self, segment: str) -> Mapping[int, str]:
+    def reasons(self, segment: str) -> Mapping[int, str]:
         """Return node -> reason for the nodes missing in ``segment``."""
         return dict(self._reasons.get(segment, ()))
 
@@ -320,16 +320,20 @@ class TrainingState:
             others = (self._find(replace(id, round=round)) for round in newest_first)
             held = next(filter(None, others), None)
         if held is not None:
-            return Ready(held.model, state.state(self.missing.known(segment)))
+            return Ready(held.model, state.state(self.missing.reasons(segment)))
         if 0 < id.round < state.newest:
-            return Absent("dropped", f"it has published round {state.newest} and no longer has it")
+            return NotComing(
+                "dropped", f"it has published round {state.newest} and no longer has it"
+            )
         if 0 < id.round <= self.resumed:
-            return Absent("dropped", f"the run was resumed after round {self.resumed} without it")
+            return NotComing(
+                "dropped", f"the run was resumed after round {self.resumed} without it"
+            )
         if 0 < id.round < state.first:
-            return Absent("dropped", f"its client works from round {state.first} on")
+            return NotComing("dropped", f"its client works from round {state.first} on")
         if state.gone is not None and id.round <= state.gone.until:
-            return Absent("gone", state.gone.reason)
-        return state.state(self.missing.known(segment))
+            return NotComing("gone", state.gone.reason)
+        return state.state(self.missing.reasons(segment))
 
     def delivered(self, id: ModelId, reader: int, retry_s: float = 0.0) -> None:
         """Record that ``reader`` was sent the model, and may ask again for ``retry_s`` seconds."""

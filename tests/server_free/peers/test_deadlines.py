@@ -120,4 +120,4 @@ def test_the_reason_names_the_seconds_and_what_the_holder_does() -> None:
 )
 def test_the_reason_names_a_missing_holder_once(known: str, said: str) -> None:
     wait = FetchDeadline(ModelId(5, 0, 3), "a:1", FetchTimeouts(), 0.0)
-    assert (wait.known(known).kind, wait.known(known).reason) == ("known", said)
+    assert (wait.already_missing(known).kind, wait.already_missing(known).reason) == ("known", said)

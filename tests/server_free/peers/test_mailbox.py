@@ -20,9 +20,9 @@ from flwr_gossip.server_free.peers.server.mailbox import Mailbox
 from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.peers.types import (
     INITIAL,
-    Absent,
     Answer,
     ModelId,
+    NotComing,
     NotReady,
     Ready,
     StaleRun,
@@ -509,14 +509,14 @@ def test_an_older_run_cannot_take_back_a_training_from_a_peer_that_never_met_it(
 def test_a_resumed_run_does_not_wait_for_models_missing_before(box: Mailbox) -> None:
     box.open("u", KEY, resumed=5)
     answer = box.peek("u", at(5), 7)
-    assert answer == Absent("dropped", "the run was resumed after round 5 without it")
+    assert answer == NotComing("dropped", "the run was resumed after round 5 without it")
     assert box.peek("u", at(6), 7) == NotReady(started=False, round=0, known_missing={})
 
 
 def test_a_missing_model_of_an_older_round_was_dropped(box: Mailbox) -> None:
     for round in (1, 2, 5):
         box.put("t", at(round), MODEL)
-    assert box.peek("t", at(3), 7) == Absent(
+    assert box.peek("t", at(3), 7) == NotComing(
         "dropped", "it has published round 5 and no longer has it"
     )
     assert box.peek("t", at(6), 7) == NotReady(started=False, round=5, known_missing={})
@@ -529,7 +529,7 @@ def test_attached_gone_and_back(box: Mailbox) -> None:
     box.put("t", at(1), MODEL)
     box.detach(first, "its client process ended")
     assert isinstance(box.peek("t", at(1), 7), Ready)
-    assert box.peek("t", at(2), 7) == Absent("gone", "its client process ended")
+    assert box.peek("t", at(2), 7) == NotComing("gone", "its client process ended")
     second = box.attach("t", 0, "s")
     assert box.peek("t", at(2), 7) == NotReady(True, 1, {})
     box.detach(first, "again")
@@ -553,7 +553,7 @@ def test_one_of_two_clients_of_a_node_may_die(box: Mailbox) -> None:
     box.detach(old, "died")
     assert box.peek("t", at(1), 7) == NotReady(True, 0, {})
     box.detach(new, "died too")
-    assert box.peek("t", at(1), 7) == Absent("gone", "died too")
+    assert box.peek("t", at(1), 7) == NotComing("gone", "died too")
 
 
 def test_missing_nodes_are_reported_within_their_segment_only(box: Mailbox) -> None:
@@ -597,7 +597,9 @@ def test_a_failed_client_is_gone_for_its_segment_only() -> None:
     box.open("t", KEY)
     box.detach(box.attach("t", 0, "first", last=5), "crashed")
     for round in (1, 5):
-        assert box.peek("t", ModelId(round=round, slot=0, node=0), 1) == Absent("gone", "crashed")
+        assert box.peek("t", ModelId(round=round, slot=0, node=0), 1) == NotComing(
+            "gone", "crashed"
+        )
     later = box.peek("t", ModelId(round=6, slot=0, node=0), 1)
     assert later == NotReady(started=False, round=0, known_missing={})
 
@@ -607,5 +609,5 @@ def test_a_resumed_run_may_begin_at_an_earlier_round(box: Mailbox) -> None:
     box.put("t", at(20), MODEL)
     box.open("t", OTHER_KEY, run_no=1)
     box.attach("t", 0, "resumed", first=6, last=10)
-    assert box.peek("t", at(5), 7) == Absent("dropped", "its client works from round 6 on")
+    assert box.peek("t", at(5), 7) == NotComing("dropped", "its client works from round 6 on")
     assert box.peek("t", at(6), 7) == NotReady(started=True, round=0, known_missing={})

@@ -25,7 +25,7 @@ from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.mailbox import Mailbox
 from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.peers.server.training import StoredModel
-from flwr_gossip.server_free.peers.types import INITIAL, Absent, ModelId, Ready
+from flwr_gossip.server_free.peers.types import INITIAL, ModelId, NotComing, Ready
 
 KEY, OTHER_KEY = b"k" * 32, b"o" * 32
 ARRAYS = {
@@ -95,7 +95,7 @@ def test_the_rules_for_dropping_models_hold_after_a_restart(tmp_path: Path) -> N
         box.peek("t", at(6), 7)
         box.delivered("t", at(6), 7)
         assert box.held("t") == (at(2), at(5), at(6))
-        assert box.peek("t", at(4), 7) == Absent(
+        assert box.peek("t", at(4), 7) == NotComing(
             "dropped", "it has published round 6 and no longer has it"
         )
     with opened(tmp_path) as box:

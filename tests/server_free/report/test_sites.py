@@ -15,8 +15,8 @@ from flwr_gossip.server_free.aggregation import aggregate
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.report import read_all
 from flwr_gossip.server_free.report.sites import (
+    BETTER_ALONE,
     GAINED,
-    LOST,
     NOTHING,
     TOO_FEW,
     UNCLEAR,
@@ -52,7 +52,7 @@ def write_pair(
     ("alone", "together", "examples", "expected"),
     [
         (0.70, 0.90, 400, GAINED),
-        (0.90, 0.70, 400, LOST),
+        (0.90, 0.70, 400, BETTER_ALONE),
         (0.90, 0.901, 40_000, NOTHING),
         (0.70, 0.90, 10, TOO_FEW),
         (0.00, 1.00, 4, TOO_FEW),
@@ -71,7 +71,7 @@ def test_a_loss_has_no_interval(tmp_path: Path) -> None:
     own: list[Metrics] = [{"loss": loss} for loss in (0.5, 0.2, 0.3)]
     common: list[Metrics] = [{"loss": loss} for loss in (0.4, 0.3, 0.301)]
     run, base = read_all([write_pair(tmp_path / "run", own, common)])
-    assert [site.verdict for site in sites(run, base, "loss")] == [GAINED, LOST, NOTHING]
+    assert [site.verdict for site in sites(run, base, "loss")] == [GAINED, BETTER_ALONE, NOTHING]
 
 
 @pytest.mark.parametrize(("gains", "expected"), [((0.1, 0.2), GAINED), ((-0.1, 0.2), UNCLEAR)])
