@@ -22,6 +22,7 @@ from ...server_free.arrays.models import (
     ReadOnlyModel,
     metadata_of,
     num_bytes,
+    read_only,
     same_bits,
     signature,
     signature_bytes,
@@ -109,7 +110,7 @@ class OmittingLink:
         self._held = {name: one for name, one in self._held.items() if h.get(name) is one}
         # They are views of one buffer. A model that is mostly trained should not keep it.
         if 2 * num_bytes(self._held) < num_bytes(self._loaded):
-            self._held = {name: _read_only(one.copy()) for name, one in self._held.items()}
+            self._held = {name: read_only(one.copy()) for name, one in self._held.items()}
             self._loaded = {}
         return {**h, **self._held} if self._held else h
 
@@ -244,10 +245,5 @@ def _times(factor: float, array: Array) -> Array:
     if factor == 1.0:
         return array
     if factor == 0.0:
-        return _read_only(np.zeros(array.shape, array.dtype))
-    return _read_only(np.asarray(factor * array + 0.0))  # a state has no negative zeros
-
-
-def _read_only(array: Array) -> Array:
-    array.flags.writeable = False
-    return array
+        return read_only(np.zeros(array.shape, array.dtype))
+    return read_only(np.asarray(factor * array + 0.0))  # a state has no negative zeros

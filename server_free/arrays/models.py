@@ -156,6 +156,12 @@ def same_bits(one: NDArray[Any], other: NDArray[Any]) -> bool:
     )
 
 
+def read_only(array: NDArray[Any]) -> NDArray[Any]:
+    """Forbid changes to an array, so that it can be shared, and return it."""
+    array.setflags(write=False)
+    return array
+
+
 def num_bytes(model: Model) -> int:
     """Return the size of all arrays in bytes."""
     return sum(array.nbytes for array in model.values())

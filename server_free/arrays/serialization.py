@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ..errors import ModelError, WireError
-from .models import Model, ReadOnlyModel, TensorSpec, metadata_of, signature
+from .models import Model, ReadOnlyModel, TensorSpec, metadata_of, read_only, signature
 
 try:
     from isal.isal_zlib import crc32 as crc32
@@ -221,7 +221,7 @@ class Decoder:
         if self._received != self.nbytes:
             raise WireError(f"the model ends after {self._received} of {self.nbytes} bytes")
         if isinstance(self._buffer, np.ndarray):
-            self._buffer.flags.writeable = False
+            self._buffer = read_only(self._buffer)
         model, starts = ReadOnlyModel(), _offsets(self.tensors)[:-1]
         for spec, start in zip(self.tensors, starts, strict=True):
             dtype, count = DTYPES[spec.dtype], math.prod(spec.shape)
@@ -326,9 +326,7 @@ def _frozen(array: NDArray[np.generic], spec: TensorSpec) -> NDArray[np.generic]
     dtype = DTYPES[spec.dtype]
     if array.dtype == dtype and array.flags.c_contiguous and _is_immutable(array):
         return array
-    copied = np.array(array, dtype, order="C")
-    copied.flags.writeable = False
-    return copied
+    return read_only(np.array(array, dtype, order="C"))
 
 
 def _is_immutable(array: NDArray[np.generic]) -> bool:

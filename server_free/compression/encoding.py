@@ -28,6 +28,7 @@ from ..arrays.models import (
     ReadOnlyModel,
     TensorSpec,
     metadata_of,
+    read_only,
     same_bits,
     signature,
     with_metadata,
@@ -330,8 +331,7 @@ def _decompress_tensor(name: str, array: Array, entry: _Entry, base: Model | Non
     if entry.mask_bytes:
         bits = np.unpackbits(inflate(mask, -(-entry.count // 8)), count=entry.count)
         values[bits.view(bool)] = 0
-    values.flags.writeable = False
-    return values.reshape(entry.shape)
+    return read_only(values).reshape(entry.shape)
 
 
 def _wide(array: Array) -> Array:

@@ -23,7 +23,7 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from ...arrays.models import Model, ReadOnlyModel, Signature, metadata_of, signature
+from ...arrays.models import Model, ReadOnlyModel, Signature, metadata_of, read_only, signature
 from ...arrays.serialization import DTYPES
 from ...errors import (
     MailboxFull,
@@ -207,8 +207,7 @@ def _filled(line: socket.socket, array: np.ndarray) -> np.ndarray:
         if not (size := line.recv_into(rest, 0, socket.MSG_WAITALL)):
             raise EOFError("its socket was closed")
         rest = rest[size:]
-    array.flags.writeable = False
-    return array
+    return read_only(array)
 
 
 class _Child:

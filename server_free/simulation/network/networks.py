@@ -15,6 +15,7 @@ from typing import Any, TypeAlias
 import numpy as np
 from numpy.typing import ArrayLike
 
+from ...arrays.models import read_only
 from ...errors import PlanError
 from ...schedules import check_seed
 from ...support.validation import check_int, check_number
@@ -298,8 +299,7 @@ def _as_quantity(name: str, given: Any) -> Latency:
         also = " or (n, n)" if name == "latency_s" else ""
         raise PlanError(f"{name} has shape {values.shape}, allowed is (n,){also}, n >= 1.")
     _checked(name, values)
-    values.flags.writeable = False
-    return values
+    return read_only(values)
 
 
 def _checked(name: str, values: Floats, nodes: Ints | None = None) -> Floats:
