@@ -12,6 +12,7 @@ the final models. All other models go from client to client.
 
 from __future__ import annotations
 
+import re
 import zlib
 from collections.abc import Mapping, Sequence
 from dataclasses import astuple, dataclass
@@ -388,6 +389,10 @@ OWN_MODEL, OTHER_MODELS = "the slot's own model", "the other models"
 EARLIER_MODEL = "slot {slot} of round {round} from node {node}"
 """Value of ``MissingModel.used`` if a slot has continued from one of its earlier models."""
 
+UNTRAINED_MODEL = "the untrained model of slot {slot}"
+"""Value of ``MissingModel.used`` if the start of a failed training has replaced all models."""
+_UNTRAINED_MODEL = re.compile(UNTRAINED_MODEL.format(slot="([0-9]{1,9})"))
+
 SITS_OUT = "configure_train has left it out"
 """The end of ``MissingModel.reason`` if nothing has failed: the node was not to train."""
 OTHER_SHAPES = "the first training returns other shapes than the initial ones"
@@ -476,6 +481,9 @@ class MissingModel:
         The replacement: "the slot's own model" or "the other models", which then have more weight,
         "slot 3 of round 11 from node 5", "this node's model of round 9", "the untrained model of
         slot 3" or ``FROM_SCRATCH``.
+    untrained_slot : int, optional
+        The slot whose untrained model is the replacement, or None for any other one. It follows
+        from ``used``.
     """
 
     round: int
@@ -486,6 +494,12 @@ class MissingModel:
     kind: str
     reason: str
     used: str
+    untrained_slot: int | None = None
+
+    def __post_init__(self) -> None:
+        # The notes in stored models have only the text, as do older checkpoints and run folders.
+        found = _UNTRAINED_MODEL.fullmatch(self.used)
+        object.__setattr__(self, "untrained_slot", int(found[1]) if found else None)
 
     @staticmethod
     def dump(missing: list[MissingModel]) -> str:
@@ -505,7 +519,7 @@ def missing_to_table(missing: Sequence[MissingModel]) -> MissingTable:
     """Return missing models in a short form, which has each of their texts once."""
     texts = dict.fromkeys(text for one in missing for text in (one.reason, one.used))
     places = {text: place for place, text in enumerate(texts)}
-    rows = [(*astuple(one)[:-2], places[one.reason], places[one.used]) for one in missing]
+    rows = [(*astuple(one)[:6], places[one.reason], places[one.used]) for one in missing]
     return list(texts), rows
 
 

@@ -23,7 +23,7 @@ from ...server_free.arrays.weighting import WeightedMixture
 from ...server_free.compression import Codec
 from ...server_free.compression.choco import with_residual
 from ...server_free.compression.codec import NONE
-from ...server_free.messages import OTHER_MODELS, OWN_MODEL, StaleModel
+from ...server_free.messages import OTHER_MODELS, OWN_MODEL, UNTRAINED_MODEL, StaleModel
 from ...server_free.peers.types import FAILED, Missing, ModelId
 from ...server_free.plans import Source, in_turn
 from ..records import shown
@@ -129,7 +129,7 @@ class WholeModels:
         for failed in (one.slot for one, why in absent if why.kind == FAILED):
             if (untrained := fetcher.untrained(failed, round)) is not None:
                 others = [(one, why) for one, why in absent if one.slot != failed]
-                used = f"the untrained model of slot {failed}"
+                used = UNTRAINED_MODEL.format(slot=failed)
                 fetcher.record_missing(others or absent, slot, used)
                 return dict(untrained)
         model, used = fetcher.fallback(slot, round)

@@ -65,3 +65,15 @@ def test_a_note_that_is_too_long_is_left_out() -> None:
 
 def _fields(missing: MissingModel) -> dict[str, object]:
     return {name: getattr(missing, name) for name in MissingModel.__slots__}
+
+
+@pytest.mark.parametrize(
+    ("used", "slot"),
+    [("the untrained model of slot 0", 0), ("the untrained model of slot 12", 12), ("other", None)],
+)
+def test_the_slot_that_stands_in_is_a_field_that_survives_a_note(
+    used: str, slot: int | None
+) -> None:
+    missing = MissingModel(1, 2, 3, 4, 5, "failed", "no data", used)
+    (read,) = MissingModel.load(MissingModel.dump([missing]))
+    assert missing.untrained_slot == read.untrained_slot == slot
