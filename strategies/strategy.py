@@ -25,7 +25,7 @@ from ..server_free.errors import GossipError, PlanError
 from ..server_free.flower_internals import from_record
 from ..server_free.options import Place, check_run, refuse
 from ..server_free.plans import Plan
-from ..server_free.simulation.baselines.timed_runs import paused_timing
+from ..server_free.simulation.baselines.timing import paused_timing
 from ..server_free.support.logs import log
 from ..server_free.support.validation import check_int
 from .contract import SegmentStrategy

@@ -38,6 +38,8 @@ class Ending:
     model: FinalModel | None = None
     plan_json: str = ""
     """The plan as it was carried out; "" for a run with a server."""
+    config_changes: Mapping[str, Any] = field(default_factory=dict)
+    """Fields of :class:`.RunConfig` that only the end of the run has settled."""
 
 
 def end_row(round: int, seconds: float, error: BaseException | str | None, **more: Any) -> EndRow:
@@ -93,4 +95,6 @@ def _write(writer: RunWriter | None, ending: Ending) -> None:
     # Before the last row, so that a reader who sees the end also finds the model.
     if model := ending.model:
         writer.model(model.arrays, model.round, model.metrics, model.digest, **model.about)
+    if ending.config_changes:
+        writer.configure(**ending.config_changes)
     writer.end(ending.row, ending.plan_json)

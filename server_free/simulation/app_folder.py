@@ -18,7 +18,7 @@ from ..errors import PlanError
 from ..files import read_saved_text
 from ..flower_internals import flatten_dict, parse_config_args
 from ..support.validation import CONFIG_PAIR
-from .baselines.server_runs import recorded_starts
+from .baselines.flower_loops import recorded_starts
 from .in_process import InProcessGrid
 
 

@@ -24,8 +24,9 @@ from ..flower_internals import ErrorCode, empty_run, set_message_id, set_task_id
 from ..support.logs import WaitLog, log
 from ..support.tracebacks import short_traceback
 from ..support.validation import check_int, check_number, check_size
-from .baselines.server_runs import ServerRunRecorder, check_unrecorded, wrapped_loops
-from .baselines.timed_runs import ServerTiming, timing_of
+from .baselines.flower_loops import check_unrecorded, wrapped_loops
+from .baselines.server_folders import recorder_of
+from .baselines.timing import ServerTiming, timing_of
 from .network.networks import Network
 from .network.server_clock import OutOfTime
 from .warm_up import CALL, TimedCall
@@ -77,8 +78,6 @@ class InProcessGrid(Grid):
     identity is restored. Likewise, Flower's loops are wrapped only while a grid with a network is
     open. A grid that is no longer referenced closes itself.
     """
-
-    _recorder: ServerRunRecorder | None = None  # set by server_runs.py during a run
 
     def __init__(
         self,
@@ -185,9 +184,8 @@ class InProcessGrid(Grid):
     def _numbered(self, messages: Iterable[Message]) -> Iterator[Message]:
         for message in messages:
             set_message_id(message, str(next(self._message_ids)))
-            if recorder := self._recorder:
-                with recorder.lock:
-                    recorder.sent(message)
+            if recorder := recorder_of(self):
+                recorder.sent(message)
             else:
                 check_unrecorded(self, message)
             yield message
@@ -227,10 +225,8 @@ class InProcessGrid(Grid):
         wanted = reply_to_message_ids if message_ids is None else message_ids
         timing = timing_of(self)
         replies = (timing.pull if timing else self._pull)(None if wanted is None else list(wanted))
-        if recorder := self._recorder:
-            with recorder.lock:
-                for reply in replies:
-                    recorder.received(reply)
+        if recorder := recorder_of(self):
+            recorder.received(replies)
         return replies
 
     def _pull(self, wanted: list[str] | None) -> list[Message]:

@@ -4,20 +4,33 @@ from __future__ import annotations
 
 import gc
 import inspect
+import re
 import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from math import inf
+from threading import Event
+from time import sleep
 
+import numpy as np
 import pytest
 from flwr.app import ConfigRecord
+from flwr.client import NumPyClient
+from flwr.clientapp import ClientApp
+from flwr.common import ndarrays_to_parameters
+from flwr.server import ServerConfig, SimpleClientManager
+from flwr.server.strategy import FedAvg as OldFedAvg
 from flwr.serverapp.strategy import FedAvg, Result, Strategy
 
 from common.apps import initial, quadratic_app
 from flower_state import changes, snapshot
+from flwr_gossip.server_free.flower_internals import start_grid
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import InProcessGrid, Network, OnlineTrace
-from flwr_gossip.server_free.simulation.baselines.server_runs import recorded_starts
-from flwr_gossip.server_free.simulation.wrapping import wrapped
+from flwr_gossip.server_free.simulation.baselines.flower_loops import recorded_starts
+from flwr_gossip.server_free.simulation.baselines.patches import wrapped
 from source_tree import ROOT, module_name, source_files
 
 MAIN = [
@@ -114,3 +127,131 @@ def test_a_wrapped_function_keeps_its_closure_and_defaults():
     with wrapped(add, lambda original, *args, **kwargs: -original(*args, **kwargs)):
         assert (add(1), add(1, 1, three=1)) == (-16, -13)
     assert (add(1), vars(add), add.__kwdefaults__) == (16, {}, {"three": 3})
+
+
+def late_node_grid():
+    return timed_grid(availability=OnlineTrace({0: [(0, inf)], 1: [(5e4, inf)]}))
+
+
+@pytest.mark.parametrize("closed_first", [0, 1])
+def test_two_grids_that_replace_sleep_give_it_back_in_any_order(before, closed_first):
+    def poll(grid):
+        return grid.get_node_ids() or time.sleep(1)
+
+    grids = [late_node_grid(), late_node_grid()]
+    for grid in grids:
+        poll(grid)
+    grids.pop(closed_first).close()
+    assert "time.sleep" in changes(before)
+    grids.pop().close()
+    assert changes(before) == []
+
+
+def test_a_name_that_was_imported_from_time_is_replaced_and_restored(before):
+    def poll(grid):
+        return grid.get_node_ids() or time.sleep(1)
+
+    with late_node_grid() as other, late_node_grid() as grid:
+        poll(other)
+        for _ in range(3):
+            num_online = len(grid.get_node_ids())
+            if num_online < 2:
+                sleep(0.001)
+        assert num_online == 2
+    assert sleep is time.sleep
+    assert changes(before) == []
+
+
+@pytest.mark.parametrize("error", [KeyError, KeyboardInterrupt])
+def test_an_error_in_a_run_leaves_no_patch(before, tmp_path, error):
+    class Failing(FedAvg):
+        def configure_train(self, server_round, arrays, config, grid):
+            if len(grid.get_node_ids()) < 2:
+                raise error
+            time.sleep(1)
+
+    with late_node_grid() as grid:
+        with pytest.raises(error):
+            Failing().start(grid, initial())
+        assert "time.sleep" not in changes(before)
+    assert changes(before) == []
+    (run,) = map(read_run, tmp_path.iterdir())
+    assert run.config.status == "failed"
+
+
+def test_a_run_inside_of_another_has_its_own_clock_and_folder(before, tmp_path):
+    inner = []
+
+    def evaluate_fn(round, arrays):
+        if round == 1:
+            with timed_grid() as grid:
+                inner.append(FedAvg().start(grid, arrays, 1).simulated_seconds)
+
+    with timed_grid() as grid:
+        outer = FedAvg().start(grid, initial(), 3, evaluate_fn=evaluate_fn).simulated_seconds
+    assert (inner, outer) == ([2], 6)
+    assert sorted(len(read_run(one).rounds) for one in tmp_path.iterdir()) == [1, 3]
+    assert changes(before) == []
+
+
+def overlapping(run):
+    """Call ``run(rounds, pause)`` in two threads; the first to begin is the first to end."""
+    first_began, second_began, first_ended = Event(), Event(), Event()
+
+    def pause(reached, awaited):
+        reached.set()
+        assert awaited.wait(60)
+
+    with ThreadPoolExecutor(2) as pool:
+        first = pool.submit(run, 1, partial(pause, first_began, second_began))
+        first.add_done_callback(lambda _: first_ended.set())
+        assert first_began.wait(60)
+        second = pool.submit(run, 2, partial(pause, second_began, first_ended))
+        first.result()
+        second.result()
+
+
+def test_runs_in_two_threads_record_their_own_grids(before, tmp_path):
+    def run(rounds, pause):
+        with InProcessGrid(quadratic_app(), 1 + rounds) as grid, recorded_starts(grid):
+            pause()
+            FedAvg().start(grid, initial(), rounds)
+
+    overlapping(run)
+    runs = map(read_run, tmp_path.iterdir())
+    assert sorted((len(run.rounds), run.config.num_nodes) for run in runs) == [(1, 2), (2, 3)]
+    assert changes(before) == []
+
+
+class OldClient(NumPyClient):
+    def fit(self, parameters, config):
+        return parameters, 1, {}
+
+
+def test_old_strategies_of_one_class_in_two_threads_leave_it_as_it_was(before, tmp_path):
+    def run(rounds, pause):
+        def evaluate_fn(round, arrays, config):
+            pause()
+            return rounds, {}
+
+        model = ndarrays_to_parameters([np.zeros(2)])
+        strategy = OldFedAvg(evaluate_fn=evaluate_fn, initial_parameters=model, fraction_evaluate=0)
+        manager = SimpleClientManager()
+        app = ClientApp(lambda context: OldClient().to_client())
+        with InProcessGrid(app, 2, network=Network()) as grid:
+            config = ServerConfig(rounds)
+            start_grid(grid=grid, strategy=strategy, client_manager=manager, config=config)
+        assert "wait_for" not in vars(manager)
+
+    overlapping(run)
+    runs = map(read_run, tmp_path.iterdir())
+    losses = [[row.metrics["loss"] for row in run.server_evaluations] for run in runs]
+    assert sorted(losses) == [[1, 1], [2, 2, 2]]
+    assert changes(before) == []
+
+
+def test_only_one_file_of_the_simulators_patches():
+    patching = re.compile(r"unittest\.mock|\bsetattr\(|\.__code__ =|vars\(time\)|\bsleep\W* = ")
+    files = [path for path in source_files() if path.startswith("server_free/simulation/")]
+    found = [path for path in files if patching.search((ROOT / path).read_text())]
+    assert found == ["server_free/simulation/baselines/patches.py"]

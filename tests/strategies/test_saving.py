@@ -18,7 +18,7 @@ from common.apps import initial, play, quadratic_app, to_vector
 from flwr_gossip.server_free.report import read_all
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import InProcessGrid
-from flwr_gossip.server_free.simulation.baselines.server_runs import recorded_starts
+from flwr_gossip.server_free.simulation.baselines.flower_loops import recorded_starts
 from flwr_gossip.strategies import Gossip, save_result
 
 NODES = 5

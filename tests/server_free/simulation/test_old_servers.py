@@ -23,7 +23,7 @@ from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.report import read_all
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import InProcessGrid, Network
-from flwr_gossip.server_free.simulation.baselines.server_runs import recorded_starts
+from flwr_gossip.server_free.simulation.baselines.flower_loops import recorded_starts
 from flwr_gossip.strategies import serverless
 
 NODES = 4

@@ -28,7 +28,7 @@ from common.apps import initial, quadratic_app, to_vector
 from flwr_gossip.server_free.runs import Run, read_run
 from flwr_gossip.server_free.runs.writer import is_held
 from flwr_gossip.server_free.simulation import InProcessGrid
-from flwr_gossip.server_free.simulation.baselines.server_runs import recorded_starts
+from flwr_gossip.server_free.simulation.baselines.flower_loops import recorded_starts
 from flwr_gossip.strategies import Gossip
 from simulated_apps import run_app_in_process
 from source_tree import ROOT

@@ -1,0 +1,54 @@
+"""Facts that Flower's loops do not tell a grid, read from their frames."""
+
+from __future__ import annotations
+
+import sys
+from itertools import islice
+from threading import Event
+from traceback import walk_stack, walk_tb
+from types import FrameType
+from typing import Any, NamedTuple
+
+from flwr.app import ArrayRecord
+
+_EVALUATION_DEPTH = 20
+_POLLER_DEPTH = 6
+
+
+def is_configuring_evaluation() -> bool:
+    """Return True if a strategy is choosing the nodes for an evaluation."""
+    frames = islice(walk_stack(sys._getframe(2)), _EVALUATION_DEPTH)
+    return any(frame.f_code.co_name == "configure_evaluate" for frame, _ in frames)
+
+
+def find_poller() -> FrameType | None:
+    """Return the frame of a close caller of the grid that also calls ``sleep``, if there is one."""
+    frames = islice(walk_stack(sys._getframe(2)), _POLLER_DEPTH)
+    return next((frame for frame, _ in frames if "sleep" in frame.f_code.co_names), None)
+
+
+class LeftLoop(NamedTuple):
+    """The variables of a server's loop that an exception has ended."""
+
+    result: Any
+    arrays: ArrayRecord | None
+    """The model with which the last round began."""
+    stop_polling: Event | None
+    """Ends the thread in which a workflow asks for nodes."""
+
+
+def find_left_loop(stop: BaseException, kind: type) -> LeftLoop | None:
+    """Return the outermost loop that ``stop`` has left and that had a result of this ``kind``."""
+    # The first frame is that of the handler.
+    for frame, _ in islice(walk_tb(stop.__traceback__), 1, None):
+        variables = frame.f_locals
+        for value in variables.values():
+            if isinstance(value, kind):
+                arrays = variables.get("arrays")
+                event = variables.get("f_stop")
+                return LeftLoop(
+                    value,
+                    arrays if isinstance(arrays, ArrayRecord) else None,
+                    event if isinstance(event, Event) else None,
+                )
+    return None

@@ -1,0 +1,244 @@
+"""The code that runs around Flower's loops, to time and to record a strategy with a server.
+
+On a grid that needs neither, each wrapper passes the call on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from contextvars import ContextVar
+from functools import partial, wraps
+from inspect import signature
+from io import BytesIO
+from math import inf
+from threading import Event, get_ident
+from typing import Any
+
+import numpy as np
+from flwr.app import ArrayRecord, Message, MetricRecord
+from flwr.serverapp.strategy import Result, Strategy
+
+from ...errors import GossipError
+from ...flower_internals import (
+    from_record,
+    is_flowers,
+    is_old,
+    lost_old_loop,
+    missing,
+    old,
+    old_evaluation,
+    running_server,
+    warn_missing,
+    workflow_tensors,
+)
+from ...runs.server_config import RUN_FOLDER
+from ..network.server_clock import OutOfTime
+from .call_stack import find_left_loop
+from .patches import observed_evaluate, replaced_loops, replaced_wait_for
+from .server_folders import ServerRecorder, examples_key_of, recorded_server, records_itself
+from .timing import ServerTiming, paused_timing, timing_of
+
+EvaluateFn = Callable[[int, ArrayRecord], MetricRecord | None]
+
+_START = signature(Strategy.start).parameters
+
+_always_recorded: list[Any] = []
+"""The grid of ``flwr-gossip simulate``, while its app runs."""
+
+_old_grid: ContextVar[Any] = ContextVar("old_grid", default=None)
+"""The grid of the timed loop of the old API that runs in this thread."""
+
+
+def wrapped_loops() -> AbstractContextManager[None]:
+    """Wrap the loops of the old API, and ``start`` of each strategy class that exists by now."""
+    old_wrappers: dict[str, Callable[..., Any]] = {
+        "run_fl": _serve,
+        "DefaultWorkflow": _work,
+        "_handle_finished_future_after_fit": _take_result,
+    }
+    return replaced_loops(_start, old_wrappers, is_exempt=records_itself)
+
+
+@contextmanager
+def recorded_starts(grid: Any) -> Iterator[None]:
+    """Write a run folder for each run on this grid in the block, also without a network."""
+    _always_recorded.append(grid)
+    try:
+        with wrapped_loops():
+            yield
+    finally:
+        _always_recorded.remove(grid)
+
+
+def check_unrecorded(grid: Any, message: Message) -> None:
+    """Tell the user if a message is not recorded because Flower's old loops have changed."""
+    is_timed = timing_of(grid) is not None
+    if not ((is_timed or _always_recorded) and is_old(message)):
+        return
+    if lost := lost_old_loop():
+        feature = f"{'Timing' if is_timed else 'Recording'} a strategy of Flower's old API"
+        warn_missing(lost, feature)  # Flower's threads only count an exception as a failure
+        if is_timed:
+            raise missing(lost, feature)
+
+
+def _grid_to_record(arguments: Sequence[object]) -> Any:
+    """Return our grid of a loop with these arguments, if its run gets a folder."""
+    if timing := _timing_in(arguments):
+        return timing.grid
+    recorded = list(_always_recorded)
+    given = [grid for grid in recorded if any(grid is one for one in arguments)]
+    # An app may hide the grid, for example in a wrapper of its own.
+    return next(reversed(given or recorded), None)
+
+
+def _timing_in(arguments: Sequence[object]) -> ServerTiming | None:
+    return next(filter(None, map(timing_of, arguments)), None)
+
+
+def _timed(timing: ServerTiming, loop: Callable[[], Any], kind: type) -> Any:
+    """Return the result of a server's loop, of this ``kind``, also if the time runs out."""
+    try:
+        result = loop()
+    except OutOfTime as stop:
+        # The loop was left in a round that changed nothing yet, so its variables have the result.
+        left = find_left_loop(stop, kind)
+        if left is None:
+            raise
+        result = left.result
+        if isinstance(result, Result) and left.arrays is not None:
+            result.arrays = result.arrays or left.arrays
+        if left.stop_polling:
+            left.stop_polling.set()
+    seconds = timing.elapsed()
+    if isinstance(result, Result) or is_flowers(result, "History"):
+        vars(result)["simulated_seconds"] = seconds
+    return result
+
+
+# ----- the message API
+
+
+def _start(start: Callable[..., Any], strategy: Any, *args: Any, **kwargs: Any) -> Any:
+    arguments = (*args, *kwargs.values())
+    given = dict(zip([*_START][1:], args, strict=False)) | kwargs
+    with recorded_server(
+        _grid_to_record(arguments),
+        strategy,
+        given.get("num_rounds", _START["num_rounds"].default),
+        given.get("initial_arrays"),
+        given.get("train_config"),
+    ) as recorder:
+        if recorder and (evaluate_fn := given.get("evaluate_fn")):
+            own = _recorded_evaluation(evaluate_fn, recorder)
+            args = tuple(own if value is evaluate_fn else value for value in args)
+            kwargs = {k: own if value is evaluate_fn else value for k, value in kwargs.items()}
+        loop = partial(start, strategy, *args, **kwargs)
+        if timing := _timing_in(arguments):
+            timeout = given.get("timeout", _START["timeout"].default) if _polls(start) else None
+            with timing.running(examples_key_of(strategy), pull_timeout=timeout):
+                result = _timed(timing, loop, Result)
+        else:
+            result = loop()
+        if recorder and isinstance(result, Result):
+            vars(result)[RUN_FOLDER] = recorder.folder
+            recorder.keep(lambda: from_record(result.arrays))
+        return result
+
+
+def _polls(start: Callable[..., Any]) -> bool:
+    """Return True for a loop of Flower that waits for replies itself, as it may from 1.43 on."""
+    is_flowers = start.__module__ == Strategy.__module__
+    return is_flowers and "send_and_receive" not in start.__code__.co_names
+
+
+def _recorded_evaluation(evaluate_fn: EvaluateFn, recorder: ServerRecorder) -> EvaluateFn:
+    @wraps(evaluate_fn)
+    def evaluate(server_round: int, arrays: ArrayRecord) -> MetricRecord | None:
+        metrics = evaluate_fn(server_round, arrays)
+        if metrics is not None:
+            recorder.evaluated(server_round, dict(metrics), ends_round=True)
+        return metrics
+
+    return evaluate
+
+
+# ----- the old API
+
+
+def _serve(run_fl: Callable[..., Any], server: Any, config: Any) -> Any:
+    grid = (running_server() or [None])[-1]
+    loop = partial(run_fl, server=server, config=config)
+    strategy = server.strategy
+    with _recorded_old(grid, strategy, config.num_rounds, lambda: server.parameters.tensors):
+        return _timed_old(grid, strategy, server.client_manager(), loop, old.History)
+
+
+def _work(call: Callable[..., None], workflow: Any, grid: Any, context: Any) -> None:
+    loop = partial(call, workflow, grid, context)
+    if not hasattr(context, "strategy"):  # Flower refuses it
+        loop()
+        return
+    tensors = partial(workflow_tensors, context)
+    with _recorded_old(grid, context.strategy, context.config.num_rounds, tensors):
+        _timed_old(grid, context.strategy, context.client_manager, loop, Event)
+
+
+@contextmanager
+def _recorded_old(
+    grid: Any, strategy: Any, num_rounds: int, tensors: Callable[[], list[bytes]]
+) -> Iterator[None]:
+    """Write a run folder for the block, in which a strategy of the old API runs."""
+    with recorded_server(_grid_to_record([grid]), strategy, num_rounds) as recorder:
+        if recorder is None:
+            yield
+            return
+
+        def record(server_round: int, found: Any) -> None:
+            if found is not None:
+                metrics = old_evaluation(found[0], found[1])
+                recorder.evaluated(server_round, metrics, ends_round=False)
+
+        with observed_evaluate(strategy, record):
+            yield
+        # A project may serialize its model in its own way, as those with XGBoost do.
+        if all(tensor.startswith(np.lib.format.MAGIC_PREFIX) for tensor in tensors()):
+            model = {str(place): np.load(BytesIO(one)) for place, one in enumerate(tensors())}
+            recorder.measure(model)
+            recorder.keep(lambda: model)
+
+
+def _timed_old(grid: Any, strategy: Any, manager: Any, loop: Callable[[], Any], kind: type) -> Any:
+    """Return the result of a loop of the old API, which runs on the grid's clock if it has one."""
+    timing = timing_of(grid)
+    if timing is None or records_itself(strategy):
+        with paused_timing(grid):
+            return loop()
+
+    def wait_for(num_clients: int, timeout: float = inf) -> bool:
+        if len(manager.all()) < num_clients:
+            timing.trips.clock.await_nodes(num_clients)
+        return len(manager.all()) >= num_clients  # all() also registers the nodes that have come
+
+    token = _old_grid.set(grid)
+    try:
+        with replaced_wait_for(manager, wait_for), timing.running(old_thread=get_ident()):
+            return _timed(timing, loop, kind)
+    finally:
+        _old_grid.reset(token)
+
+
+def _take_result(take: Callable[..., None], future: Any, results: Any, failures: Any) -> None:
+    """Sort a client's result, which Flower does when all threads of a round have ended."""
+    grid = _old_grid.get()
+    if timing := timing_of(grid):
+        timing.threads.play(can_withdraw=True)
+        withdrawn = None
+        if not future.exception():
+            withdrawn = timing.threads.withdraw(future.result()[0].node_id)
+        if withdrawn:
+            [reply] = grid.pull_messages([withdrawn])  # through the grid, so that it is recorded
+            failures.append(GossipError(reply.error.reason))
+            return
+    take(future=future, results=results, failures=failures)

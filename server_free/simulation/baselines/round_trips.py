@@ -1,0 +1,179 @@
+"""The messages of one run with a server, on their way through a simulated network."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from logging import INFO, WARNING
+from math import inf, nan
+
+from flwr.app import Message, MessageType
+
+from ...errors import PlanError
+from ...flower_internals import content_bytes, is_protocol_step, metrics_of, unavailable
+from ...support.logs import log, warn_once
+from ..network.networks import Network
+from ..network.server_clock import RoundTrip, ServerClock
+from ..warm_up import WarmUp, call_of
+
+TOO_LATE = "it was too late"
+
+
+def kind_of(message: Message) -> str:
+    """Return "train" also for the message type "train.my_function"."""
+    return message.metadata.message_type.split(".")[0]
+
+
+class RoundTrips:
+    """Holds back replies until they arrive on a clock that begins at 0. All ids are message ids.
+
+    Parameters
+    ----------
+    node_ids : range
+        Flower's ids, by node.
+    examples_key : str
+        The metric with a node's number of examples.
+    on_end : callable
+        Gets each round trip when it has ended on the clock.
+
+    Attributes
+    ----------
+    seconds, moved_bytes
+        The simulated time and the traffic when the server last got replies, or gave up on them.
+    """
+
+    def __init__(
+        self,
+        network: Network,
+        node_ids: range,
+        max_seconds: float,
+        examples_key: str,
+        on_end: Callable[[RoundTrip], None],
+    ) -> None:
+        self.clock = ServerClock(network, len(node_ids), max_seconds, self._ended)
+        self.seconds = 0.0
+        self.moved_bytes = 0
+        self._network = network
+        self._node_ids = node_ids
+        self._max_seconds = max_seconds
+        self._examples_key = examples_key
+        self._on_end = on_end
+        self._bytes_so_far = 0
+        self._awaited: dict[str, tuple[Message, Message | None]] = {}
+        self._ready: dict[str, Message] = {}
+        self._warned: set[str] = set()
+        self._warm_up = WarmUp()
+
+    def node_of(self, message: Message) -> int:
+        """Return the node to which a message goes; raise ``PlanError`` if there is none."""
+        node_id = message.metadata.dst_node_id
+        if node_id not in self._node_ids:
+            raise PlanError(f"a message goes to {node_id}, which is not in grid.get_node_ids().")
+        return node_id - self._node_ids.start
+
+    def hold(
+        self, message: Message, size: int, reply: Message | None, in_old_run: bool
+    ) -> RoundTrip:
+        """Hold back the reply to a message of ``size`` bytes, and return the trip to send."""
+        message_id = message.metadata.message_id
+        self._awaited[message_id] = message, reply
+        trains = kind_of(message) == MessageType.TRAIN and not is_protocol_step(message, in_old_run)
+        trip = RoundTrip(message_id, self.node_of(message), size, trains)
+        if reply is not None and reply.has_content():
+            trip.reply_bytes = content_bytes(reply.content)
+            metrics = metrics_of(reply.content)
+            examples = metrics.get(self._examples_key, metrics.get("num_examples"))  # the old API's
+            if isinstance(examples, int | float):
+                trip.examples = examples
+            elif trains:
+                trip.examples = nan
+        return trip
+
+    def send(self, trips: Sequence[RoundTrip]) -> None:
+        """Begin round trips now."""
+        if self._network.compute_per == "measured":
+            calls = {one.id: call_of(self._awaited[one.id][1]) for one in trips if one.trains}
+            seconds = self._warm_up.discounted(calls)
+            for one in trips:
+                one.measured_s = seconds.get(one.id, 0.0)
+        self.clock.send(trips)
+
+    def deliver(self, replies: Mapping[str, Message]) -> None:
+        """Let replies arrive at once."""
+        self._ready |= replies
+
+    def take(self, ids: Iterable[str]) -> list[Message]:
+        """Return the replies that have arrived, each only once."""
+        return [self._ready.pop(one) for one in ids if one in self._ready]
+
+    def open_ids(self) -> list[str]:
+        """Return the messages whose replies have not been taken."""
+        return [*self._ready, *self._awaited]
+
+    def awaits(self, ids: Iterable[str] | None = None) -> bool:
+        """Return True if a reply to one of these messages, by default to any, is on its way."""
+        if ids is None:
+            return bool(self._awaited)
+        return not self._awaited.keys().isdisjoint(ids)
+
+    def wait(self, ids: Iterable[str], timeout: float | None) -> list[Message]:
+        """Let time pass until these messages have replies; drop and return those that are late.
+
+        Without a ``timeout``, the messages' time to live counts, as in the old API.
+        """
+        pending = [one for one in ids if one in self._awaited]
+        if not pending:
+            return []
+        if timeout is None:
+            timeout = self._awaited[pending[0]][0].metadata.ttl
+
+        def is_done() -> bool:
+            while pending and pending[-1] not in self._awaited:
+                pending.pop()
+            return not pending
+
+        self.clock.run_until(self.clock.now + timeout, is_done)
+        late = [self._awaited.pop(one)[0] for one in pending if one in self._awaited]
+        if late:
+            text = "%d replies missed the strategy's timeout of %g simulated seconds."
+            warn_once(self._warned, "timeout", text, len(late), timeout)
+        self._note_time()
+        return late
+
+    def wait_for_any(self, ids: Iterable[str]) -> None:
+        """Let time pass until one of these messages has a reply."""
+        wanted = set(ids)
+        self.clock.run_until(inf, lambda: not self._ready.keys().isdisjoint(wanted))
+        self._note_time()
+
+    def log_time(self, needs_round: bool) -> None:
+        """Log the simulated time; raise ``PlanError`` if a needed round did not fit."""
+        if self.clock.is_out_of_time:
+            if needs_round and not self.seconds:
+                raise PlanError(
+                    f"max_seconds is {self._max_seconds!r}, but the first round takes longer; "
+                    "allowed is at least the time of one round."
+                )
+            text = "The next round does not fit into %g simulated seconds, so the run ends here."
+            log(INFO if self.seconds else WARNING, text, self._max_seconds)
+        if self.seconds:
+            log(INFO, "Simulated time: %s s", f"{self.seconds:,.2f}")
+        if self.clock.waited_s:
+            text = (
+                "The server waited %s simulated seconds for more nodes to come online, while "
+                "Gossip goes on with those that are. To compare them, lower the strategy's minimum "
+                "numbers of nodes, such as min_available_nodes and min_train_nodes."
+            )
+            log(WARNING, text, f"{self.clock.waited_s:,.0f}")
+
+    def _note_time(self) -> None:
+        self.seconds = self.clock.now
+        self.moved_bytes = self._bytes_so_far
+
+    def _ended(self, trip: RoundTrip) -> None:
+        self._bytes_so_far += sum(transfer.sent for transfer in trip.transfers)
+        self._on_end(trip)
+        if trip.id in self._awaited:  # else the server has stopped waiting
+            message, reply = self._awaited.pop(trip.id)
+            if reply is None or trip.failure:
+                reply = unavailable(message, trip.failure)
+            self._ready[trip.id] = reply

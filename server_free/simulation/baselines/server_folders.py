@@ -1,0 +1,128 @@
+"""Run folders of strategies with a server, such as Flower's FedAvg.
+
+The strategies of this package write a run folder themselves. All others get one on a grid with a
+network, and in ``flwr-gossip simulate``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from logging import INFO
+from threading import RLock
+from typing import Any
+
+from flwr.app import ArrayRecord, Message
+from flwr.serverapp.strategy import Strategy
+
+from ...arrays.models import Model
+from ...flower_internals import from_record
+from ...runs.life_cycle import recorded_run
+from ...runs.rows import Metrics, Row
+from ...runs.server_config import model_size, server_run_config
+from ...runs.writer import RunWriter, default_folder
+from ...support.logs import log
+from ..network.description import described
+from .server_rows import ServerRows
+from .timing import EXAMPLES_KEY, timing_of
+
+
+class ServerRecorder:
+    """Writes the rows of a run with a server to its folder."""
+
+    def __init__(self, rows: ServerRows, writer: RunWriter) -> None:
+        self.folder = writer.folder
+        self._rows = rows
+        self._writer = writer
+        self._lock = RLock()  # a server of the old API sends and receives in several threads
+
+    def sent(self, message: Message) -> None:
+        """Record a message to a node."""
+        with self._lock:
+            self._write(self._rows.sent(message))
+
+    def received(self, replies: Iterable[Message]) -> None:
+        """Record replies of nodes."""
+        with self._lock:
+            for reply in replies:
+                self._rows.received(reply)
+
+    def evaluated(self, server_round: int, metrics: Metrics, ends_round: bool) -> None:
+        """Record the server's evaluation. In the old API, that of the nodes is still to come."""
+        self._rows.evaluated(server_round, metrics)
+        if ends_round:
+            self._write(self._rows.complete_round())
+
+    def measure(self, model: Model) -> None:
+        """Record the size of the model, which the old API does not tell at the start."""
+        self._writer.configure(**model_size(model))
+
+    def keep(self, model: Callable[[], Model]) -> None:
+        """Write the final model."""
+        self._writer.model(model, self._rows.last_round())
+
+    def _write(self, rows: list[Row]) -> None:
+        if not rows:
+            return
+        self._writer.write(rows)
+        num_slots = self._rows.mean_trained()
+        if num_slots != self._writer.config.num_slots:
+            self._writer.configure(num_slots=num_slots)
+
+
+_recorders: dict[str, ServerRecorder] = {}
+"""The name of a grid -> the recorder of its current run."""
+
+
+def recorder_of(grid: Any) -> ServerRecorder | None:
+    """Return the recorder to which an ``InProcessGrid`` shows its messages, if there is one."""
+    return _recorders.get(grid._name)
+
+
+@contextmanager
+def recorded_server(
+    grid: Any,
+    strategy: Any,
+    num_rounds: int,
+    arrays: object = None,
+    train_config: Mapping[str, Any] | None = None,
+) -> Iterator[ServerRecorder | None]:
+    """Record the messages of an ``InProcessGrid`` in a new run folder during the block.
+
+    Yields None if ``grid`` is None, if no folder is written, or if the run has one already.
+    """
+    wanted = default_folder(type(strategy).__name__)
+    # If there is a recorder, the start of a subclass has called that of its base class.
+    if not wanted or grid is None or recorder_of(grid) or records_itself(strategy):
+        yield None
+        return
+    config = server_run_config(
+        strategy,
+        from_record(arrays) if isinstance(arrays, ArrayRecord) else {},
+        {**grid.run.override_config, **(train_config or {})},
+        runtime="in-process",
+        num_nodes=grid.num_nodes,
+        num_rounds=num_rounds,
+        network=grid.network and described(grid.network),
+    )
+    timing = timing_of(grid)
+    in_old_run = not isinstance(strategy, Strategy)
+    with ExitStack() as stack:
+        states = stack.enter_context(timing.tracked_devices()) if timing else None
+        rows = ServerRows(grid._node_ids, examples_key_of(strategy), in_old_run, timing, states)
+        writer = stack.enter_context(recorded_run(wanted, config, rows.ending))
+        if writer:
+            log(INFO, "The run's folder: %s", writer.folder)
+            _recorders[grid._name] = ServerRecorder(rows, writer)
+            stack.callback(_recorders.pop, grid._name)
+        yield recorder_of(grid)
+
+
+def records_itself(strategy: object) -> bool:
+    """Return True for a strategy of this package, or for its class."""
+    return bool(getattr(strategy, "records_itself", False))
+
+
+def examples_key_of(strategy: object) -> str:
+    """Return the metric in which the strategy expects a node's number of examples."""
+    return getattr(strategy, "weighted_by_key", EXAMPLES_KEY)

@@ -1,0 +1,189 @@
+"""The rows of a run folder, from the messages between a server and its nodes."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+from flwr.app import Message, MessageType
+
+from ...aggregation import aggregate
+from ...flower_internals import content_bytes, is_old, is_protocol_step, metrics_of, old_metrics_of
+from ...runs.devices import DeviceStates
+from ...runs.life_cycle import Ending, end_row
+from ...runs.rows import EvaluationRow, Metrics, RoundRow, Row, SegmentRow, ServerEvaluationRow
+from ..network.server_clock import OutOfTime
+from .round_trips import kind_of
+from .timing import ServerTiming
+
+_STEP = "step"
+"""In place of a message type: a "train" message that asks for no training."""
+
+
+@dataclass(slots=True)
+class _Round:
+    """The messages of one round: those of type "train" and those of type "evaluate".
+
+    Attributes
+    ----------
+    asked : dict of str to set of int
+        Message type -> nodes that got such a message.
+    metrics : dict of str to dict
+        Message type -> node -> metrics in its reply.
+    seconds : dict of str to float
+        Message type -> time of the last reply, in seconds since the start of the run.
+    failures : dict of int to str
+        Node -> the reason of its first error reply.
+    on_server : list of Row
+        The server's evaluation. In the old API it comes before that of the nodes.
+    """
+
+    number: int = 0
+    asked: dict[str, set[int]] = field(default_factory=dict)
+    metrics: dict[str, dict[int, Metrics]] = field(default_factory=dict)
+    seconds: dict[str, float] = field(default_factory=dict)
+    failures: dict[int, str] = field(default_factory=dict)
+    on_server: list[Row] = field(default_factory=list)
+
+
+class ServerRows:
+    """Converts the messages between a server and its nodes into the rows of a run folder.
+
+    The rows have the positions of the Flower node ids in ``nodes``. ``weighted_by_key`` is the
+    metric with a node's number of examples. ``in_old_run`` is True for a strategy of Flower's old
+    API. With a network, ``timing`` has the simulated times and traffic, and ``states`` the work of
+    the devices.
+    """
+
+    def __init__(
+        self,
+        nodes: Iterable[int],
+        weighted_by_key: str,
+        in_old_run: bool,
+        timing: ServerTiming | None,
+        states: DeviceStates | None,
+    ) -> None:
+        self._timing = timing
+        self._states = states
+        self._in_old_run = in_old_run
+        self._steps: set[str] = set()  # the ids of those in the current round
+        self._nodes = {node_id: node for node, node_id in enumerate(nodes)}
+        self._weighted_by_key = weighted_by_key
+        self._began = time.monotonic()
+        self._bytes = 0
+        self._round = _Round()
+        self._num_trained: list[int] = []  # for each round
+
+    def sent(self, message: Message) -> list[Row]:
+        """Note a message to a node. For the first of a round, return the rows of the one before."""
+        rows: list[Row] = []
+        kind = _STEP if is_protocol_step(message, self._in_old_run) else kind_of(message)
+        if message.has_content() and kind in (MessageType.TRAIN, MessageType.EVALUATE, _STEP):
+            node = self._nodes.get(message.metadata.dst_node_id, -1)
+            number = self._number_of(message, kind, node)
+            if number != self._round.number:
+                rows = self.complete_round()
+                self._round = _Round(number)
+                self._steps.clear()
+            if kind == _STEP:
+                self._steps.add(message.metadata.message_id)
+            self._round.asked.setdefault(kind, set()).add(node)
+        self._bytes += content_bytes(message.content) if message.has_content() else 0
+        return rows
+
+    def received(self, reply: Message) -> None:
+        """Note the reply of a node."""
+        kind, node = kind_of(reply), self._nodes.get(reply.metadata.src_node_id, -1)
+        if reply.metadata.reply_to_message_id in self._steps:
+            kind = _STEP
+        self._round.seconds[kind] = self._seconds()
+        if reply.has_error():
+            self._round.failures.setdefault(node, reply.error.reason or "no reason given")
+            self._round.metrics.get(kind, {}).pop(node, None)  # the clock may withdraw a reply
+            return
+        self._bytes += content_bytes(reply.content)
+        metrics = (old_metrics_of if is_old(reply) else metrics_of)(reply.content)
+        if isinstance(metrics, str):
+            self._round.failures.setdefault(node, metrics)
+        else:
+            self._round.metrics.setdefault(kind, {})[node] = metrics
+
+    def evaluated(self, server_round: int, metrics: Metrics) -> None:
+        """Note the server's evaluation."""
+        row = ServerEvaluationRow(server_round, self._seconds(), metrics, self._simulated())
+        self._round.on_server.append(row)
+
+    def mean_trained(self) -> int:
+        """Return the mean number of nodes that were asked to train in a round."""
+        return round(sum(self._num_trained) / max(1, len(self._num_trained)))
+
+    def last_round(self) -> int:
+        """Return the round of the final model. A run may end before its planned last round."""
+        return self._round.number - self._is_cut_short()
+
+    def _is_cut_short(self) -> bool:
+        """Return True if the time ran out within the round, and not in the wait before the next."""
+        timing = self._timing
+        return bool(timing and timing.trips.clock.is_out_of_time and timing.trips.awaits())
+
+    def _simulated(self) -> float | None:
+        return self._timing.elapsed() if self._timing else None
+
+    def ending(self, error: BaseException | None) -> Ending:
+        """Return the rows of the last round and the end. Reaching ``max_seconds`` is no failure."""
+        if self._is_cut_short():
+            self._round = _Round(self._round.number - 1)
+        rows = self.complete_round()
+        simulated = self._simulated()
+        if self._states and simulated is not None:
+            rows.append(self._states.row(simulated))
+        failure = None if isinstance(error, OutOfTime) else error
+        row = end_row(self._round.number, self._seconds(), failure, simulated_seconds=simulated)
+        return Ending(row, rows, config_changes={"num_slots": self.mean_trained()})
+
+    def _seconds(self) -> float:
+        return round(time.monotonic() - self._began, 3)
+
+    def _number_of(self, message: Message, kind: str, node: int) -> int:
+        """Return the round of a message, which Flower's strategies write into the config."""
+        if (self._in_old_run or is_old(message)) and message.metadata.group_id.isdecimal():
+            return int(message.metadata.group_id)
+        for config in message.content.config_records.values():
+            if isinstance(told := config.get("server-round"), int):
+                return told
+        # A strategy of the user may not do so. Then a round ends when a node is to train again.
+        asked = self._round.asked
+        is_next = kind == MessageType.TRAIN and (
+            not asked or MessageType.EVALUATE in asked or node in asked[MessageType.TRAIN]
+        )
+        return self._round.number + is_next
+
+    def complete_round(self) -> list[Row]:
+        """Return the rows of the current round, unless that was done."""
+        ended, self._round = self._round, _Round(self._round.number)
+        if not ended.asked:
+            return ended.on_server
+        rows: list[Row] = []
+        simulated = self._simulated()
+        if trained := ended.asked.get(MessageType.TRAIN):
+            metrics = ended.metrics.get(MessageType.TRAIN, {})
+            seconds = ended.seconds.get(MessageType.TRAIN, self._seconds())
+            merged = aggregate([*metrics.values()], self._weighted_by_key)
+            rows.append(RoundRow(ended.number, seconds, merged, simulated))
+            self._num_trained.append(len(trained))
+        if metrics := ended.metrics.get(MessageType.EVALUATE, {}):
+            seconds = ended.seconds[MessageType.EVALUATE]
+            merged = aggregate([*metrics.values()], self._weighted_by_key, spread=True)
+            nodes = dict(sorted(metrics.items()))
+            rows.append(EvaluationRow(ended.number, seconds, merged, nodes, {}, simulated))
+        segment = SegmentRow(
+            first=ended.number,
+            last=ended.number,
+            seconds=max(ended.seconds.values(), default=self._seconds()),
+            live=len(self._nodes),
+            missing=dict(sorted(ended.failures.items())),
+            bytes_through_server=self._timing.trips.moved_bytes if self._timing else self._bytes,
+            simulated_seconds=simulated,
+        )
+        return [*rows, segment, *ended.on_server]

@@ -1,0 +1,275 @@
+"""Strategies with a server, such as Flower's FedAvg, on the clock of a simulated network.
+
+A grid with a network passes its calls to a :class:`ServerTiming`. The clients run at once, and
+their replies are held back until they arrive on the clock.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from logging import WARNING
+from math import inf
+from threading import RLock
+from typing import Any
+
+import numpy as np
+from flwr.app import Message, MessageType
+
+from ...errors import NoNodesLeft
+from ...flower_internals import content_bytes, unavailable
+from ...runs.devices import DeviceStates
+from ...support.logs import log
+from ..network.description import add_work
+from ..network.networks import Network
+from ..network.server_clock import OutOfTime, RoundTrip
+from .call_stack import find_poller, is_configuring_evaluation
+from .patches import replaced_sleep
+from .round_trips import TOO_LATE, RoundTrips, kind_of
+from .threads import ThreadBatch
+
+EXAMPLES_KEY = "num-examples"
+
+_TIMED = (MessageType.TRAIN, MessageType.QUERY)
+
+
+class ServerTiming:
+    """Answers the calls of a grid on a simulated clock. ``node_ids`` are Flower's, by node.
+
+    Attributes
+    ----------
+    grid : InProcessGrid
+        A weak proxy, since a grid that is no longer used must be finalized at once.
+    trips : RoundTrips
+        The messages and the clock of the current run.
+    threads : ThreadBatch
+        Those of its messages that threads of the old API have sent.
+    is_paused : bool
+        True while a strategy of this package is running, which keeps the time itself.
+    """
+
+    def __init__(self, grid: Any, node_ids: range) -> None:
+        self.grid = weakref.proxy(grid)
+        self.is_paused = False
+        self._network: Network = grid.network
+        self._node_ids = node_ids
+        self._max_seconds = grid.max_seconds or inf
+        self._is_running = False
+        self._pull_timeout: float | None = None
+        self._states: DeviceStates | None = None
+        self._lock = RLock()
+        self._sleep_patch = ExitStack()
+        self._restart()
+
+    def _restart(self, examples_key: str = EXAMPLES_KEY, old_thread: int | None = None) -> None:
+        network, max_seconds = self._network, self._max_seconds
+        self.trips = RoundTrips(network, self._node_ids, max_seconds, examples_key, self._track)
+        may_fail_later = bool(network.availability) or max_seconds < inf
+        self.threads = ThreadBatch(self.trips, old_thread, may_fail_later)
+        self._offered = list(self._node_ids)
+        self._has_slept = self._has_sent = self._offers_all = self._is_finished = False
+
+    # ----- the start and the end of a run
+
+    @contextmanager
+    def running(
+        self,
+        examples_key: str = EXAMPLES_KEY,
+        old_thread: int | None = None,
+        pull_timeout: float | None = None,
+    ) -> Iterator[None]:
+        """Time the block as one run, from 0. Inside of another such block, that run goes on.
+
+        ``old_thread`` is the thread of a server of Flower's old API. With a ``pull_timeout``, each
+        pull waits for all its replies, at most that long: a loop that polls measures its timeout
+        in real time, in which a simulation hardly advances.
+        """
+        is_outermost = not self._is_running  # else the start of a subclass has called this one
+        if is_outermost:
+            self._restart(examples_key, old_thread)
+        outer_timeout = self._pull_timeout
+        self._pull_timeout = pull_timeout
+        self._is_running = True
+        try:
+            yield
+        finally:
+            self._pull_timeout = outer_timeout
+            if is_outermost:
+                self._is_running = False
+                self.threads.end()
+                self.restore_sleep()
+        if is_outermost:
+            self.finish(needs_round=True)
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Let the grid deliver all messages at once during the block, as without a network."""
+        self._restart()
+        self.is_paused = True
+        try:
+            yield
+        finally:
+            self.is_paused = False
+
+    @contextmanager
+    def tracked_devices(self) -> Iterator[DeviceStates]:
+        """Collect the work of the devices during the block."""
+        self._states = DeviceStates(len(self._node_ids), self._network.online)
+        try:
+            yield self._states
+        finally:
+            self._states = None
+
+    def _track(self, trip: RoundTrip) -> None:
+        if self._states:
+            add_work(self._states, [trip.job] if trip.job else [], trip.transfers)
+
+    @property
+    def seconds(self) -> float:
+        """The simulated time when the server last got replies, or gave up on them."""
+        return self.trips.seconds
+
+    def elapsed(self) -> float:
+        """Return ``seconds``, with the messages that threads of the old API have sent."""
+        with self._lock, suppress(OutOfTime):
+            self.threads.play()
+        return self.seconds
+
+    def finish(self, needs_round: bool = False) -> None:
+        """Log the simulated time, unless that was done; raise if a needed round did not fit."""
+        self.restore_sleep()
+        if not self._is_finished:
+            self._is_finished = True
+            self.trips.log_time(needs_round)
+
+    # ----- the calls of the grid
+
+    def node_ids(self) -> list[int]:
+        """Return the nodes that are online, at least one. An evaluation may use all."""
+        if self.threads.in_pool():  # the old API also polls in the background, at any real time
+            return list(self._offered)
+        self.threads.play()
+        if self._offers_all or is_configuring_evaluation():
+            self._offered = list(self._node_ids)
+        else:
+            clock = self.trips.clock
+            clock.await_nodes(1)
+            online = np.flatnonzero(clock.online(clock.now))
+            self._offered = (online + self._node_ids.start).tolist()
+        if len(self._offered) < len(self._node_ids):
+            self._simulate_sleep()
+        return list(self._offered)
+
+    def push(
+        self, messages: list[Message], run: Callable[[list[Message]], dict[str, Message]]
+    ) -> None:
+        """Send messages. ``run`` calls the clients, and returns the replies by message id."""
+        timed = [one for one in messages if kind_of(one) in _TIMED]
+        nodes = [self.trips.node_of(one) for one in timed]
+        in_pool = self.threads.in_pool()
+        with self._lock:
+            self.restore_sleep()
+            if not (in_pool and timed) or self.threads.has_any(nodes):
+                self.threads.play()
+            lost_down, lost_up = self.trips.clock.lost(np.array(nodes, np.int64))
+        unsent = {_id(one) for one, is_lost in zip(timed, lost_down, strict=True) if is_lost}
+        replies = run([one for one in messages if _id(one) not in unsent])
+        contents = {id(one.content): one.content for one in timed}  # usually one for all
+        sizes = {key: content_bytes(content) for key, content in contents.items()}
+        with self._lock:
+            to_send = []
+            for message, is_lost in zip(timed, lost_up, strict=True):
+                reply = replies.pop(_id(message), None)
+                size = sizes[id(message.content)]
+                trip = self.trips.hold(message, size, reply, self.threads.in_old_run)
+                if in_pool:
+                    self.threads.add(trip, message, None if is_lost else reply)
+                else:
+                    to_send.append(trip)
+            self.trips.deliver(replies)  # evaluations cost nothing
+            if to_send:
+                self._has_slept = self._offers_all = self._is_finished = False
+                self._has_sent = True
+                self.trips.send(to_send)
+
+    def wait(self, ids: Iterable[str], timeout: float | None) -> None:
+        """Let time pass until these messages have replies, or drop them after ``timeout``."""
+        if self.threads.in_pool():
+            return
+        # The old API states its round_timeout only in the message.
+        if timeout is None and not self.threads.in_old_run:
+            timeout = inf
+        self.trips.wait(ids, timeout)
+
+    def pull(self, ids: Sequence[str] | None) -> list[Message]:
+        """Return the replies that have arrived; if there are none, wait for the next."""
+        trips = self.trips
+        wanted = trips.open_ids() if ids is None else ids
+        if self.threads.in_pool():
+            return trips.take(wanted)
+        if self._pull_timeout is not None:
+            late = trips.wait(wanted, self._pull_timeout)
+            trips.deliver({_id(one): unavailable(one, TOO_LATE) for one in late})
+        if trips.awaits(wanted):
+            trips.wait_for_any(wanted)
+            if trips.awaits(wanted):
+                self._simulate_sleep()
+        return trips.take(wanted)
+
+    # ----- a server that sleeps between two calls
+
+    def restore_sleep(self) -> None:
+        """Give ``sleep`` back to a caller that has polled, but has not slept since."""
+        self._sleep_patch.close()
+
+    def _simulate_sleep(self) -> None:
+        """If the caller now sleeps until it polls again, let simulated time pass instead."""
+        self.restore_sleep()
+        if poller := find_poller():
+            self._sleep_patch.enter_context(replaced_sleep(poller, self._sleep))
+
+    def _sleep(self, seconds: float) -> None:
+        self.restore_sleep()
+        clock = self.trips.clock
+        if not self._has_slept or self.trips.awaits():
+            self._has_slept = True
+            clock.run_until(clock.now + seconds)
+            return
+        # It sleeps again and has sent nothing, so it needs more nodes.
+        try:
+            clock.await_nodes(len(self._offered) + 1)
+        except (NoNodesLeft, OutOfTime):
+            if self._is_running or (self._has_sent and not self._is_finished):
+                raise
+            # Before its start, an app may wait until all nodes have connected.
+            log(WARNING, "The app waits for more nodes than come online at once; it is shown all.")
+            self._restart()
+            self._offers_all = True
+
+
+def _id(message: Message) -> str:
+    return message.metadata.message_id
+
+
+def timing_of(grid: object) -> ServerTiming | None:
+    """Return the timing of a grid with a network, unless it is paused."""
+    # The user's own grid may wrap ours.
+    is_ours = _attribute(grid, "_timing", False) is not False
+    for one in (grid,) if is_ours else _attribute(grid, "__dict__", {}).values():
+        if isinstance(timing := _attribute(one, "_timing"), ServerTiming):
+            return None if timing.is_paused else timing
+    return None
+
+
+def _attribute(owner: object, name: str, default: Any = None) -> Any:
+    try:
+        return getattr(owner, name)
+    except Exception:  # the __getattr__ of a user's object may raise anything, such as KeyError
+        return default
+
+
+def paused_timing(grid: object) -> AbstractContextManager[None]:
+    """Let any grid deliver all messages at once during the block, as without a network."""
+    timing = timing_of(grid)
+    return timing.paused() if timing else nullcontext()
