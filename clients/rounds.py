@@ -383,7 +383,7 @@ class _Runner:
             trained, metrics = self._call_train(session, budget, untrained[0])
         except Exception as error:
             self._add_failure(round, error)
-            self.backoff.add_failure(session.plan, round)
+            self.backoff = self.backoff.after_failure(session.plan, round)
             return untrained
         self.backoff = Backoff()
         unchanged.clear()

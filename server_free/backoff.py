@@ -10,7 +10,7 @@ PATIENCE = 5
 """Failures in a row after which a node pauses. Until then it tries every round, as with FedAvg."""
 
 
-@dataclass(slots=True)
+@dataclass(frozen=True, slots=True)
 class Backoff:
     """The failures of a node since its last successful training.
 
@@ -33,8 +33,12 @@ class Backoff:
     paused_until: int = 0
     is_harmless: bool = False
 
-    def add_failure(self, plan: Plan, round: int, has_crashed: bool = False) -> None:
-        """Count a failure in ``round``.
+    def pauses_in(self, round: int) -> bool:
+        """Return whether ``round`` belongs to the current pause."""
+        return round <= self.paused_until
+
+    def after_failure(self, plan: Plan, round: int, has_crashed: bool = False) -> Backoff:
+        """Return the failures with one more, in ``round``.
 
         If all active nodes average exactly, the others count alike without this node's model, as
         with FedAvg. Only a crash does harm then, since they may have to wait for the node.
@@ -42,8 +46,10 @@ class Backoff:
         active = plan.active(round)
         first = next(slot for slot, node in enumerate(active) if node != VACANT)
         num_held = len(active) - active.count(VACANT)
-        self.is_harmless = not has_crashed and len(plan.group(first, round, least=2)) == num_held
-        self.count += 1
-        self.since = self.since or round
-        if self.count >= PATIENCE and not self.is_harmless:
-            self.paused_until = round + (round - self.since + 1) // 2
+        is_harmless = not has_crashed and len(plan.group(first, round, least=2)) == num_held
+        count = self.count + 1
+        since = self.since or round
+        paused_until = self.paused_until
+        if count >= PATIENCE and not is_harmless:
+            paused_until = round + (round - since + 1) // 2
+        return Backoff(count, since, paused_until, is_harmless)

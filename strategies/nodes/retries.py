@@ -73,7 +73,8 @@ class Retries:
                     log(INFO, "node %d trains again.", node)
             for round in failures:
                 if not rounds or round > rounds[-1]:
-                    self.failing.setdefault(node, Backoff()).add_failure(plan, round, has_crashed)
+                    before = self.failing.get(node, Backoff())
+                    self.failing[node] = before.after_failure(plan, round, has_crashed)
                     self._failed.add(node)
         self.has_trained |= bool(trained)
         if self.has_trained:
