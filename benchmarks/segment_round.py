@@ -86,12 +86,14 @@ class Node:
 
     def play(self, rounds: int) -> tuple[list[float], float]:
         """Run rounds; return the seconds of each without the training, and its CPU seconds."""
+        from flwr_gossip.clients.exchange import HalfStep
+
         seconds, training_cpu_s = [], 0.0
         for _ in range(rounds):
             self._round += 1
             training_cpu_s += train(self._model.values(), self._node)
             began = time.perf_counter()
-            self._exchange.publish(self._node, self._round, self._model, {})
+            self._exchange.publish(self._node, self._round, HalfStep(self._model))
             self._model = {}
             self._model = self._exchange.mix(self._node, self._round, trains=True).model
             seconds.append(time.perf_counter() - began)

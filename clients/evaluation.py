@@ -18,6 +18,7 @@ from ..server_free.flower_internals import ClientAppCallable
 from ..server_free.messages import (
     EvaluationRequest,
     Report,
+    findings_to_table,
 )
 from ..server_free.peers.late_models import awaited_path, final_metadata
 from ..server_free.peers.types import Traffic
@@ -50,15 +51,16 @@ def run_evaluation(
     try:
         with open_session(request, msg, ctxt, report) as session:
             folder = session.link.info.save_models
-            model = session.exchange.mean.fetch(
+            model = session.exchange.fetch_mean(
                 request.holders, request.round, request.digest, layout
             )
             if model is None:
                 report.lacks_mean = bool(request.holders)
-                model = session.mixed_model(request.slot, request.round)
+                model, _, findings = session.mixed_model(request.slot, request.round)
+                report.findings = findings_to_table(findings)
             elif request.final_signature and not request.run.local:  # local: one peer for all
                 about = (request.save_as, request.round, request.final_signature)
-                session.exchange.mean.offer_final(layout.arranged(model), final_metadata(*about))
+                session.exchange.offer_final(layout.arranged(model), final_metadata(*about))
         if request.evaluate:
             added = users_records(msg.content, request.run.config_key)
             msg.content = adapter.wrap(model, layout, {}, config, evaluating=True)

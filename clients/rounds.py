@@ -26,8 +26,9 @@ from flwr.app import (
     RecordDict,
 )
 
-from ..server_free.algorithms import Algorithm, State, Tensors
+from ..server_free.algorithms import State
 from ..server_free.algorithms.overlap import START
+from ..server_free.algorithms.weights_only import ClientAlgorithm
 from ..server_free.arrays.layouts import ArrayLayout
 from ..server_free.arrays.models import Model, same_bits
 from ..server_free.arrays.sketches import sketch
@@ -42,9 +43,11 @@ from ..server_free.messages import (
     OTHER_SHAPES,
     RECORD,
     SITS_OUT,
+    Findings,
     OddMetrics,
     Report,
     SegmentRequest,
+    findings_to_table,
 )
 from ..server_free.peers.client.connect import PeerClient
 from ..server_free.peers.late_models import AwaitedModel
@@ -60,7 +63,7 @@ from .adapters import (
     records_in,
     views_of,
 )
-from .exchange import Mixed
+from .exchange import HalfStep, Mixed, frozen_arrays
 from .first_reply import FirstReply
 from .noise import NoisyTraining
 from .privacy import PrivacyBudget
@@ -69,7 +72,7 @@ from .session import Session, config_in, open_session, reply_content, user_confi
 from .trained import OtherShapes
 from .user_errors import explained, log_traceback
 
-HalfStep = tuple[dict[str, np.ndarray], dict[str, np.ndarray]]
+Arrays = tuple[dict[str, np.ndarray], dict[str, np.ndarray]]
 """The half-step model h, and the arrays that only the slot's next holder needs."""
 
 _NO_START = "no model has arrived, and the initial arrays have other shapes than the trained ones."
@@ -172,6 +175,9 @@ class _Runner:
     repeated: FirstReply | None = None
     first_reply: FirstReply | None = None
     lacks_start: bool = False
+    findings: Findings = frozenset()
+    frozen: Model = field(default_factory=dict)
+    trained_by: frozenset[int] = frozenset()
 
     def __post_init__(self) -> None:
         self.layout = self.request.run.layout
@@ -238,14 +244,17 @@ class _Runner:
             mixed, waited_s, (h, private) = self._train_while_mixing(session, budget, slot, start)
             ready_at = began + waited_s  # as if it had waited first
         else:
-            mixed = _begin(session.link, round, session.exchange.mix(slot, round - 1, trains=True))
+            mixed = session.exchange.mix(slot, round - 1, trains=True)
+            self.findings |= mixed.findings
+            self.trained_by = mixed.trained_by
+            mixed = _begin(session.link, round, mixed)
             ready_at = time.monotonic()
-            self._follow_others(session, round)
+            self._follow_others(mixed, round)
             self.report.stale_models += mixed.stale
             if self._awaits_shapes(session, slot, mixed):
                 round = mixed.next_round
                 session.exchange.publish_failure(
-                    slot, round, mixed.model, mixed.missing, OTHER_SHAPES
+                    slot, round, mixed.model, OTHER_SHAPES, mixed.notes
                 )
                 self.current_round = 0
                 return round
@@ -263,11 +272,13 @@ class _Runner:
         if not passes_on and (failure := self.report.failed_rounds.get(round, left_out)):
             if round == 1 and self.first_reply:
                 failure = OTHER_SHAPES
-            session.exchange.publish_failure(slot, round, unchanged, mixed.missing, failure)
+            session.exchange.publish_failure(slot, round, unchanged, failure, mixed.notes)
         else:
-            session.exchange.publish(
-                slot, round, h, private, mixed.missing, examples, has_trained, self.layout.names
-            )
+            half = HalfStep(h, private, examples, has_trained, self.layout.names, self.frozen)
+            self.frozen = {}
+            published = session.exchange.publish(slot, round, half, mixed.notes)
+            self.report.published = published.sizes
+            self.report.omitted = list(published.omitted)
         self.report.clipped += mixed.clipped
         if has_trained:
             evaluation_s = sum(self.evaluations_s[num_evaluations:])
@@ -283,10 +294,10 @@ class _Runner:
         is_told = self.first_reply or any(OTHER_SHAPES in one.reason for one in mixed.missing)
         return bool(is_told) and _is_initial(session, slot, mixed.model)
 
-    def _follow_others(self, session: Session, round: int) -> None:
+    def _follow_others(self, mixed: Mixed, round: int) -> None:
         """Take the layout from the mixed models, unless this node has trained the round before."""
         has_own = self.report.rounds[-1:] == [round - 1] and self.report.returned is not None
-        names = session.exchange.validator.common_names()
+        names = mixed.names
         if round > self.request.first and not has_own and names is not None:
             self.layout = self.layout.after(names, self.request.run.signature)
 
@@ -297,22 +308,25 @@ class _Runner:
         mixed: Mixed,
         slot: int,
         unchanged: dict[str, np.ndarray],
-    ) -> HalfStep:
+    ) -> Arrays:
         """Measure the mixed model, and then train the start that the algorithm makes of it."""
-        algorithm = session.exchange.algorithm
+        algorithm = session.algorithm
         state, beside = session.take_state(mixed)
         self._measure(self.current_round - 1, algorithm, state)
         self.current_round = round = mixed.next_round
         if (masses := session.plan.masses(round)) is not None:
             state = replace(state, mass=float(masses[slot]))
-        start, kept = algorithm.before_training(state)
+        start, kept, findings = algorithm.before_training(state)
+        self.findings |= findings
         start = dict(start)  # the algorithm may have kept the same object
         del state
-        return _half_step(algorithm, *self._train(session, budget, start, beside, unchanged), kept)
+        return self._half_step(
+            algorithm, *self._train(session, budget, start, beside, unchanged), kept
+        )
 
     def _train_while_mixing(
         self, session: Session, budget: PrivacyBudget, slot: int, start: Model
-    ) -> tuple[Mixed, float, HalfStep]:
+    ) -> tuple[Mixed, float, Arrays]:
         """Train ``start`` in this thread, while another one mixes the models of the last round.
 
         Also returns the seconds for which this thread has waited for the other one.
@@ -334,14 +348,27 @@ class _Runner:
                     link.close(f"{type(error).__name__}: {error}")
                 raise
         waited_s = time.monotonic() - trained_at
-        algorithm = session.exchange.algorithm
+        algorithm = session.algorithm
         state, _ = session.take_state(mixed)
         self.adapter = earlier
         self._measure(round - 1, algorithm, state)
         self.adapter = adapter
         # The mixed state lacks this start if the node's own model was missing.
-        _, kept = algorithm.before_training(replace(state, own={**state.own, START: start}))
-        return mixed, waited_s, _half_step(algorithm, *trained, kept)
+        _, kept, _ = algorithm.before_training(replace(state, own={**state.own, START: start}))
+        return mixed, waited_s, self._half_step(algorithm, *trained, kept)
+
+    def _half_step(
+        self, algorithm: ClientAlgorithm, trained: Model, beside: Mapping[str, Model], kept: Any
+    ) -> Arrays:
+        """Return what the slot publishes and keeps after a training."""
+        state, findings = algorithm.after_training(trained, kept)
+        self.findings |= findings
+        return join(state.model, {**beside, **state.mixed}), join({}, state.own)
+
+    def _model(self, algorithm: ClientAlgorithm, state: State) -> Model:
+        model, findings = algorithm.model(state)
+        self.findings |= findings
+        return model
 
     def _train(
         self,
@@ -364,7 +391,7 @@ class _Runner:
         """
         round = self.current_round
         # If no neighbour trains either, a pause helps nobody, and all might pause at once.
-        others = session.exchange.validator.trained_by - {self.request.node}
+        others = self.trained_by - {self.request.node}
         pauses = others and round <= self.backoff.paused_until
         if budget.is_used_up() or pauses or self.request.sits_out:
             return start, beside
@@ -396,7 +423,7 @@ class _Runner:
         self.layout = self.layout.after(trained.names, run.signature)
         self.report.returned = trained.names
         self.report.checksums = run.options.roles.watched_checksums(trained.model)
-        session.exchange.validator.frozen.find(trained.model, untrained[0])
+        self.frozen = frozen_arrays(trained.model, untrained[0], run.options.roles)
         return trained.model, trained.beside
 
     def _call_train(
@@ -430,7 +457,7 @@ class _Runner:
             self.report.train_records[self.current_round] = records
         if key and not examples_in(metrics, key):  # whatever it has returned
             return None, metrics
-        session.exchange.validator.check(join(trained.model, trained.beside), "its trained model")
+        session.exchange.check(join(trained.model, trained.beside), "its trained model")
         if isinstance(self.adapter, PrivateLayers):
             self.adapter.keep()
         return trained, metrics
@@ -460,17 +487,17 @@ class _Runner:
         self.report.failed_rounds[round] = reason or type(error).__name__
         self.report.is_invalid = isinstance(error, ModelError)
 
-    def _measure(self, round: int, algorithm: Algorithm, state: State) -> None:
+    def _measure(self, round: int, algorithm: ClientAlgorithm, state: State) -> None:
         """Sketch and evaluate the mixed model of ``round``, if the ServerApp asks for it."""
         if round in self.request.sketch_after:
-            self.report.sketches[round] = self._sketch(algorithm.model(state))
+            self.report.sketches[round] = self._sketch(self._model(algorithm, state))
         will_idle = round in self.request.evaluate_idle
         # The training replaces private layers, so their evaluation cannot be put off.
         has_private = isinstance(self.adapter, PrivateLayers)
         if round in self.request.evaluate_after or (will_idle and has_private):
-            self._evaluate(round, algorithm.model(state))
+            self._evaluate(round, self._model(algorithm, state))
         elif will_idle:
-            self.unevaluated = algorithm.model(state)
+            self.unevaluated = self._model(algorithm, state)
 
     def _sketch(self, model: Model) -> bytes:
         options = self.request.run.options
@@ -510,17 +537,18 @@ class _Runner:
         request = self.request
         exchange = session.exchange
         if request.slot >= 0:
-            model = session.mixed_model(request.slot, request.last)
+            model, notes, findings = session.mixed_model(request.slot, request.last)
+            self.findings |= findings
             if request.sketch:
                 self.report.sketches[request.last] = self._sketch(model)
             if request.collect:
                 self.collected = model
             if request.offer:
-                exchange.mean.offer(request.slot, request.last, model)
+                exchange.offer(request.slot, request.last, model, notes)
             del model  # the mean needs the memory
         self.mixing = exchange.traffic
         if request.average:
-            self.collected, self.report.averaged = exchange.mean.compute(
+            self.collected, self.report.averaged = exchange.compute_mean(
                 request.average, request.last, request.offer
             )
 
@@ -534,6 +562,7 @@ class _Runner:
         # A round whose model was not published must not reveal anything either.
         for round in report.train_records.keys() - set(report.rounds):
             del report.train_records[round]
+        report.findings = findings_to_table(self.findings)
         report.evaluated = list(self.evaluations)
         evaluation, report.odd_evaluations = stacked(report.evaluated, [*self.evaluations.values()])
         longest_s = max(self.evaluations_s, default=0.0)
@@ -561,21 +590,13 @@ class _Runner:
 
 
 def _is_initial(session: Session, slot: int, model: Model) -> bool:
-    initial = session.exchange.mix(slot, 0).model
+    initial = session.exchange.initial()
     return all(same_bits(model[name], array) for name, array in initial.items())
 
 
 def _share_memory(model: dict[str, np.ndarray], originals: Model, views: Model) -> None:
     """Replace those arrays of ``model`` that are among the ``originals`` by their ``views``."""
     model.update({name: views[name] for name, one in originals.items() if model.get(name) is one})
-
-
-def _half_step(
-    algorithm: Algorithm, trained: Model, beside: Mapping[str, Model], kept: Any
-) -> HalfStep:
-    """Return what the slot publishes and keeps after a training."""
-    state = algorithm.after_training(Tensors(trained), kept)
-    return join(state.model, {**beside, **state.mixed}), join({}, state.own)
 
 
 def stacked(rounds: list[int], metrics: list[dict[str, Any]]) -> tuple[MetricRecord, OddMetrics]:

@@ -11,13 +11,14 @@ from typing import Any
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, RecordDict
 
 from ..server_free.algorithms import State, Tensors
-from ..server_free.algorithms.server_optimizers import ServerOptimizer
+from ..server_free.algorithms.weights_only import ClientAlgorithm, for_clients
 from ..server_free.arrays.models import Model
 from ..server_free.errors import ModError, PeerError
 from ..server_free.flower_internals import from_record
 from ..server_free.messages import (
     INITIAL_RECORD,
     RECORD,
+    Findings,
     Measured,
     Report,
     Request,
@@ -33,7 +34,7 @@ from ..server_free.plans import Plan
 from ..server_free.reachability import Probed
 from ..server_free.support.logs import log
 from ..server_free.support.platforms import process_bytes
-from .exchange import Exchange, Mixed
+from .exchange import Exchange, Mixed, Notes
 from .records import record_of, records_of, split
 
 PADDING_BYTES = 1 << 20
@@ -50,6 +51,7 @@ class Session:
     plan: Plan
     link: PeerClient
     exchange: Exchange
+    algorithm: ClientAlgorithm
     travelling: tuple[str, ...]
     overlaps: bool = False
 
@@ -61,18 +63,19 @@ class Session:
         algorithm = self.plan.algorithm
         model, beside = split(mixed.model, [*self.travelling, *algorithm.mixed, *algorithm.own])
         mixed.model.clear()
-        state = self.exchange.algorithm.init(Tensors(model))
+        state = self.algorithm.init(model)
         parts = [
             {name: Tensors({**first, **beside.pop(name, {})}) for name, first in part.items()}
             for part in (state.mixed, state.own)
         ]
         return State(state.model, *parts), beside
 
-    def mixed_model(self, slot: int, round: int) -> Model:
+    def mixed_model(self, slot: int, round: int) -> tuple[Model, Notes, Findings]:
         """Return the model that is evaluated or collected after the mixing of ``round``."""
-        state, _ = self.take_state(self.exchange.mix(slot, round))
-        model: Model = self.exchange.algorithm.model(state)
-        return model
+        mixed = self.exchange.mix(slot, round)
+        state, _ = self.take_state(mixed)
+        model, findings = self.algorithm.model(state)
+        return model, mixed.notes, mixed.findings | findings
 
 
 @contextmanager
@@ -125,12 +128,14 @@ def open_session(
         del initial  # else this frame would keep the arrays in memory until the segment ends
         # In a simulation all nodes share one terminal, and the ServerApp logs what is missing.
         log_context = "" if run.local else f"run={ctxt.run_id} training={run.training}"
-        exchange = Exchange(plan, link, run.signature, run.options, log_context, bool(run.local))
-        exchange.follow(request.arrived)
+        exchange = Exchange(
+            plan, link, run.signature, run.options, log_context, bool(run.local), request.arrived
+        )
+        algorithm = for_clients(plan.algorithm, run.options.roles)
         if request.probe:
             report.probed = _probe(link, request.probe)
         try:
-            yield Session(plan, link, exchange, run.options.travelling, overlaps)
+            yield Session(plan, link, exchange, algorithm, run.options.travelling, overlaps)
         finally:
             traffic = exchange.traffic
             report.bytes_fetched = traffic.bytes_fetched
@@ -139,9 +144,6 @@ def open_session(
             report.indirect = traffic.indirect
             if isinstance(request, SegmentRequest):
                 report.bytes_published = traffic.bytes_published
-                report.published = exchange.published
-                report.omitted = exchange.omitted
-            report.findings = exchange.findings
             report.missing_models = missing_to_table(exchange.missing)
     if not run.local:
         with suppress(PeerError):  # the work is done, and must not fail for a measurement
@@ -158,7 +160,7 @@ def _readers_before(segment: SegmentRequest) -> frozenset[int]:
     back several rounds.
     """
     run = segment.run
-    reads_more = isinstance(run.plan.algorithm, ServerOptimizer)
+    reads_more = run.plan.algorithm.steps_after_mixing
     if run.local or segment.first == 1 or reads_more:
         return frozenset()
     return frozenset({segment.node, *run.plan.readers(segment.node, segment.first - 1)})

@@ -82,7 +82,18 @@ Finding = Literal["kept positive", "made negative", "partly pruned"]
 """An algorithm's step was left out for a presumed variance, a server optimizer took one below zero,
 or overlap took a zero for pruned although other nodes train that weight."""
 
+Findings = frozenset[tuple[Finding, str]]
+"""Findings, each with the name of its array."""
+
 _MAX_SETUP_BYTES = 1 << 30
+
+
+def findings_to_table(findings: Findings) -> dict[Finding, list[str]]:
+    """Return the sorted names of the arrays for each finding."""
+    table: dict[Finding, list[str]] = {}
+    for finding, name in sorted(findings):
+        table.setdefault(finding, []).append(name)
+    return table
 
 
 def _encoded(payload: Payload) -> bytes:

@@ -15,7 +15,6 @@ from typing import Any, ClassVar
 
 from .algorithms import Algorithm, get_algorithm
 from .algorithms.registry import keeps_noise
-from .algorithms.server_optimizers import ServerOptimizer
 from .compression.codec import AUTO, CHOICE, Codec
 from .errors import PlanError
 from .support.logs import log
@@ -116,7 +115,7 @@ def _corrects(chosen: Chosen) -> bool:
 
 
 def _is_server_step(chosen: Chosen) -> bool:
-    return isinstance(_algorithm(chosen), ServerOptimizer)
+    return _algorithm(chosen).steps_after_mixing
 
 
 def _is_unweighted_step(chosen: Chosen) -> bool:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from .averaging import Mixed
+from .averaging import HalfStep, Mean, Mixed, Published
 from .exchange import Exchange
+from .frozen import frozen_arrays
+from .notes import Notes
 
-__all__ = ["Exchange", "Mixed"]
+__all__ = ["Exchange", "HalfStep", "Mean", "Mixed", "Notes", "Published", "frozen_arrays"]

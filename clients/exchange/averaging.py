@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
 import numpy as np
 
+from ...server_free.arrays.layouts import Names
 from ...server_free.arrays.models import Model
-from ...server_free.messages import MissingModel, StaleModel
+from ...server_free.messages import Findings, MissingModel, StaleModel
 from ...server_free.peers.types import ModelId
+from .notes import NO_NOTES, Notes
 
 
 class Publication(NamedTuple):
@@ -48,6 +50,45 @@ class Mixed:
     stale: Sequence[StaleModel] = ()
     missing: Sequence[MissingModel] = ()
     is_average: bool = True
+    trained_by: frozenset[int] = frozenset()
+    names: Names | None = None
+    findings: Findings = frozenset()
+    notes: Notes = NO_NOTES
+
+
+@dataclass(frozen=True, slots=True)
+class HalfStep:
+    """The result of a slot's round, which is to be published."""
+
+    model: Model
+    """The half-step model h, with the arrays that are mixed beside it."""
+    private: Model = field(default_factory=dict)
+    """The arrays that only the slot's next holder gets."""
+    examples: float = 0.0
+    """The weight of ``model`` in a run that weights models."""
+    is_trained: bool = True
+    """False if the node only passes the model on."""
+    names: Names = ()
+    """``ArrayLayout.names`` after the training."""
+    frozen: Model = field(default_factory=dict)
+    """The result of :func:`.frozen_arrays`."""
+
+
+@dataclass(frozen=True, slots=True)
+class Published:
+    """The size of a publication."""
+
+    sizes: tuple[int, int]
+    """The bytes of the model, and those that only a new holder of the slot fetches."""
+    omitted: tuple[str, ...] = ()
+    """The arrays that the message has left out; known only in the last round of a segment."""
+
+
+class Mean(NamedTuple):
+    """The mean of the mixed models of some slots."""
+
+    model: Model
+    slots: list[int]
 
 
 class Averaging(Protocol):

@@ -3,29 +3,31 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from typing import cast
 
 import numpy as np
 
-from ...server_free.algorithms import Momentum, State
+from ...server_free.algorithms import State
 from ...server_free.algorithms.server_optimizers import ServerOptimizer
-from ...server_free.algorithms.weights_only import WeightsOnly, for_clients
-from ...server_free.arrays.layouts import Names
+from ...server_free.algorithms.weights_only import for_clients
+from ...server_free.arrays.layouts import ArrayLayout
 from ...server_free.arrays.models import Model, Signature, with_metadata
 from ...server_free.compression import Codec, Compressor, Direct
 from ...server_free.compression.choco import Choco
-from ...server_free.messages import Arrived, ExchangeOptions, Finding, MissingModel
+from ...server_free.messages import Arrived, ExchangeOptions, MissingModel
 from ...server_free.peers.client.connect import PeerClient
 from ...server_free.peers.types import FAILED, MAX_REASON, FetchTimeouts, Kind, ModelId, Traffic
 from ...server_free.plans import VACANT, Plan
 from ...server_free.support.logs import brief
 from ..records import join, split
 from .all_reduce import AllReduce
-from .averaging import Averaging, Mixed
+from .averaging import Averaging, HalfStep, Mean, Mixed, Published
 from .fetcher import ROUND, SIMULATED, Fetcher, Latest, initial_arrays
 from .mean import MeanExchange
+from .notes import NO_NOTES, Notes
 from .omissions import OmittingLink
 from .server_step import ServerStep
 from .shared_mean import SharedMean
@@ -60,6 +62,7 @@ class Exchange:
         options: ExchangeOptions,
         log_context: str = "",
         is_simulated: bool = False,
+        arrived: Arrived | None = None,
     ) -> None:
         self.timeouts = FetchTimeouts(
             options.silence_s, options.start_s, options.ceiling_s, transfer_s=options.ceiling_s
@@ -76,7 +79,14 @@ class Exchange:
             link, self.validator, plan.algorithm, initial, lambda id: weak.parts.slices(id)
         )
         self._fetcher = Fetcher(
-            plan, link.context.node, link, self.timeouts, self.validator, options, log_context
+            plan,
+            link.context.node,
+            link,
+            self.timeouts,
+            self.validator,
+            options,
+            log_context,
+            arrived=arrived,
         )
         # A reference cycle would keep the models in memory after the message.
         weak: Fetcher = weakref.proxy(self._fetcher)
@@ -86,17 +96,11 @@ class Exchange:
         self._whole = WholeModels(self._fetcher)
         self._in_parts = AllReduce(self._fetcher, self._whole)
         self._step = None
-        if isinstance(plan.algorithm, ServerOptimizer):
-            self._step = ServerStep(self._fetcher, plan.algorithm)
+        if plan.algorithm.steps_after_mixing:
+            self._step = ServerStep(self._fetcher, cast(ServerOptimizer, plan.algorithm))
         self._shared = SharedMean(self._fetcher, self._whole) if is_simulated else None
         self.link = link
-        self.mean = MeanExchange(self._fetcher)
-        self.published = (0, 0)  # bytes of the latest half-step model, and of its private arrays
-        self.omitted: list[str] = []  # the arrays that the segment's last model has left out
-
-    def follow(self, arrived: Arrived | None) -> None:
-        """Mix the models that a simulated network has delivered."""
-        self._fetcher.arrived = arrived
+        self._mean = MeanExchange(self._fetcher)
 
     @property
     def missing(self) -> list[MissingModel]:
@@ -110,16 +114,31 @@ class Exchange:
         traffic = self._fetcher.parts.in_models(self.link.traffic)
         return self._shared.with_spared(traffic) if self._shared else traffic
 
-    @property
-    def findings(self) -> dict[Finding, list[str]]:
-        """The arrays in which a rule that rests on a guess has mattered so far."""
-        found: dict[Finding, set[str]] = {}
-        if isinstance(self.algorithm, WeightsOnly):
-            found["kept positive"] = self.algorithm.kept_positive
-            found["partly pruned"] = self.algorithm.partly_pruned
-        if self._step:
-            found["made negative"] = self._step.made_negative
-        return {finding: sorted(names) for finding, names in found.items() if names}
+    def initial(self) -> Model:
+        """Return the initial arrays."""
+        return initial_arrays(self.link, self.timeouts)
+
+    def check(self, model: Model, whose: str) -> None:
+        """Raise ``ModelError`` unless other nodes would accept the model."""
+        self.validator.check(model, whose)
+
+    def offer(self, slot: int, round: int, model: Model, notes: Notes) -> None:
+        """Store the mixed model of ``slot`` for the node that computes the mean."""
+        self._mean.offer(slot, round, model)
+
+    def compute_mean(self, slots: Sequence[int], round: int, offer: bool) -> Mean:
+        """See :meth:`.MeanExchange.compute`."""
+        return Mean(*self._mean.compute(slots, round, offer))
+
+    def fetch_mean(
+        self, holders: Sequence[int], round: int, digest: str, layout: ArrayLayout
+    ) -> Model | None:
+        """See :meth:`.MeanExchange.fetch`."""
+        return self._mean.fetch(holders, round, digest, layout)
+
+    def offer_final(self, model: Model, about: Mapping[str, str]) -> None:
+        """See :meth:`.MeanExchange.offer_final`."""
+        self._mean.offer_final(model, about)
 
     def own_start(self, slot: int, round: int) -> Model | None:
         """Return the model that this node trains with overlap while it mixes ``round``, or None."""
@@ -146,7 +165,15 @@ class Exchange:
         # Not those that this node has noted in its previous model: each note would repeat all.
         found = self.missing[known:]
         missing = [one for one in found if (one.reader, one.round) == (fetcher.node, round)]
-        return replace(mixed, missing=missing) if missing else mixed
+        negative = self._step.made_negative if self._step else set()
+        return replace(
+            mixed,
+            missing=missing,
+            trained_by=frozenset(self.validator.trained_by),
+            names=self.validator.common_names(),
+            findings=frozenset(("made negative", name) for name in negative),
+            notes=Notes(missing=tuple(missing)),
+        )
 
     def _average(self, slot: int, trains: bool, round: int) -> Mixed:
         fetcher = self._fetcher
@@ -165,30 +192,18 @@ class Exchange:
         fetcher.reader_slot = None
         return mixed
 
-    def publish(
-        self,
-        slot: int,
-        round: int,
-        h: Model,
-        private: Model,
-        missing: Sequence[MissingModel] = (),
-        examples: float = 0.0,
-        is_trained: bool = True,
-        names: Names = (),
-    ) -> None:
-        """Publish the half-step model ``h``, with a note of the models ``missing`` in its start.
-
-        Only the slot's next holder gets the ``private`` arrays. ``examples`` is the weight of
-        ``h`` in a run that weights models, and ``names`` are those of the layout after it.
-        """
+    def publish(self, slot: int, round: int, half: HalfStep, notes: Notes = NO_NOTES) -> Published:
+        """Publish a half-step model; ``notes`` are those of the mixed model before it."""
         fetcher = self._fetcher
+        h, private, examples, missing = half.model, half.private, half.examples, notes.missing
         # The peer keeps the last model of a segment, whoever has read it. It will be read again: by
         # this node, by evaluations, and by other readers if the next segment has fewer live nodes.
         last = round == self.link.context.last
         frozen = self.validator.frozen
+        frozen.arrays = half.frozen
         if fetcher.plan.algorithm.overlaps:  # they have their mixed values by now
             frozen.arrays = {name: h[name] for name in frozen.arrays}
-        elif isinstance(fetcher.plan.algorithm, Momentum):  # corrections must still sum to zero
+        elif fetcher.plan.algorithm.spares_frozen:
             h = {**h, **frozen.arrays}
         # In a simulation, all nodes share the buffer of the initial arrays.
         h = self._omitting.shared(h) if self._shared else self._omitting.hold_only(h)
@@ -202,16 +217,15 @@ class Exchange:
         own_parts: dict[ModelId, Model] = {}
         for id, message, readers in publications:
             message = frozen.attach(fetcher.examples.attach(message, slot), slot)
-            message = message if is_trained else with_metadata(message, **{UNTRAINED: "1"})
-            message = with_names(message, names)
+            message = message if half.is_trained else with_metadata(message, **{UNTRAINED: "1"})
+            message = with_names(message, half.names)
             message = self._step.attach(message) if self._step else message
             noted = with_note(message, missing) if missing else message
             self.link.publish(id, noted, readers, keep=last)
             if id.kind == Kind.PART and not readers:
                 own_parts[id] = noted
         public = self.link.traffic.bytes_published
-        if last:
-            self.omitted = self._omitting.omitted(h)
+        omitted = tuple(self._omitting.omitted(h)) if last else ()
         next_holders = {fetcher.plan.next_holder(slot, round)} - {fetcher.node, VACANT}
         # The private arrays are never compressed: an algorithm would keep the errors.
         if self.validator.compressor.feeds_back:
@@ -228,7 +242,7 @@ class Exchange:
         further = self._updates.bytes_fetched - (before - first) * fetcher.plan.has_idle_nodes
         share = max(0, further) // max(1, len(fetcher.plan.row(slot, round)) - 1) if further else 0
         kept = self.link.traffic.bytes_published - public + before - first
-        self.published = public - before + share, kept
+        return Published((public - before + share, kept), omitted)
 
     def _after_rounding(self, private: Model, h: Model, seen: Model) -> Model:
         """Return the algorithm's own arrays, given that the readers of ``h`` get ``seen``."""
@@ -242,7 +256,7 @@ class Exchange:
         return join({}, self.algorithm.after_rounding(split(private, algorithm.own)[1], error))
 
     def publish_failure(
-        self, slot: int, round: int, untrained: Model, missing: Sequence[MissingModel], reason: str
+        self, slot: int, round: int, untrained: Model, reason: str, notes: Notes = NO_NOTES
     ) -> None:
         """Tell the readers that the slot has no model of ``round``, so that they do not wait.
 
@@ -259,7 +273,7 @@ class Exchange:
         self.link.publish(replace(own, kind=Kind.PRIVATE), untrained, next_holders, keep=last)
         notice: Model = with_metadata({}, **{FAILED: brief(reason, MAX_REASON), ROUND: str(round)})
         fetcher.examples.by_slot[slot] = 0.0
-        notice = with_note(fetcher.examples.attach(notice, slot), missing)
+        notice = with_note(fetcher.examples.attach(notice, slot), notes.missing)
         notice = self._step.attach(notice) if self._step else notice
         for id in fetcher.parts.ids(own):
             self.link.publish(id, notice, readers, keep=last)

@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
 from ...server_free.algorithms.overlap import START
-from ...server_free.algorithms.server_optimizers import ServerOptimizer
 from ...server_free.arrays import models
 from ...server_free.arrays.models import LazyModel, Model, Signature
 from ...server_free.arrays.roles import ALL_WEIGHTS, Array, Handling, Roles
@@ -271,7 +270,7 @@ class Fetcher:
 
     def private(self, slot: int, round: int, mixed: Model) -> Model:
         """Return what the slot's next holder adds to ``mixed``; a server step finds its own."""
-        if isinstance(self.plan.algorithm, ServerOptimizer):
+        if self.plan.algorithm.steps_after_mixing:
             return {}
         return self.kept_by(slot, round, mixed)
 

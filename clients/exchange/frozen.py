@@ -30,13 +30,6 @@ class Frozen:
     arrays: Model = field(default_factory=dict)
     by_slot: dict[int, list[str]] = field(default_factory=dict)
 
-    def find(self, trained: Model, given: Model) -> None:
-        """Note what a training has not changed, unless it is all: then the node only passes on."""
-        same = {n: a for n, a in trained.items() if n in given and same_bits(a, given[n])}
-        if len(same) < len(trained):
-            floats = ((name, one) for name, one in same.items() if one.dtype.kind in "fc")
-            self.arrays = {n: a for n, a in floats if a.size and not self.roles.is_unchanged(n, a)}
-
     def attach(self, message: Model, slot: int) -> Model:
         """Return a message that marks the frozen arrays of the slot's model."""
         if not (names := set(self.by_slot.get(slot, ()))):
@@ -54,6 +47,18 @@ class Frozen:
         if isinstance(model, Missing):
             return {}
         return {name: model[name] for name in self.by_slot.get(slot, ()) if name in model}
+
+
+def frozen_arrays(trained: Model, given: Model, roles: Roles) -> Model:
+    """Return the arrays that a training has left as they were, although an earlier one has not.
+
+    There are none if it has changed nothing at all: then the node only passes the model on.
+    """
+    same = {n: a for n, a in trained.items() if n in given and same_bits(a, given[n])}
+    if len(same) == len(trained):
+        return {}
+    floats = {name: one for name, one in same.items() if one.dtype.kind in "fc" and one.size}
+    return {name: one for name, one in floats.items() if not roles.is_unchanged(name, one)}
 
 
 def only_rounded(frozen: Model, mean: Model) -> dict[str, np.ndarray]:

@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from ...server_free.algorithms import Algorithm, Momentum
+from ...server_free.algorithms import Algorithm
 from ...server_free.arrays.models import (
     MIN_SHARED_BYTES,
     SEPARATOR,
@@ -79,10 +79,7 @@ class OmittingLink:
         records = ["", *(record + SEPARATOR for record in (*algorithm.mixed, *algorithm.own))]
         self._names = [record + name for record in records for name in self._specs]
         self._numbers = {name: number for number, name in enumerate(self._names)}
-        # The state for an unchanged array is that array, zeros, or that of Momentum.init.
-        self._factors = [1.0, 0.0]
-        if isinstance(algorithm, Momentum):
-            self._factors.append(algorithm.beta - 1.0)
+        self._factors = [1.0, 0.0, *algorithm.initial_factors]  # of an unchanged array's state
         self._loaded: Model = {}
         self._held: dict[str, Array] = {}  # the initial arrays that are in use
 

@@ -24,7 +24,7 @@ from ...server_free.arrays.parts import MIN_PART_BYTES, Array
 TIED = "tied"
 """Name of the metadata with the arrays of a model that are equal, as pairs of their places."""
 
-_MOST_TIES = 256  # keeps the metadata small; further ties hold only up to rounding
+MOST_TIES = 256  # keeps the metadata small; further ties hold only up to rounding
 
 Ties = Mapping[str, str]
 """Name -> the first array with the same bits."""
@@ -40,14 +40,14 @@ def attach(message: Model, ties: Ties, signature: Signature) -> Model:
 def notable(ties: Ties, signature: Signature) -> Ties:
     """Return the ties for which a note has room."""
     names = {spec.name for spec in signature}
-    return dict(islice((pair for pair in ties.items() if pair[0] in names), _MOST_TIES))
+    return dict(islice((pair for pair in ties.items() if pair[0] in names), MOST_TIES))
 
 
 def noted(message: Model, signature: Signature) -> Ties:
     """Return the ties that a message names, without those of arrays that cannot be equal."""
     note = metadata_of(message).get(TIED, "")
     specs = {str(place): spec for place, spec in enumerate(signature)} if note else {}
-    named = (one.partition("=") for one in note.split(",", _MOST_TIES))
+    named = (one.partition("=") for one in note.split(",", MOST_TIES))
     pairs = ((specs.get(a), specs.get(b)) for a, _, b in named)
     return {
         a.name: b.name for a, b in pairs if a and b and (a.shape, a.dtype) == (b.shape, b.dtype)

@@ -73,6 +73,12 @@ class Algorithm(ABC):
     overlaps : bool
         Whether a training starts from the slot's own state alone, so that the other models can
         arrive meanwhile. Only :class:`.Overlap` sets it.
+    steps_after_mixing : bool
+        Whether all slots take the same step after an exact average, as a server would. Only
+        :class:`.ServerOptimizer` sets it.
+    spares_frozen : bool
+        Whether arrays that a training has left as they were are published so, whatever
+        :meth:`after_training` makes of them. Corrections that must sum to zero rule this out.
     """
 
     name: ClassVar[str] = ""
@@ -81,11 +87,26 @@ class Algorithm(ABC):
     needs_same_node: ClassVar[bool] = False
     needs_planned_weights: ClassVar[bool] = False
     overlaps: ClassVar[bool] = False
+    steps_after_mixing: ClassVar[bool] = False
+    spares_frozen: ClassVar[bool] = False
 
     @property
     def keeps_errors(self) -> bool:
         """True if an error in a mixed model stays in the algorithm's own arrays for long."""
         return bool(self.own)
+
+    @property
+    def kept_bias(self) -> float:
+        """The part of a missing model's effect on the corrections that each round keeps; 0 to 1."""
+        return 0.0
+
+    @property
+    def initial_factors(self) -> tuple[float, ...]:
+        """The multiples of the model that :meth:`init` puts in the state, besides 0 and 1.
+
+        Such arrays need not travel for as long as no training changes the model's own.
+        """
+        return ()
 
     def works_with(self, topology: Topology) -> bool:
         """Return whether :meth:`fit` accepts this topology."""

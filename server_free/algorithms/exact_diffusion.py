@@ -51,6 +51,11 @@ class ExactDiffusion(Algorithm):
     def __post_init__(self) -> None:
         check_number("keep", self.keep, 1e-3, 1.0)
 
+    @property
+    def kept_bias(self) -> float:
+        """The parameter ``keep``."""
+        return self.keep
+
     def works_with(self, topology: Topology) -> bool:
         """Return whether W is constant and symmetric."""
         return topology.period == 1 and topology.symmetric

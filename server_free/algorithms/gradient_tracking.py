@@ -41,6 +41,11 @@ class GradientTracking(Algorithm):
     def __post_init__(self) -> None:
         check_number("keep", self.keep, 1e-3, 1.0)
 
+    @property
+    def kept_bias(self) -> float:
+        """The parameter ``keep``."""
+        return self.keep
+
     def init(self, model: Vector) -> State:
         """Return the state before the first update."""
         zero = 0.0 * model

@@ -35,9 +35,15 @@ class Momentum(Algorithm):
     name: ClassVar[str] = "momentum"
     # beta v - (1 - beta) z. The next momentum is this plus (1 - beta) z', so one array is enough.
     own: ClassVar[tuple[str, ...]] = ("momentum",)
+    spares_frozen: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
         check_number("momentum", self.beta, 0.0, 0.999)
+
+    @property
+    def initial_factors(self) -> tuple[float, ...]:
+        """That of the state without momentum."""
+        return (self.beta - 1.0,)
 
     def init(self, model: Vector) -> State:
         """Return the state without momentum."""

@@ -52,6 +52,7 @@ class Overlap(Momentum):
     name: ClassVar[str] = "overlap"
     needs_same_node: ClassVar[bool] = True
     overlaps: ClassVar[bool] = True
+    spares_frozen: ClassVar[bool] = False  # they take their mixed values
 
     @property
     def own(self) -> tuple[str, ...]:  # type: ignore[override]

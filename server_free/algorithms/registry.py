@@ -120,10 +120,11 @@ def keeps_noise(algorithm: Algorithm) -> bool:
 
 def warn_of_bias(algorithm: Algorithm) -> None:
     """Warn that models were missing, if the algorithm's corrections need all of them."""
-    if not isinstance(algorithm, ExactDiffusion | GradientTracking):
+    if not algorithm.kept_bias:
         return
-    effect = "for good" if algorithm.keep == 1 else "until the error has faded"
-    advice = f", or algorithm={type(algorithm).__name__}(keep=0.99)" if algorithm.keep == 1 else ""
+    lasts = algorithm.kept_bias == 1
+    effect = "for good" if lasts else "until the error has faded"
+    advice = f", or algorithm={type(algorithm).__name__}(keep=0.99)" if lasts else ""
     text = (
         "Models were missing, or nodes were away. With algorithm %r, this shifts the common model "
         "%s. If nodes or links are unreliable, use momentum=0.9 instead%s."

@@ -28,6 +28,7 @@ class ServerOptimizer(Algorithm):
     """Carries the state through a training; ``clients/exchange/server_step.py`` calls the step."""
 
     own: ClassVar[tuple[str, ...]] = (START, "server-momentum")
+    steps_after_mixing: ClassVar[bool] = True
 
     def init(self, model: Vector) -> State:
         """Return the state with moments of zero."""

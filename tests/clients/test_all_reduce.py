@@ -11,7 +11,7 @@ from unittest.mock import DEFAULT, Mock
 import numpy as np
 import pytest
 
-from flwr_gossip.clients.exchange import Exchange
+from flwr_gossip.clients.exchange import Exchange, HalfStep
 from flwr_gossip.clients.exchange.validator import ModelValidator
 from flwr_gossip.server_free.arrays import models, parts
 from flwr_gossip.server_free.arrays.mixing import mix
@@ -98,7 +98,7 @@ def one_round(
             if node == crashes:
                 link.publish = Mock(wraps=link.publish, side_effect=[DEFAULT, DEFAULT, SystemExit])
             try:
-                exchanges[node].publish(slot, 1, h, {})
+                exchanges[node].publish(slot, 1, HalfStep(h))
             except SystemExit:
                 link.close("it crashed")
 

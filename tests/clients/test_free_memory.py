@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from common.workers import anonymous_bytes
-from flwr_gossip.clients.exchange import Exchange, fetcher
+from flwr_gossip.clients.exchange import Exchange, HalfStep, fetcher
 from flwr_gossip.clients.exchange.validator import ModelValidator
 from flwr_gossip.clients.records import MIN_COLLECTED_BYTES
 from flwr_gossip.server_free import topologies
@@ -42,7 +42,7 @@ def test_neither_a_buffer_nor_a_freed_model_stays_after_the_mixing():
         with connect(peer.local_address, contexts[0]) as link:
             own = model_of(1)
             exchange = Exchange(plan, link, models.signature(own), ExchangeOptions(in_parts=False))
-            exchange.publish(0, 1, own, {})
+            exchange.publish(0, 1, HalfStep(own))
             del own  # the exchange has it
             before = anonymous_bytes(os.getpid())
             mixed = exchange.mix(0, 1, trains=True).model
@@ -73,9 +73,9 @@ def test_the_own_model_is_freed_before_the_next_one_arrives(topology, fault, mon
             link = stack.enter_context(connect(host.local_address, context))
             exchanges.append(Exchange(plan, link, signature, options))
             if node == 2 and fault:
-                exchanges[node].publish_failure(node, 1, sent.pop(0), (), "no data")
+                exchanges[node].publish_failure(node, 1, sent.pop(0), "no data")
             else:
-                exchanges[node].publish(node, 1, sent.pop(0), {})
+                exchanges[node].publish(node, 1, HalfStep(sent.pop(0)))
         monkeypatch.setattr(ModelValidator, "accept", noted)
         mixed = exchanges[0].mix(0, 1).model
     assert is_freed and all(is_freed)

@@ -16,7 +16,7 @@ from flwr.serverapp.strategy import FedAdam
 
 from common.apps import over_grpc, peers, play
 from flwr_gossip.clients import gossip_mod
-from flwr_gossip.clients.exchange import Exchange
+from flwr_gossip.clients.exchange import Exchange, HalfStep
 from flwr_gossip.clients.exchange.omissions import OMITTED, OmittingLink
 from flwr_gossip.server_free.arrays import models, roles
 from flwr_gossip.server_free.arrays.models import Model, content_digest, with_metadata
@@ -291,7 +291,7 @@ def test_simulated_nodes_hold_an_unchanged_array_once(pair: Pair) -> None:
     pair.links[0].publish(INITIAL, MODEL, ())
     for node, exchange in enumerate(pair.exchanges):
         trained = {name: one + (name in HEAD) for name, one in MODEL.items()}
-        exchange.publish(node, 1, trained, {})
+        exchange.publish(node, 1, HalfStep(trained))
     one, other = (ex.mix(node, 1, trains=True).model for node, ex in enumerate(pair.exchanges))
     assert [name for name in MODEL if one[name] is not other[name]] == list(HEAD)
     assert not one["first.weight"].flags.writeable
@@ -305,8 +305,8 @@ def test_a_changed_array_with_the_initial_checksum_travels(pair: Pair) -> None:
     assert zlib.crc32(changed.data) == zlib.crc32(MODEL["first.weight"].data)
     sender, reader = pair.exchanges
     assert sender.validator.roles.is_unchanged("first.weight", changed)
-    sender.publish(0, 1, model := {**MODEL, "first.weight": changed}, {})
-    assert sender.published[0] == changed.nbytes
+    model = {**MODEL, "first.weight": changed}
+    assert sender.publish(0, 1, HalfStep(model)).sizes[0] == changed.nbytes
     (found,) = reader.link.fetch([ModelId(1, 0, 0)], reader.timeouts)
     assert content_digest(found) == content_digest(model)
 
@@ -345,8 +345,7 @@ def test_a_model_with_an_invalid_note_is_missing(pair: Pair, note: str) -> None:
 
 def test_a_node_without_the_initial_arrays_sends_and_reads_whole_models(pair: Pair) -> None:
     sender, reader = pair.exchanges
-    sender.publish(0, 1, MODEL, {})
-    assert sender.published[0] == models.num_bytes(MODEL)
+    assert sender.publish(0, 1, HalfStep(MODEL)).sizes[0] == models.num_bytes(MODEL)
     (found,) = reader.link.fetch([ModelId(1, 0, 0)], reader.timeouts)
     assert content_digest(found) == content_digest(MODEL)
 

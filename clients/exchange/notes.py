@@ -1,0 +1,221 @@
+"""The notes that travel with a model, and their form as its metadata.
+
+Peers store the metadata with the models, so its keys and texts must stay as they are.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
+
+import msgspec
+
+from ...server_free.algorithms.server_optimizers import START
+from ...server_free.arrays.layouts import Names, check_names
+from ...server_free.arrays.models import Model, Signature, metadata_of, with_metadata
+from ...server_free.arrays.weighting import EXAMPLES, is_examples
+from ...server_free.errors import PlanError, WireError
+from ...server_free.messages import MissingModel
+from ...server_free.peers.types import FAILED, MAX_REASON, ModelId
+from ...server_free.support.logs import brief
+from .ties import MOST_TIES, Ties
+
+ABSENT = "absent"
+FROZEN = "frozen"
+INTEGERS = "integers"
+MISSING = "missing"
+NAMES = "names"
+ROUND = "round"
+TIED = "tied"
+UNTRAINED = "untrained"
+
+MAX_NOTE = 1 << 20
+"""Characters that a note may have."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Notes:
+    """The statements of a model's holder about it. Those at their defaults are not sent."""
+
+    examples: float | None = None
+    """The weight of the model in a run that weights models; None if there is no valid one."""
+    is_trained: bool = True
+    """False if the holder only passes the model on."""
+    failure: str | None = None
+    """The error of the training, if the message is only a notice that there is no model."""
+    round: int | None = None
+    """The round of the model, if it may stand in for another one; 0 if that is no number."""
+    names: Names = ()
+    """``ArrayLayout.names`` after the training, for nodes that have not trained in that round."""
+    frozen: frozenset[str] = frozenset()
+    """The arrays of :func:`.frozen_arrays`. False ones can change only the last bits of a mean."""
+    start: str | None = None
+    """With a server optimizer, the digest of the model from which the training began."""
+    missing: tuple[MissingModel, ...] = ()
+    """The models that were missing in the start of the training.
+
+    To recompute a run, one must know them. A client reports them at the end of its message. In case
+    it dies before that, the nodes that fetch its model report them too.
+    """
+    tied: Ties = field(default_factory=dict)
+    """In a part: the ties of the whole model; see :mod:`.ties`."""
+    has_integers: bool = False
+    """In a part: whether the training has changed integers, which are in only one part."""
+    left_out: tuple[int, ...] | None = None
+    """In the average of a part: the slots whose models are not in it, sorted; None if unknown."""
+
+    def attached_to(self, message: Model, signature: Signature) -> Model:
+        """Return the message with these notes; ``signature`` is that of the run's models."""
+        texts: dict[str, str] = {}
+        if self.examples is not None:
+            texts[EXAMPLES] = repr(self.examples)
+        if not self.is_trained:
+            texts[UNTRAINED] = "1"
+        if self.failure is not None:
+            texts[FAILED] = brief(self.failure, MAX_REASON)
+        if self.round is not None:
+            texts[ROUND] = str(self.round)
+        if self.names:
+            texts[NAMES] = msgspec.json.encode(self.names).decode()
+        if self.frozen:
+            texts[FROZEN] = "".join("1" if one.name in self.frozen else "0" for one in signature)
+        if self.start is not None:
+            texts[START] = self.start
+        if self.missing:
+            table = MissingModel.dump(list(self.missing))
+            if len(table) <= MAX_NOTE:  # readers would refuse the model for a longer one
+                texts[MISSING] = table
+        if self.tied:
+            places = {spec.name: place for place, spec in enumerate(signature)}
+            texts[TIED] = ",".join(f"{places[a]}={places[b]}" for a, b in self.tied.items())
+        if self.has_integers:
+            texts[INTEGERS] = "1"
+        if self.left_out is not None:
+            texts[ABSENT] = ",".join(map(str, self.left_out))
+        return with_metadata(message, **texts) if texts else message
+
+    @staticmethod
+    def of(message: Model, holder: int, signature: Signature) -> Notes:
+        """Return the notes in a message of ``holder``.
+
+        Raises ``WireError`` if those of names or of missing models are invalid.
+        """
+        texts = metadata_of(message)
+        if not texts:
+            return NO_NOTES
+        marks = zip(signature, texts.get(FROZEN, ""), strict=False)
+        return Notes(
+            examples=_examples(texts[EXAMPLES]) if EXAMPLES in texts else None,
+            is_trained=UNTRAINED not in texts,
+            failure=brief(texts[FAILED], MAX_REASON) if FAILED in texts else None,
+            round=_whole_number(texts[ROUND]) or 0 if ROUND in texts else None,
+            names=_names(texts[NAMES], signature) if NAMES in texts else (),
+            frozen=frozenset(spec.name for spec, mark in marks if mark == "1"),
+            start=texts[START][:64] if START in texts else None,
+            missing=_missing(texts[MISSING], holder) if MISSING in texts else (),
+            tied=_ties(texts[TIED], signature) if TIED in texts else {},
+            has_integers=INTEGERS in texts,
+            left_out=_slots(texts[ABSENT]) if ABSENT in texts else None,
+        )
+
+
+NO_NOTES = Notes()
+
+
+@dataclass(frozen=True)
+class Heard:
+    """The notes of the half-step models that were read for one mixed model.
+
+    The results are cached, since the nodes of a simulation may share one of these.
+    """
+
+    notes: Mapping[ModelId, Notes] = field(default_factory=dict)
+
+    def __or__(self, later: Heard) -> Heard:
+        return Heard({**self.notes, **later.notes})
+
+    @cached_property
+    def by_slot(self) -> Mapping[int, Notes]:
+        """Slot -> the notes of its model that was read last."""
+        return {id.slot: notes for id, notes in self.notes.items()}
+
+    @cached_property
+    def trained_by(self) -> frozenset[int]:
+        """The holders of the trained models."""
+        return frozenset(id.node for id, notes in self.notes.items() if notes.is_trained)
+
+    @cached_property
+    def names(self) -> Names | None:
+        """The names that most trained models carry; None without any."""
+        by_node = {id.node: notes.names for id, notes in self.notes.items() if notes.is_trained}
+        counts = Counter(by_node[node] for node in sorted(by_node))
+        return max(counts, key=counts.__getitem__, default=None)
+
+    @cached_property
+    def missing(self) -> tuple[MissingModel, ...]:
+        """The models that the holders have missed."""
+        return tuple(one for notes in self.notes.values() for one in notes.missing)
+
+
+NOTHING_HEARD = Heard()
+
+
+def _examples(text: str) -> float | None:
+    try:
+        number = float(brief(text, 32))
+    except ValueError:
+        return None
+    return number if is_examples(number) else None
+
+
+def _whole_number(text: str) -> int | None:
+    return int(text) if text.isdecimal() and len(text) < 16 else None
+
+
+def _slots(text: str) -> tuple[int, ...] | None:
+    if len(text) > MAX_NOTE:
+        return None
+    numbers = [_whole_number(one) for one in text.split(",")] if text else []
+    slots = tuple(one for one in numbers if one is not None)
+    return slots if len(slots) == len(numbers) else None
+
+
+def _names(text: str, signature: Signature) -> Names:
+    _check_length(text, "names")
+    try:
+        names: Names = msgspec.json.decode(text, type=Names)
+        check_names(names, signature)
+    except (msgspec.MsgspecError, ValueError) as error:
+        raise WireError(f"its note of names is invalid: {brief(str(error), 200)}") from None
+    return names
+
+
+def _missing(text: str, holder: int) -> tuple[MissingModel, ...]:
+    _check_length(text, "missing models")
+    try:
+        missing = MissingModel.load(text)
+    except PlanError as error:
+        raise WireError(f"its note of missing models cannot be read: {error}") from None
+    if any(one.reader != holder for one in missing):
+        raise WireError("it notes models that were missing at other nodes")
+    return tuple(missing)
+
+
+def _ties(text: str, signature: Signature) -> Ties:
+    """Return the ties in a note, without those of arrays that cannot be equal."""
+    specs = {str(place): spec for place, spec in enumerate(signature)}
+    ties = {}
+    for pair in text.split(",", MOST_TIES):
+        place, _, first_place = pair.partition("=")
+        spec = specs.get(place)
+        first = specs.get(first_place)
+        if spec and first and (spec.shape, spec.dtype) == (first.shape, first.dtype):
+            ties[spec.name] = first.name
+    return ties
+
+
+def _check_length(text: str, subject: str) -> None:
+    if len(text) > MAX_NOTE:
+        raise WireError(f"its note of {subject} has {len(text)} characters, allowed are {MAX_NOTE}")
