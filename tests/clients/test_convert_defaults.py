@@ -6,6 +6,7 @@ import pytest
 from typer.testing import CliRunner
 
 from flwr_gossip.clients.cli.app import app
+from flwr_gossip.clients.cli.convert.old_flower import _missing
 from flwr_gossip.clients.cli.convert.packaging import dependency
 from flwr_gossip.clients.cli.convert.planning import plan_conversion
 from flwr_gossip.server_free.errors import PlanError
@@ -176,7 +177,7 @@ def test_hydra_gives_the_strategy_and_the_number_of_nodes(tmp_path):
     ("code", "says"),
     [
         ("from flwr.common import Gone", "has no Gone in flwr.common"),
-        ("fl.common.weights_to_parameters(w)", "has no weights_to_parameters in flwr.common"),
+        ("fl.common.weights_to_bytes(w)", "has no weights_to_bytes in flwr.common"),
         ("fl.server.start_server('[::]:8080')", "Name all arguments"),
         ("c = {'num_rounds': 1}\nfl.server.start_server(config=c)", "ServerConfig(num_rounds"),
         ("FedAvg(eval_fn=f)", "instead of eval_fn"),
@@ -193,21 +194,64 @@ def test_code_for_an_earlier_flower_gets_a_note(tmp_path, code, says):
     assert all(notes[text][0].startswith("main.py:") for text in found)
 
 
-def test_a_stale_module_name_is_answered_with_the_real_app(tmp_path):
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (
+            "from flwr.common.parameter import ndarrays_to_parameters as pack",
+            "from flwr.common import ndarrays_to_parameters as pack",
+        ),
+        (
+            "if True:\n    from flwr.common import (\n        Scalar, Weights)",
+            "if True:\n    from flwr.common import Scalar, NDArrays as Weights",
+        ),
+        ("def unused(w: fl.common.Weights): ...", "def unused(w: fl.common.NDArrays): ..."),
+    ],
+)
+def test_names_that_flower_has_only_moved_are_updated(tmp_path, old, new):
+    if not _missing("flwr.common.parameter."):
+        pytest.skip("this Flower has the old module")
+    start = "fl.simulation.start_simulation()"
+    conversion = plan_conversion(write(tmp_path, {"main.py": f"{FLOWER}{old}\n{start}"}))
+    assert conversion.changes[tmp_path / "main.py"][1] == f"{FLOWER}{new}\n{start}"
+    assert not conversion.outdated
+    exec(f"import flwr as fl\n{new}", {})
+
+
+def test_a_copy_of_flower_in_the_project_is_in_the_way(tmp_path):
+    names = ("__init__.py", "client/a.py", "server/a.py", "common/a.py")
+    files = {f"flwr/{name}": "import flwr\nflwr.server.start_server(" for name in names}
+    write(tmp_path, files | {"main.py": f"{FLOWER}fl.simulation.start_simulation()"})
+    ((advice, places),) = plan_conversion(tmp_path).obstacles.items()
+    assert ("this copy of Flower" in advice, places) == (True, ["flwr"])
+
+
+def test_stale_components_are_replaced_by_the_only_apps(tmp_path):
     (make_app(tmp_path) / "pyproject.toml").write_text(PROJECT.replace("NAME", "old"))
+    conversion = plan_conversion(tmp_path)
+    assert 'serverapp = "sums_server:app"' in conversion.text("pyproject.toml")
+    assert 'clientapp = "sums_client:app"' in conversion.text("pyproject.toml")
+    assert "serverless(" in conversion.text("sums_server.py")
+    assert any("there is no module old_server" in note for note in conversion.notes)
+
+
+def test_a_stale_module_name_is_answered_with_the_real_apps(tmp_path):
+    (make_app(tmp_path) / "pyproject.toml").write_text(PROJECT.replace("NAME", "old"))
+    write(tmp_path, {"other.py": "app = ServerApp()"})
     with pytest.raises(PlanError, match="there is no module old_server") as caught:
         plan_conversion(tmp_path)
-    assert 'write serverapp = "sums_server:app"' in str(caught.value)
-    assert 'write clientapp = "sums_client:app"' in str(caught.value)
+    assert 'serverapp = "other:app" or serverapp = "sums_server:app"' in str(caught.value)
+    assert "--server SCRIPT" in str(caught.value)
 
 
-def test_a_script_may_replace_an_app_that_does_not_exist(tmp_path):
+@pytest.mark.parametrize("server", [None, "main.py"])
+@pytest.mark.parametrize("files", [{}, {"NAME_server.py": "other = 1"}])
+def test_a_script_replaces_an_app_that_does_not_exist(tmp_path, server, files):
     script = f"{FLOWER}fl.simulation.start_simulation(num_clients=2)"
-    write(tmp_path, {"pyproject.toml": PROJECT, "main.py": script})
-    with pytest.raises(PlanError, match="--server SCRIPT"):
-        plan_conversion(tmp_path)
-    text = plan_conversion(tmp_path, "main.py").changes[tmp_path / "pyproject.toml"][1]
-    assert 'serverapp = "serverless_app:server_app"' in text
+    write(tmp_path, {"pyproject.toml": PROJECT, "main.py": script} | files)
+    conversion = plan_conversion(tmp_path, server)
+    assert 'serverapp = "serverless_app:server_app"' in conversion.text("pyproject.toml")
+    assert any("scripts become the app" in note for note in conversion.notes)
 
 
 def test_the_advice_on_dropped_replies_works(tmp_path):

@@ -12,9 +12,11 @@ from pathlib import Path
 
 from ....server_free.errors import PlanError
 from ....server_free.files import read_text, write_whole
+from .old_flower import moved
 from .packaging.dependency import VENDORED, conflicts, local_source, raised_limits, with_dependency
 from .packaging.project_table import with_project_table
 from .source.modules import Module
+from .source.project_code import Code
 
 
 @dataclass(slots=True)
@@ -51,6 +53,18 @@ class Conversion:
             self.notes["Flower cannot read a byte order mark, so it goes."].append(path.name)
         if text != old or not path.exists():
             self.changes[path] = old, text
+
+    def write_code(self, code: Code) -> None:
+        """Plan the edits of these modules, and new names for those that Flower has moved."""
+        for node, text in moved(code):
+            module = code.module[node]
+            module.replace(*module.span(node), text)
+            advice = "The installed Flower has this in another place, so the name is updated."
+            self.notes[advice].append(self.place(module, node))
+        for module in dict.fromkeys(code.module.values()):
+            text = module.edited()
+            if text != module.text:
+                self.write(module.path, text)
 
     def text(self, name: str) -> str:
         """Return the text that a file of the project has once the changes are applied."""

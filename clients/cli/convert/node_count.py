@@ -48,7 +48,7 @@ def settle_count(
         other = next((one for one in counts if one.number != enough[0].number), None)
         but = f" Elsewhere it has {_nodes(other)}." if other else ""
         return enough[0].number, f"The project has {_nodes(enough[0])}.{but}"
-    if least:
+    if least and least.number > 1:
         advice = "Use more if the project has more."
         return least.number, f"The strategy waits for at least {_nodes(least)}. {advice}"
     advice = f"The command below has {default}; give it the number that the data is divided for."

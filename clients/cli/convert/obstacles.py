@@ -14,7 +14,7 @@ from ....server_free.unsupported import why_unsupported
 from .conversion import Conversion
 from .old_flower import old_calls, removed
 from .source.configured_code import ConfiguredCode
-from .source.modules import Module
+from .source.modules import Module, is_flower
 from .source.project_code import Code, Value
 from .source.project_settings import Settings
 
@@ -34,6 +34,10 @@ OBSTACLES = {
 }
 """Names in Flower that need a server, as patterns -> advice."""
 
+_OWN_FLOWER = (
+    "The project imports this copy of Flower, but the converted app would run with the installed "
+    "one, without any changes that the copy has. If it has none that matter, move the copy away."
+)
 _MAX_TRIALS = 40
 _UNKNOWN = (
     "The source does not show which strategy this is. serverless(...) checks it when the app runs, "
@@ -54,6 +58,9 @@ def judge(
     def place(node: ast.AST) -> str:
         return conversion.place(code.module[node], node)
 
+    for directory in dict.fromkeys([conversion.folder, modules[0].path.parent]):
+        if is_flower(directory / "flwr"):
+            conversion.obstacles[_OWN_FLOWER].append(conversion.name(directory / "flwr"))
     for node, advice in removed(code):
         conversion.notes[advice].append(place(node))
         conversion.outdated.append(place(node))

@@ -1,4 +1,4 @@
-"""Finds code that was written for an earlier Flower, and cannot run with the installed one."""
+"""Finds code that was written for an earlier Flower, and updates names that have only moved."""
 
 from __future__ import annotations
 
@@ -19,14 +19,29 @@ _RENAMED = {
     "fraction_eval": "fraction_evaluate=...",
     "min_eval_clients": "min_evaluate_clients=...",
 }
+_NEW_NAMES = {
+    "Weights": "NDArrays",
+    "weights_to_parameters": "ndarrays_to_parameters",
+    "parameters_to_weights": "parameters_to_ndarrays",
+}
+# The public modules that may have taken over a name from below a package. Strategies come first,
+# since flwr.serverapp has other ones of the same names.
+_HOMES = {
+    "flwr.server.strategy.": ("flwr.server.strategy",),
+    "flwr.server.": ("flwr.server", "flwr.serverapp"),
+    "flwr.client.": ("flwr.client", "flwr.clientapp"),
+    "flwr.common.": ("flwr.common", "flwr.app"),
+}
 _ZERO = "This is written for Flower 0.x."
 
 
 def removed(code: Code) -> Iterator[tuple[ast.AST, str]]:
-    """Yield the places that fail with the installed Flower, each with advice."""
+    """Yield the places that fail with the installed Flower and are not :func:`moved`."""
+    mended = dict(moved(code))
     for node in code.live:
         for name in _flowers_names(node, code):
-            missing = _missing(name)
+            is_mended = node in mended and _new_name(name)
+            missing = "" if is_mended else _missing(name)
             if missing and not _is_optional(node, code):
                 yield node, f"Flower {version('flwr')} has {missing}. Update this code."
     for call in code.calls(r"flwr\.server\.strategy\..*"):
@@ -34,6 +49,49 @@ def removed(code: Code) -> Iterator[tuple[ast.AST, str]]:
         for item in call.keywords if is_flowers else ():
             if item.arg in _RENAMED:
                 yield item, f"{_ZERO} Write {_RENAMED[item.arg]} instead of {item.arg}."
+
+
+def moved(code: Code) -> Iterator[tuple[ast.ImportFrom | ast.Attribute, str]]:
+    """Yield the uses of names that Flower now has elsewhere, each with its new text."""
+    for node in code.module:  # even an unused function's annotations are evaluated
+        names = _flowers_names(node, code)
+        if not any(map(_new_name, names)) or _is_optional(node, code):
+            continue
+        module = code.module[node]
+        if isinstance(node, ast.ImportFrom):
+            space = module.space_before(node)
+            yield node, (space if "\n" in space else "; ").join(_new_imports(node))
+        elif isinstance(node, ast.Attribute):
+            root = ast.unparse(node).partition(".")[0]
+            package = f"{module.names[root]}."
+            new = _new_name(names[0])
+            if new.startswith(package):
+                yield node, f"{root}.{new.removeprefix(package)}"
+
+
+def _new_imports(node: ast.ImportFrom) -> list[str]:
+    """Return statements that bind the same names as an import, from their present modules."""
+    by_module: dict[str, list[str]] = {}
+    for alias in node.names:
+        old = f"{node.module}.{alias.name}"
+        home, _, name = (_new_name(old) or old).rpartition(".")
+        bound = alias.asname or alias.name
+        by_module.setdefault(home, []).append(name if name == bound else f"{name} as {bound}")
+    return [f"from {home} import {', '.join(names)}" for home, names in by_module.items()]
+
+
+@cache
+def _new_name(old: str) -> str:
+    """Return the present full name of something that Flower has moved; else ""."""
+    name = old.rpartition(".")[2]
+    if not name or not _missing(old):
+        return ""
+    homes = next((homes for package, homes in _HOMES.items() if old.startswith(package)), ())
+    name = _NEW_NAMES.get(name, name)
+    for home in homes:
+        if name in getattr(import_module(home), "__all__", ()):
+            return f"{home}.{name}"
+    return ""
 
 
 def old_calls(code: Code) -> Iterator[tuple[ast.AST, str]]:

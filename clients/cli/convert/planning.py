@@ -16,16 +16,20 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import tomlkit
+
 from ....server_free.errors import PlanError
 from ....server_free.files import read_text
+from .components import component_files, defined_apps, is_stale, settle_components, why_stale
 from .conversion import Conversion
 from .node_count import documented_counts, federation_counts, settle_count
 from .obstacles import SCRIPTS, is_none, judge, strategy_places, uses
+from .packaging.dependency import table_at
 from .scripts.script_apps import plan_scripts, stored_num_nodes
 from .scripts.script_project import APP, plan_repair
 from .scripts.script_roles import find_scripts
 from .source.configured_code import ConfiguredCode
-from .source.modules import find_module, importers, project_files, read_modules
+from .source.modules import importers, project_files, read_modules
 from .source.project_code import Code
 from .source.project_settings import file_settings, flattened, hydra_settings
 
@@ -68,40 +72,58 @@ def plan_conversion(
             loose = None if is_script else _plan_loose_apps(folder)
             return loose or plan_scripts(folder, server, clients)
         (file,) = apps
-    conversion = Conversion(file.parent)
     components = _components(file) or {}
-    has_scripts = components.get("serverapp") == f"{APP}:server_app"
-    roots = (file.parent, file.parent / "src")
-    if server or clients:
-        if not has_scripts and find_module(_module_name(components, "serverapp"), roots):
-            raise PlanError(f"--server and --client are for scripts, but {file} has an app.")
-        return plan_scripts(file.parent, server, clients)
-    if has_scripts:
+    if components.get("serverapp") == f"{APP}:server_app":
+        if server or clients:
+            return plan_scripts(file.parent, server, clients)
         num_nodes = stored_num_nodes(file.parent, _run_config(file))
         return replace(plan_repair(file.parent), num_nodes=num_nodes)
+    if not is_stale(file.parent, components.get("serverapp")):
+        if server or clients:
+            raise PlanError(f"--server and --client are for scripts, but {file} has an app.")
+        return _plan_app(file, components)
+    stale = f"`flwr run` cannot start this app: {why_stale(file.parent, components, 'serverapp')}"
+    if server or clients or _only_scripts_start(file.parent):
+        conversion = plan_scripts(file.parent, server, clients)
+        advice = f"{stale} So the project's scripts become the app."
+        for reference in defined_apps(file.parent, "ServerApp")[:1]:
+            advice += f' To convert {reference} instead, first write serverapp = "{reference}".'
+        conversion.notes[advice].append(file.name)
+        return conversion
+    modules = component_files(file.parent, components.get("serverapp"))
+    loose = _plan_loose_apps(file.parent, besides=modules[0]) if modules else None
+    if loose:
+        loose.notes[stale].append(file.name)
+    return loose or _plan_app(file, components)
+
+
+def _plan_app(file: Path, stated: dict[str, Any]) -> Conversion:
+    """Return the changes for the app whose components a pyproject.toml states."""
+    folder = file.parent
+    conversion = Conversion(folder)
+    components = settle_components(file, stated)
+    document: Any = tomlkit.parse(read_text(file))
     paths = []
-    for key in ("serverapp", "clientapp"):
-        found = find_module(_module_name(components, key), roots)
-        if not found:
-            raise PlanError(_missing_component(file, components, key))
+    for key, reference in components.items():
+        if reference != stated.get(key):
+            table_at(document, "tool", "flwr", "app", "components")[key] = reference
+            advice = f"{why_stale(folder, stated, key)} {reference} is the only one, so it is used."
+            conversion.notes[advice].append(file.name)
+        elif is_stale(folder, reference):
+            advice = f"`flwr run` cannot start this app: {why_stale(folder, stated, key)}"
+            conversion.notes[advice].append(file.name)
+        found = component_files(folder, reference)
         paths += found
-        if found[0].is_relative_to(roots[1]) and not components[key].startswith("src."):
-            conversion.notes[_IN_SRC].append(components[key])
-    modules = read_modules(paths, roots)
-    name = components["serverapp"].partition(":")[2].partition(".")[0]
-    if not modules[0].may_define(name):
-        advice = f"`flwr run` cannot start this app, since {paths[0].name} has no {name!r}."
-        loose = _plan_loose_apps(file.parent, besides=paths[0])
-        (loose or conversion).notes[advice].append(file.name)
-        if loose:
-            return loose
-    settings = file_settings(modules, file.parent) | flattened(_run_config(file), file.name)
+        if found[0].is_relative_to(folder / "src") and not reference.startswith("src."):
+            conversion.notes[_IN_SRC].append(reference)
+    modules = read_modules(paths, (folder, folder / "src"))
+    settings = file_settings(modules, folder) | flattened(_run_config(file), file.name)
     code = judge(modules, conversion, settings, is_imported=True)
-    stated = [*federation_counts(file.parent), *documented_counts(file.parent)]
-    conversion.num_nodes, note = settle_count(ConfiguredCode(code, settings), conversion, stated, 8)
+    counts = [*federation_counts(folder), *documented_counts(folder)]
+    conversion.num_nodes, note = settle_count(ConfiguredCode(code, settings), conversion, counts, 8)
     conversion.notes[note].append("number of nodes")
     _change_apps(code, conversion, components["serverapp"], components["clientapp"])
-    conversion.write_project(read_text(file))
+    conversion.write_project(tomlkit.dumps(document))
     return conversion
 
 
@@ -118,33 +140,6 @@ def _components(file: Path) -> dict[str, Any] | None:
 def _run_config(file: Path) -> dict[str, Any]:
     config = tomllib.loads(read_text(file))["tool"]["flwr"]["app"].get("config")
     return config if isinstance(config, dict) else {}
-
-
-def _module_name(components: dict[str, Any], key: str) -> str:
-    return str(components.get(key, "")).partition(":")[0]
-
-
-def _missing_component(file: Path, components: dict[str, Any], key: str) -> str:
-    """Return the error for a component that names no module, with the apps that do exist."""
-    value = components.get(key)
-    text = f"{key} in [tool.flwr.app.components] of {file} is {value!r}"
-    if re.fullmatch(r"[\w.-]+:[\w.]+", str(value)):
-        text += f", but there is no module {_module_name(components, key)}."
-    else:
-        text += ", allowed is 'module:attribute'."
-    for other, kind in (("serverapp", "ServerApp"), ("clientapp", "ClientApp")):
-        if find_module(_module_name(components, other), (file.parent, file.parent / "src")):
-            continue
-        for path in project_files(file.parent, "*.py"):
-            pattern = rf"(?m)^(\w+)(?:: *[\w.]+)? *= *(?:\w+\.)*{kind}\("
-            found = re.search(pattern, path.read_text("utf-8", "replace"))
-            if found:
-                name = path.relative_to(file.parent).as_posix()
-                module = name.removesuffix(".py").removeprefix("src/").replace("/", ".")
-                text += f' {name} has a {kind}: write {other} = "{module}:{found[1]}".'
-    if key == "serverapp" and "has a ServerApp" not in text:
-        text += " If a script starts the server instead, name it with --server SCRIPT."
-    return text
 
 
 def _only_scripts_start(folder: Path) -> bool:
@@ -208,9 +203,7 @@ def _change_apps(code: Code, conversion: Conversion, server: str, client: str) -
         conversion.obstacles[_NO_CLIENT].append(client)
     for call in clients:
         _add_mod(code, call, conversion)
-    for module in dict.fromkeys(code.module.values()):
-        if (text := module.edited()) != module.text:
-            conversion.write(module.path, text)
+    conversion.write_code(code)
 
 
 def _own_rounds(code: Code) -> list[ast.AST]:

@@ -215,6 +215,7 @@ def _snippets(text: str) -> Iterator[tuple[int, str]]:
     for found in re.finditer(rf"(?m){fenced}|^(?P<line>(.*\\\n)*.+)", text):
         line = text.count("\n", 0, found.start("line" if found["line"] else "block")) + 1
         code = found["line"] or found["block"]
+        code = re.sub(r"\\[ \t]+\n", " \\\\\n", code)  # meant to continue the line
         code = re.sub(r"(?m)^[ \t]*(\(\w+\) *)?([$>%!*-]|\d+\.) +", "", code)
         code = re.sub(r"(?m)\$env:(\w+) *= *|^ *set (\w+)=", r"export \1\2=", code)
         pieces = [code]

@@ -157,6 +157,7 @@ def _plan_commands(
     paths = [one.script.path for one in commands]
     modules = script_modules([*paths, *strategy_files(settings, [main.parent, folder])], folder)
     configured = ConfiguredCode(judge(modules, conversion, settings), settings)
+    conversion.write_code(configured)
     others = [
         project.name(path) for path, own in roles.items() if own - {"client"} and path != main
     ]
@@ -167,7 +168,8 @@ def _plan_commands(
     if len(for_clients.commands) > 1:
         conversion.num_nodes = len(for_clients.commands)
     else:
-        stated = [for_clients.count] if for_clients.count else []
+        counts = [for_clients.count, stated_count(for_server.commands[0])]
+        stated = [count for count in counts if count]
         default = 2 if is_pair else 8  # Flower's strategies wait for two by default
         conversion.num_nodes, note = settle_count(configured, conversion, stated, default)
         conversion.notes[note].append("number of nodes")

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import ast
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from pathlib import Path
@@ -38,7 +38,7 @@ _SETTING = re.compile(
     r"(^|_)(epoch|round|batch|batchsize|bs|lr|learning|momentum|decay|dropout|optimizer|optim|step|"
     r"iter|iteration|gpu|cuda|cpu|device|thread|hidden|layer|dim|model|arch|strategy|algorithm|mu|"
     r"epsilon|delta|noise|clip|norm|verbose|debug|timeout|retry|retries|patience|loss|tf|wandb|"
-    r"mlflow|grpc)s?(_|$)|num_(workers|classes)"
+    r"mlflow|grpc|dp|dry)s?(_|$)|num_(workers|classes)"
 )
 _OUTPUT = re.compile(
     r"(^|_)(log|logging|logdir|out|outdir|output|save|result|checkpoint|ckpt|cert|certificate|ssl|"
@@ -110,7 +110,9 @@ class Input:
             return Kind.SETTING if is_setting else Kind.UNLIKELY
         if self.any_address:
             return Kind.ADDRESS
-        counts = re.match(rf"(?i)(the )?(total )?(how many|number of) \w* ?({SITE})s", self.help)
+        counts = re.match(
+            rf"(?i)(the )?(total )?(how many|number of) (\w+ ){{0,2}}\(?({SITE})s", self.help
+        )
         if COUNT.fullmatch(key) or counts:
             return Kind.COUNT
         is_scheme = any(_SCHEMES.fullmatch(str(one)) for one in (self.default, *self.choices))
@@ -148,10 +150,12 @@ class Script:
         return bool(uses) and all(_is_logged(node, module) for module, node in uses)
 
 
-def script_modules(scripts: Sequence[Path], folder: Path) -> list[Module]:
+def script_modules(
+    scripts: Sequence[Path], folder: Path, parse: Callable[[Path], Module] = Module
+) -> list[Module]:
     """Return these scripts, and the project's modules that they import."""
     parents = [one for path in scripts for one in path.parents if one.is_relative_to(folder)]
-    return read_modules(list(scripts), [*dict.fromkeys(parents), folder / "src"])
+    return read_modules(list(scripts), [*dict.fromkeys(parents), folder / "src"], parse)
 
 
 def read_script(path: Path, folder: Path) -> Script:

@@ -251,8 +251,9 @@ def _has_gaps(one: Input, commands: Sequence[Command]) -> bool:
 
 
 def stated_count(command: Command) -> Count | None:
-    """Return the number of clients that an option of a client says there are."""
-    for one in command.script.inputs:
+    """Return the number of clients that an option of a script says there are."""
+    inputs = sorted(command.script.inputs, key=lambda one: command.value(one) is None)
+    for one in inputs:
         value = str(command.value(one) or one.default)
         if one.kind is Kind.COUNT and value.isdecimal() and int(value) > 1:
             return Count(int(value), f"{one.name} of {command.script.name}")

@@ -6,7 +6,6 @@ and Markdown files to every site, so ``fab-include`` limits the bundle to code.
 
 from __future__ import annotations
 
-import ast
 import os
 import re
 import shlex
@@ -24,6 +23,7 @@ from ..conversion import Conversion
 from ..packaging.dependency import NAME, table_at
 from ..packaging.project_table import FIRST_VERSION, flower_name
 from ..source.modules import Module, read_modules
+from ..source.project_settings import constant_text
 
 APP = "serverless_app"
 
@@ -110,9 +110,8 @@ def hydra_patterns(modules: Sequence[Module], folder: Path, left_out: Sequence[s
         for call in module.calls:
             if module.full_name(call.func) not in ("hydra.main", "hydra.initialize"):
                 continue
-            given = module.argument(call, "config_path", 0)
-            inner = given.value if isinstance(given, ast.Constant) else None
-            place = os.path.relpath(module.path.parent / str(inner or "."), folder)
+            inner = constant_text(module.argument(call, "config_path", 0))
+            place = os.path.relpath(module.path.parent / inner, folder)
             prefix = "" if place == "." else f"{Path(place).as_posix()}/"
             found = [name for name in left_out if name.startswith(prefix)]
             found = [name for name in found if name.endswith(".yaml")]
@@ -120,8 +119,7 @@ def hydra_patterns(modules: Sequence[Module], folder: Path, left_out: Sequence[s
                 patterns.append(f"{escaped(prefix)}**/*.yaml")
                 continue
             # The folder is the script's own or unknown, so other YAML files in it may be data.
-            name = module.argument(call, "config_name", 1)
-            stem = PurePosixPath(str(name.value)).stem if isinstance(name, ast.Constant) else ""
+            stem = PurePosixPath(constant_text(module.argument(call, "config_name", 1))).stem
             patterns += [f"/{escaped(one)}" for one in found if PurePosixPath(one).stem == stem]
     return list(dict.fromkeys(patterns))
 

@@ -6,6 +6,7 @@ import ast
 import os
 import re
 from collections.abc import Callable, Mapping, Sequence
+from functools import cache
 from pathlib import Path
 
 from .....server_free.errors import PlanError
@@ -33,9 +34,10 @@ def find_scripts(folder: Path) -> dict[Path, set[str]]:
     starts = re.compile("|".join(_STARTS).encode())
     calling = [path for path, text in texts.items() if b"flwr" in text and starts.search(text)]
     found, errors = {}, []
+    parse = cache(Module)  # a project's scripts share most of their modules
     for path in sorted({*calling, *importers(calling, texts)}):
         try:
-            found[path] = _roles(script_modules([path], folder))
+            found[path] = _roles(script_modules([path], folder, parse))
         except PlanError as error:  # a script that cannot run may have a sibling that can
             errors.append(error)
     if errors and not any(roles - {"client"} for roles in found.values()):
@@ -94,6 +96,7 @@ def likeliest_servers(roles: Roles, runs: Sequence[Run], clients: Sequence[Path]
             path in launched,
             -len(path.parts),
             {"main": 2, "server": 1}.get(path.stem.lower(), 0),
+            roles.get(_twin(path)) == {"client"},
         ]
 
     return _best([path for path, own in roles.items() if own - {"client"}], rank)

@@ -9,7 +9,7 @@ import ast
 import os
 import re
 import warnings
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from platform import python_version
 
@@ -88,6 +88,8 @@ class Module:
         inner = name.lstrip(".")
         if level := len(name) - len(inner):
             return find_module(inner or "__init__", self.path.parents[level - 1 : level])
+        if name.partition(".")[0] == "flwr":  # the installed one runs, even beside a copy
+            return []
         # Scripts import their neighbours, and apps that change sys.path do so too.
         return (find_module(name, roots) or find_module(name, [self.path.parent]))[:1]
 
@@ -188,13 +190,15 @@ class Module:
         return position(node.lineno, node.col_offset), position(last_line, last_column)
 
 
-def read_modules(paths: Iterable[Path], roots: Sequence[Path]) -> list[Module]:
+def read_modules(
+    paths: Iterable[Path], roots: Sequence[Path], parse: Callable[[Path], Module] = Module
+) -> list[Module]:
     """Return the modules in these files, and all that they import from under ``roots``."""
     waiting = list(paths)
     modules: dict[Path, Module] = {}
     for path in waiting:  # grows meanwhile
         if path not in modules:
-            modules[path] = Module(path)
+            modules[path] = parse(path)
             waiting += modules[path].imported_files(roots)
     return list(modules.values())
 
@@ -207,16 +211,22 @@ def importers(paths: Sequence[Path], texts: dict[Path, bytes]) -> list[Path]:
 
 
 def project_files(folder: Path, pattern: str) -> list[Path]:
-    """Return the matching files at any depth, except in hidden folders and environments."""
+    """Return the matching files at any depth, except in hidden folders and libraries."""
     found = []
     for parent, folders, names in os.walk(folder):
-        if "pyvenv.cfg" in names or "conda-meta" in folders:
+        if "pyvenv.cfg" in names or "conda-meta" in folders or is_flower(Path(parent)):
             folders.clear()
             continue
         skipped = ("site-packages", "node_modules", VENDORED)
         folders[:] = [name for name in folders if name[0] != "." and name not in skipped]
         found += [Path(parent, name) for name in names if Path(name).match(pattern)]
     return sorted(found)
+
+
+def is_flower(folder: Path) -> bool:
+    """Return True for a copy of Flower's own package."""
+    parts = ("__init__.py", "client", "server", "common")
+    return folder.name == "flwr" and all((folder / part).exists() for part in parts)
 
 
 def _parse(text: str) -> ast.Module:

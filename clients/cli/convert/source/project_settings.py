@@ -90,13 +90,13 @@ def hydra_settings(
     if not mains:
         return {}
     module, call = mains[0]
-    path = getattr(module.argument(call, "config_path", 0), "value", None)
-    name = getattr(module.argument(call, "config_name", 1), "value", None)
+    path = constant_text(module.argument(call, "config_path", 0))
+    name = constant_text(module.argument(call, "config_name", 1))
     chosen = re.search(r"(?:--config-name|-cn)[ =](\S+)", " ".join(arguments))
     pairs = [word.lstrip("+").partition("=") for word in arguments if not word.startswith("-")]
     overrides = {key: value for key, sign, value in pairs if sign}
-    directory = module.path.parent / (path if isinstance(path, str) else "")
-    settings = _composed(directory, chosen[1] if chosen else str(name), "", overrides, folder)
+    directory = module.path.parent / path
+    settings = _composed(directory, chosen[1] if chosen else name, "", overrides, folder)
     for key, text in overrides.items():
         if not (directory / key).is_dir():
             settings[key] = Setting(key, typed(text), "the command")
@@ -108,6 +108,14 @@ def hydra_settings(
             if reference and reference[1] in settings:
                 settings[key] = settings[reference[1]]
     return {key: one for key, one in settings.items() if not _is_unresolved(one.value)}
+
+
+def constant_text(node: ast.expr | None) -> str:
+    """Return the text of a string or of an f-string without fields; "" for anything else."""
+    match node:
+        case ast.Constant(str(text)) | ast.JoinedStr([ast.Constant(str(text))]):
+            return text
+    return ""
 
 
 def strategy_files(settings: Settings, roots: Sequence[Path]) -> list[Path]:
