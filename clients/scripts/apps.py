@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import secrets
 import shlex
 import time
 from collections.abc import Callable, Sequence
@@ -26,12 +27,13 @@ from ...server_free.simulation.in_process import InProcessGrid
 from ...server_free.support.logs import WaitLog, log
 from ..noise import as_script
 from .calls import Call
+from .children import Children, Targets
 from .client_script import ClientScript, secret_of
 from .folders import Folders
 from .identities import QUESTION, answer, context_for, simulated_proxies
 from .old_bundles import warn_of_old_bundle
 from .process import Process, Start, copied, refusing
-from .randomness import GlobalGenerators, generators_in
+from .randomness import SECRET_BYTES, GlobalGenerators, generators_in
 
 _ERROR_REPLY = r"Message contains an Error \(reason: (?:PlanError: )?(.*)\)\. It originated .*"
 _REGISTRATION_S = 10.0
@@ -42,7 +44,8 @@ class Scripts:
     """The two apps of a project that consists of scripts; ``flwr-gossip convert`` writes its use.
 
     The run config names the scripts: ``server-command``, and ``client-command`` unless the server's
-    script calls ``start_simulation``.
+    script calls ``start_simulation``. If a script starts the clients in processes or threads,
+    ``client-target`` names their function, and ``server-target`` that of the server, if it has one.
 
     Parameters
     ----------
@@ -71,6 +74,7 @@ class _LocalServer:
     process: Process
     call: Call
     generators: GlobalGenerators
+    seed: bytes  # with which the script began, if it has children
 
 
 @dataclass
@@ -91,6 +95,8 @@ def _serve(root: Path, wrap: Callable[[Any], Any], grid: Grid, context: Context)
     is_sharded = any(one.__name__ == "ShardedGrid" for one in type(grid).__mro__)  # it needs Ray
     is_local = isinstance(grid, InProcessGrid) and not is_sharded
     is_pair = bool(context.run_config.get("client-command"))
+    targets = Targets.of(context)
+    seed = secrets.token_bytes(SECRET_BYTES) if is_local else _common_seed(context)
     calls: list[str] = []
 
     def start(name: str, /, *in_order: Any, **by_name: Any) -> Any:
@@ -109,7 +115,7 @@ def _serve(root: Path, wrap: Callable[[Any], Any], grid: Grid, context: Context)
             call.log_unused()
             if is_local:
                 generators = stack.enter_context(process.generators.branch())
-                _nodes.local = _LocalServer(process, call, generators)
+                _nodes.local = _LocalServer(process, call, generators, seed)
                 stack.callback(_forget_nodes)
                 call.initialize_actor()
             elif name == "start_simulation":
@@ -121,14 +127,14 @@ def _serve(root: Path, wrap: Callable[[Any], Any], grid: Grid, context: Context)
         return history
 
     command = str(context.run_config.get("server-command", ""))
-    process = _process(root, context, command, start)
+    process = _process(root, context, command, start, Children(targets, None))
     if process.folders.warning:
         log(WARNING, "%s", process.folders.warning)
     runs = os.environ.get(RUNS_VARIABLE, "runs")
     runs = runs and str(Path(runs).expanduser().absolute())
     with process.active():
         os.environ[RUNS_VARIABLE] = runs  # not in the script's working directory
-        process.generators.seed(None if is_local or is_pair else _common_seed(context))
+        process.generators.seed(None if is_pair and not targets.client else seed)
         process.run()
     if not calls:
         raise PlanError(f"server-command {command!r} has ended without starting a server.")
@@ -261,11 +267,18 @@ def _script_of(root: Path, context: Context, is_pair: bool) -> ClientScript:
         secret = secret_of(context) if is_pair else _common_seed(context)
     if key in _nodes.clients:
         return _nodes.clients[key]
-    script = ClientScript(partial(_process, root, context, _command(context, is_pair)))
+    targets = Targets.of(context)
+    node = 0
+    parent_seed = None
+    if targets.client:
+        node = int(_filled("{partition-id}", context))
+        parent_seed = _nodes.local.seed if _nodes.local else _common_seed(context)
+    make_process = partial(_process, root, context, _command(context, is_pair))
+    script = ClientScript(make_process, targets, node)
     is_first = not _nodes.clients
     if is_first and _nodes.local is None and script.process.folders.warning:
         log(WARNING, "%s", script.process.folders.warning)
-    script.start(secret)
+    script.start(secret, parent_seed)
     if not is_pair:
         with script.process.active():
             script.process.generators.seed()  # as in Ray's actors; the server knows the other seed
@@ -280,8 +293,11 @@ def _client(context: Context) -> Any:
     return _nodes.client_fn(context)
 
 
-def _process(root: Path, context: Context, command: str, start: Start) -> Process:
-    return Process(Folders.of(root, context), command, partial(_directory, root, context), start)
+def _process(
+    root: Path, context: Context, command: str, start: Start, children: Children
+) -> Process:
+    directory = partial(_directory, root, context)
+    return Process(Folders.of(root, context), command, directory, start, children.replacements())
 
 
 def _command(context: Context, is_pair: bool) -> str:

@@ -119,7 +119,7 @@ class Call:
 
     @property
     def takes_cid(self) -> bool:
-        """Whether ``client_fn`` takes an id instead of a context."""
+        """True if ``client_fn`` takes an id instead of a context."""
         # Flower's rule. Before 1.10 and with clients_ids, any name stood for the id.
         first = next(iter(signature(self.given["client_fn"]).parameters.values()))
         if "context" in (first.name, getattr(first.annotation, "__name__", "").lower()):

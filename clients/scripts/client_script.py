@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from logging import WARNING
+from logging import ERROR, WARNING
 from queue import SimpleQueue
-from threading import Thread
+from threading import Lock, Thread
 from typing import Any, TypeVar, cast
 
 from flwr.app import ConfigRecord, Context
@@ -16,10 +17,16 @@ from ...server_free.errors import PlanError
 from ...server_free.support.logs import log
 from ...server_free.support.tracebacks import with_place
 from .calls import Call
+from .children import Children, Targets
 from .process import Process, Start, refusing
 from .randomness import SECRET_BYTES, Streams, generators_in
 
 _RECORD = "script-generators"
+_OWN_CHILDREN = (
+    "{!r} starts its clients in threads or processes, but a node runs only one client. If they are "
+    'made with target=FUNCTION, write client-target = "FUNCTION" in [tool.flwr.app.config]. '
+    "Otherwise give client-command a script that starts one client."
+)
 
 T = TypeVar("T")
 
@@ -28,23 +35,38 @@ class ClientScript:
     """A script that waits in Flower's function, so that its ``with`` blocks stay open.
 
     ``make_process`` gets the function that replaces Flower's. Only one thread runs at a time:
-    the caller waits for each job that it gives to the script's thread.
+    the caller waits for each job that it gives to the script's thread. If the script starts its
+    clients as children with these ``targets``, it runs the one with the number ``node``.
     """
 
-    def __init__(self, make_process: Callable[[Start], Process]) -> None:
-        self.process = make_process(self._serve)
+    def __init__(
+        self, make_process: Callable[[Start, Children], Process], targets: Targets, node: int
+    ) -> None:
+        self._children = Children(targets, node, self._enter_child)
+        self.process = make_process(self._serve, self._children)
+        self._secret: bytes | None = None
+        self._pid = os.getpid()
+        self._serving = Lock()
+        self._has_rival = False  # True once a second thread has called Flower
         self.call: Call
         self._jobs: SimpleQueue[Callable[[], Any] | None] = SimpleQueue()
         self._results: SimpleQueue[tuple[Any, BaseException | None]] = SimpleQueue()
         self._streams: Streams | None = None
         self._turn = 0
 
-    def start(self, secret: bytes | None) -> None:
-        """Run the script until it calls Flower, with its generators seeded from ``secret``."""
+    def start(self, secret: bytes | None, parent_seed: bytes | None = None) -> None:
+        """Run the script until it calls Flower, with its generators seeded from ``secret``.
+
+        A script with children has ``parent_seed`` until it starts this node's, so that all nodes
+        split the data alike.
+        """
+        self._secret = secret
         with self.process.active():
-            self.process.generators.seed(secret)
+            self.process.generators.seed(parent_seed or secret)
             Thread(target=self._do, args=[self.process.run], daemon=True).start()
             call = self._result()
+        if call is None and self._children.num_clients:
+            raise self._too_many_nodes()
         if call is None:
             raise PlanError(f"{self.process.command!r} has ended without starting a client.")
         self.call = call
@@ -52,7 +74,10 @@ class ClientScript:
     def run(self, job: Callable[[], T]) -> T:
         """Return the result of a job in the script's thread; the process must be active."""
         self._jobs.put(job)
-        return cast(T, self._result())
+        result = self._result()
+        if self._has_rival:
+            raise PlanError(_OWN_CHILDREN.format(self.process.command))
+        return cast(T, result)
 
     def finish(self) -> None:
         """Run the rest of the script."""
@@ -87,6 +112,17 @@ class ClientScript:
             kept = {"run": record["run"], "secret": record["secret"], "turn": self._turn}
             context.state[_RECORD] = ConfigRecord(kept | (streams.saved() if streams else {}))
 
+    def _enter_child(self) -> None:
+        self.process.generators.renew(secret=self._secret)
+
+    def _too_many_nodes(self) -> PlanError:
+        count = self._children.num_clients
+        return PlanError(
+            f"{self.process.command!r} has tried to start {count} clients, but none for this node. "
+            f"If that is all of them, use `flwr-gossip simulate --nodes {count}`, or {count} "
+            "SuperNodes."
+        )
+
     def _result(self) -> Any:
         value, error = self._results.get()
         if error is not None:
@@ -104,13 +140,24 @@ class ClientScript:
 
         A script that connects again after the run waits for good, as it would without a server.
         """
+        if os.getpid() != self._pid:  # a forked child, which no job can reach
+            log(ERROR, _OWN_CHILDREN.format(self.process.command))
+            os._exit(1)
         with refusing():
+            if name == "start_server" and self._children.num_clients:
+                raise self._too_many_nodes()
             if name == "start_server":
                 raise PlanError(f"client-command {self.process.command!r} starts a server.")
             call = Call.of(name, in_order, by_name)
-        self._results.put((call, None))
-        for job in iter(self._jobs.get, None):
-            self._do(job)
+        if not self._serving.acquire(blocking=False):
+            self._has_rival = True
+            return
+        try:
+            self._results.put((call, None))
+            for job in iter(self._jobs.get, None):
+                self._do(job)
+        finally:
+            self._serving.release()
 
 
 def secret_of(context: Context) -> bytes:

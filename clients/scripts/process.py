@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import builtins
+import multiprocessing
 import os
 import re
 import shlex
 import signal
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from copy import deepcopy
 from functools import cache, partial
@@ -48,10 +49,16 @@ class Process:
 
     The ``command`` has the form ``NAME=value script.py arguments <<< answers to input()``, with the
     script's path relative to the app. ``directory`` returns the script's working directory.
+    ``replacements`` has further attributes, by owner and name, that only this script sees.
     """
 
     def __init__(
-        self, folders: Folders, command: str, directory: Callable[[Path], Path], start: Start
+        self,
+        folders: Folders,
+        command: str,
+        directory: Callable[[Path], Path],
+        start: Start,
+        replacements: Mapping[tuple[Any, str], Any],
     ):
         root = folders.app
         self.folders = folders
@@ -73,10 +80,8 @@ class Process:
         while (top / "__init__.py").exists() and top != root:
             top = top.parent
         top = root if top == self.script.parent else top
-        self._main = ModuleType("__main__")
         self._shown = folders.shown_path(self.script)
-        self._main.__file__ = str(self._shown)
-        self._main.__package__ = ".".join(self.script.parent.relative_to(top).parts) or None
+        self._main = _main_module(self._shown, ".".join(self.script.parent.relative_to(top).parts))
         self._modules = {"__main__": self._main}
         self._directory = str(directory(self.script))
         self._path = [*dict.fromkeys(map(str, [self.script.parent, top, root, root / "src"]))]
@@ -85,7 +90,10 @@ class Process:
             (sys, "argv"): [str(self._shown), *argv[1:]],
             (signal, "signal"): partial(_set_handler, signal.signal),
             **{(module, name): partial(start, name) for module, name in start_functions()},
+            # set_start_method may be called only once in a process.
+            (multiprocessing.context._default_context, "_actual_context"): None,  # type: ignore[attr-defined]
             **self.generators.replacements(),
+            **replacements,
         }
         if answers:
             self._attributes[builtins, "input"] = partial(_answer, command, shlex.split(answers))
@@ -176,6 +184,13 @@ class Process:
         os.chdir(self._directory)
         self._directory = directory
         self.generators.swap()
+
+
+def _main_module(file: Path, package: str) -> ModuleType:
+    module = ModuleType("__main__")
+    module.__file__ = str(file)
+    module.__package__ = package or None
+    return module
 
 
 def _answer(command: str, answers: list[str], prompt: object = "") -> str:

@@ -106,14 +106,15 @@ class GlobalGenerators:
         unseeded = global_generators().keys() - self.chosen()
         return any(digest_of(global_generators()[n]) != self._first.get(n) for n in unseeded)
 
-    def renew(self, keep_devices: bool = True) -> None:
+    def renew(self, keep_devices: bool = True, secret: bytes | None = None) -> None:
         """Give new, secret states to the generators that the script has not seeded.
 
         Without ``keep_devices``, those of GPUs get new states even if the script has seeded them.
+        The states follow from ``secret``, if there is one.
         """
         chosen = self.chosen()
         on_gpus = {seed for seed in cuda_seeds() if seed != self._torch_seed()}
-        self._secret = secrets.token_bytes(SECRET_BYTES)
+        self._secret = secret or secrets.token_bytes(SECRET_BYTES)
         for name in global_generators().keys() - chosen - {"torch"}:
             self._seed_one(name)
         torch = sys.modules.get("torch")

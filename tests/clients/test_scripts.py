@@ -139,7 +139,9 @@ def test_the_simulation_on_its_own_gives_the_same(tmp_path):
 
 def test_a_script_keeps_what_another_thread_sets_before_it_starts(tmp_path, monkeypatch):
     write(tmp_path, {"main.py": "import os; open(os.environ['LATE'], 'w').close()"})
-    process = Process(Folders(tmp_path, tmp_path, tmp_path), "main.py", lambda _: tmp_path, print)
+    process = Process(
+        Folders(tmp_path, tmp_path, tmp_path), "main.py", lambda _: tmp_path, print, {}
+    )
     monkeypatch.setenv("LATE", "seen")
     with process.active():
         process.run()

@@ -25,12 +25,13 @@ from ..source.project_settings import strategy_files
 from .commands import Command, as_flags, command_of, script_settings
 from .launches import Launch, Run, find_runs
 from .script_arguments import Script, read_script, script_modules
+from .script_children import Parent, as_parent
 from .script_commands import (
     Decision,
     Read,
     client_commands,
-    server_command,
     shown_count,
+    single_command,
     stated_count,
     suggestion,
 )
@@ -136,16 +137,22 @@ def _plan_commands(
         for_server = Decision((_parsed(named_server, script),), text=named_server.text)
     else:
         launches = [one for run in project.runs for one in run.servers if one.script == main]
-        for_server = server_command(script, launches)
+        for_server = single_command(script, launches, "--server")
     _report(for_server, script.name, conversion)
     settings = script_settings(for_server.commands[0], folder)
     config = {"server-command": for_server.joined}
     for_clients = Decision()
+    parent = None
     is_pair = bool(clients) or "simulation" not in roles.get(main, ())
     if is_pair:
         code = Code(script.modules, (folder, folder / "src"), is_imported=False)
         least = minimum(ConfiguredCode(code, settings), conversion)
-        for_clients = _decide_clients(project, main, named_clients, least)
+        parent, for_clients = _decide_parent(project, for_server, named_clients)
+        if parent:
+            parent.report(conversion)
+            config |= parent.config
+        else:
+            for_clients = _decide_clients(project, main, named_clients, least)
         used = [one.script.path for one in for_clients.commands] or own_clients(main, roles)
         places = [project.name(path) for path in used or [main]]
         _report(for_clients, ", ".join(dict.fromkeys(places)), conversion)
@@ -169,6 +176,8 @@ def _plan_commands(
         conversion.num_nodes = len(for_clients.commands)
     else:
         counts = [for_clients.count, stated_count(for_server.commands[0])]
+        if parent:
+            counts[0] = _count_children(parent, for_clients.commands[0], conversion)
         stated = [count for count in counts if count]
         default = 2 if is_pair else 8  # Flower's strategies wait for two by default
         conversion.num_nodes, note = settle_count(configured, conversion, stated, default)
@@ -213,6 +222,31 @@ def _choose_server(
     text = f"Several scripts start a server, and none is clearly the main one. Choose one:{flags}"
     conversion.obstacles[text] += map(project.name, servers)
     return None
+
+
+def _decide_parent(
+    project: _Project, for_server: Decision, given: Sequence[_Given]
+) -> tuple[Parent | None, Decision]:
+    """Return the script that starts all clients by itself, and its command; or else None."""
+    server = for_server.commands[0].script
+    paths = [one.path for one in given] or own_clients(server.path, project.roles) or [server.path]
+    script = project.read(paths[0])
+    parent = as_parent(script) if len(paths) == 1 else None
+    if parent is None:
+        return None, Decision()
+    if given and not given[0].is_only_name:
+        return parent, Decision((_parsed(given[0], script),), text=given[0].text)
+    if script is server:
+        return parent, replace(for_server, note="", question="")
+    launches = [one for run in project.runs for one in run.clients if one.script == script.path]
+    return parent, single_command(script, launches, "--client")
+
+
+def _count_children(parent: Parent, command: Command, conversion: Conversion) -> Count | None:
+    folder = conversion.folder
+    code = Code(command.script.modules, (folder, folder / "src"), is_imported=False)
+    count = parent.count(ConfiguredCode(code, script_settings(command, folder)), conversion)
+    return count or stated_count(command)
 
 
 def _decide_clients(

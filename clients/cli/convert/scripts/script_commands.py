@@ -62,22 +62,26 @@ class _Shown:
         )
 
 
-def server_command(script: Script, launches: Sequence[Launch]) -> Decision:
-    """Return the server's command: the only one that ``launches`` show, or else the plain one."""
+def single_command(script: Script, launches: Sequence[Launch], flag: str) -> Decision:
+    """Return the command of a script that is started once, and that ``flag`` would name.
+
+    It is the only one that ``launches`` show, or else the plain one.
+    """
+    runner = "The server" if flag == "--server" else "Each node"
     found = [command_of(one, script) for one in launches]
     shown = [_without_blanks(one).completed() for one in found if one]
     different = list({one.meaning: one for one in reversed(shown)}.values())[::-1]
     plain = Command(script).completed()
     if len(different) == 1 and not different[0].unknown:
         command = different[0]
-        note = f"The server runs `{command}`, as in {_place(command)}. --server changes that."
+        note = f"{runner} runs `{command}`, as in {_place(command)}. {flag} changes that."
         return Decision((command,), note if command.meaning != plain.meaning else "")
-    listed = _listed([(as_flags("--server", [one]), _place(one)) for one in different])
+    listed = _listed([(as_flags(flag, [one]), _place(one)) for one in different])
     if plain.unknown:
-        flag = as_flags("--server", [plain])
-        question = f"The script needs {', '.join(plain.unknown)}. Fill in {flag}."
+        blanks = as_flags(flag, [plain])
+        question = f"The script needs {', '.join(plain.unknown)}. Fill in {blanks}."
         return Decision((plain,), question=question + (listed and f" The project shows:{listed}"))
-    note = f"The server runs `{plain}`, with its defaults. The project also shows:{listed}"
+    note = f"{runner} runs `{plain}`, with its defaults. The project also shows:{listed}"
     return Decision((plain,), note if listed else "")
 
 

@@ -70,8 +70,9 @@ def plan_project(conversion: Conversion, config: dict[str, str], modules: Sequen
     if not has_scripts(app):
         app["components"] = {"serverapp": f"{APP}:server_app", "clientapp": f"{APP}:client_app"}
     settings = table_at(app, "config")
-    if config and "client-command" not in config:
-        settings.pop("client-command", None)
+    for key in ("client-command", "client-target", "server-target"):
+        if config and key not in config:
+            settings.pop(key, None)
     settings.update(config)
     settings.setdefault("project-dir", "")
     scripts = _scripts(folder, settings)

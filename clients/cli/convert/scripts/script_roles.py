@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 import os
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import cache
 from pathlib import Path
 
@@ -37,7 +37,7 @@ def find_scripts(folder: Path) -> dict[Path, set[str]]:
     parse = cache(Module)  # a project's scripts share most of their modules
     for path in sorted({*calling, *importers(calling, texts)}):
         try:
-            found[path] = _roles(script_modules([path], folder, parse))
+            found[path] = roles_of(script_modules([path], folder, parse))
         except PlanError as error:  # a script that cannot run may have a sibling that can
             errors.append(error)
     if errors and not any(roles - {"client"} for roles in found.values()):
@@ -45,23 +45,32 @@ def find_scripts(folder: Path) -> dict[Path, set[str]]:
     return {path: roles for path, roles in found.items() if roles}
 
 
-def _roles(modules: Sequence[Module]) -> set[str]:
-    """Return what the first module starts when it runs, judged by the names that it reaches."""
+def roles_of(
+    modules: Sequence[Module],
+    entry: tuple[Module, ast.AST] | None = None,
+    ignored: Collection[ast.AST] = (),
+) -> set[str]:
+    """Return what the first module starts when it runs, judged by the names that it reaches.
+
+    With ``entry``, only that piece of a module runs. The ``ignored`` names lead nowhere.
+    """
     definitions = [
         (module, node)
         for module in modules
         for node in module.nodes
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef)
     ]
-    waiting = [
+    waiting: list[tuple[Module, ast.AST]] = [
         (modules[0], statement)
-        for statement in ast.parse(modules[0].text).body
+        for statement in modules[0].tree.body
         if not isinstance(statement, ast.FunctionDef | ast.ClassDef) or statement.decorator_list
     ]
+    if entry:
+        waiting = [entry]
     roles, seen = set(), set()
     for module, statement in waiting:  # grows meanwhile
         for node in ast.walk(statement):
-            if isinstance(node, ast.Name | ast.Attribute):
+            if isinstance(node, ast.Name | ast.Attribute) and node not in ignored:
                 full = module.full_name(node)
                 name = (full or ast.unparse(node)).rpartition(".")[2]
                 if full.startswith("flwr.") and name in _STARTS:

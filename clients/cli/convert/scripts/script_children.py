@@ -1,0 +1,131 @@
+"""Finds the processes and threads in which a script starts several clients by itself."""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from ..conversion import Conversion
+from ..node_count import Count
+from ..source.configured_code import ConfiguredCode
+from ..source.modules import Module
+from .script_arguments import Script
+from .script_roles import roles_of
+
+_CHILD = re.compile(r"(.*\.)?(Process|Thread)")
+_POOL = re.compile(r".*\.(submit|i?map|starmap|apply|(map|starmap|apply)_async|spawn)")
+_LOOPS = (ast.For, ast.ListComp, ast.GeneratorExp, ast.While)
+_UNSUPPORTED = (
+    "The script starts several clients here, in a way that convert cannot divide among the nodes. "
+    "Start each with Process(target=FUNCTION) or Thread(target=FUNCTION) and one named function, "
+    'or name a script for one client with --client "SCRIPT {partition-id}".'
+)
+
+
+@dataclass(frozen=True)
+class Child:
+    """A call that runs ``target`` beside the script, and what that function starts."""
+
+    module: Module
+    call: ast.Call
+    target: ast.expr
+    roles: set[str]
+
+    @property
+    def name(self) -> str:
+        """The name of the target's function; "" unless the child is a plain process or thread."""
+        is_named = isinstance(self.target, ast.Name | ast.Attribute)
+        if not is_named or not _CHILD.fullmatch(ast.unparse(self.call.func)):
+            return ""
+        return (self.module.full_name(self.target) or ast.unparse(self.target)).rpartition(".")[2]
+
+    @property
+    def loops(self) -> list[ast.AST]:
+        """The loops around the call."""
+        return [one for one in self.module.enclosing(self.call) if isinstance(one, _LOOPS)]
+
+
+@dataclass(frozen=True)
+class Parent:
+    """A script that starts all clients as its children, and perhaps the server too."""
+
+    clients: tuple[Child, ...]
+    servers: tuple[Child, ...]
+
+    @property
+    def config(self) -> dict[str, str]:
+        """The entries of the run config that name the children's functions."""
+        config = {"client-target": self.clients[0].name}
+        if self.servers:
+            config["server-target"] = self.servers[0].name
+        return config
+
+    def report(self, conversion: Conversion) -> None:
+        """Add a note on how the script is divided among the nodes, or an obstacle."""
+        places = [conversion.place(one.module, one.call) for one in self.clients]
+        names = [{one.name for one in group} for group in (self.clients, self.servers) if group]
+        is_clear = all(len(group) == 1 and "" not in group for group in names)
+        if not is_clear or any("server" in one.roles for one in self.clients):
+            conversion.obstacles[_UNSUPPORTED] += places
+            return
+        conversion.notes[
+            f"The script starts its clients itself, with {self.clients[0].name}. Each node runs "
+            "the script, with its side effects, up to the client with the node's number, and then "
+            "only that client. So use as many nodes as the script has clients. The server and all "
+            "nodes know the random numbers that the script draws before that."
+        ] += places
+
+    def count(self, code: ConfiguredCode, conversion: Conversion) -> Count | None:
+        """Return the number of clients, if the source shows it. ``code`` has the same modules."""
+        number = 0
+        for child in self.clients:
+            times = 1
+            for loop in child.loops:
+                items = _items(loop)
+                known = code.known(items)
+                if known is None or not isinstance(known.value, list | range):
+                    return None
+                times *= len(known.value)
+            number += times
+        first = self.clients[0]
+        return Count(number, f"the clients in {conversion.place(first.module, first.call)}")
+
+
+def as_parent(script: Script) -> Parent | None:
+    """Return the script's children if it starts several clients, and none without a child."""
+    children = list(_children(script))
+    clients = tuple(one for one in children if "client" in one.roles)
+    are_several = clients[1:] or any(one.loops or not _is_single(one) for one in clients)
+    targets = {node for one in clients for node in ast.walk(one.target)}
+    if not are_several or "client" in roles_of(script.modules, ignored=targets):
+        return None
+    return Parent(clients, tuple(one for one in children if one.roles == {"server"}))
+
+
+def _children(script: Script) -> Iterator[Child]:
+    for module in script.modules:
+        for call in module.calls:
+            function = ast.unparse(call.func)
+            target = None
+            if _CHILD.fullmatch(function):
+                target = module.argument(call, "target", 1)
+            elif _POOL.fullmatch(function):
+                target = module.argument(call, "fn", 0)
+            if target:
+                yield Child(module, call, target, roles_of(script.modules, (module, target)))
+
+
+def _is_single(child: Child) -> bool:
+    """Return False for a call that runs its target for many arguments."""
+    return not re.search(r"map(_async)?$|spawn$", ast.unparse(child.call.func))
+
+
+def _items(loop: ast.AST) -> ast.expr | None:
+    """Return the expression that has an item for each pass of a loop."""
+    match loop:
+        case ast.For(iter=items) | ast.ListComp(_, [ast.comprehension(iter=items, ifs=[])]):
+            is_numbered = isinstance(items, ast.Call) and ast.unparse(items.func) == "enumerate"
+            return vars(items)["args"][0] if is_numbered else items
+    return None

@@ -1,0 +1,81 @@
+"""Runs a script that starts its clients, and perhaps its server, in processes or threads.
+
+The run config names the functions that are their targets. Each copy of the script runs only the
+child that is its own part, in its own thread, and leaves out the others.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from multiprocessing.process import BaseProcess
+from threading import Thread
+from typing import Any
+
+from flwr.app import Context
+
+_STARTS = {kind: kind.start for kind in (BaseProcess, Thread)}
+
+
+@dataclass(frozen=True)
+class Targets:
+    """The names of the functions that a script gives its children; "" if there is none."""
+
+    client: str
+    server: str
+
+    @staticmethod
+    def of(context: Context) -> Targets:
+        """Return the names in a run's config."""
+        config = context.run_config
+        return Targets(str(config.get("client-target", "")), str(config.get("server-target", "")))
+
+
+class Children:
+    """The children of one copy of a script: that of the ``node``, or with None the server's.
+
+    A node's client is the child with its number, counted from 0 in the order of their starts.
+    ``on_entry`` is called just before that child runs.
+    """
+
+    def __init__(
+        self, targets: Targets, node: int | None, on_entry: Callable[[], None] = lambda: None
+    ) -> None:
+        self._targets = targets
+        self._node = node
+        self._on_entry = on_entry
+        self.num_clients = 0  # that the script has tried to start so far
+
+    def replacements(self) -> dict[tuple[Any, str], Any]:
+        """Return the methods to put in place of ``start``; none if the script has no children."""
+        if not self._targets.client:
+            return {}
+        return {(kind, "start"): self._method(start) for kind, start in _STARTS.items()}
+
+    def _method(self, start: Callable[[Any], None]) -> Callable[[Any], None]:
+        return lambda child: self._start(child, start)
+
+    def _start(self, child: Any, start: Callable[[Any], None]) -> None:
+        name = _target_name(child)
+        if name not in (self._targets.client, self._targets.server or None):
+            start(child)  # such as a DataLoader's worker
+            return
+        # The child has ended, or has never run, by the time the script looks at it.
+        child.join = child.terminate = child.kill = lambda timeout=None: None
+        if name == self._targets.server:
+            if self._node is None:
+                child.run()
+            return
+        self.num_clients += 1
+        if self.num_clients - 1 == self._node:
+            self._on_entry()
+            child.run()
+            raise SystemExit  # the rest of the script is the parent's
+
+
+def _target_name(child: Any) -> str:
+    target = getattr(child, "_target", None)
+    while isinstance(target, partial):
+        target = target.func
+    return str(getattr(target, "__name__", type(child).__name__))
