@@ -136,7 +136,10 @@ def _check_requirements(conversion: Conversion) -> bool:
 def _print_commands(conversion: Conversion) -> None:
     name = shlex.quote(str(conversion.folder))
     nodes = conversion.num_nodes or 8
-    print(f"To run the app: flwr-gossip simulate {name} --nodes {nodes}")
+    flags = "".join(f" --node-config {shlex.quote(one)}" for one in conversion.node_configs)
+    print(printable(f"To run the app: flwr-gossip simulate {name} --nodes {nodes}{flags}"))
+    if flags:
+        return  # Flower's simulation has no such option
     command = f"flwr run {name} --stream --federation-config num-supernodes={nodes}"
     if has_scripts(tomllib.loads(conversion.text(_PROJECT))["tool"]["flwr"]["app"]):
         path = tomlkit.string(conversion.folder.resolve().as_posix()).as_string()

@@ -14,7 +14,7 @@ import sys
 import time
 import tomllib
 import webbrowser
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 from datetime import UTC, datetime
 from functools import partial
@@ -43,6 +43,7 @@ from ...server_free.runs.rows import EndRow
 from ...server_free.runs.saved_models import list_models
 from ...server_free.runs.writer import RUNS_VARIABLE, is_held
 from ...server_free.support.logs import brief, listed, printable
+from ...server_free.support.validation import CONFIG_PAIR
 from .network_flags import NetworkFlags
 
 POLL_S = 0.5
@@ -66,6 +67,14 @@ def simulate_app(
             metavar="KEY=VALUE ...",
             help="Override values of the app's run config, as in flwr run: 'rounds=100 lr=0.1', or "
             "a TOML file. May be repeated.",
+        ),
+    ] = None,
+    node_config: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="KEY=VALUE ...",
+            help="Add values to the node config, as on a SuperNode. Give it once for each node, or "
+            "once for all, as in 'site={partition-id+1}'.",
         ),
     ] = None,
     workers: Annotated[
@@ -114,6 +123,8 @@ def simulate_app(
         print(f"{source}\n", flush=True)
     progress = False if quiet else None
     options = network_flags.grid_options()
+    if node_config:
+        options["node_config"] = node_configs(node_config, nodes).__getitem__
     run = partial(run_flower_app, app_dir, nodes, run_config or [], progress=progress)
     if ray:
         from ...server_free.simulation.sharded import ShardedGrid, start_ray
@@ -123,6 +134,30 @@ def simulate_app(
         run(ShardedGrid, shards=shards, gpus_per_shard=gpus_per_shard, **options)
     else:
         run(max_workers=workers, **options)
+
+
+def node_configs(texts: Sequence[str], num_nodes: int) -> list[dict[str, Any]]:
+    """Return each node's entries for the values of --node-config; raise ``ValueError`` if wrong."""
+    from ...server_free.flower_internals import parse_config_args
+
+    if len(texts) not in (1, num_nodes):
+        raise ValueError(
+            f"--node-config is given {len(texts)} times for {num_nodes} nodes; give it once for "
+            "all, or once for each."
+        )
+    configs = []
+    for node in range(num_nodes):
+        text = texts[node % len(texts)].replace("{num-partitions}", str(num_nodes))
+        for placeholder, offset in re.findall(r"(\{partition-id(?:\+(\d+))?\})", text):
+            text = text.replace(placeholder, str(node + int(offset or 0)))
+        advice = "write key=value, without spaces around the = and with text in quotes."
+        if not text.strip() or CONFIG_PAIR.sub("", text).strip():  # Flower would skip the rest
+            raise ValueError(f"--node-config is {text!r}; {advice}")
+        try:
+            configs.append(dict(parse_config_args([text])))
+        except ValueError as error:
+            raise ValueError(f"--node-config is {text!r}; {advice}") from error
+    return configs
 
 
 def missing_source(file: Path) -> str:

@@ -9,6 +9,7 @@ from flwr.common import parameters_to_ndarrays
 
 from flwr_gossip.clients.cli.convert.packaging import dependency
 from flwr_gossip.clients.cli.convert.planning import plan_conversion
+from flwr_gossip.server_free.errors import GossipError
 from script_projects import restarted, write
 from simulated_apps import run_app_in_process
 

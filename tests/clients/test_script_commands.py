@@ -42,6 +42,27 @@ def config_of(conversion):
     return tomllib.loads(text)["tool"]["flwr"]["app"]["config"]
 
 
+def test_the_servers_command_may_state_the_number_of_nodes(tmp_path):
+    server = f'{SERVER}p.add_argument("--n", default=9, help="Number of buildings (clients)")'
+    assert plan(tmp_path, {"server.py": server}, "server.py --n 20", [FROM_0]).num_nodes == 20
+
+
+def test_a_strategy_that_waits_for_one_node_does_not_state_their_number(tmp_path):
+    server = f"{SERVER}fl.server.strategy.FedAvg(min_fit_clients=1)"
+    assert plan(tmp_path, {"server.py": server, "client.py": CLIENT}).num_nodes == 2
+
+
+def test_the_server_that_is_named_like_the_client_comes_first(tmp_path):
+    files = {"fl_server.py": SERVER, "attempt.py": SERVER, "fl_client.py": CLIENT}
+    assert config_of(plan_conversion(write(tmp_path, files)))["server-command"] == "fl_server.py"
+
+
+def test_a_document_may_have_a_space_after_a_backslash(tmp_path):
+    lines = "".join(f"python client.py --id {i}\\ \n  --epochs 3\n" for i in (0, 1))
+    conversion = plan(tmp_path, {"README.md": f"```\n{lines}```"})
+    assert config_of(conversion)["client-command"] == f"{FROM_0} --epochs 3"
+
+
 def loop(head, arguments="--id $i"):
     return f"python server.py &\n{head}; do\n  python client.py {arguments} &\ndone\nwait\n"
 

@@ -33,6 +33,7 @@ class Conversion:
     obstacles: dict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
     notes: dict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
     num_nodes: int | None = None  # if the project expects a certain number
+    node_configs: list[str] = field(default_factory=list)  # for `simulate --node-config`
     is_loose: bool = False  # True if scripts start the app, and no pyproject.toml does
     own_project: str = ""  # pyproject.toml before this package is added and limits are raised
     outdated: list[str] = field(default_factory=list)  # places that fail with the installed Flower

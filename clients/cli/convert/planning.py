@@ -24,6 +24,7 @@ from .components import component_files, defined_apps, is_stale, settle_componen
 from .conversion import Conversion
 from .node_count import documented_counts, federation_counts, settle_count
 from .obstacles import SCRIPTS, is_none, judge, strategy_places, uses
+from .outside_values import note_environment, settle_node_config
 from .packaging.dependency import table_at
 from .scripts.script_apps import plan_scripts, stored_num_nodes
 from .scripts.script_project import APP, plan_repair
@@ -120,8 +121,14 @@ def _plan_app(file: Path, stated: dict[str, Any]) -> Conversion:
     settings = file_settings(modules, folder) | flattened(_run_config(file), file.name)
     code = judge(modules, conversion, settings, is_imported=True)
     counts = [*federation_counts(folder), *documented_counts(folder)]
-    conversion.num_nodes, note = settle_count(ConfiguredCode(code, settings), conversion, counts, 8)
-    conversion.notes[note].append("number of nodes")
+    configured = ConfiguredCode(code, settings)
+    note_environment(configured, conversion)
+    conversion.node_configs = settle_node_config(configured, conversion)
+    if len(conversion.node_configs) > 1:
+        conversion.num_nodes = len(conversion.node_configs)
+    else:
+        conversion.num_nodes, note = settle_count(configured, conversion, counts, 8)
+        conversion.notes[note].append("number of nodes")
     _change_apps(code, conversion, components["serverapp"], components["clientapp"])
     conversion.write_project(tomlkit.dumps(document))
     return conversion

@@ -14,7 +14,7 @@ from .script_arguments import Input, Kind, Script
 from .shell import UNKNOWN
 
 _NODE_KEY = r"\{(?:partition-id(?:\+\d+)?|num-partitions)\}"
-_FOR_THE_MACHINE = re.compile(r"(PYTHON|CUDA|OMP|MKL|TF_|GRPC|LD_|NVIDIA).*|PATH|HOME")
+FOR_THE_MACHINE = re.compile(r"(PYTHON|CUDA|OMP|MKL|TF_|GRPC|LD_|NVIDIA).*|PATH|HOME")
 # The run config is committed, and sent to all sites.
 _SECRET = re.compile(r"(?i)(.*_)?(token|secret|password|passwd|(api|access|secret)_?key)")
 
@@ -115,7 +115,7 @@ def command_of(launch: Launch, script: Script) -> Command | None:
     variables = {one.name: one for one in script.inputs if one.is_environment}
     for name, value in launch.call.environment:
         may_be_read = script.may_read_more or name in script.text or "hydra" in script.text
-        if may_be_read and not _FOR_THE_MACHINE.fullmatch(name) and not _SECRET.fullmatch(name):
+        if may_be_read and not FOR_THE_MACHINE.fullmatch(name) and not _SECRET.fullmatch(name):
             arguments.append(Argument(variables.get(name, Input(name, f"{name}=")), value))
     checked = [replace(one, value=UNKNOWN) if _is_blank(one) else one for one in arguments]
     # A variable of the user's own shell reaches the script anyway.

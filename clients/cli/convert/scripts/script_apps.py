@@ -18,6 +18,7 @@ from .....server_free.files import read_text
 from ..conversion import Conversion
 from ..node_count import Count, minimum, settle_count
 from ..obstacles import judge
+from ..outside_values import note_environment
 from ..source.configured_code import ConfiguredCode
 from ..source.modules import Module, project_files
 from ..source.project_code import Code
@@ -165,6 +166,8 @@ def _plan_commands(
     modules = script_modules([*paths, *strategy_files(settings, [main.parent, folder])], folder)
     configured = ConfiguredCode(judge(modules, conversion, settings), settings)
     conversion.write_code(configured)
+    variables = re.findall(r"(\w+)=", f"{for_server.joined} {for_clients.joined}")
+    note_environment(configured, conversion, variables)
     others = [
         project.name(path) for path, own in roles.items() if own - {"client"} and path != main
     ]
