@@ -98,7 +98,7 @@ class InProcessPeer(BaseHost):
 
     def start(self) -> Self:
         """Load the models of the store, then make the host available in this process."""
-        self.mailbox.trainings.restore()
+        self.mailbox.memory.restore()
         with _hosts_lock:
             _hosts[self.address] = self
         return self

@@ -109,7 +109,7 @@ def opened(store, num_slots=NODES):
     """Yield a mailbox on a store, and the name of its training, which a client has opened."""
     box = Mailbox(store=Store(store))
     with closing(box.trainings.disk):
-        box.trainings.restore()
+        box.memory.restore()
         (name,) = box.trainings.states
         box.open(name, box.key(name), num_slots=num_slots)
         yield box, name

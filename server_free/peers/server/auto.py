@@ -21,8 +21,8 @@ from ..addresses import HostPort, check_can_listen
 from ..client.auto import GATE, READY, is_running, stamp
 from .host import PeerHost
 from .limits import allow_more_files
-from .retention import MAX_AGE_S, Trainings
 from .store import Store
+from .trainings import MAX_AGE_S, Trainings
 
 IDLE_S = 3600.0
 """Idle time after which the peer ends. Until then, nodes that were absent can get a final model."""

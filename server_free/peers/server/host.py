@@ -194,7 +194,7 @@ class PeerHost(BaseHost):
         try:
             # Before the servers start: a reader that asked earlier would be told that its run is
             # not registered here.
-            self.mailbox.trainings.restore()
+            self.mailbox.memory.restore()
             if self._own_key:
                 self._tls = own_files(self._key_folder())
             if self._tls is not None:

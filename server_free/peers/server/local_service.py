@@ -129,7 +129,7 @@ class LocalService(LocalPeerServicer):
         return pb.OpenReply(
             gateway=gateway,
             peer=frames.to_description(self._info()),
-            max_bytes=self._trainings.max_bytes,
+            max_bytes=self._mailbox.memory.max_bytes,
             known_missing=self._mailbox.known_missing(request.training, request.segment),
         )
 
@@ -209,7 +209,7 @@ class LocalService(LocalPeerServicer):
         """Receive a model as a stream of chunks, then store it."""
         messages = aiter(requests)
         header = (await _frame(messages)).header
-        tensors = frames.from_tensors(header.header, self._trainings.max_bytes)
+        tensors = frames.from_tensors(header.header, self._mailbox.memory.max_bytes)
         nbytes = header.header.nbytes
         with self._reserve(header) as reservation:
             chunks = await _receive(messages, nbytes, header.header.chunk_bytes)
@@ -222,7 +222,7 @@ class LocalService(LocalPeerServicer):
         """Receive and store a model of one chunk, which comes in a single message."""
         header, data = unpack(pb.PublishHeader, request)
         content = header.header
-        tensors = frames.from_tensors(content, self._trainings.max_bytes)
+        tensors = frames.from_tensors(content, self._mailbox.memory.max_bytes)
         if len(data) != content.nbytes or len(content.crc32) != 1:
             raise WireError(f"received {len(data)} bytes, the header states {content.nbytes}")
         await self._put(header, tensors, (Chunk(data, content.crc32[0]),))
@@ -237,7 +237,7 @@ class LocalService(LocalPeerServicer):
         """
         messages = aiter(requests)
         header = (await anext(messages, pb.PublishFrame())).header
-        tensors = frames.from_tensors(header.header, self._trainings.max_bytes)
+        tensors = frames.from_tensors(header.header, self._mailbox.memory.max_bytes)
         nbytes = header.header.nbytes
         if self._shared_files is None:
             return
@@ -267,7 +267,7 @@ class LocalService(LocalPeerServicer):
             if id.kind == Kind.FINAL:  # nobody computes a mean any more
                 dropped += state.drop(lambda old: (old.node, old.kind) == (id.node, Kind.MIXED))
             self._trainings.disk.remove(header.training, dropped)
-        return self._trainings.reserve(header.training, header.header.nbytes, id.round)
+        return self._mailbox.memory.reserve(header.training, header.header.nbytes, id.round)
 
     async def _put(
         self,

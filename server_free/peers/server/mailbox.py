@@ -1,7 +1,7 @@
 """The mailbox: what a peer does for its own clients, and for the readers of their models.
 
-One lock guards the mailbox and everything in it (:mod:`.training` has none of its own). Models are
-written to disk without the lock, so that a slow disk does not delay heartbeats and other readers.
+One lock guards the mailbox and everything in it (:mod:`.training_state` has none of its own).
+Models are written to disk without it, so that a slow disk does not delay heartbeats and readers.
 """
 
 from __future__ import annotations
@@ -14,10 +14,11 @@ from dataclasses import dataclass, replace
 
 from ...arrays.serialization import ModelBuffer
 from ...membership import NO_MEMBERS, Membership
-from ..types import Answer, ModelId, NotReady, Ready
-from .retention import Reservation, Trainings
+from ..types import Answer, ModelId, NotReady, Ready, StaleRun
+from .retention import PeerMemory, Reservation
 from .store import Store, record_of
-from .training import StoredModel, TrainingState
+from .training_state import StoredModel, TrainingState
+from .trainings import Trainings
 
 Wake = Callable[[], None]
 
@@ -48,8 +49,8 @@ class Mailbox:
     - needed it for a segment before the last two.
 
     A model published with ``keep`` stays until two newer segments have begun, unless the next one
-    names its readers. Models of round 0 stay until :meth:`close_training`. :class:`.Trainings` says
-    what happens when memory runs low.
+    names its readers. Models of round 0 stay until :meth:`close_training`. :class:`.PeerMemory`
+    says what happens when memory runs low.
 
     Methods that write take ``run``, the fingerprint of the run's key. They raise ``StaleRun`` if a
     newer run has resumed the training, so that clients of the old run cannot overwrite its models.
@@ -61,7 +62,7 @@ class Mailbox:
     limit_hint : str (default: LIMIT_HINT)
         Advice on how to raise the limit, for the error when it is reached.
     store : Store, optional
-        Keeps everything on disk too; see :meth:`.Trainings.restore`.
+        Keeps everything on disk too; see :meth:`.PeerMemory.restore`.
     """
 
     def __init__(
@@ -70,7 +71,8 @@ class Mailbox:
         limit_hint: str = LIMIT_HINT,
         store: Store | None = None,
     ) -> None:
-        self.trainings = Trainings(max_bytes, limit_hint, store, on_close=self._changed)
+        self.trainings = Trainings(store, on_close=self._changed)
+        self.memory = PeerMemory(self.trainings, max_bytes, limit_hint)
         self._states = self.trainings.states
         self._disk = self.trainings.disk
         self._lock = self.trainings.lock
@@ -105,7 +107,7 @@ class Mailbox:
         key, and ``MailboxFull`` if the stored models of the run to resume do not fit into memory.
         """
         with self._opening:
-            self.trainings.load(training, num_slots, make_room=True)
+            self.memory.load(training, num_slots, make_room=True)
             with self._lock:
                 state = self._states.get(training)
                 before = None if state is None else record_of(training, state)
@@ -114,7 +116,12 @@ class Mailbox:
                     state = TrainingState(key, resumed=resumed, run_no=run_no)
                     self._states[training] = state
                 elif state.key != key:
-                    self.trainings.resume(training, key, resumed, run_no)
+                    # Two runs have the same number only if they resume copies of one checkpoint.
+                    # The first one wins, or else they would delete each other's models in turn.
+                    if run_no <= state.run_no:
+                        raise StaleRun(training)
+                    self.memory.check_loaded(training)
+                    self._disk.remove(training, state.rekey(key, resumed, run_no))
                 if members.version >= state.members.version:
                     state.addresses = addresses or state.addresses
                     state.members = members
@@ -237,8 +244,8 @@ class Mailbox:
         """Store ``model`` until ``readers`` have it, or with ``keep`` for two more segments.
 
         With a store, the model is on disk before anyone can read it. Pass the ``reservation`` from
-        :meth:`.Trainings.reserve` if there is one. Publishing the same model again does nothing, so
-        a client may repeat the call after a broken connection.
+        :meth:`.PeerMemory.reserve` if there is one. Publishing the same model again does nothing,
+        so a client may repeat the call after a broken connection.
 
         Raises
         ------
@@ -253,7 +260,7 @@ class Mailbox:
                 return
             if reservation is None:
                 grows = max(0, model.nbytes - state.size(id))
-                reservation = self.trainings.hold(training, grows, id.round)
+                reservation = self.memory.hold(training, grows, id.round)
             segment_no = state.segment_no
         try:
             if self.trainings.store is not None:
@@ -262,7 +269,7 @@ class Mailbox:
                 stored = StoredModel(id, model.encoded(), frozenset(readers), keep, segment_no)
                 self._disk.write(training, stored)
             with self._lock:
-                self.trainings.release(reservation)
+                self.memory.release(reservation)
                 # Meanwhile the training may have been closed, or resumed by another run.
                 state = self.trainings.state(training, run)
                 state.put(id, model, readers, keep)
@@ -270,7 +277,7 @@ class Mailbox:
                 self._changed(training, id.node)
         finally:
             with self._lock:
-                self.trainings.release(reservation)
+                self.memory.release(reservation)
                 if self.trainings.store is not None:
                     self.trainings.remove_orphan(training, id)
 

@@ -201,7 +201,9 @@ class PeerMetrics:
         trainings = self._mailbox.trainings
         yield Gauge(f"{PREFIX}mailbox_bytes", "Bytes of all stored models.", trainings.nbytes)
         yield Gauge(
-            f"{PREFIX}mailbox_limit_bytes", "Memory limit for stored models.", trainings.max_bytes
+            f"{PREFIX}mailbox_limit_bytes",
+            "Memory limit for stored models.",
+            self._mailbox.memory.max_bytes,
         )
         yield Gauge(f"{PREFIX}mailbox_models", "Number of stored models.", trainings.num_models)
         rounds = Gauge(f"{PREFIX}round", "Newest stored round.", labels=["training"])

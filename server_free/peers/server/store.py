@@ -43,7 +43,7 @@ from ...migrations.formats import STORE
 from ...migrations.stores import with_kind
 from ...support.logs import RateLimitedLog, log
 from ..types import INITIAL, KEY_BYTES, Kind, ModelId
-from .training import StoredModel, TrainingState
+from .training_state import StoredModel, TrainingState
 
 RECORD = "training.json"
 MODEL = ".model"
@@ -273,6 +273,11 @@ class Store:
                 if current in paths or id in held:  # the model has been replaced
                     continue
             yield StoredModel(id, model, about.readers, about.keep, about.segment_no)
+
+    def has(self, training: str, id: ModelId) -> bool:
+        """Return whether a model has a file; it has none if the file could not be written."""
+        path = self._folder_of(training) / _name(id)
+        return path in self._former or os.path.exists(path)
 
     def _folder_of(self, training: str) -> Path:
         # Hashed, because a name from the network may contain "/" or be longer than a file name.

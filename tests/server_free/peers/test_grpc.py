@@ -798,7 +798,7 @@ def test_publications_in_progress_share_the_limit(open_link: Callable[..., PeerC
         deadline = time.monotonic() + WAIT_S
         while True:
             try:
-                with host.mailbox.trainings.reserve("t", 4000):
+                with host.mailbox.memory.reserve("t", 4000):
                     assert time.monotonic() < deadline, "they are not counted"
             except MailboxFull as error:
                 if "receiving 8000 bytes" in str(error):

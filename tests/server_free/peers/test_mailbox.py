@@ -14,8 +14,7 @@ import pytest
 from flwr_gossip.server_free.arrays.serialization import encode
 from flwr_gossip.server_free.errors import MailboxFull, PeerError
 from flwr_gossip.server_free.peers.auth import fingerprint
-from flwr_gossip.server_free.peers.server import retention
-from flwr_gossip.server_free.peers.server import training as training_module
+from flwr_gossip.server_free.peers.server import retention, training_state
 from flwr_gossip.server_free.peers.server.mailbox import Mailbox
 from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.peers.types import (
@@ -84,7 +83,7 @@ def test_a_reader_whose_connection_broke_may_ask_again(box: Mailbox) -> None:
 def test_a_retry_is_possible_only_for_a_while(
     box: Mailbox, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("flwr_gossip.server_free.peers.server.training.RETRY_ROUNDS", 8)
+    monkeypatch.setattr("flwr_gossip.server_free.peers.server.training_state.RETRY_ROUNDS", 8)
     for round in range(1, 13):
         box.put("t", at(round), MODEL, readers=[7])
         box.delivered("t", at(round), 7, retry_s=60.0 if round != 10 else 1e-9)
@@ -92,12 +91,12 @@ def test_a_retry_is_possible_only_for_a_while(
 
 
 def test_models_kept_for_retries_make_room_for_new_ones(box: Mailbox) -> None:
-    most = box.trainings.max_bytes // MODEL.nbytes
+    most = box.memory.max_bytes // MODEL.nbytes
     for round in range(1, 2 * most):
-        with box.trainings.reserve("t", MODEL.nbytes, round) as room:
+        with box.memory.reserve("t", MODEL.nbytes, round) as room:
             box.put("t", at(round), MODEL, [7], reservation=room)
         box.delivered("t", at(round), 7, retry_s=60.0)
-    assert box.trainings.nbytes <= box.trainings.max_bytes
+    assert box.trainings.nbytes <= box.memory.max_bytes
 
 
 def test_models_kept_for_retries_make_room_for_another_training() -> None:
@@ -121,10 +120,10 @@ def test_a_peer_needs_room_for_four_models() -> None:
     for round in range(1, 13):
         if round % 3 == 1:
             box.attach("t", 0, f"segment {round}", first=round, last=round + 2)
-        with box.trainings.reserve("t", MODEL.nbytes, round) as room:
+        with box.memory.reserve("t", MODEL.nbytes, round) as room:
             box.put("t", at(round), MODEL, [7], keep=round % 3 == 0, reservation=room)
         box.delivered("t", at(round), 7, retry_s=60.0)
-    assert box.trainings.nbytes == box.trainings.max_bytes
+    assert box.trainings.nbytes == box.memory.max_bytes
 
 
 def test_unread_models_stay(box: Mailbox) -> None:
@@ -186,7 +185,7 @@ def test_readers_are_told_how_long_a_client_has_been_working(
     box: Mailbox, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now = 100.0
-    monkeypatch.setattr(training_module.time, "monotonic", lambda: now)
+    monkeypatch.setattr(training_state.time, "monotonic", lambda: now)
 
     def working_s() -> float:
         answer = box.peek("t", at(9), 7)
@@ -359,21 +358,21 @@ def test_a_resumed_training_is_not_finished() -> None:
 
 
 def test_models_being_received_count_towards_the_limit(box: Mailbox) -> None:
-    with box.trainings.reserve("t", 900):
+    with box.memory.reserve("t", 900):
         box.put("t", at(1), MODEL)
         says = "holds 40 bytes and is receiving 900 bytes of its limit of 1000"
-        with pytest.raises(MailboxFull, match=says), box.trainings.reserve("t", 80):
+        with pytest.raises(MailboxFull, match=says), box.memory.reserve("t", 80):
             pass
-        with box.trainings.reserve("t", 60):
+        with box.memory.reserve("t", 60):
             pass
-    with box.trainings.reserve("t", 960):
+    with box.memory.reserve("t", 960):
         pass
 
 
 @pytest.mark.parametrize("with_store", [False, True])
 def test_concurrent_writers_do_not_exceed_the_limit(tmp_path: Path, with_store: bool) -> None:
     box = Mailbox(max_bytes=25 * MODEL.nbytes, store=Store(tmp_path) if with_store else None)
-    box.trainings.restore()
+    box.memory.restore()
     box.open("t", KEY)
     most: list[int] = []
 
@@ -388,15 +387,15 @@ def test_concurrent_writers_do_not_exceed_the_limit(tmp_path: Path, with_store: 
 
     with many_switches(), ThreadPoolExecutor(16) as writers:
         got_in = list(writers.map(write, range(60)))
-    assert max(most) <= box.trainings.max_bytes
+    assert max(most) <= box.memory.max_bytes
     assert sum(got_in) == 25 == box.trainings.num_models
     box.trainings.disk.close()
 
 
 def test_a_reservation_lasts_until_the_model_is_stored(box: Mailbox) -> None:
-    with box.trainings.reserve("t", 1000) as room:
+    with box.memory.reserve("t", 1000) as room:
         box.put("t", at(1), MODEL, reservation=room)
-        with box.trainings.reserve("t", 960):  # the model was smaller than its reservation
+        with box.memory.reserve("t", 960):  # the model was smaller than its reservation
             pass
     box.put("t", at(2), MODEL)
     assert box.trainings.nbytes == 80

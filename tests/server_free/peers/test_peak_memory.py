@@ -9,7 +9,7 @@ import pytest
 
 from flwr_gossip.server_free.peers.client import receive
 from flwr_gossip.server_free.peers.client.connect import PeerClient, connect
-from flwr_gossip.server_free.peers.server import network_service, training
+from flwr_gossip.server_free.peers.server import network_service, training_state
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import FetchTimeouts, Kind, ModelId, RunContext, final_id
 
@@ -124,7 +124,7 @@ def test_faster_nodes_on_the_same_peer_do_not_cost_a_node_its_own_last_models(ho
 
 
 def test_an_average_goes_with_its_parts(host, monkeypatch):
-    monkeypatch.setattr(training, "RETRY_BYTES", 0)  # as for a large model
+    monkeypatch.setattr(training_state, "RETRY_BYTES", 0)  # as for a large model
     old, new = (ModelId(round, 1, 0, Kind.PART) for round in (1, 2))
     average = ModelId(2, 0, 0, Kind.AVERAGE)
     with link_to(host) as link, link_to(host, 1) as reader:

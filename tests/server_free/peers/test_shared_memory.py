@@ -147,7 +147,7 @@ def test_a_client_that_ends_half_way_leaves_nothing(host: PeerHost, base: Path) 
             assert caught.value.code() == grpc.StatusCode.INVALID_ARGUMENT
         assert files(base) == []
     assert host.mailbox.held("t") == ()
-    with host.mailbox.trainings.reserve("t", host.mailbox.trainings.max_bytes):
+    with host.mailbox.memory.reserve("t", host.mailbox.memory.max_bytes):
         pass  # nothing counts as on its way
 
 

@@ -24,7 +24,7 @@ from flwr_gossip.server_free.peers.server import store as store_module
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.mailbox import Mailbox
 from flwr_gossip.server_free.peers.server.store import Store
-from flwr_gossip.server_free.peers.server.training import StoredModel
+from flwr_gossip.server_free.peers.server.training_state import StoredModel
 from flwr_gossip.server_free.peers.types import INITIAL, ModelId, NotComing, Ready
 
 KEY, OTHER_KEY = b"k" * 32, b"o" * 32
@@ -44,7 +44,7 @@ def at(round: int, node: int = 0) -> ModelId:
 def opened(folder: Path, **options: int) -> Iterator[Mailbox]:
     """Open a mailbox on a folder, as a restarted peer does."""
     box = Mailbox(store=Store(folder), **options)
-    box.trainings.restore()
+    box.memory.restore()
     try:
         yield box
     finally:
@@ -230,7 +230,9 @@ def test_half_written_files_are_deleted(tmp_path: Path) -> None:
         assert not half.exists()
 
 
-def test_closed_and_old_trainings_are_deleted_from_disk(tmp_path: Path) -> None:
+def test_closed_and_old_trainings_are_deleted_from_disk(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     with opened(tmp_path) as box:
         for training in ("closed", "old", "new"):
             box.open(training, KEY)
@@ -242,9 +244,11 @@ def test_closed_and_old_trainings_are_deleted_from_disk(tmp_path: Path) -> None:
     )
     week_ago = time.time() - 8 * 24 * 3600
     os.utime(old, (week_ago, week_ago))
-    with opened(tmp_path) as box:
+    with caplog.at_level(logging.INFO, "flwr"), opened(tmp_path) as box:
         assert (box.held("old"), box.held("new")) == ((), (at(1),))
         assert len(files(tmp_path)) == 2
+    assert "loaded 1 models" in caplog.text
+    assert f"models from {old}" not in caplog.text
 
 
 def test_files_of_the_user_are_left_alone(tmp_path: Path) -> None:
@@ -274,6 +278,22 @@ def test_the_models_of_a_checkpoint_leave_the_memory_but_not_the_disk(tmp_path: 
     ):
         box.open("u", OTHER_KEY, resumed=1, run_no=1, checkpoint=1)
     assert {path: path.read_bytes() for path in files(tmp_path)} == before
+
+
+@pytest.mark.parametrize("is_written", [True, False])
+def test_evicting_the_only_copy_of_a_checkpoint_s_model_is_warned_of(
+    tmp_path: Path, is_written: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    with opened(tmp_path, max_bytes=MODEL.nbytes) as box:
+        box.open("t", KEY, final=True, checkpoint=1)
+        with pytest.MonkeyPatch.context() as patch:
+            if not is_written:
+                patch.setattr(Store, "write", lambda *arguments: None)
+            box.put("t", at(1), MODEL)
+        box.open("u", KEY)
+        box.put("u", at(1), MODEL)
+        assert box.held("t") == ()
+    assert ("training t to free memory, although they are not" in caplog.text) != is_written
 
 
 def test_without_a_store_the_models_of_a_checkpoint_go_last_and_with_a_warning(

@@ -1,0 +1,141 @@
+"""The trainings that are registered with a peer: their states, members and folders."""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Callable
+from logging import INFO
+
+from ...membership import NO_MEMBERS, Membership
+from ...support.logs import log
+from ..auth import fingerprint
+from ..types import ModelId, StaleRun, Unregistered
+from .store import NoStore, Store
+from .training_state import TrainingState
+
+MAX_AGE_S = 7 * 24 * 3600.0
+"""A training without a checkpoint, which nobody can resume, leaves a store after this idle time."""
+
+
+class Trainings:
+    """The trainings of a :class:`.Mailbox` by name, in memory and in its ``store``.
+
+    ``on_close`` is called with the name of each training that is deleted. Callers hold ``lock``,
+    except for the methods that take it themselves.
+    """
+
+    def __init__(self, store: Store | None, on_close: Callable[[str], None]) -> None:
+        self.store = store
+        self.disk = store or NoStore()
+        self.lock = threading.RLock()
+        self.states: dict[str, TrainingState] = {}
+        self._on_close = on_close
+
+    def state(self, training: str, run: bytes | None = None) -> TrainingState:
+        """Return the state of a training; ``run`` is the fingerprint of the calling run's key.
+
+        Raises
+        ------
+        Unregistered
+            If the training is not registered.
+        StaleRun
+            If another run has resumed it.
+        """
+        state = self.states.get(training)
+        if state is None:
+            raise Unregistered(
+                f"training {training!r} is not registered with this peer (it may have restarted); "
+                "connect again"
+            )
+        if run is not None and run != fingerprint(state.key):
+            raise StaleRun(training)
+        return state
+
+    def members(self, training: str) -> Membership:
+        """Return the newest member list of ``training``; an empty one if it is not registered."""
+        with self.lock:
+            state = self.states.get(training)
+            return NO_MEMBERS if state is None else state.members
+
+    def certificates(self) -> set[str]:
+        """Return the self-made certificates of the members of all trainings."""
+        with self.lock:
+            lists = [state.members for state in self.states.values()]
+        return {
+            certificate
+            for members in lists
+            for node, certificate in enumerate(members.certificates)
+            if node not in members.removed
+        }
+
+    def server_certificates(self) -> set[str]:
+        """Return those of their ServerApps, which pass TLS but cannot read a model."""
+        with self.lock:
+            return {state.members.server for state in self.states.values()}
+
+    def last_used(self, training: str) -> float:
+        """Return the monotonic time at which ``training`` last changed.
+
+        Returns infinity while a client is attached to it, and -infinity if it is not registered.
+        """
+        with self.lock:
+            state = self.states.get(training)
+            if state is None:
+                return -math.inf
+            return math.inf if state.attached else state.used_at
+
+    def is_busy(self, training: str) -> bool:
+        """Return whether a client works on another run; a SuperNode handles one at a time."""
+        others = (state for name, state in self.states.items() if name != training)
+        return any(state.attached for state in others)
+
+    @property
+    def nbytes(self) -> int:
+        """The size of all models in bytes."""
+        with self.lock:
+            return sum(state.nbytes for state in self.states.values())
+
+    @property
+    def num_models(self) -> int:
+        """The number of stored models."""
+        with self.lock:
+            return sum(len(state.ids()) for state in self.states.values())
+
+    def newest_rounds(self, most: int) -> dict[str, int]:
+        """Return training -> newest stored round, for the ``most`` most recently used trainings."""
+        with self.lock:
+            recent = sorted(self.states.items(), key=lambda pair: pair[1].used_at)[-most:]
+            return {
+                name: max((id.round for id in state.ids()), default=0) for name, state in recent
+            }
+
+    def close(self, training: str) -> None:
+        """Delete ``training`` with its models."""
+        with self.lock:
+            self.states.pop(training, None)
+            self.disk.forget(training)
+            self._on_close(training)
+
+    def close_outdated(self) -> None:
+        """Delete the trainings without a checkpoint that have been idle for ``MAX_AGE_S``."""
+        if self.store is not None:
+            oldest = time.monotonic() - MAX_AGE_S
+            for name, state in list(self.states.items()):
+                if state.used_at < oldest and not (state.attached or state.checkpointed):
+                    log(INFO, "store: deleted training %s, which has no checkpoint", name)
+                    self.close(name)
+
+    def remove_orphan(self, training: str, id: ModelId) -> None:
+        """Delete the file of ``id`` if the model was written in vain.
+
+        While it was written without the lock, the training may have been closed, which deleted its
+        folder, and the file created it again. Or another run resumed the training. If that run has
+        published the same ``id``, the file may be of either run and stays.
+        """
+        state = self.states.get(training)
+        if state is None:
+            self.disk.forget(training)
+        elif id not in state:
+            self.disk.remove(training, [id])
