@@ -131,7 +131,7 @@ def running_clock() -> Iterator[RunningClock]:
 @pytest.fixture
 def patient_probes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give peers a minute to answer a probe, since ``running_clock`` does not affect this limit."""
-    for name in ("link.PROBE_S", "probe.DIAGNOSE_S"):
+    for name in ("node_peers.PROBE_S", "probe.DIAGNOSE_S"):
         monkeypatch.setattr(f"flwr_gossip.server_free.peers.client.{name}", 60.0)
 
 

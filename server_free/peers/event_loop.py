@@ -3,7 +3,7 @@
 The loop runs in a thread of its own. A fork copies only the forking thread, so neither this thread
 nor those of gRPC exist in the child, and gRPC may crash if a fork happens while it is at work.
 Training code does fork, for example in a PyTorch ``DataLoader`` with workers. Clients therefore
-register with :func:`suspend_during_forks`.
+use the loop through a :class:`ForkSafeLoop`.
 """
 
 from __future__ import annotations
@@ -12,53 +12,15 @@ import asyncio
 import os
 import threading
 import weakref
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, ClassVar, Protocol, TypeVar
+from contextlib import contextmanager, suppress
+from typing import Any, ClassVar, TypeVar
 
 import grpc
 
-
-class Suspendable(Protocol):
-    """An object that must not use gRPC during a fork; the forking thread makes the calls."""
-
-    def suspend(self) -> None:
-        """Release everything that belongs to gRPC, before the fork."""
-
-    def resume(self) -> None:
-        """Continue in the parent process."""
-
-    def abandon(self) -> None:
-        """Mark the copy in the child process closed, without any communication."""
-
-
-_suspendables: weakref.WeakSet[Suspendable] = weakref.WeakSet()
-_lock = threading.Lock()
-_anchor: Any = None
-
-
-def suspend_during_forks(suspendable: Suspendable) -> None:
-    """Suspend ``suspendable`` around every fork, as long as it exists."""
-    global _anchor
-    with _lock:
-        _suspendables.add(suspendable)
-        if _anchor is not None or not hasattr(os, "register_at_fork"):
-            return
-        # A channel that nobody uses. Closing the last channel makes gRPC shut down in the
-        # background, and a fork during that shutdown crashes (seen in gRPC 1.70). While this
-        # channel exists, no shutdown begins.
-        _anchor = grpc.insecure_channel("unix:/nowhere")
-        os.register_at_fork(
-            before=lambda: _for_all(lambda one: one.suspend()),
-            after_in_parent=lambda: _for_all(lambda one: one.resume()),
-            after_in_child=lambda: _for_all(lambda one: one.abandon()),
-        )
-
-
-def _for_all(call: Callable[[Suspendable], None]) -> None:
-    for suspendable in list(_suspendables):
-        call(suspendable)
-
+from ..errors import PeerError
+from .tunnel.connection import cancel
 
 T = TypeVar("T")
 STOP_S = 10.0
@@ -127,6 +89,147 @@ class LoopThread:
             self.loop.run_until_complete(_end_tasks())
             self.loop.run_until_complete(self.loop.shutdown_asyncgens())
             self.loop.close()
+
+
+class ForkSafeLoop:
+    """One client's use of the shared loop, which it gives up during a fork.
+
+    Pass it to :func:`suspend_during_forks`. Any thread may call its methods.
+
+    Parameters
+    ----------
+    disconnect : Callable[[], Coroutine]
+        Drops everything that belongs to gRPC. The thread of ``grpc.aio`` ends only when its last
+        object is gone, and it must not run during a fork.
+    reconnect : Callable[[], None]
+        Called in the loop after a fork, in the parent process.
+    disconnect_s : float
+        How long disconnecting may take.
+    """
+
+    def __init__(
+        self,
+        disconnect: Callable[[], Coroutine[Any, Any, None]],
+        reconnect: Callable[[], None],
+        disconnect_s: float,
+    ) -> None:
+        self._disconnect = disconnect
+        self._reconnect = reconnect
+        self._disconnect_s = disconnect_s
+        # Guards the rest: a fork must not suspend the client while another thread calls it.
+        self._lock = threading.Lock()
+        self.is_closed = False
+        self._thread: LoopThread | None = LoopThread.acquire()  # None while suspended
+        self._calls = 0
+
+    @contextmanager
+    def in_use(self) -> Iterator[LoopThread]:
+        """Yield the loop, and keep :meth:`suspend` from releasing it meanwhile."""
+        if self.is_closed:
+            raise PeerError("this peer client is closed; open another one with connect()")
+        with self._lock:
+            self._calls += 1
+            if self._thread is None:
+                self._thread = LoopThread.acquire()
+            thread = self._thread
+        try:
+            yield thread
+        finally:
+            with self._lock:
+                self._calls -= 1
+
+    def run(self, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        """Run ``call`` in the loop and return its result."""
+        with self.in_use() as thread:
+            return thread.run(call())
+
+    def close(self, disconnect: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Run a last ``disconnect`` and release the loop; further calls do nothing."""
+        if self.is_closed:  # also in a forked child, where another thread may have held the lock
+            return
+        with self._lock:
+            self.is_closed = True
+            self._release(disconnect)
+
+    def suspend(self) -> None:
+        """Disconnect before a fork, unless another thread is in the middle of a call."""
+        with self._lock:
+            if not self.is_closed and self._calls == 0:
+                self._release(self._disconnect)
+
+    def resume(self) -> None:
+        """Reconnect in the parent process, in the background: the forking thread does not wait."""
+        with self._lock:
+            if not self.is_closed and self._thread is None:
+                self._thread = LoopThread.acquire()
+                self._thread.loop.call_soon_threadsafe(self._reconnect)
+
+    def abandon(self) -> None:
+        """Close the copy in the child process without telling the peer, which serves the parent."""
+        self.is_closed = True
+
+    def _release(self, disconnect: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        thread, self._thread = self._thread, None
+        if thread is None:
+            return
+        try:
+            with suppress(TimeoutError):
+                thread.run(disconnect(), self._disconnect_s)
+        finally:
+            thread.release()
+
+
+_suspendables: weakref.WeakSet[ForkSafeLoop] = weakref.WeakSet()
+_lock = threading.Lock()
+_anchor: Any = None
+
+
+def suspend_during_forks(suspendable: ForkSafeLoop) -> None:
+    """Suspend ``suspendable`` around every fork, as long as it exists."""
+    global _anchor
+    with _lock:
+        _suspendables.add(suspendable)
+        if _anchor is not None or not hasattr(os, "register_at_fork"):
+            return
+        # A channel that nobody uses. Closing the last channel makes gRPC shut down in the
+        # background, and a fork during that shutdown crashes (seen in gRPC 1.70). While this
+        # channel exists, no shutdown begins.
+        _anchor = grpc.insecure_channel("unix:/nowhere")
+        os.register_at_fork(
+            before=lambda: _for_all(lambda one: one.suspend()),
+            after_in_parent=lambda: _for_all(lambda one: one.resume()),
+            after_in_child=lambda: _for_all(lambda one: one.abandon()),
+        )
+
+
+def _for_all(call: Callable[[ForkSafeLoop], None]) -> None:
+    for suspendable in list(_suspendables):
+        call(suspendable)
+
+
+class Tasks:
+    """Tasks in the background. The loop keeps only weak references, so they could vanish."""
+
+    def __init__(self) -> None:
+        self._running: set[asyncio.Task[None]] = set()
+
+    def start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Run ``work`` as a task, and keep that until it ends."""
+        task = asyncio.create_task(work)
+        self._running.add(task)
+        task.add_done_callback(self._running.discard)
+        return task
+
+    async def finish(self, timeout_s: float) -> None:
+        """Wait for the tasks, and cancel those that take longer."""
+        if self._running:
+            _, late = await asyncio.wait(self._running, timeout=timeout_s)
+            for task in late:
+                task.cancel()
+
+    async def cancel(self) -> None:
+        """Cancel the tasks and wait for their end."""
+        await cancel(self._running)
 
 
 async def _end_tasks() -> None:

@@ -152,7 +152,7 @@ def test_a_site_that_starts_late_is_waited_for(
     relay: TappedRelay, start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(routes, "RECONNECT_S", 0.0)
-    monkeypatch.setattr("flwr_gossip.server_free.peers.client.link.RECONNECT_S", 0.0)
+    monkeypatch.setattr("flwr_gossip.server_free.peers.client.node_peers.RECONNECT_S", 0.0)
 
     def late(context: RunContext) -> None:
         if (context.node, context.first) == (1, 1):

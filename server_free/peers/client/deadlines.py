@@ -81,6 +81,15 @@ class FetchDeadline:
         self.last_heard = self.began
         self._last_at_work = self.began - self.spent_s
 
+    @property
+    def silent_at(self) -> float:
+        """The time from which the peer counts as silent, unless it is heard of before."""
+        return self.last_heard + self.timeouts.silence_s
+
+    def restart_silence(self, now: float) -> None:
+        """Count the silence from ``now``: something has arrived, or nothing could have."""
+        self.last_heard = now
+
     def update(self, answer: NotReady, now: float) -> None:
         """Take note of a heartbeat."""
         self.last_heard = now

@@ -23,11 +23,12 @@ from ...arrays.serialization import Decoder
 from ...errors import WireError
 from ...support.logs import brief
 from .. import peer_pb2 as pb
-from ..types import MAX_REASON, Missing, NotComing, NotReady, RunContext, TlsFiles
+from ..types import MAX_REASON, Missing, ModelId, NotComing, NotReady, RunContext, Traffic
 from ..wire import ModelHeader, chunks_of, fetch_request, from_frame, parse, unpack
 from .channels import Target
 from .deadlines import FetchDeadline
 from .missing import MISSING_REPLY_S, MissingNodes
+from .own_peer import Registration
 from .probe import awaits_members
 from .receive import ReceiveBuffers, ReceiveWindow
 from .redial import Line, RedialingChannel
@@ -52,7 +53,56 @@ OVERLOADED = {grpc.StatusCode.RESOURCE_EXHAUSTED, grpc.StatusCode.CANCELLED}
 """Answers of a live peer with too many requests; gRPC cancels those that its queue cannot take."""
 
 
-@dataclass(slots=True)
+@dataclass(frozen=True, slots=True)
+class Wanted:
+    """One of the models that :meth:`.connect.PeerClient.fetch_each` was asked for."""
+
+    id: ModelId
+    oldest: int  # the oldest round whose model will do instead; 0 for none
+    window: ReceiveWindow  # limits the models of that call that are received at a time
+    position: int  # among these models
+
+
+class TrafficMeter:
+    """Adds up the fetches of a client; see :class:`..types.Traffic`."""
+
+    def __init__(self) -> None:
+        self._fetches = 0
+        self._bytes = 0
+        self._relayed: Counter[int] = Counter()
+        self._links: dict[int, tuple[int, float]] = {}
+        self._waited_s = 0.0
+        self._waited_until = 0.0
+
+    def add_wait(self, since: float, until: float) -> None:
+        """Count a wait for a model that was not ready. Waits at the same time count once."""
+        self._waited_s += max(0.0, until - max(since, self._waited_until))
+        self._waited_until = until
+
+    def add_model(self, node: int, nbytes: int, seconds: float | None, is_relayed: bool) -> None:
+        """Count a model of another node; ``seconds`` is the time of its transfer, if known."""
+        self._fetches += 1
+        self._bytes += nbytes
+        if seconds is not None:
+            number, before_s = self._links.get(node, (0, 0.0))
+            self._links[node] = number + 1, before_s + seconds
+        if is_relayed:
+            self._relayed[node] += nbytes
+
+    def total(self) -> Traffic:
+        """Return the counters up to now; may be called in any thread."""
+        relayed = dict(self._relayed)
+        return Traffic(
+            bytes_fetched=self._bytes,
+            fetches=self._fetches,
+            bytes_relayed=sum(relayed.values()),
+            links=dict(self._links),
+            waited_s=self._waited_s,
+            relayed=relayed,
+        )
+
+
+@dataclass(frozen=True, slots=True)
 class FetchState:
     """The state that the fetches of a client share.
 
@@ -62,39 +112,24 @@ class FetchState:
         The client that asks.
     missing : MissingNodes
         The nodes that it does not wait for.
-    max_bytes : int
-        The largest model accepted.
     buffers : ReceiveBuffers
         Memory for large models.
     challenges : dict[str, bytes]
         Address -> the latest challenge of that peer.
     small : set[str]
         Addresses whose latest model was small, which makes Ask worth a try.
-    num_fetched, bytes_fetched : int
-        Number and size of the models that other nodes have sent.
-    relayed, links, waited_s : Counter[int], dict[int, tuple[int, float]], float
-        See :class:`..types.Traffic`.
-    waited_until : float
-        The end of the latest wait in ``waited_s``.
-    tls : TlsFiles | None
-        The files of the own peer.
+    meter : TrafficMeter
+        Counts what other nodes have sent.
     running : dict[int, dict[asyncio.Timeout, Fetch]]
         Node -> the fetches of its models that have a request under way, by their timers.
     """
 
     context: RunContext
     missing: MissingNodes
-    max_bytes: int = 0
     buffers: ReceiveBuffers = field(default_factory=ReceiveBuffers)
     challenges: dict[str, bytes] = field(default_factory=dict)
     small: set[str] = field(default_factory=set)
-    num_fetched: int = 0
-    bytes_fetched: int = 0
-    relayed: Counter[int] = field(default_factory=Counter)
-    links: dict[int, tuple[int, float]] = field(default_factory=dict)
-    waited_s: float = 0.0
-    waited_until: float = 0.0
-    tls: TlsFiles | None = None
+    meter: TrafficMeter = field(default_factory=TrafficMeter)
     running: dict[int, dict[asyncio.Timeout, Fetch]] = field(default_factory=dict)
 
 
@@ -106,24 +141,23 @@ class Fetch:
     ----------
     shared : FetchState
         The state that all fetches of the client share.
+    own : Registration
+        The own peer's TLS files, and the size limit for models.
     channel : RedialingChannel
         The way to the holder's peer, or to the peer that relays its models.
     deadline : FetchDeadline
         The requested model, its address and the limits of the wait.
-    window, position : ReceiveWindow, int
-        Limits the models that are received at a time; the position of this one in request order.
-    oldest : int (default: 0)
-        See :meth:`.connect.PeerClient.fetch_each`.
+    wanted : Wanted
+        The model's place among those that the caller waits for.
     target : Target, optional
         The peer that is called, and the way to it; None for the own peer.
     """
 
     shared: FetchState
+    own: Registration
     channel: RedialingChannel
     deadline: FetchDeadline
-    window: ReceiveWindow
-    position: int
-    oldest: int = 0
+    wanted: Wanted
     target: Target | None = None
     _line: Line | None = None  # of the latest request
     _requests: int = 0
@@ -146,11 +180,11 @@ class Fetch:
         running = self.shared.running.setdefault(id.node, {})
         while True:
             if self._needs:
-                await self.window.acquire(self.position, self._needs)
+                await self.wanted.window.acquire(self.wanted.position, self._needs)
                 self._needs = 0
-                deadline.last_heard = time.monotonic()  # it was not asked, so this was no silence
+                deadline.restart_silence(time.monotonic())  # it was not asked meanwhile
             # A new connection gets some time, however late it has taken over.
-            ends = max(deadline.last_heard + silence_s, self._moved_at + silence_s / 2)
+            ends = max(deadline.silent_at, self._moved_at + silence_s / 2)
             limit_s = max(0.01, ends - time.monotonic())
             if (reason := missing.reason(id)) is not None:
                 if missing.is_skipped(id.node):
@@ -233,7 +267,7 @@ class Fetch:
 
     async def _request(self, line: Line, timer: asyncio.Timeout) -> Model | Missing | None:
         """Send one request and follow its answers; return None to send another one at once."""
-        shared, deadline = self.shared, self.deadline
+        shared, deadline, wanted = self.shared, self.deadline, self.wanted
         timeouts, address = deadline.timeouts, deadline.address
         self._line = line
         methods = line.relayed if self._is_relayed else line.direct
@@ -245,9 +279,9 @@ class Fetch:
             ask = None
         self._requests += 1
         challenge = shared.challenges.get(address, b"")
-        self._room = 0 if ask else self.window.room(self.position)
+        self._room = 0 if ask else wanted.window.room(wanted.position)
         request = fetch_request(
-            shared.context, deadline.id, timeouts.silence_s, challenge, self.oldest, self._room
+            shared.context, wanted.id, timeouts.silence_s, challenge, wanted.oldest, self._room
         )
         call = (ask or methods.fetch)(request)
         try:
@@ -261,7 +295,7 @@ class Fetch:
                     raise WireError("the peer ended the stream without an answer")
                 line.hear()
                 self._problem, now = "", time.monotonic()
-                answer = from_frame(frame, shared.max_bytes, shared.context.max_tensors)
+                answer = from_frame(frame, self.own.max_bytes, shared.context.max_tensors)
                 if isinstance(answer, bytes):
                     self._accept_challenge(answer, now)
                     return None
@@ -276,10 +310,7 @@ class Fetch:
                 if isinstance(answer, ModelHeader):
                     if not self._ready_at:
                         self._ready_at = now
-                        # Fetches that wait at the same time count once.
-                        since = max(self._waits_from or now, shared.waited_until)
-                        shared.waited_s += max(0.0, now - since)
-                        shared.waited_until = now
+                        shared.meter.add_wait(self._waits_from or now, now)
                     return await self._receive(line, call, answer, data, timer)
                 self._waits_from = self._waits_from or now
                 if ask is not None:
@@ -303,7 +334,8 @@ class Fetch:
             self._is_relayed and error.code() == grpc.StatusCode.ABORTED
         ):  # the relaying member says so
             return True
-        return self.target is not None and await awaits_members(error, self.target, self.shared.tls)
+        tls = self.own.info.tls_files
+        return self.target is not None and await awaits_members(error, self.target, tls)
 
     def _not_started(self) -> Missing | None:
         """Go on as after a heartbeat of a peer whose client has not started; None is to wait."""
@@ -318,7 +350,7 @@ class Fetch:
 
     def _accept_challenge(self, challenge: bytes, now: float) -> None:
         """Keep the challenge, for which the next request gets a new token."""
-        self.deadline.last_heard = now
+        self.deadline.restart_silence(now)
         self._challenges += 1
         if self._challenges == MAX_CHALLENGES:
             raise WireError(f"the peer asked for another token {MAX_CHALLENGES} times in a row")
@@ -333,14 +365,14 @@ class Fetch:
         timer: asyncio.Timeout,
     ) -> Model | None:
         """Receive the content, from ``call`` or already in ``data``; None to request it again."""
-        shared, deadline = self.shared, self.deadline
+        shared, deadline, wanted = self.shared, self.deadline, self.wanted
         is_small = len(header.checksums) == 1
         (shared.small.add if is_small else shared.small.discard)(deadline.address)
         if data is not None and not is_small:
             return None  # Ask sends only small models
         clock = asyncio.get_running_loop().time
         only_header = 0 < self._room < header.nbytes
-        if only_header or not self.window.try_acquire(self.position, header.nbytes):
+        if only_header or not wanted.window.try_acquire(wanted.position, header.nbytes):
             # The caller must first take other models. Until then the request is cancelled, because
             # a peer does not wait long for a reader that reads nothing.
             self._needs = header.nbytes
@@ -358,41 +390,37 @@ class Fetch:
             while message is not grpc.aio.EOF:
                 timer.reschedule(min(clock() + silence_s, ends))
                 line.hear()
-                deadline.last_heard = time.monotonic()
+                deadline.restart_silence(time.monotonic())
                 for chunk in chunks_of(message, header.chunk_bytes, checksums):
                     decoder.feed(chunk)
-                self._postpone_others(clock())
+                for its_timer, fetch in shared.running[deadline.id.node].items():
+                    fetch._hear_chunk(line, its_timer)
                 message = await call.read() if data is None else grpc.aio.EOF
         except grpc.aio.AioRpcError as error:
             raise WireError(f"the stream broke: {_detail(error)}") from None
         model = decoder.finish(header.metadata)
         if not shared.context.is_own(deadline.id):
-            shared.num_fetched += 1
-            shared.bytes_fetched += header.nbytes
-            if data is None:  # an answer to Ask includes the wait for the model
-                number, seconds = shared.links.get(deadline.id.node, (0, 0.0))
-                seconds += time.monotonic() - self._ready_at
-                shared.links[deadline.id.node] = number + 1, seconds
-            is_tunnelled = self.target is not None and self.target.gateway
-            if is_tunnelled or self._is_relayed:
-                shared.relayed[deadline.id.node] += header.nbytes
+            # An answer to Ask includes the wait for the model, so its time says nothing.
+            seconds = time.monotonic() - self._ready_at if data is None else None
+            is_tunnelled = self.target is not None and bool(self.target.gateway)
+            is_relayed = is_tunnelled or self._is_relayed
+            shared.meter.add_model(deadline.id.node, header.nbytes, seconds, is_relayed)
         return model
 
-    def _postpone_others(self, now: float) -> None:
-        """Count a chunk as a sign of life for all fetches from its holder.
+    def _hear_chunk(self, line: Line, timer: asyncio.Timeout) -> None:
+        """Count a chunk of any model of this holder as a sign of life, if it came on the same line.
 
-        They share one connection, so on a slow line their answers queue up behind this one's.
+        On a slow line, the answers to this fetch queue up behind the chunks of another one.
         """
-        silence_s, missing = self.deadline.timeouts.silence_s, self.shared.missing
-        for timer, other in self.shared.running[self.deadline.id.node].items():
-            when = timer.when()
-            if when is None or when > now + 0.9 * silence_s or timer.expired():
-                continue
-            if other._line is not self._line:
-                continue
-            if other._ends < inf or missing.reason(other.deadline.id) is None:
-                other.deadline.last_heard = self.deadline.last_heard
-                timer.reschedule(min(now + silence_s, other._ends))
+        now, silence_s = asyncio.get_running_loop().time(), self.deadline.timeouts.silence_s
+        when = timer.when()
+        if when is None or when > now + 0.9 * silence_s or timer.expired():
+            return
+        if line is not self._line:
+            return
+        if self._ends < inf or self.shared.missing.reason(self.deadline.id) is None:
+            self.deadline.restart_silence(time.monotonic())
+            timer.reschedule(min(now + silence_s, self._ends))
 
     def _timed_out(self, timer: asyncio.Timeout) -> Missing | None:
         """Return why to give up after a timeout, None to try again."""
@@ -402,7 +430,7 @@ class Fetch:
         if overslept_s > silence_s / 4 and now < deadline.ends_at:
             # This process itself stood still, for example in a suspended container. What the peer
             # has sent meanwhile is still unread, so this was no silence.
-            deadline.last_heard = now
+            deadline.restart_silence(now)
             return None
         if self._problem:
             return deadline.unreachable(self._problem)
@@ -420,7 +448,7 @@ class Fetch:
             self._problem = ""
             return deadline.overloaded(_detail(error), now)
         self._problem = _detail(error)
-        if now < deadline.last_heard + deadline.timeouts.silence_s:
+        if now < deadline.silent_at:
             return None
         return deadline.unreachable(self._problem)
 

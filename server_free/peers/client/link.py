@@ -1,31 +1,28 @@
-"""The peer client over gRPC: connects to the own peer on a local address, and to other peers.
+"""The peer client over gRPC, which callers use from ordinary threads.
 
-Callers use it from ordinary threads. All network code runs as tasks of one event loop, which the
-clients of a process share. Two things shape this module:
+All network code runs as tasks of one event loop, which the clients of a process share. This module
+hands each call to the part that does the work there:
 
-- The own peer may restart at any time. Then the client registers and attaches again.
-- Training code may fork, for example to load data. gRPC does not survive a fork, so the client
-  disconnects before it and reconnects after it.
+- :class:`.OwnPeer` stays attached to the own peer, also when that restarts.
+- :class:`.NodePeers` fetches models and probes nodes.
+- :class:`..event_loop.ForkSafeLoop` disconnects both before a fork, and reconnects after it.
 """
 
 from __future__ import annotations
 
 import asyncio
-import threading
-import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from concurrent.futures import wait
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from ...arrays.models import Model
-from ...errors import PeerError, PeerUnreachable, one_line
+from ...errors import PeerError
 from ...reachability import Unreachable
-from .. import wire as frames
-from ..event_loop import LoopThread, suspend_during_forks
+from ..event_loop import ForkSafeLoop, LoopThread, suspend_during_forks
 from ..types import (
     FetchTimeouts,
     Kind,
@@ -35,17 +32,16 @@ from ..types import (
     RunContext,
     SegmentEnded,
     Traffic,
-    Unregistered,
 )
-from .channels import Target, check_own_peer, open_channel, open_node_channel, target_of
-from .fetch import Fetch, FetchState
+from .channels import open_channel
+from .fetch import FetchState, Wanted
 from .interface import PeerClient
 from .local_peer import CLOSE_S, LocalPeerClient
 from .missing import MissingNodes
-from .probe import PROBE_S, Prober, with_proxy_note
+from .node_peers import NodePeers
+from .own_peer import OwnPeer, Registration
 from .receive import ReceiveWindow
-from .redial import RedialingChannel
-from .routes import DIAGNOSE_S, DIRECT_S, RECONNECT_S, Routes
+from .routes import DIAGNOSE_S
 
 T = TypeVar("T")
 LONG_WAIT_S = 1.0
@@ -74,66 +70,43 @@ def _ask_once(local: str, timeout_s: float, call: Callable[[LocalPeerClient], Aw
         loop.release()
 
 
-def _is_silence(answer: Model | Missing) -> bool:
-    return isinstance(answer, Missing) and answer.kind in ("silent", "unreachable")
-
-
 class GrpcPeerClient(PeerClient):
     """A peer client over gRPC; see :class:`.connect.PeerClient`.
 
-    Its methods block the calling thread while the shared event loop does the work. All state that
-    is not about forks belongs to the loop, so it needs no locks.
+    Its methods block the calling thread while the shared event loop does the work. The state of its
+    parts belongs to the loop, so it needs no locks.
     """
 
     def __init__(
         self, local: str, context: RunContext, *, timeout_s: float, return_s: float
     ) -> None:
         self.context = context
-        self._local, self._timeout_s, self._return_s = local, timeout_s, return_s
-        self._own: LocalPeerClient | None = None  # None until connected
-        self._lost_at: float | None = None  # since when the own peer has been unavailable
-        self._connecting = asyncio.Lock()
-        self._channels: dict[Target | None, RedialingChannel] = {}  # None: to the own peer
+        self._planned_last = context.last
+        self._return_s = return_s
+        self._bytes_published = 0
+        self._own = OwnPeer(local, context, timeout_s, return_s, self._on_registered)
         self._missing = MissingNodes(context, self._pass_on)
         self._fetches = FetchState(context, self._missing)
-        self._routes = Routes(
-            context,
-            self._probe_peer,
-            self._diagnose,
-            lambda test: self._start(test, self._watching),
-        )
-        self._bytes_published = 0
-        self._long_waits = 0
-        self._ends_early = False
-        # The loop keeps only weak references to tasks: without these sets they could vanish.
-        # Disconnecting waits for the first, and cancels the second, which run until something ends.
-        self._background: set[asyncio.Task[None]] = set()
-        self._watching: set[asyncio.Task[None]] = set()
-        # Guards the rest: a fork must not suspend the client while another thread calls it.
-        self._use_lock = threading.Lock()
-        self._closed = False
-        self._loop: LoopThread | None = LoopThread.acquire()  # None while suspended
-        self._calls = 0
+        self._peers = NodePeers(context, self._own, self._fetches)
+        self._loop = ForkSafeLoop(self._disconnect, self._own.notify, 3 * CLOSE_S)
         try:
-            with self._in_use() as thread:
-                thread.run(self._own_peer())
+            self._loop.run(self._own.connect)
         except BaseException:
             self.close()
             raise
-        suspend_during_forks(self)
+        suspend_during_forks(self._loop)
 
     def publish(
         self, id: ModelId, model: Model, readers: Collection[int], *, keep: bool = False
     ) -> None:
         """Send ``model`` to the own peer and wait for the acknowledgement."""
 
-        async def send(own: LocalPeerClient) -> None:
+        async def send(peer: LocalPeerClient) -> None:
             present = set(readers) - self.context.unread_by
-            nbytes = await own.publish(self.context, id, model, present, keep)
+            nbytes = await peer.publish(self.context, id, model, present, keep)
             self._bytes_published += nbytes
 
-        with self._in_use() as thread:
-            thread.run(self._call_own(send))
+        self._loop.run(partial(self._own.call, send))
 
     def fetch_each(
         self, wants: Sequence[ModelId], timeouts: FetchTimeouts, oldest: int = 0
@@ -143,11 +116,11 @@ class GrpcPeerClient(PeerClient):
         No reference to a model stays here after it was yielded, so the reader decides when its
         memory is freed.
         """
-        with self._in_use() as thread:
+        with self._loop.in_use() as thread:
             window, loop = ReceiveWindow(), thread.loop
             fetches = deque(
                 asyncio.run_coroutine_threadsafe(
-                    self._fetch(id, timeouts, window, position, oldest), loop
+                    self._fetch(Wanted(id, oldest, window, position), timeouts), loop
                 )
                 for position, id in enumerate(wants)
             )
@@ -163,20 +136,27 @@ class GrpcPeerClient(PeerClient):
                 for unread in fetches:
                     unread.cancel()
 
+    async def _fetch(self, wanted: Wanted, timeouts: FetchTimeouts) -> Model | Missing:
+        # Shorter waits are part of every round and not worth a call.
+        with self._own.waiting(after_s=min(LONG_WAIT_S, timeouts.ceiling_s / 5)):
+            return await self._peers.fetch(wanted, timeouts)
+
     def begin(self, round: int) -> None:
         """Announce a round to the own peer; round 0 only asks for the end of the segment."""
+
+        async def announce() -> None:  # in the loop, so that no thread brings back an older context
+            self.context = await self._own.begin(round)
+
         if self.context.segment and self.context.members.server:
-            with self._in_use() as thread:
-                last = thread.run(self._call_own(lambda own: own.begin(self.context, round)))
-            if 0 < last < self.context.last:
-                self.context, self._ends_early = replace(self.context, last=last), True
+            self._loop.run(announce)
 
     def _check_needed(self, id: ModelId) -> None:
         """Raise ``SegmentEnded`` if ``id`` is for a training after an early end of the segment."""
         with suppress(PeerError):  # the next publish reports a problem with the own peer
             self.begin(0)
         needed_in = id.round if id.kind == Kind.AVERAGE else id.round + 1
-        if self._ends_early and needed_in > self.context.last:
+        ends_early = self.context.last < self._planned_last
+        if ends_early and needed_in > self.context.last:
             raise SegmentEnded
 
     def report_missing(self, missing: Mapping[int, str]) -> None:
@@ -184,15 +164,13 @@ class GrpcPeerClient(PeerClient):
 
         async def report() -> None:
             if new := self._missing.add(missing):
-                await self._call_own(lambda own: own.report_missing(self.context, new))
+                await self._own.call(lambda peer: peer.report_missing(self.context, new))
 
-        with self._in_use() as thread:
-            thread.run(report())
+        self._loop.run(report)
 
     def probe(self, nodes: Collection[int]) -> list[Unreachable]:
         """Probe all ``nodes`` concurrently."""
-        with self._in_use() as thread:
-            return thread.run(self._probe(nodes))
+        return self._loop.run(partial(self._peers.probe, nodes, self._return_s))
 
     @property
     def known_missing(self) -> Mapping[int, str]:
@@ -202,18 +180,9 @@ class GrpcPeerClient(PeerClient):
     @property
     def traffic(self) -> Traffic:
         """Transfer counters up to now."""
-        done = self._fetches
-        relayed = dict(done.relayed)
-        return Traffic(
-            done.bytes_fetched,
-            self._bytes_published,
-            done.num_fetched,
-            sum(relayed.values()),
-            dict(done.links),
-            done.waited_s,
-            relayed,
-            tuple(self._routes.indirect),
-        )
+        fetched = self._fetches.meter.total()
+        indirect = tuple(self._peers.indirect)
+        return replace(fetched, bytes_published=self._bytes_published, indirect=indirect)
 
     def free_buffers(self) -> None:
         """Free the memory that is kept for the next models."""
@@ -221,287 +190,19 @@ class GrpcPeerClient(PeerClient):
 
     def close(self, failure: str | None = None) -> None:
         """Detach from the own peer and close all connections; further calls do nothing."""
-        if self._closed:  # also in a forked child, where another thread may have held the lock
-            return
-        with self._use_lock:
-            self._closed = True
+        if not self._loop.is_closed:
             self._fetches.buffers.close()
-            self._shut_down(failure)
+            self._loop.close(partial(self._disconnect, failure, for_good=True))
 
-    @contextmanager
-    def _in_use(self) -> Iterator[LoopThread]:
-        """Yield the event loop and keep :meth:`suspend` from releasing it during the call."""
-        if self._closed:
-            raise PeerError("this peer client is closed; open another one with connect()")
-        with self._use_lock:
-            self._calls += 1
-            if self._loop is None:
-                self._loop = LoopThread.acquire()
-            loop = self._loop
-        try:
-            yield loop
-        finally:
-            with self._use_lock:
-                self._calls -= 1
+    async def _disconnect(self, failure: str | None = None, *, for_good: bool = False) -> None:
+        await self._own.disconnect(failure, for_good=for_good)
+        await self._peers.disconnect()
 
-    # ----- around a fork
-
-    def suspend(self) -> None:
-        """Disconnect before a fork, unless another thread is in the middle of a call."""
-        with self._use_lock:
-            if not self._closed and self._calls == 0:
-                self._shut_down(None)
-
-    def resume(self) -> None:
-        """Reconnect in the parent process, in the background: the forking thread does not wait."""
-        with self._use_lock:
-            if not self._closed and self._loop is None:
-                self._loop = LoopThread.acquire()
-                self._loop.loop.call_soon_threadsafe(self._notify_own)
-
-    def abandon(self) -> None:
-        """Close the copy in the child process without telling the peer, which serves the parent."""
-        self._closed = True
-
-    def _shut_down(self, failure: str | None) -> None:
-        """Detach, drop everything that belongs to gRPC, and release the event loop.
-
-        The thread of ``grpc.aio`` ends only when its last object is gone. It must not run during a
-        fork.
-        """
-        loop, self._loop = self._loop, None
-        if loop is None:
-            return
-        try:
-            with suppress(TimeoutError):
-                loop.run(self._close_connections(failure), 3 * CLOSE_S)
-        finally:
-            loop.release()
-
-    async def _close_connections(self, failure: str | None) -> None:
-        if self._background:
-            _, late = await asyncio.wait(self._background, timeout=CLOSE_S)
-            for task in late:
-                task.cancel()
-        for task in (watching := list(self._watching)):
-            task.cancel()
-        await asyncio.gather(*watching, return_exceptions=True)  # they hold objects of gRPC
-        if self._own is not None:
-            await self._own.detach(failure)  # this also ends a wait that was announced
-        for channel in self._channels.values():
-            await channel.close()
-        self._channels.clear()
-        # A lock belongs to the loop that used it; after a fork there is a new loop.
-        self._connecting, self._own = asyncio.Lock(), None
-
-    # ----- the own peer
-
-    async def _own_peer(self, failed: LocalPeerClient | None = None) -> LocalPeerClient:
-        """Return the own peer, connected; ``failed`` is a connection that does not work any more.
-
-        Concurrent callers share one connection. If several of them notice that it has failed, the
-        first one reconnects for all.
-        """
-        async with self._connecting:
-            if self._own is not None and self._own is not failed:
-                return self._own
-            within_s = None
-            if failed is not None:
-                # The time for a restart counts from the first failure, not from each attempt.
-                now = time.monotonic()
-                self._lost_at = self._lost_at or now
-                within_s = max(0.0, self._lost_at + self._return_s - now)
-            own = LocalPeerClient(self._channel(None).line.channel, self._local, self._timeout_s)
-            reply = await own.open(self.context, within_s)
-            self.info = frames.from_description(reply.peer)
-            check_own_peer(self.info, self.context)
-            self._fetches.tls = self.info.tls_files
-            self._fetches.max_bytes = self.context.max_bytes or reply.max_bytes
-            self._missing.add(reply.known_missing)
-            try:
-                await own.attach(self.context)
-            except (PeerUnreachable, Unregistered):  # it was restarted since it was opened
-                reply = await own.open(self.context, self._return_s)
-                await own.attach(self.context)
-            self._routes.gateway = reply.gateway
-            self._start(self._reattach_after(own.ended), self._watching)
-            self._own, self._lost_at = own, None
-            if failed is not None:
-                failed.abandon()
-            return own
-
-    async def _reattach_after(self, ended: asyncio.Event) -> None:
-        """Attach again when the own peer was restarted.
-
-        Otherwise the peer would tell other nodes that this client is not at work. This waits for an
-        event and not for the stream itself, since a reference to the stream would keep gRPC alive
-        during a fork.
-        """
-        await ended.wait()
-        if self._own is not None and self._own.ended is ended:
-            with suppress(PeerError):  # the next publish reports a problem with the own peer
-                await self._own_peer(self._own)
-
-    async def _call_own(self, call: Callable[[LocalPeerClient], Awaitable[T]]) -> T:
-        """Call the own peer, and once more if it was restarted."""
-        own = self._own or await self._own_peer()
-        try:
-            return await call(own)
-        except (PeerUnreachable, Unregistered):
-            return await call(await self._own_peer(own))
-
-    def _notify_own(self, call: Callable[[LocalPeerClient], Awaitable[None]] | None = None) -> None:
-        """Connect to the own peer and call it in the background; disconnecting waits for that."""
-
-        async def notify() -> None:
-            with suppress(PeerError):  # the next publish reports a problem with the own peer
-                own = await self._own_peer()
-                if call is not None:
-                    await call(own)
-
-        self._start(notify(), self._background)
+    def _on_registered(self, registration: Registration) -> None:
+        """Take over what the own peer has said about itself and about missing nodes."""
+        self.info = registration.info
+        self._missing.add(registration.known_missing)
 
     def _pass_on(self, missing: Mapping[int, str], found: Collection[int]) -> None:
         """Tell the own peer what was learned from others about missing nodes."""
-        self._notify_own(lambda own: own.report_missing(self.context, missing, found))
-
-    def _start(
-        self, call: Coroutine[Any, Any, None], tasks: set[asyncio.Task[None]]
-    ) -> asyncio.Task[None]:
-        """Run ``call`` as a task that is in ``tasks`` until it ends."""
-        task = asyncio.ensure_future(call)
-        tasks.add(task)
-        task.add_done_callback(tasks.discard)
-        return task
-
-    # ----- the peers of other nodes
-
-    async def _announce_wait(self, ended: asyncio.Event) -> None:
-        """Tell the own peer that this client waits, until ``ended`` is set.
-
-        The peer passes it on to the nodes that wait for this one. They would otherwise count the
-        time against it and take it for late.
-        """
-        if self._closed:
-            return
-        self._long_waits += 1
-        try:
-            if self._long_waits == 1:
-                await self._set_waiting(True)
-            await ended.wait()
-        finally:
-            self._long_waits -= 1
-        if self._long_waits == 0:
-            await self._set_waiting(False)
-
-    async def _set_waiting(self, waiting: bool) -> None:
-        with suppress(PeerError):  # the next publish reports a problem with the own peer
-            await (await self._own_peer()).set_waiting(waiting)
-
-    async def _fetch(
-        self,
-        id: ModelId,
-        timeouts: FetchTimeouts,
-        window: ReceiveWindow,
-        position: int,
-        oldest: int,
-    ) -> Model | Missing:
-        """Fetch a model from its holder's peer, or through the peer that relays its models."""
-        ended = asyncio.Event()
-        # Shorter waits are part of every round and not worth a call.
-        timer = asyncio.get_running_loop().call_later(
-            min(LONG_WAIT_S, timeouts.ceiling_s / 5),
-            lambda: self._start(self._announce_wait(ended), self._watching),
-        )
-        try:
-            while True:
-                is_asked = not (self.context.is_own(id) or id.node in self.context.cut)
-                tunnel = await self._routes.target(id.node) if is_asked else None
-                if tunnel is None or not tunnel.gateway:
-                    answer = await self._fetch_by(None, id, timeouts, window, position, oldest)
-                    if tunnel and _is_silence(answer) and await self._routes.fall_back(id.node):
-                        continue
-                    return answer
-                patient = replace(timeouts, silence_s=timeouts.silence_s + RECONNECT_S)
-                answer = await self._fetch_by(tunnel, id, patient, window, position, oldest)
-                if not (isinstance(answer, Missing) and self._routes.has_changed(tunnel, id.node)):
-                    return answer
-        finally:
-            timer.cancel()
-            ended.set()
-
-    async def _fetch_by(
-        self,
-        tunnel: Target | None,
-        id: ModelId,
-        timeouts: FetchTimeouts,
-        window: ReceiveWindow,
-        position: int,
-        oldest: int,
-    ) -> Model | Missing:
-        """Fetch a model on one way: through ``tunnel``, or without one."""
-        target, relay = None, None
-        if not self.context.is_own(id):
-            target, relay = (
-                tunnel or target_of(self.context, id.node),
-                self.context.relay_to(id.node),
-            )
-        deadline = self._missing.deadline_of(id, target.label if target else self._local, timeouts)
-        if id.node in self.context.cut:
-            return deadline.already_missing(self.context.cut[id.node])
-        called = target if relay is None else target_of(self.context, relay)
-        try:
-            channel = self._channel(called)
-        except PeerError as error:
-            return deadline.missing("refused", f"is not asked: {error}")
-        try:
-            fetch = Fetch(self._fetches, channel, deadline, window, position, oldest, called)
-            answer = await fetch.run()
-        except Exception as error:
-            # Whatever another machine sends, this node must not fail for it.
-            answer = deadline.missing("damaged", f"caused an error here: {one_line(error)}")
-        if isinstance(answer, Missing):
-            self._missing.waited_in_vain(id, time.monotonic() - deadline.began)
-            is_silent = tunnel is not None and _is_silence(answer)
-            if is_silent and (reason := await self._diagnose(id.node, DIRECT_S)):
-                return replace(answer, reason=f"{answer.reason}; {reason}")
-        return answer
-
-    async def _diagnose(self, node: int, timeout_s: float) -> str:
-        """Return why no relay leads to ``node``, or "" if one does."""
-        try:
-            return await (await self._own_peer()).diagnose(self.context, node, timeout_s)
-        except PeerError as error:  # it is restarting, and the client attaches again by itself
-            return one_line(error)
-
-    async def _probe_peer(self, target: Target, node: int) -> Unreachable | None:
-        try:
-            prober = Prober(self.context, self.info.tls_files, PROBE_S, target)
-            for _ in range(2):  # once more if the connection was dead, and another one works
-                with self._channel(target).use(PROBE_S) as line:
-                    failed = await prober.probe(line.channel, node)
-                    if failed is None:
-                        line.hear()
-                if failed is None or not line.is_replaced:
-                    break
-            return failed
-        except Exception as error:  # nothing that another node says may end this client's work
-            return Unreachable(self.context.node, node, target.address, "failed", one_line(error))
-
-    async def _probe(self, nodes: Collection[int]) -> list[Unreachable]:
-        await self._own_peer()  # it provides the TLS files
-        probes = (self._routes.probe(node, self._return_s) for node in nodes)
-        found = [with_proxy_note(one) for one in await asyncio.gather(*probes) if one is not None]
-        reasons = {one.holder: f"not reached from here, {one.why}" for one in found}
-        self._missing.add(reasons, only_here=True)
-        return found
-
-    def _channel(self, target: Target | None) -> RedialingChannel:
-        if target not in self._channels:
-            # The own peer listens on a local address, where it does not use TLS.
-            if target is None:
-                dial = partial(open_channel, self._local)
-            else:
-                dial = partial(open_node_channel, target, self.info.tls_files)
-            self._channels[target] = RedialingChannel(dial, redials=target is not None)
-        return self._channels[target]
+        self._own.notify(lambda peer: peer.report_missing(self.context, missing, found))

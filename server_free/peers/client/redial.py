@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -21,8 +21,8 @@ import grpc
 
 from ...errors import PeerError
 from .. import peer_pb2 as pb
+from ..event_loop import Tasks
 from ..peer_pb2_grpc import PeerStub
-from ..tunnel.connection import cancel
 from ..wire import Methods, fetch_methods, relay_methods
 
 REDIAL_S = 3.0
@@ -81,7 +81,7 @@ class RedialingChannel:
         self._redials = redials
         self._pause_s = REDIAL_S
         self._watch: asyncio.Task[None] | None = None
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks()
         self._open = {self.line}
 
     @contextmanager
@@ -111,7 +111,7 @@ class RedialingChannel:
         """End all attempts and close all lines."""
         self._redials = False
         lines, self._open = self._open, set()
-        await cancel(self._tasks)
+        await self._tasks.cancel()
         self._watch = None  # its traceback would keep gRPC alive during a fork
         for line in lines:
             await line.channel.close()
@@ -123,7 +123,7 @@ class RedialingChannel:
                 return
             self._watch.cancel()  # it might sleep past the deadline of this call
         self._pause_s = pause_s
-        self._watch = self._start(self._redial_while_silent())
+        self._watch = self._tasks.start(self._redial_while_silent())
 
     async def _redial_while_silent(self) -> None:
         while (line := self.line).calls:
@@ -136,7 +136,7 @@ class RedialingChannel:
             line.dialled_at = now
             line.gap_s = min(2 * line.gap_s, ATTEMPT_S) if is_repeated else self._pause_s
             # Earlier attempts go on meanwhile, since a handshake on a full line takes long.
-            self._start(self._try_to_replace(line))
+            self._tasks.start(self._try_to_replace(line))
 
     async def _try_to_replace(self, old: Line) -> None:
         began = time.monotonic()
@@ -159,17 +159,11 @@ class RedialingChannel:
 
     def _close_if_unused(self, line: Line) -> None:
         if line.is_replaced and not line.calls and line in self._open:
-            self._start(self._close(line))
+            self._tasks.start(self._close(line))
 
     async def _close(self, line: Line) -> None:
         await line.channel.close()
         self._open.discard(line)
-
-    def _start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        task = asyncio.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
 
 
 async def _answers(channel: Any, is_needed: Callable[[], bool]) -> bool:

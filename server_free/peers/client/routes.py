@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
-from typing import Any
 
 from ...reachability import NO_WAY, Unreachable
+from ..tunnel.connection import cancel
 from ..types import RunContext
 from .channels import Target, target_of
+from .own_peer import OwnPeer
 
 DIRECT_S = 3.0
 """How long the direct way is waited for. If it answers later, later fetches still take it."""
@@ -30,23 +31,17 @@ class Routes:
 
     Parameters
     ----------
+    own : OwnPeer
+        Opens the tunnels, and knows why one cannot be opened.
     probe_peer : Callable[[Target, int], Awaitable[Unreachable | None]]
         Probes the peer of a node on one way.
-    diagnose : Callable[[int, float], Awaitable[str]]
-        Returns within some seconds why no relay leads to a node, or "" if one does.
-    start : Callable
-        Runs a coroutine as a task that is cancelled when the client disconnects.
-    gateway : str
-        The URL at which the own peer opens tunnels. It changes when the peer is restarted.
     indirect : frozenset[int]
         As in :class:`...reachability.RelayAccess`; may be read in any thread.
     """
 
     context: RunContext
+    own: OwnPeer
     probe_peer: Callable[[Target, int], Awaitable[Unreachable | None]]
-    diagnose: Callable[[int, float], Awaitable[str]]
-    start: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
-    gateway: str = field(default="", repr=False)
     indirect: frozenset[int] = frozenset()
     _began: float = field(default_factory=time.monotonic)
     _is_direct: dict[int, bool] = field(default_factory=dict)  # by the tests that have ended
@@ -64,7 +59,7 @@ class Routes:
         if access is None or (node not in access.closed and await self._connects(direct, node)):
             return direct
         while node in self._starting and time.monotonic() < self._began + access.start_s:
-            if await self.diagnose(node, DIAGNOSE_S):
+            if await self.own.diagnose(node, DIAGNOSE_S):
                 await asyncio.sleep(_PAUSE_S)
             else:
                 self._starting.discard(node)
@@ -75,21 +70,21 @@ class Routes:
 
         Otherwise the node itself is gone, and a second wait would only delay its readers.
         """
-        if self.context.relays is None or await self.diagnose(node, DIRECT_S):
+        if self.context.relays is None or await self.own.diagnose(node, DIRECT_S):
             return False
         self._is_direct[node] = False
         return True
 
     def has_changed(self, target: Target, node: int) -> bool:
         """Return whether there is a newer way to ``node`` than the tunnel ``target``."""
-        return self._is_direct.get(node, False) or target.gateway != self.gateway
+        return self._is_direct.get(node, False) or target.gateway != self.own.registration.gateway
 
     async def probe(self, node: int, silence_s: float) -> Unreachable | None:
         """Return why ``node`` cannot be reached; a tunnel gets as much time as in a fetch."""
         target = await self.target(node)
         ends = time.monotonic() + silence_s + RECONNECT_S
         while target.gateway:
-            if reason := await self.diagnose(node, DIAGNOSE_S):
+            if reason := await self.own.diagnose(node, DIAGNOSE_S):
                 found = Unreachable(self.context.node, node, target.address, "no-relay", reason)
             elif (failed := await self.probe_peer(target, node)) is None:
                 return None
@@ -101,14 +96,19 @@ class Routes:
             target = await self.target(node)
         return None if self._is_direct.get(node) else await self.probe_peer(target, node)
 
+    async def cancel_tests(self) -> None:
+        """End the tests of direct ways that are under way; they begin again when needed."""
+        await cancel(self._tests.values())
+
     def _tunnel(self, node: int) -> Target:
-        return replace(target_of(self.context, node), gateway=self.gateway, node=node)
+        gateway = self.own.registration.gateway
+        return replace(target_of(self.context, node), gateway=gateway, node=node)
 
     async def _connects(self, direct: Target, node: int) -> bool:
         """Return whether the direct way is known to work; start its test if there was none."""
         if node not in self._is_direct:
             if node not in self._tests:
-                self._tests[node] = self.start(self._test(direct, node))
+                self._tests[node] = asyncio.create_task(self._test(direct, node))
                 # After a fork it is started again, and until then it must not keep gRPC alive.
                 self._tests[node].add_done_callback(lambda _: self._tests.pop(node))
             if node not in self.indirect:

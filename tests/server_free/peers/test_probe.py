@@ -91,7 +91,7 @@ def test_a_line_that_breaks_once_is_tried_again(stack: ExitStack) -> None:
 def test_all_that_can_be_wrong_with_an_address(
     stack: ExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("flwr_gossip.server_free.peers.client.link.PROBE_S", 2.5)
+    monkeypatch.setattr("flwr_gossip.server_free.peers.client.node_peers.PROBE_S", 2.5)
     monkeypatch.setattr(probing, "DIAGNOSE_S", 1.0)
     closed = f"127.0.0.1:{free_port()}"
     mute = stack.enter_context(mute_socket())

@@ -15,7 +15,7 @@ import pytest
 from common.tunnels import running_relay
 from flwr_gossip.server_free.membership import Membership
 from flwr_gossip.server_free.peers import wire
-from flwr_gossip.server_free.peers.client import link, redial
+from flwr_gossip.server_free.peers.client import node_peers, redial
 from flwr_gossip.server_free.peers.client.connect import PeerClient, connect
 from flwr_gossip.server_free.peers.event_loop import LoopThread
 from flwr_gossip.server_free.peers.server.host import PeerHost
@@ -97,7 +97,7 @@ def sites(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Sites]]:
 def closed_sites(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[Sites]:
     monkeypatch.setenv("no_proxy", "127.0.0.1")
     monkeypatch.setattr(redial, "REDIAL_S", 0.2)
-    monkeypatch.setattr(link, "RECONNECT_S", 1.5)
+    monkeypatch.setattr(node_peers, "RECONNECT_S", 1.5)
     monkeypatch.setattr(server, "PING_S", 0.1)
     monkeypatch.setattr(site, "REDIAL_S", 0.5)
     with ExitStack() as stack:

@@ -100,8 +100,8 @@ def test_a_client_that_forks_goes_on_with_its_own_peer(
     """A fork closes all connections, so the next call connects to the own peer again."""
     hosts = pair(start, tls, None)
     own = link(hosts[0], 0, *(host.address for host in hosts))
-    own.suspend()  # type: ignore[attr-defined]
-    own.resume()  # type: ignore[attr-defined]
+    own._loop.suspend()  # type: ignore[attr-defined]
+    own._loop.resume()  # type: ignore[attr-defined]
     own.publish(FIRST, MODEL, readers=[])
     [answer] = own.fetch([FIRST], HASTY)
     np.testing.assert_array_equal(answer["w"], MODEL["w"])

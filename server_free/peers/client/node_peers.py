@@ -1,0 +1,136 @@
+"""A client's requests to the peers of the nodes: fetches and probes, each on the right route."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Collection
+from dataclasses import replace
+from functools import partial
+
+from ...arrays.models import Model
+from ...errors import PeerError, one_line
+from ...reachability import Unreachable
+from ..types import FetchTimeouts, Missing, RunContext
+from .channels import Target, open_node_channel, target_of
+from .fetch import Fetch, FetchState, Wanted
+from .own_peer import OwnPeer
+from .probe import PROBE_S, Prober, with_proxy_note
+from .redial import RedialingChannel
+from .routes import DIRECT_S, RECONNECT_S, Routes
+
+
+class NodePeers:
+    """The peers that hold models, the own one included. Call the methods in the event loop.
+
+    ``own`` provides the TLS files and the tunnels.
+    """
+
+    def __init__(self, context: RunContext, own: OwnPeer, fetches: FetchState) -> None:
+        self._context = context
+        self._own = own
+        self._fetches = fetches
+        self._missing = fetches.missing
+        self._routes = Routes(context, own, self._probe_peer)
+        self._channels: dict[Target, RedialingChannel] = {}
+
+    @property
+    def indirect(self) -> frozenset[int]:
+        """The nodes to which no direct way is known to work; may be read in any thread."""
+        return self._routes.indirect
+
+    async def fetch(self, wanted: Wanted, timeouts: FetchTimeouts) -> Model | Missing:
+        """Fetch a model from its holder's peer, and again if a better route has come up."""
+        node = wanted.id.node
+        if self._context.is_own(wanted.id):
+            return await self._fetch_from(None, wanted, timeouts)
+        if node in self._context.cut:
+            label = target_of(self._context, node).label
+            deadline = self._missing.deadline_of(wanted.id, label, timeouts)
+            return deadline.already_missing(self._context.cut[node])
+        while True:
+            target = await self._routes.target(node)
+            if target.gateway:
+                answer = await self._fetch_by_tunnel(target, wanted, timeouts)
+                again = isinstance(answer, Missing) and self._routes.has_changed(target, node)
+            else:
+                answer = await self._fetch_from(target, wanted, timeouts)
+                again = _is_silence(answer) and await self._routes.fall_back(node)
+            if not again:
+                return answer
+
+    async def _fetch_by_tunnel(
+        self, tunnel: Target, wanted: Wanted, timeouts: FetchTimeouts
+    ) -> Model | Missing:
+        """Fetch a model with time for a relay's restart, and ask the relays about a silence."""
+        patient = replace(timeouts, silence_s=timeouts.silence_s + RECONNECT_S)
+        answer = await self._fetch_from(tunnel, wanted, patient)
+        if isinstance(answer, Missing) and _is_silence(answer):
+            reason = await self._own.diagnose(wanted.id.node, DIRECT_S)
+            if reason:
+                return replace(answer, reason=f"{answer.reason}; {reason}")
+        return answer
+
+    async def _fetch_from(
+        self, holder: Target | None, wanted: Wanted, timeouts: FetchTimeouts
+    ) -> Model | Missing:
+        """Fetch a model of the peer ``holder``, or of the own one if that is None."""
+        label = self._own.address if holder is None else holder.label
+        deadline = self._missing.deadline_of(wanted.id, label, timeouts)
+        called = holder
+        relay = self._context.relay_to(wanted.id.node)
+        if holder is not None and relay is not None:  # another member's peer fetches it for us
+            called = target_of(self._context, relay)
+        try:
+            channel = self._own.channel if called is None else self._channel(called)
+        except PeerError as error:
+            return deadline.missing("refused", f"is not asked: {error}")
+        try:
+            fetch = Fetch(self._fetches, self._own.registration, channel, deadline, wanted, called)
+            answer = await fetch.run()
+        except Exception as error:
+            # Whatever another machine sends, this node must not fail for it.
+            answer = deadline.missing("damaged", f"caused an error here: {one_line(error)}")
+        if isinstance(answer, Missing):
+            self._missing.waited_in_vain(wanted.id, time.monotonic() - deadline.began)
+        return answer
+
+    async def probe(self, nodes: Collection[int], silence_s: float) -> list[Unreachable]:
+        """Return the ``nodes`` that cannot be reached; later fetches do not wait for them."""
+        await self._own.connect()  # it provides the TLS files
+        probes = (self._routes.probe(node, silence_s) for node in nodes)
+        found = [with_proxy_note(one) for one in await asyncio.gather(*probes) if one is not None]
+        reasons = {one.holder: f"not reached from here, {one.why}" for one in found}
+        self._missing.add(reasons, only_here=True)
+        return found
+
+    async def _probe_peer(self, target: Target, node: int) -> Unreachable | None:
+        try:
+            prober = Prober(self._context, self._own.registration.info.tls_files, PROBE_S, target)
+            for _ in range(2):  # once more if the connection was dead, and another one works
+                with self._channel(target).use(PROBE_S) as line:
+                    failed = await prober.probe(line.channel, node)
+                    if failed is None:
+                        line.hear()
+                if failed is None or not line.is_replaced:
+                    break
+            return failed
+        except Exception as error:  # nothing that another node says may end this client's work
+            return Unreachable(self._context.node, node, target.address, "failed", one_line(error))
+
+    def _channel(self, target: Target) -> RedialingChannel:
+        if target not in self._channels:
+            dial = partial(open_node_channel, target, self._own.registration.info.tls_files)
+            self._channels[target] = RedialingChannel(dial)
+        return self._channels[target]
+
+    async def disconnect(self) -> None:
+        """Drop all that belongs to gRPC; a later request connects again."""
+        await self._routes.cancel_tests()
+        for channel in self._channels.values():
+            await channel.close()
+        self._channels.clear()
+
+
+def _is_silence(answer: Model | Missing) -> bool:
+    return isinstance(answer, Missing) and answer.kind in ("silent", "unreachable")

@@ -1,0 +1,217 @@
+"""Keeps a client registered and attached at its own peer, which may restart at any time.
+
+:mod:`.local_peer` has the calls on one connection. Make them through :meth:`OwnPeer.call` to have
+them repeated after a restart, or through :meth:`OwnPeer.notify` if nobody needs the answer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import TypeVar
+
+from ...errors import PeerError, PeerUnreachable, one_line
+from .. import wire as frames
+from ..event_loop import Tasks
+from ..types import PeerInfo, RunContext, Unregistered
+from .channels import check_own_peer, open_channel
+from .local_peer import CLOSE_S, LocalPeerClient
+from .redial import RedialingChannel
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class Registration:
+    """The own peer's answer when the client registered its training. A restart may change it."""
+
+    info: PeerInfo
+    max_bytes: int  # of a model that the client accepts
+    known_missing: Mapping[int, str]
+    gateway: str = field(repr=False)  # the URL at which the peer opens tunnels, with a password
+
+
+class OwnPeer:
+    """A client's own peer. All methods must be called in the event loop.
+
+    Parameters
+    ----------
+    address : str
+        The local address of the peer.
+    context : RunContext
+        The role of the client. :meth:`begin` may replace it by one with an earlier ``last``.
+    timeout_s, return_s : float
+        As in :func:`.connect.connect`.
+    on_registered : Callable[[Registration], None]
+        Called each time the training was registered.
+    """
+
+    registration: Registration  # the latest one; it stays while the client is disconnected
+
+    def __init__(
+        self,
+        address: str,
+        context: RunContext,
+        timeout_s: float,
+        return_s: float,
+        on_registered: Callable[[Registration], None],
+    ) -> None:
+        self.address = address
+        self.context = context
+        self._timeout_s = timeout_s
+        self._return_s = return_s
+        self._on_registered = on_registered
+        self._channel: RedialingChannel | None = None
+        self._peer: LocalPeerClient | None = None  # None until connected
+        self._connecting = asyncio.Lock()
+        self._unreachable_since: float | None = None
+        self._long_waits = 0
+        self._is_closed = False
+        self._notifications = Tasks()  # disconnecting waits for these
+        self._watchers = Tasks()  # and cancels these, which run until something ends
+
+    # ----- calls
+
+    async def call(self, call: Callable[[LocalPeerClient], Awaitable[T]]) -> T:
+        """Call the peer, and once more if it was restarted."""
+        peer = self._peer or await self.connect()
+        try:
+            return await call(peer)
+        except (PeerUnreachable, Unregistered):
+            return await call(await self.connect(failed=peer))
+
+    def notify(self, call: Callable[[LocalPeerClient], Awaitable[None]] | None = None) -> None:
+        """Connect to the peer and call it in the background; disconnecting waits for that."""
+
+        async def notify() -> None:
+            with suppress(PeerError):  # the next publish reports a problem with the own peer
+                peer = await self.connect()
+                if call is not None:
+                    await call(peer)
+
+        self._notifications.start(notify())
+
+    async def begin(self, round: int) -> RunContext:
+        """Announce a round; return the context, whose segment the ServerApp may have shortened."""
+        last = await self.call(lambda peer: peer.begin(self.context, round))
+        if 0 < last < self.context.last:
+            self.context = replace(self.context, last=last)
+        return self.context
+
+    async def diagnose(self, node: int, timeout_s: float) -> str:
+        """Return why no relay leads to ``node``, or "" if one does."""
+        try:
+            peer = await self.connect()
+            return await peer.diagnose(self.context, node, timeout_s)
+        except PeerError as error:  # it is restarting, and the client attaches again by itself
+            return one_line(error)
+
+    @contextmanager
+    def waiting(self, after_s: float) -> Iterator[None]:
+        """Tell the peer that the client waits, if the block takes longer than ``after_s``.
+
+        The peer passes it on to the nodes that wait for this one. They would otherwise count the
+        time against it and take it for late.
+        """
+        ended = asyncio.Event()
+        timer = asyncio.get_running_loop().call_later(
+            after_s, lambda: self._watchers.start(self._announce_wait(ended))
+        )
+        try:
+            yield
+        finally:
+            timer.cancel()
+            ended.set()
+
+    async def _announce_wait(self, ended: asyncio.Event) -> None:
+        self._long_waits += 1
+        try:
+            if self._long_waits == 1:
+                await self._set_waiting(True)
+            await ended.wait()
+        finally:
+            self._long_waits -= 1
+        if self._long_waits == 0:
+            await self._set_waiting(False)
+
+    async def _set_waiting(self, waiting: bool) -> None:
+        with suppress(PeerError):  # the next publish reports a problem with the own peer
+            peer = await self.connect()
+            await peer.set_waiting(waiting)
+
+    # ----- the connection
+
+    @property
+    def channel(self) -> RedialingChannel:
+        """The channel to the peer, which does not use TLS on its local address."""
+        if self._channel is None:
+            self._channel = RedialingChannel(partial(open_channel, self.address), redials=False)
+        return self._channel
+
+    async def connect(self, failed: LocalPeerClient | None = None) -> LocalPeerClient:
+        """Return a connection on which the client is attached; ``failed`` is one that has broken.
+
+        Concurrent callers share one connection. If several of them notice that it has failed, the
+        first one reconnects for all.
+        """
+        async with self._connecting:
+            if self._is_closed:  # a fetch of another thread must not attach the client again
+                raise PeerError("this peer client was closed")
+            if self._peer is not None and self._peer is not failed:
+                return self._peer
+            within_s = None
+            if failed is not None:
+                # The time for a restart counts from the first failure, not from each attempt.
+                now = time.monotonic()
+                self._unreachable_since = self._unreachable_since or now
+                within_s = max(0.0, self._unreachable_since + self._return_s - now)
+            peer = LocalPeerClient(self.channel.line.channel, self.address, self._timeout_s)
+            await self._register(peer, within_s)
+            try:
+                await peer.attach(self.context)
+            except (PeerUnreachable, Unregistered):  # it was restarted since the registration
+                await self._register(peer, self._return_s)
+                await peer.attach(self.context)
+            self._watchers.start(self._reattach_after(peer.ended))
+            self._peer = peer
+            self._unreachable_since = None
+            if failed is not None:
+                failed.abandon()
+            return peer
+
+    async def _register(self, peer: LocalPeerClient, within_s: float | None) -> None:
+        reply = await peer.open(self.context, within_s)
+        info = frames.from_description(reply.peer)
+        check_own_peer(info, self.context)
+        max_bytes = self.context.max_bytes or reply.max_bytes
+        self.registration = Registration(info, max_bytes, dict(reply.known_missing), reply.gateway)
+        self._on_registered(self.registration)
+
+    async def _reattach_after(self, ended: asyncio.Event) -> None:
+        """Attach again when the peer was restarted.
+
+        Otherwise it would tell other nodes that this client is not at work. This waits for an event
+        and not for the stream itself, since a reference to the stream would keep gRPC alive during
+        a fork.
+        """
+        await ended.wait()
+        if self._peer is not None and self._peer.ended is ended:
+            with suppress(PeerError):  # the next publish reports a problem with the own peer
+                await self.connect(failed=self._peer)
+
+    async def disconnect(self, failure: str | None = None, *, for_good: bool = False) -> None:
+        """Detach and drop all that belongs to gRPC; unless ``for_good``, a call connects again."""
+        await self._notifications.finish(CLOSE_S)
+        self._is_closed = for_good
+        await self._watchers.cancel()
+        if self._peer is not None:
+            await self._peer.detach(failure)  # this also ends a wait that was announced
+        if self._channel is not None:
+            await self._channel.close()
+        self._peer = None
+        self._channel = None
+        self._connecting = asyncio.Lock()  # a lock belongs to its loop, and a fork brings a new one
