@@ -66,6 +66,14 @@ class Source:
     weight: float
 
 
+def weights_read(topology: Topology, slot: int, round: int) -> dict[int, float]:
+    """Return slot -> weight for the models that ``slot`` reads.
+
+    The own one is among them even if W gives it weight 0, because its integer tensors are kept.
+    """
+    return {slot: 0.0} | topology.weights(slot, round)
+
+
 def in_turn(sources: tuple[Source, ...], slot: int) -> tuple[Source, ...]:
     """Return the sources in the order in which the holder of ``slot`` fetches their models.
 
@@ -328,8 +336,8 @@ class Plan:
     def row(self, slot: int, round: int) -> tuple[Source, ...]:
         """Return the terms of ``z = sum_r W_round[slot, r] h_round[r]``, sorted by slot.
 
-        The own slot is always included if it has a holder, even if W gives it weight 0, because its
-        integer tensors are kept. The result is empty if no slot of the row has a holder.
+        The own slot is always included if it has a holder, even if W gives it weight 0. The result
+        is empty if no slot of the row has a holder.
         """
         topology, own_round = self.topology_in(round)
         # With AllActive and a periodic topology, keys recur.
@@ -337,7 +345,8 @@ class Plan:
         key = (kind, self._active_key(round), topology.phase(own_round))
         if (row := self._cache.rows.get(key)) is not None:
             return row
-        weights, active = {slot: 0.0} | topology.weights(slot, own_round), self.active(round)
+        weights = weights_read(topology, slot, own_round)
+        active = self.active(round)
         row = tuple(
             Source(r, active[r], weights[r]) for r in sorted(weights) if active[r] != VACANT
         )

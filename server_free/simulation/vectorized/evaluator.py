@@ -64,9 +64,8 @@ class Evaluator:
                     f"metrics has {title!r}: {metric!r}, allowed are names with functions "
                     "(outputs, targets) -> number."
                 )
-            self.metrics = {title: metric}
             try:
-                self.slots(model.start[None])
+                self._measure(model.start[None], {title: metric})
             except Exception as error:
                 raise ModelError(
                     f"metrics: {title!r} gives no number on {about}, targets of "
@@ -77,6 +76,9 @@ class Evaluator:
 
     def slots(self, z: Tensor) -> dict[str, Floats]:
         """Return each metric of the slots' models, (k, width), as (k,) float64."""
+        return self._measure(z, self.metrics)
+
+    def _measure(self, z: Tensor, metrics: Mapping[str, Metric]) -> dict[str, Floats]:
         slots = max(1, min(16, _SAMPLES_AT_ONCE // len(self.inputs)))
         batches = torch.split(self.inputs, max(1, _SAMPLES_AT_ONCE // slots))
         values = []
@@ -84,8 +86,8 @@ class Evaluator:
             views = self.model.layout.views(rows)
             parts = [self.model.outputs(views, inputs) for inputs in batches]
             for outputs in torch.cat(parts, dim=1):
-                values.append([float(one(outputs, self.targets)) for one in self.metrics.values()])
-        return dict(zip(self.metrics, np.array(values, dtype=np.float64).T, strict=False))
+                values.append([float(one(outputs, self.targets)) for one in metrics.values()])
+        return dict(zip(metrics, np.array(values, dtype=np.float64).T, strict=False))
 
     def record(self, mean: Tensor, slots: Mapping[str, Floats]) -> dict[str, float]:
         """Return the history's entries for the slots' metrics and those of their mean model.

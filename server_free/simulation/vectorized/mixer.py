@@ -20,7 +20,7 @@ from ...arrays import parts
 from ...arrays.mixing import kept_parts
 from ...arrays.parts import Part
 from ...compression import Quantizer, as_decoded, coding_words
-from ...plans import VACANT, Plan
+from ...plans import VACANT, Plan, weights_read
 from ...topologies import Topology
 from ..network.distributions import Floats, Ints
 from ..network.timeline import MissingEdge
@@ -231,10 +231,7 @@ def _exchange(
     terms = [
         (receiver, sender, weight)
         for receiver in range(num_slots)
-        # The own slot is always included, even if W gives it weight 0.
-        for sender, weight in sorted(
-            ({receiver: 0.0} | topology.weights(receiver, phase + 1)).items()
-        )
+        for sender, weight in sorted(weights_read(topology, receiver, phase + 1).items())
         if sender not in vacant and (receiver, sender) not in absent
     ]
     columns = np.array(terms, dtype=np.float64).reshape(-1, 3).T
