@@ -26,7 +26,7 @@ from ...server_free.runs.writer import RUNS_VARIABLE
 from ...server_free.simulation.in_process import InProcessGrid
 from ...server_free.support.logs import WaitLog, log
 from ..noise import as_script
-from .calls import Call
+from .calls import Call, accept_weights
 from .children import Children, Targets
 from .client_script import ClientScript, secret_of
 from .folders import Folders
@@ -106,6 +106,7 @@ def _serve(root: Path, wrap: Callable[[Any], Any], grid: Grid, context: Context)
                     raise PlanError(f"server-command {command!r} starts a client.")
                 call = Call.of(name, in_order, by_name)
                 config, strategy = call.config, call.strategy
+                accept_weights(strategy)
                 calls.append(name)
                 if not is_local:
                     _tell_of_restarts(calls)

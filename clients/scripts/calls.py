@@ -206,6 +206,13 @@ def _check_strategy(strategy: Any) -> None:
             )
 
 
+def accept_weights(strategy: Any) -> None:
+    """Let a strategy have a list of arrays as its ``initial_parameters``, as in Flower 0.x."""
+    initial = getattr(strategy, "initial_parameters", None)
+    if isinstance(initial, list):
+        strategy.initial_parameters = old.ndarrays_to_parameters(initial)
+
+
 def _accept_config(client: Any) -> None:
     """Let a ``get_parameters`` of Flower 0.x, which has no argument, be called with one too."""
     method = client.get_parameters

@@ -180,7 +180,6 @@ def test_hydra_gives_the_strategy_and_the_number_of_nodes(tmp_path):
         ("fl.common.weights_to_bytes(w)", "has no weights_to_bytes in flwr.common"),
         ("fl.server.start_server('[::]:8080')", "Name all arguments"),
         ("c = {'num_rounds': 1}\nfl.server.start_server(config=c)", "ServerConfig(num_rounds"),
-        ("FedAvg(eval_fn=f)", "instead of eval_fn"),
         ("class C(fl.client.NumPyClient):\n  def get_parameters(self): ...\nC()", "(self, config)"),
         ("fl.server.strategy.FedAvg.aggregate_fit; fl.__version__", ""),
         ("if TYPE_CHECKING:\n    from flwr.common import Gone", ""),
@@ -216,6 +215,28 @@ def test_names_that_flower_has_only_moved_are_updated(tmp_path, old, new):
     assert conversion.changes[tmp_path / "main.py"][1] == f"{FLOWER}{new}\n{start}"
     assert not conversion.outdated
     exec(f"import flwr as fl\n{new}", {})
+
+
+def test_a_strategy_of_flower_0_runs_after_the_conversion(tmp_path):
+    script = """
+import flwr as fl, numpy as np
+class Client(fl.client.NumPyClient):
+    def fit(self, parameters, config):
+        return [parameters[0] + 1], 1, {}
+class Own(fl.server.strategy.FedAvg): ...
+def evaluate(weights: fl.common.Weights):
+    print("value", weights[0][0])
+strategy = Own(
+    fraction_eval=0.0, min_eval_clients=1, eval_fn=evaluate, initial_parameters=[np.ones(1)]
+)
+fl.simulation.start_simulation(
+    client_fn=lambda cid: Client(), num_clients=2, num_rounds=2, strategy=strategy
+)
+"""
+    conversion = plan_conversion(write(tmp_path, {"main.py": script}))
+    assert any("argument of Flower 0.x is updated" in note for note in conversion.notes)
+    conversion.apply()
+    assert "value 3.0" in run_app_in_process(tmp_path, 2, "")
 
 
 def test_a_copy_of_flower_in_the_project_is_in_the_way(tmp_path):

@@ -63,6 +63,12 @@ def test_a_document_may_have_a_space_after_a_backslash(tmp_path):
     assert config_of(conversion)["client-command"] == f"{FROM_0} --epochs 3"
 
 
+def test_an_option_may_have_a_list_as_its_default(tmp_path):
+    server = f'{SERVER}p.add_argument("--layers", nargs="+", default=[8, 4], choices=[[1]])'
+    conversion = plan(tmp_path, {"server.py": server, "run.sh": loop("for i in 0 1")})
+    assert config_of(conversion)["server-command"] == "server.py"
+
+
 def loop(head, arguments="--id $i"):
     return f"python server.py &\n{head}; do\n  python client.py {arguments} &\ndone\nwait\n"
 

@@ -12,11 +12,17 @@ from pathlib import Path
 
 from ....server_free.errors import PlanError
 from ....server_free.files import read_text, write_whole
-from .old_flower import moved
+from .old_flower import moved, renamed_keywords
 from .packaging.dependency import VENDORED, conflicts, local_source, raised_limits, with_dependency
 from .packaging.project_table import with_project_table
-from .source.modules import Module
+from .source.modules import Module, Node
 from .source.project_code import Code
+
+_MOVED = "The installed Flower has this in another place, so the name is updated."
+_RENAMED = (
+    "This argument of Flower 0.x is updated. Check the strategy's defaults too: fraction_fit and "
+    "fraction_eval were 0.1, and are now 1."
+)
 
 
 @dataclass(slots=True)
@@ -57,11 +63,15 @@ class Conversion:
 
     def write_code(self, code: Code) -> None:
         """Plan the edits of these modules, and new names for those that Flower has moved."""
+        keywords = dict(renamed_keywords(code))
+        updates: list[tuple[Node, str, str]] = [(*one, _RENAMED) for one in keywords.items()]
         for node, text in moved(code):
-            module = code.module[node]
-            module.replace(*module.span(node), text)
-            advice = "The installed Flower has this in another place, so the name is updated."
-            self.notes[advice].append(self.place(module, node))
+            if keywords.keys().isdisjoint(code.around(node)):  # two edits must not overlap
+                updates.append((node, text, _MOVED))
+        for place, text, advice in updates:
+            module = code.module[place]
+            module.replace(*module.span(place), text)
+            self.notes[advice].append(self.place(module, place))
         for module in dict.fromkeys(code.module.values()):
             text = module.edited()
             if text != module.text:

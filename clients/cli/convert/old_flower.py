@@ -14,11 +14,13 @@ from importlib.util import find_spec
 from .source.project_code import Code
 
 _STARTS = r"flwr\.(\w+\.)+start_(server|client|numpy_client|simulation)"
-_RENAMED = {
-    "eval_fn": "evaluate_fn=..., a function of (server_round, parameters, config),",
-    "fraction_eval": "fraction_evaluate=...",
-    "min_eval_clients": "min_evaluate_clients=...",
+_NEW_KEYWORDS = {
+    "eval_fn": "evaluate_fn",
+    "fraction_eval": "fraction_evaluate",
+    "min_eval_clients": "min_evaluate_clients",
 }
+# The default argument evaluates the old expression once, as the call did.
+_EVALUATE = "lambda server_round, parameters, config, evaluate={}: evaluate(parameters)"
 _NEW_NAMES = {
     "Weights": "NDArrays",
     "weights_to_parameters": "ndarrays_to_parameters",
@@ -44,11 +46,22 @@ def removed(code: Code) -> Iterator[tuple[ast.AST, str]]:
             missing = "" if is_mended else _missing(name)
             if missing and not _is_optional(node, code):
                 yield node, f"Flower {version('flwr')} has {missing}. Update this code."
+
+
+def renamed_keywords(code: Code) -> Iterator[tuple[ast.keyword, str]]:
+    """Yield the arguments of Flower 0.x that reach a strategy, each with its new text."""
     for call in code.calls(r"flwr\.server\.strategy\..*"):
-        is_flowers = code.module[call].full_name(call.func).startswith("flwr.")
-        for item in call.keywords if is_flowers else ():
-            if item.arg in _RENAMED:
-                yield item, f"{_ZERO} Write {_RENAMED[item.arg]} instead of {item.arg}."
+        classes = [one for value in code.values(call.func) for one in code.ancestry(value)]
+        own = [one for one in classes if isinstance(one, ast.ClassDef)]
+        mentioned = {word for one in own for word in re.findall(r"\w+", ast.unparse(one))}
+        for item in call.keywords:
+            # A subclass may take the old name itself.
+            if item.arg not in _NEW_KEYWORDS or item.arg in mentioned:
+                continue
+            value = ast.unparse(item.value)
+            if item.arg == "eval_fn" and value != "None":
+                value = _EVALUATE.format(value)
+            yield item, f"{_NEW_KEYWORDS[item.arg]}={value}"
 
 
 def moved(code: Code) -> Iterator[tuple[ast.ImportFrom | ast.Attribute, str]]:

@@ -156,7 +156,7 @@ def _only_scripts_start(folder: Path) -> bool:
     would leave their run as it was.
     """
     texts = (path.read_bytes() for path in project_files(folder, "*.py"))
-    if any(re.search(rb"\brun_simulation\b", text) and b"flwr" in text for text in texts):
+    if any(re.search(rb"\brun_simulation( as |\s*\()", text) and b"flwr" in text for text in texts):
         return False
     return bool(_server_scripts(folder))
 

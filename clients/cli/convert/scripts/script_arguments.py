@@ -9,7 +9,7 @@ from __future__ import annotations
 import ast
 import re
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from pathlib import Path
 from typing import Any
@@ -75,8 +75,8 @@ class Input:
     name: str
     prefix: str
     is_required: bool = False
-    default: Any = None
-    choices: tuple[Any, ...] = ()
+    default: Any = field(default=None, hash=False)  # it may be a list
+    choices: tuple[Any, ...] = field(default=(), hash=False)
     help: str = ""
     type: str = ""  # "int", "float", or "bool" for an option without a value
     aliases: tuple[str, ...] = ()
