@@ -204,6 +204,10 @@ def test_code_for_an_earlier_flower_gets_a_note(tmp_path, code, says):
             "if True:\n    from flwr.common import (\n        Scalar, Weights)",
             "if True:\n    from flwr.common import Scalar, NDArrays as Weights",
         ),
+        (
+            "from flwr.common.constant import MessageType\nMessageType.TRAIN",
+            "from flwr.common import MessageType\nMessageType.TRAIN",
+        ),
         ("def unused(w: fl.common.Weights): ...", "def unused(w: fl.common.NDArrays): ..."),
     ],
 )

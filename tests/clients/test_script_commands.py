@@ -69,6 +69,15 @@ def test_an_option_may_have_a_list_as_its_default(tmp_path):
     assert config_of(conversion)["server-command"] == "server.py"
 
 
+def test_the_server_gets_the_arguments_that_go_with_the_clients(tmp_path):
+    files = {
+        "server.py": f'{SERVER}p.add_argument("--data")',
+        "run.sh": loop("for i in 0 1").replace("server.py", "server.py --data b.csv"),
+        "README.md": "python server.py --data c.csv",
+    }
+    assert config_of(plan(tmp_path, files))["server-command"] == "server.py --data b.csv"
+
+
 def loop(head, arguments="--id $i"):
     return f"python server.py &\n{head}; do\n  python client.py {arguments} &\ndone\nwait\n"
 

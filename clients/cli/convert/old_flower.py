@@ -42,7 +42,8 @@ def removed(code: Code) -> Iterator[tuple[ast.AST, str]]:
     mended = dict(moved(code))
     for node in code.live:
         for name in _flowers_names(node, code):
-            is_mended = node in mended and _new_name(name)
+            root = ast.unparse(node).partition(".")[0]  # its import may be mended
+            is_mended = _new_name(name if node in mended else code.module[node].names.get(root, ""))
             missing = "" if is_mended else _missing(name)
             if missing and not _is_optional(node, code):
                 yield node, f"Flower {version('flwr')} has {missing}. Update this code."
@@ -96,9 +97,12 @@ def _new_imports(node: ast.ImportFrom) -> list[str]:
 @cache
 def _new_name(old: str) -> str:
     """Return the present full name of something that Flower has moved; else ""."""
-    name = old.rpartition(".")[2]
-    if not name or not _missing(old):
+    outer, _, name = old.rpartition(".")
+    if not name or not old.startswith("flwr.") or not _missing(old):
         return ""
+    new_outer = _new_name(outer)
+    if new_outer:  # as for MessageType.TRAIN
+        return f"{new_outer}.{name}"
     homes = next((homes for package, homes in _HOMES.items() if old.startswith(package)), ())
     name = _NEW_NAMES.get(name, name)
     for home in homes:

@@ -137,8 +137,7 @@ def _plan_commands(
     if named_server and not named_server.is_only_name:
         for_server = Decision((_parsed(named_server, script),), text=named_server.text)
     else:
-        launches = [one for run in project.runs for one in run.servers if one.script == main]
-        for_server = single_command(script, launches, "--server")
+        for_server = single_command(script, _server_launches(project, main), "--server")
     _report(for_server, script.name, conversion)
     settings = script_settings(for_server.commands[0], folder)
     config = {"server-command": for_server.joined}
@@ -225,6 +224,13 @@ def _choose_server(
     text = f"Several scripts start a server, and none is clearly the main one. Choose one:{flags}"
     conversion.obstacles[text] += map(project.name, servers)
     return None
+
+
+def _server_launches(project: _Project, main: Path) -> list[Launch]:
+    """Return the starts of a server. Those of a program with clients fit the clients' commands."""
+    whole = [run for run in project.runs if run.is_program and run.clients[1:]]
+    launches = [one for run in whole for one in run.servers if one.script == main]
+    return launches or [one for run in project.runs for one in run.servers if one.script == main]
 
 
 def _decide_parent(

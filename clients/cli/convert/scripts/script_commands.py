@@ -76,7 +76,8 @@ def single_command(script: Script, launches: Sequence[Launch], flag: str) -> Dec
         command = different[0]
         note = f"{runner} runs `{command}`, as in {_place(command)}. {flag} changes that."
         return Decision((command,), note if command.meaning != plain.meaning else "")
-    listed = _listed([(as_flags(flag, [one]), _place(one)) for one in different])
+    complete = [one for one in different if not one.unknown] or different
+    listed = _listed([(as_flags(flag, [one]), _place(one)) for one in complete])
     if plain.unknown:
         blanks = as_flags(flag, [plain])
         question = f"The script needs {', '.join(plain.unknown)}. Fill in {blanks}."
