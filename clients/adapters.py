@@ -7,24 +7,21 @@ named ``fitins.*`` and ``fitres.*``.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
-from contextlib import contextmanager
-from dataclasses import dataclass, field
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass
 from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 
 from ..server_free.arrays.layouts import ArrayLayout, Names
-from ..server_free.arrays.models import Model, same_bits
-from ..server_free.arrays.roles import Roles
-from ..server_free.errors import ModelError, ModError
+from ..server_free.arrays.models import Model
+from ..server_free.errors import ModError
 from ..server_free.flower_internals import Placement, from_record, metrics_of, to_record
-from ..server_free.messages import OLD_METRICS, OLD_RESULT, PRIVATE_RECORD, PlainRecords, RunSetup
-from .records import plain_records, record_of, records_of, state_key
+from ..server_free.messages import OLD_METRICS, OLD_RESULT, PlainRecords, RunSetup
+from .outcomes import Metrics
+from .records import plain_records, record_of, records_of
 from .trained import completed, fits_in_order
-
-Metrics = dict[str, Any]
 
 
 class Returned(NamedTuple):
@@ -35,23 +32,12 @@ class Returned(NamedTuple):
     names: Names
 
 
-def adapter_for(
-    placement: Placement, run: RunSetup, content: RecordDict, state: RecordDict
-) -> Adapter:
-    """Return the adapter for the API of the running app.
-
-    If there are private layers, ``content`` has their initial values, or ``state`` has this node's
-    own ones already.
-    """
+def adapter_for(placement: Placement, run: RunSetup) -> Adapter:
+    """Return the adapter for the API of the running app."""
     growing = frozenset(run.options.roles.growing)
-    adapter: MessageApiAdapter | ClientFnAdapter = ClientFnAdapter(run.as_sent, growing)
-    if not placement.legacy:
-        adapter = MessageApiAdapter(run.arrays_key, run.config_key, run.options.travelling, growing)
-    initial = record_of(content, PRIVATE_RECORD, ArrayRecord)
-    key = state_key(state, PRIVATE_RECORD, run.training)
-    if initial is not None:
-        state.setdefault(key, initial)
-    return PrivateLayers(adapter, state, key, run.options.roles) if key in state else adapter
+    if placement.legacy:
+        return ClientFnAdapter(run.as_sent, growing)
+    return MessageApiAdapter(run.arrays_key, run.config_key, run.options.travelling, growing)
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,15 +55,10 @@ class MessageApiAdapter:
     as_sent: ClassVar[bool] = False
 
     def wrap(
-        self,
-        model: Model,
-        layout: ArrayLayout,
-        beside: Mapping[str, Model],
-        config: ConfigRecord,
-        evaluating: bool,
+        self, model: Model, beside: Mapping[str, Model], config: ConfigRecord, evaluating: bool
     ) -> RecordDict:
         """Return one ArrayRecord with the model, those beside it, and one ConfigRecord."""
-        records: dict[str, Any] = {self.arrays_key: to_record(layout.arranged(model))}
+        records: dict[str, Any] = {self.arrays_key: to_record(model)}
         records |= {name: to_record(other) for name, other in beside.items()}
         records[self.config_key] = config
         return RecordDict(records)
@@ -112,6 +93,14 @@ class MessageApiAdapter:
         """Return the values of all MetricRecords."""
         return metrics_of(content)
 
+    def records(self, content: RecordDict, without: Collection[str]) -> PlainRecords:
+        """Return the records of a reply, except for the ArrayRecords ``without``."""
+        return plain_records(content, without)
+
+    def group_id(self, round: int, sent: str) -> str:
+        """Return the group id of a call's message: the one that the ServerApp has ``sent``."""
+        return sent
+
 
 @dataclass(frozen=True, slots=True)
 class ClientFnAdapter:
@@ -124,16 +113,11 @@ class ClientFnAdapter:
     growing: frozenset[str] = frozenset()
 
     def wrap(
-        self,
-        model: Model,
-        layout: ArrayLayout,
-        beside: Mapping[str, Model],
-        config: ConfigRecord,
-        evaluating: bool,
+        self, model: Model, beside: Mapping[str, Model], config: ConfigRecord, evaluating: bool
     ) -> RecordDict:
         """Return the records of a FitIns or EvaluateIns; arrays are named by their position."""
         prefix = "evaluateins" if evaluating else "fitins"
-        numbered = _numbered(layout.arranged(model).values())
+        numbered = _numbered(model.values())
         return RecordDict({f"{prefix}.parameters": to_record(numbered), f"{prefix}.config": config})
 
     def arrays(self, content: RecordDict, given: Model, layout: ArrayLayout) -> Returned:
@@ -166,8 +150,15 @@ class ClientFnAdapter:
                 found |= {k: int(v) if isinstance(v, bool) else v for k, v in numeric.items()}
         return found | counted
 
-    def records(self, content: RecordDict) -> PlainRecords:
-        """Return the result's fields and its metrics of all types, if they are wanted."""
+    def group_id(self, round: int, sent: str) -> str:
+        """Return the group id that Flower's old API gives a call's message: the round."""
+        return str(round or "")
+
+    def records(self, content: RecordDict, without: Collection[str]) -> PlainRecords:
+        """Return the result's fields and its metrics of all types, if they are wanted.
+
+        The records themselves are Flower's, and not the user's.
+        """
         if not self.as_sent:
             return {}
         configs = records_of(content, ConfigRecord).items()
@@ -188,108 +179,9 @@ class ClientFnAdapter:
             )
 
 
-@dataclass(frozen=True, slots=True)
-class PrivateLayers:
-    """An adapter that keeps some arrays at this node, and otherwise works like ``inner``.
-
-    In the models that nodes exchange, these arrays are empty. The user's functions get this node's
-    own ones instead. They are under ``key`` in ``state``, which Flower keeps for each node during a
-    run.
-    """
-
-    inner: MessageApiAdapter | ClientFnAdapter
-    state: RecordDict
-    key: str
-    roles: Roles
-    _trained: dict[str, np.ndarray] = field(default_factory=dict)
-
-    @property
-    def as_sent(self) -> bool:
-        """As in :class:`ClientFnAdapter`."""
-        return self.inner.as_sent
-
-    def wrap(
-        self,
-        model: Model,
-        layout: ArrayLayout,
-        beside: Mapping[str, Model],
-        config: ConfigRecord,
-        evaluating: bool,
-    ) -> RecordDict:
-        """Return the records for the user's function, with the private arrays in the model."""
-        return self.inner.wrap(self.complete(model), layout, beside, config, evaluating)
-
-    def complete(self, model: Model) -> Model:
-        """Return the model with this node's private arrays."""
-        own = self._own()
-        return {name: own.get(name, array) for name, array in model.items()}
-
-    def arrays(self, content: RecordDict, given: Model, layout: ArrayLayout) -> Returned:
-        """Return the trained model with empty private arrays; :meth:`keep` stores the real ones."""
-        before = self._own()
-        trained, beside, names = self.inner.arrays(content, self.complete(given), layout)
-        own = {
-            name: trained[name].astype(array.dtype, copy=False) if name in trained else array
-            for name, array in before.items()
-        }
-        changed = [name for name in own if not same_bits(own[name], before[name])]
-        for name, alias in self.roles.aliases(trained, changed, own):
-            raise ModError(
-                f"the private array {name!r} is tied to {alias!r}, under whose name it would leave "
-                f"this node. Add {alias!r} to private, or untie them. If it may leave, write "
-                f"roles={{{alias!r}: 'weights'}}."
-            )
-        self._trained.update(own)
-        shared = {n: np.empty(0, own[n].dtype) if n in own else a for n, a in trained.items()}
-        return Returned(shared, beside, names)
-
-    def keep(self) -> None:
-        """Store the private arrays of the latest training; raise ``ModelError`` if it broke one."""
-        for name, before in self._own().items():
-            for is_bad in (np.isnan, np.isinf) if before.dtype.kind in "fc" else ():
-                if is_bad(self._trained[name]).any() and not is_bad(before).any():
-                    raise ModelError(
-                        f"its trained model has NaN or infinite values in the private array "
-                        f"{name!r}; lower the learning rate."
-                    )
-        self.state[self.key] = to_record(self._trained)
-        self._trained.clear()
-
-    def metrics(self, content: RecordDict) -> Metrics:
-        """Return the metrics."""
-        return self.inner.metrics(content)
-
-    def _own(self) -> dict[str, np.ndarray]:
-        return from_record(record_of(self.state, self.key, ArrayRecord) or ArrayRecord())
-
-
-Adapter = MessageApiAdapter | ClientFnAdapter | PrivateLayers
-"""Converts a model, and the records that travel beside it, to the input of the user's function and
+Adapter = MessageApiAdapter | ClientFnAdapter
+"""Converts an arranged model and the records beside it to the input of the user's function, and
 its reply back. The methods raise ``ModError`` if the reply is invalid."""
-
-
-def records_in(adapter: Adapter, reply: Message, without: Collection[str]) -> PlainRecords:
-    """Return the records of a reply, except for the ArrayRecords ``without``.
-
-    Those of a ``client_fn`` are Flower's and not the user's, so usually only its metrics count.
-    """
-    inner = adapter.inner if isinstance(adapter, PrivateLayers) else adapter
-    if isinstance(inner, ClientFnAdapter):
-        return inner.records(reply.content)
-    return plain_records(reply.content, without)
-
-
-@contextmanager
-def in_round(adapter: Adapter, msg: Message, round: int) -> Iterator[None]:
-    """Give the message the group id that Flower's old API gives it: the round."""
-    inner = adapter.inner if isinstance(adapter, PrivateLayers) else adapter
-    sent = msg.metadata.group_id
-    if isinstance(inner, ClientFnAdapter):
-        msg.metadata.group_id = str(round or "")
-    try:
-        yield
-    finally:
-        msg.metadata.group_id = sent
 
 
 def views_of(

@@ -2,109 +2,92 @@
 
 from __future__ import annotations
 
-import time
+from dataclasses import dataclass
 from logging import INFO, WARNING
 from pathlib import Path
 
-from flwr.app import (
-    Context,
-    Message,
-    MetricRecord,
-)
+from flwr.app import Message, MetricRecord, RecordDict
 
 from ..server_free.arrays.models import Model, content_digest, short
-from ..server_free.errors import GossipError, one_line
-from ..server_free.flower_internals import ClientAppCallable
-from ..server_free.messages import (
-    EvaluationRequest,
-    Report,
-    findings_to_table,
-)
+from ..server_free.errors import one_line
+from ..server_free.messages import EvaluationRequest, Findings
 from ..server_free.peers.late_models import awaited_path, final_metadata
-from ..server_free.peers.types import Traffic
 from ..server_free.runs.saved_models import ModelInfo, save_model
 from ..server_free.support.logs import log
-from .adapters import Adapter, PrivateLayers, checked_reply, in_round, records_in
+from .instructions import user_config
+from .outcomes import Metrics, Usage
 from .records import users_records
-from .session import config_in, open_session, reply_content, user_config
-from .user_errors import explained, log_traceback
+from .reports import evaluation_report
+from .session import Session, open_session
+from .user_code import UserCode
+from .user_errors import fault_of
 
 
-def run_evaluation(
-    request: EvaluationRequest,
-    adapter: Adapter,
-    msg: Message,
-    ctxt: Context,
-    call_next: ClientAppCallable,
-) -> Message:
+@dataclass(frozen=True, slots=True)
+class _Fetched:
+    """The model to evaluate, if there is one."""
+
+    model: Model | None = None
+    lacks_mean: bool = False  # the mean has not arrived, so it is the mixed model of a slot
+    findings: Findings = frozenset()
+
+
+def run_evaluation(request: EvaluationRequest, code: UserCode, msg: Message) -> Message:
     """Evaluate or save a model, or both, and return the reply to the ServerApp.
 
     The reply has a report and the user's metrics, but no arrays.
     """
-    config = config_in(request.round, user_config(request, msg), adapter.as_sent)
-    layout = request.run.layout
-    report = Report()
-    metrics = MetricRecord()
-    evaluation_s = 0.0
-    model: Model | None = None
-    folder = ""  # for the final model
+    run = request.run
+    config = user_config(request, msg.content)
+    added = users_records(msg.content, run.config_key)
+    fetched, session, fault, evaluation = _Fetched(), None, None, None
     try:
-        with open_session(request, msg, ctxt, report) as session:
-            folder = session.link.info.save_models
-            model = session.exchange.fetch_mean(
-                request.holders, request.round, request.digest, layout
-            )
-            if model is None:
-                report.lacks_mean = bool(request.holders)
-                model, _, findings = session.mixed_model(request.slot, request.round)
-                report.findings = findings_to_table(findings)
-            elif request.final_signature and not request.run.local:  # local: one peer for all
-                about = (request.save_as, request.round, request.final_signature)
-                session.exchange.offer_final(layout.arranged(model), final_metadata(*about))
-        if request.evaluate:
-            added = users_records(msg.content, request.run.config_key)
-            msg.content = adapter.wrap(model, layout, {}, config, evaluating=True)
-            msg.content.update(added)
-            began = time.monotonic()
-            with in_round(adapter, msg, request.round):
-                reply = checked_reply(call_next(msg, ctxt), "evaluate")
-            evaluation_s = time.monotonic() - began
-            if reply.has_error():
-                return Message(reply.error, reply_to=msg)
-            metrics = MetricRecord(adapter.metrics(reply.content))
-            if request.run.wants_evaluate_records and (
-                records := records_in(adapter, reply, without=[request.run.arrays_key])
-            ):
-                report.evaluate_records[request.round] = records
-    except GossipError as error:
-        report.failure = str(error)
+        with open_session(request, msg, code.ctxt) as session:
+            fetched = _fetch(session, request)
     except Exception as error:
-        report.traceback = log_traceback(error, "evaluate", request)
-        report.failure = explained(error, msg.content, "evaluate_config")
-    finally:
-        if request.save_as and folder and model is not None:
-            _save(Path(folder), model, metrics, request, adapter, ctxt)
-    content = reply_content(report, request.run, Traffic(), evaluation_s=evaluation_s)
+        fault = fault_of(error, "evaluate", RecordDict(), run)
+    usage = session.usage(has_failed=fault is not None) if session else Usage()
+
+    if request.evaluate and fetched.model is not None and fault is None:
+        evaluation = code.evaluation(request.round, config, fetched.model, run.layout, added)
+        fault = evaluation.fault
+    metrics = evaluation.metrics if evaluation else {}
+    folder = session.link.info.save_models if session else ""
+    if request.save_as and folder and fetched.model is not None:
+        _save(Path(folder), fetched.model, metrics, request, code)
+
+    if evaluation and evaluation.error:
+        return Message(evaluation.error, reply_to=msg)
+    content = evaluation_report(
+        evaluation, fault, usage, run, findings=fetched.findings, lacks_mean=fetched.lacks_mean
+    )
     if request.evaluate:
-        content["metrics"] = metrics
+        content["metrics"] = MetricRecord(metrics)
     return Message(content, reply_to=msg)
 
 
+def _fetch(session: Session, request: EvaluationRequest) -> _Fetched:
+    """Return the mean model and pass it on if it is final, or else the mixed model of the slot."""
+    exchange, layout = session.exchange, request.run.layout
+    mean = exchange.fetch_mean(request.holders, request.round, request.digest, layout)
+    if mean is None:
+        model, _, findings = session.mixed_model(request.slot, request.round)
+        return _Fetched(model, bool(request.holders), findings)
+    if request.final_signature and not request.run.local:  # local: one peer for all
+        about = final_metadata(request.save_as, request.round, request.final_signature)
+        exchange.offer_final(layout.arranged(mean), about)
+    return _Fetched(mean)
+
+
 def _save(
-    folder: Path,
-    model: Model,
-    metrics: MetricRecord,
-    request: EvaluationRequest,
-    adapter: Adapter,
-    ctxt: Context,
+    folder: Path, model: Model, metrics: Metrics, request: EvaluationRequest, code: UserCode
 ) -> None:
     """Save the final model in ``folder``; a failure is a warning."""
     layout = request.run.layout
-    digest, run = content_digest(layout.arranged(model)), str(ctxt.run_id)
-    info = ModelInfo(request.save_as, run, request.round, digest, dict(metrics))
-    whole = adapter.complete(model) if isinstance(adapter, PrivateLayers) else model
+    digest, run = content_digest(layout.arranged(model)), str(code.ctxt.run_id)
+    info = ModelInfo(request.save_as, run, request.round, digest, metrics)
     try:
-        path = save_model(folder, request.node, layout.arranged(whole), info)
+        path = save_model(folder, request.node, layout.arranged(code.whole(model)), info)
         if digest == request.digest:  # else the own peer goes on asking for the common model
             awaited_path(folder, request.run.training, request.node).unlink(missing_ok=True)
     except Exception as error:  # any error: a full disk, for instance, must not fail the run

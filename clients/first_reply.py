@@ -7,44 +7,67 @@ the place of a second call, so the user's function runs once in each round, as w
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Any
 
 from flwr.app import ConfigRecord, RecordDict
 
-from ..server_free.messages import FIRST_REPLY_RECORD
+from ..server_free.arrays.layouts import ArrayLayout
+from ..server_free.arrays.models import Model, same_bits
+from ..server_free.messages import FIRST_REPLY_RECORD, OTHER_SHAPES
+from .exchange import Exchange, Mixed
+from .noise import Noise, TrainReply
+from .outcomes import Progress
 from .records import record_of
+
+NO_START = "no model has arrived, and the initial arrays have other shapes than the trained ones."
 
 _PREFIX = f"{FIRST_REPLY_RECORD}."
 
 
-@dataclass(frozen=True, slots=True)
-class FirstReply:
-    """The reply of the train function, and what was observed during the call."""
+def keep_reply(state: RecordDict, reply: TrainReply) -> None:
+    """Store a reply in the node's Flower context, which lasts until the next message.
 
-    content: RecordDict
-    call_s: float
-    drew_seeded: bool
-    is_predictable: bool
+    ``LocalDpMod`` refuses other shapes, so only the noise of Opacus needs to be kept.
+    """
+    state[FIRST_REPLY_RECORD] = ConfigRecord(
+        {
+            "keys": list(reply.content),
+            "call_s": reply.call_s,
+            "drew_seeded": reply.noise.drew_seeded,
+            "is_predictable": reply.noise.is_predictable,
+        }
+    )
+    for key, record in reply.content.items():
+        state[_PREFIX + key] = record
 
-    def keep_in(self, state: RecordDict) -> None:
-        """Store the reply in the node's Flower context, which lasts until the next message."""
-        state[FIRST_REPLY_RECORD] = ConfigRecord(
-            {
-                "call_s": self.call_s,
-                "drew_seeded": self.drew_seeded,
-                "is_predictable": self.is_predictable,
-                "keys": list(self.content),
-            }
-        )
-        for key, record in self.content.items():
-            state[_PREFIX + key] = record
 
-    @staticmethod
-    def take_from(state: RecordDict) -> FirstReply | None:
-        """Remove the reply from the node's Flower context and return it, if there is one."""
-        if record_of(state, FIRST_REPLY_RECORD, ConfigRecord) is None:
-            return None
-        observed: dict[str, Any] = dict(state.pop(FIRST_REPLY_RECORD))
-        content = RecordDict({key: state.pop(_PREFIX + key) for key in observed.pop("keys")})
-        return FirstReply(content, **observed)
+def take_reply(state: RecordDict) -> TrainReply | None:
+    """Remove the kept reply from the node's Flower context and return it, if there is one."""
+    if record_of(state, FIRST_REPLY_RECORD, ConfigRecord) is None:
+        return None
+    kept: dict[str, Any] = dict(state.pop(FIRST_REPLY_RECORD))
+    content = RecordDict({key: state.pop(_PREFIX + key) for key in kept["keys"]})
+    noise = Noise(drew_seeded=kept["drew_seeded"], is_predictable=kept["is_predictable"])
+    return TrainReply(content, kept["call_s"], noise)
+
+
+def awaits_shapes(exchange: Exchange, mixed: Mixed, progress: Progress) -> bool:
+    """Return whether the first segment is likely to begin again, so that a training would be lost.
+
+    One node with other shapes cannot hold up the others: they have a model that was trained.
+    """
+    if not progress.layout.follows_shapes or progress.has_trained_model:
+        return False
+    is_told = any(one.reason.endswith(OTHER_SHAPES) for one in mixed.missing)
+    return (is_told or progress.has_other_shapes) and _is_initial(exchange, mixed.model)
+
+
+def is_stand_in(exchange: Exchange, mixed: Mixed, layout: ArrayLayout) -> bool:
+    """Return whether the mixed model is the one that only stands in for the initial arrays."""
+    if not layout.has_stand_ins:
+        return False
+    return mixed.next_round == 1 or (not mixed.is_average and _is_initial(exchange, mixed.model))
+
+
+def _is_initial(exchange: Exchange, model: Model) -> bool:
+    return all(same_bits(model[name], array) for name, array in exchange.initial().items())

@@ -42,9 +42,11 @@ from ..server_free.support.versions import mixed_versions
 from ..server_free.unsupported import why_unsupported
 from .adapters import adapter_for
 from .evaluation import run_evaluation
+from .private_layers import PrivateLayers
 from .records import record_of, records_of
-from .rounds import run_segment
+from .segment import run_segment
 from .session import configured_peer
+from .user_code import UserCode
 
 
 def _log_if_other_strategy(msg: Message) -> None:
@@ -100,11 +102,19 @@ def gossip_mod(msg: Message, ctxt: Context, call_next: ClientAppCallable) -> Mes
     try:
         _check_outermost(placement)
         request = read_request(values)
-        adapter = adapter_for(placement, request.run, msg.content, ctxt.state)
+        is_evaluation = isinstance(request, EvaluationRequest)
+        code = UserCode(
+            train=call_next,
+            evaluate=call_next if is_evaluation else placement.evaluate_function(call_next),
+            adapter=adapter_for(placement, request.run),
+            private=PrivateLayers.of(request.run, msg.content, ctxt.state),
+            metadata=msg.metadata,
+            ctxt=ctxt,
+            run=request.run,
+        )
         if isinstance(request, EvaluationRequest):
-            return run_evaluation(request, adapter, msg, ctxt, call_next)
-        evaluate = placement.evaluate_function(call_next)
-        return run_segment(request, adapter, msg, ctxt, call_next, evaluate)
+            return run_evaluation(request, code, msg)
+        return run_segment(request, code, msg)
     except GossipError as error:
         log(ERROR, "gossip_mod: %s", error)
         return _reply(msg, Report(failure=str(error)))

@@ -12,8 +12,9 @@ from __future__ import annotations
 import math
 import secrets
 import sys
+import time
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -22,7 +23,7 @@ from inspect import getclosurevars
 from typing import Any, NamedTuple
 
 import numpy as np
-from flwr.app import ArrayRecord, Context, Message
+from flwr.app import ArrayRecord, Context, Message, RecordDict
 
 from ..server_free.arrays.models import Model
 from ..server_free.errors import ModError
@@ -67,46 +68,55 @@ class _Observed:
     script_seeds: list[int] | None = None
 
 
-@dataclass(slots=True)
+@dataclass(frozen=True, slots=True)
+class Noise:
+    """The observations about the noise of one training."""
+
+    is_perturbed: bool = False  # LocalDpMod has perturbed all that the training returned
+    withheld: Sequence[str] = ()  # changed arrays that leave unchanged, since they take no noise
+    drew_seeded: bool = False  # it drew from a global generator of PyTorch that had a seed
+    is_predictable: bool = False  # a seed will determine the noise of later calls too
+
+
+class TrainReply(NamedTuple):
+    """The content of the train function's reply, the seconds of the call, and its noise."""
+
+    content: RecordDict
+    call_s: float
+    noise: Noise
+
+
 class NoisyTraining:
     """Calls the user's ``train`` function with its mods, and observes the noise.
 
-    Attributes
-    ----------
-    mod : LocalDpMod, optional
-        The first one among the mods. It adds its noise last.
-    is_perturbed : bool
-        Whether that mod has perturbed all that the latest call returned.
-    drew_seeded, is_predictable : bool
-        Whether the latest call drew from a global generator of PyTorch while it had a seed, and
-        whether a seed will determine the noise of later calls too.
-    withheld : list of str
-        The arrays that training has changed, but that leave unchanged since they take no noise.
+    ``mod`` is the first ``LocalDpMod`` among them, which adds its noise last, or None.
     """
 
-    train: ClientAppCallable
-    run: RunSetup
-    mod: Any = None
-    is_perturbed: bool = False
-    drew_seeded: bool = False
-    is_predictable: bool = False
-    withheld: list[str] = field(default_factory=list)
-
-    def __post_init__(self) -> None:
-        mods = mods_in(self.train)
-        self.mod = next((mod for mod in mods if isinstance(mod, LOCAL_DP_MODS)), None)
+    def __init__(self, train: ClientAppCallable, run: RunSetup) -> None:
+        mods = mods_in(train)
+        self.mod: Any = next((mod for mod in mods if isinstance(mod, LOCAL_DP_MODS)), None)
         if self.mod is not None:
             mods[mods.index(self.mod)] = self._local_dp
-            self.train = with_mods(self.train, mods)
+            train = with_mods(train, mods)
+        self._train = train
+        self._run = run
+        self._added = Noise()  # by the mod in the current call, which can only return a message
 
-    def __call__(self, msg: Message, ctxt: Context) -> Message:
-        """Return the reply of the train function."""
-        self.is_perturbed = False
-        with self._watch_torch():
-            reply = checked_reply(self.train(msg, ctxt), "train")
-        if self.is_perturbed and reply.has_content():  # an outer mod may have added a record
-            self.is_perturbed = len(records_of(reply.content, ArrayRecord)) == 1
-        return reply
+    def __call__(self, msg: Message, ctxt: Context) -> TrainReply:
+        """Return the reply of the train function; raise ``ModError`` if it is an error."""
+        began = time.perf_counter()
+        self._added = Noise()
+        before = _global_generators()
+        observed = _Observed()
+        with _observing(observed):
+            reply = checked_reply(self._train(msg, ctxt), "train")
+        drew_seeded, is_predictable = _seeds(before, observed, bool(self._run.local))
+        if reply.has_error():
+            raise ModError(reply.error.reason or f"error code {reply.error.code}")
+        # An outer mod may have added a record.
+        is_perturbed = self._added.is_perturbed and len(records_of(reply.content, ArrayRecord)) == 1
+        noise = Noise(is_perturbed, self._added.withheld, drew_seeded, is_predictable)
+        return TrainReply(reply.content, time.perf_counter() - began, noise)
 
     def _local_dp(self, msg: Message, ctxt: Context, call_next: ClientAppCallable) -> Message:
         """Run the mod, and replace its noisy model by one that has the noise that is counted."""
@@ -117,7 +127,7 @@ class NoisyTraining:
         def train(msg: Message, ctxt: Context) -> Message:
             reply = checked_reply(call_next(msg, ctxt), "train")
             records = records_of(reply.content, ArrayRecord) if reply.has_content() else {}
-            if names := sorted(records.keys() & self.run.options.travelling):
+            if names := sorted(records.keys() & self._run.options.travelling):
                 raise ModError(
                     f"travelling has {names[0]!r}, but LocalDpMod adds noise to the model only. "
                     "Leave travelling out, and keep that record in context.state."
@@ -134,9 +144,9 @@ class NoisyTraining:
                 model = {**given, **{name: trained[name] for name in self._private(key, given)}}
                 noisy = _gaussian_mechanism(self.mod, given, trained)
                 others = (name for name in given if name not in noisy)
-                self.withheld = [n for n in others if not np.array_equal(trained[n], model[n])]
+                withheld = [n for n in others if not np.array_equal(trained[n], model[n])]
                 reply.content[place] = to_record(model | noisy)
-                self.is_perturbed = True
+                self._added = Noise(is_perturbed=True, withheld=withheld)
         return reply
 
     def _private(self, key: str, given: Model) -> set[str]:
@@ -144,34 +154,34 @@ class NoisyTraining:
 
         ``given`` is the record ``key``. That of a ``client_fn`` names its arrays by their position.
         """
-        by_name = key == self.run.arrays_key
-        specs = enumerate(self.run.signature)
+        by_name = key == self._run.arrays_key
+        specs = enumerate(self._run.signature)
         return given.keys() & {s.name if by_name else str(i) for i, s in specs if 0 in s.shape}
 
-    @contextmanager
-    def _watch_torch(self) -> Iterator[None]:
-        """Note whether the block draws from a generator with a seed, if Opacus may."""
-        before = _global_generators()
-        observed = _Observed()
-        with _observing(observed):
-            yield
-        self.drew_seeded = self.is_predictable = False
-        if "opacus" in sys.modules and observed.script_seeds is not None:
-            # A script keeps its generators to itself, so its seed is never replaced.
-            self.is_predictable = any(seed < _SEEDS_BY_HAND for seed in observed.script_seeds)
-        elif "opacus" in sys.modules:
-            for device, after in _global_generators().items():
-                # The training may have initialized CUDA, which applies the seed that was waiting.
-                earlier = before.get(device) or before.get(_WAITING) or _Generator()
-                if after.seed < _SEEDS_BY_HAND and after != earlier:
-                    self.drew_seeded = True
-                    # In a deployment each message has its own process, which sets the seed again.
-                    self.is_predictable |= after.seed != earlier.seed or not self.run.local
-        for generator, first in observed.first_steps.items():
-            default = type(generator)(generator.device).initial_seed()  # the same everywhere
-            if first.seed < _SEEDS_BY_HAND or first.seed == default or hash(first) in _SEEN:
-                self.is_predictable = True
-            _SEEN.add(hash(first))
+
+def _seeds(before: dict[str, _Generator], observed: _Observed, is_local: bool) -> tuple[bool, bool]:
+    """Return ``drew_seeded`` and ``is_predictable`` of a training that has ended just now.
+
+    ``before`` are the global generators at its start. They matter only if Opacus may have drawn.
+    """
+    drew_seeded = is_predictable = False
+    if "opacus" in sys.modules and observed.script_seeds is not None:
+        # A script keeps its generators to itself, so its seed is never replaced.
+        is_predictable = any(seed < _SEEDS_BY_HAND for seed in observed.script_seeds)
+    elif "opacus" in sys.modules:
+        for device, after in _global_generators().items():
+            # The training may have initialized CUDA, which applies the seed that was waiting.
+            earlier = before.get(device) or before.get(_WAITING) or _Generator()
+            if after.seed < _SEEDS_BY_HAND and after != earlier:
+                drew_seeded = True
+                # In a deployment each message has its own process, which sets the seed again.
+                is_predictable |= after.seed != earlier.seed or not is_local
+    for generator, first in observed.first_steps.items():
+        default = type(generator)(generator.device).initial_seed()  # the same everywhere
+        if first.seed < _SEEDS_BY_HAND or first.seed == default or hash(first) in _SEEN:
+            is_predictable = True
+        _SEEN.add(hash(first))
+    return drew_seeded, is_predictable
 
 
 def as_script(function: Callable[[], Message]) -> Callable[[], Message]:

@@ -31,7 +31,7 @@ from ..server_free.peers.client.connect import PeerClient
 from ..server_free.peers.types import FetchTimeouts, Missing, ModelId
 from ..server_free.support.logs import brief
 from ..server_free.support.validation import check_number
-from .noise import NoisyTraining, deviation_of
+from .noise import Noise, deviation_of
 
 _OPACUS_METRICS = {
     "dp-noise-multiplier": math.inf,
@@ -79,8 +79,8 @@ class PrivacyBudget:
         The state that Flower keeps for this node during a run.
     max_epsilon : float, optional
         The maximum for each mechanism.
-    train : NoisyTraining
-        The user's train function; each round calls it through this object.
+    mod : LocalDpMod, optional
+        The mod that adds its noise last.
     key : str
         The key of the copy in ``state``.
     spent : dict of Mechanism to Rounds, optional
@@ -97,7 +97,7 @@ class PrivacyBudget:
     timeouts: FetchTimeouts
     state: RecordDict
     max_epsilon: float | None
-    train: NoisyTraining
+    mod: Any
     key: str = BUDGET_RECORD
     spent: dict[Mechanism, Rounds] | None = None
     is_exceeded: bool = False
@@ -108,17 +108,17 @@ class PrivacyBudget:
         """Return whether another round like the last one would exceed the maximum."""
         return self.max_epsilon is not None and self._rounds_left(self.max_epsilon, 1) == 0
 
-    def charge(self, metrics: Mapping[str, Any]) -> bool:
-        """Count a round before its model is published; ``metrics`` are those of its training.
+    def charge(self, metrics: Mapping[str, Any], noise: Noise) -> bool:
+        """Count a round before its model is published; the arguments are those of its training.
 
         Returns False if the model must not be published, since it would exceed the maximum. Raises
         ``ModError`` if there is a maximum but no fresh noise.
         """
-        releases = self._releases(metrics)
+        releases = self._releases(metrics, noise)
         has_noise = any(releases.values())
         # A round without noise is stored too, since the client may be killed before it reports.
         # Only apps that have shown no sign of noise are spared the requests to the peer.
-        is_stored = has_noise or self.key in self.state or local_noise([self.train.mod])
+        is_stored = has_noise or self.key in self.state or local_noise([self.mod])
         spent = dict(self._load()) if is_stored else {}
         for name, release in releases.items():
             if release is not None:
@@ -154,17 +154,19 @@ class PrivacyBudget:
             self.spent = spent
         return True
 
-    def _releases(self, metrics: Mapping[str, Any]) -> dict[Mechanism, Release | None]:
-        """Return the noise of the latest training, and note what the user should know about it."""
-        train, opacus = self.train, _opacus_noise(metrics)
-        if train.withheld:
+    def _releases(
+        self, metrics: Mapping[str, Any], noise: Noise
+    ) -> dict[Mechanism, Release | None]:
+        """Return the noise of a training, and note what the user should know about it."""
+        opacus = _opacus_noise(metrics)
+        if noise.withheld:
             self.warnings["withheld"] = (
-                f"LocalDpMod cannot add noise to {brief(', '.join(train.withheld))}, so training "
+                f"LocalDpMod cannot add noise to {brief(', '.join(noise.withheld))}, so training "
                 "does not change them. Make them floats, or name them in private=[...]"
             )
-        if opacus and train.drew_seeded:
+        if opacus and noise.drew_seeded:
             sys.modules["torch"].seed()  # the next round gets fresh noise, or shows a new seed
-        if opacus and train.is_predictable:
+        if opacus and noise.is_predictable:
             if self.max_epsilon is not None:
                 raise ModError(f"max_epsilon is {self.max_epsilon:g}, but {_SEEDED}.")
             self.unbounded.add(OPACUS)
@@ -177,7 +179,7 @@ class PrivacyBudget:
                 f"so 1 / {batches} is counted. The exact rate may give a lower epsilon"
             )
             opacus = opacus._replace(sample_rate=1 / batches)
-        return {LOCAL_DP: local_noise([train.mod]) if train.is_perturbed else None, OPACUS: opacus}
+        return {LOCAL_DP: local_noise([self.mod]) if noise.is_perturbed else None, OPACUS: opacus}
 
     def report(self, remaining: int) -> PrivacySpent | None:
         """Return the privacy that is used up; the training has so many ``remaining`` rounds.

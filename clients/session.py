@@ -2,58 +2,85 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
 from logging import WARNING
-from typing import Any
+from typing import NamedTuple
 
-from flwr.app import ArrayRecord, ConfigRecord, Context, Message, RecordDict
+from flwr.app import ArrayRecord, Context, Message, RecordDict
 
 from ..server_free.algorithms import State, Tensors
 from ..server_free.algorithms.weights_only import ClientAlgorithm, for_clients
 from ..server_free.arrays.models import Model
+from ..server_free.arrays.sketches import sketch
 from ..server_free.errors import ModError, PeerError
 from ..server_free.flower_internals import from_record
 from ..server_free.messages import (
     INITIAL_RECORD,
-    RECORD,
     Findings,
-    Measured,
-    Report,
     Request,
     RunSetup,
     SegmentRequest,
     WorkRequest,
-    missing_to_table,
 )
 from ..server_free.peers.client.auto import AUTO, NO_PEER, ensure_peer
 from ..server_free.peers.client.connect import PeerClient, connect, describe
-from ..server_free.peers.types import INITIAL, PeerInfo, RunContext, Traffic
+from ..server_free.peers.types import INITIAL, PeerInfo, RunContext, SegmentEnded
 from ..server_free.plans import Plan
 from ..server_free.reachability import Probed
 from ..server_free.support.logs import log
-from ..server_free.support.platforms import process_bytes
 from .exchange import Exchange, Mixed, Notes
-from .records import record_of, records_of, split
+from .outcomes import Usage
+from .records import record_of, split
 
 PADDING_BYTES = 1 << 20
 """Allowance for what a serialized model has between its arrays, which are aligned to 8 bytes."""
 
 
+class MixedModel(NamedTuple):
+    """The model that is evaluated or collected after a mixing, with the notes to offer it with."""
+
+    model: Model
+    notes: Notes
+    findings: Findings
+
+
 @dataclass(frozen=True, slots=True)
 class Session:
-    """The objects that a client needs while it handles one request.
+    """The objects that a client needs while it handles one request."""
 
-    If it ``overlaps``, another thread may use the ``link`` during a training.
-    """
-
-    plan: Plan
+    run: RunSetup
     link: PeerClient
     exchange: Exchange
     algorithm: ClientAlgorithm
-    travelling: tuple[str, ...]
-    overlaps: bool = False
+    peer: str  # the local address of the own peer
+    probed: Probed
+    overlaps: bool  # another thread may use the link during a training
+
+    @property
+    def plan(self) -> Plan:
+        """The plan of the run."""
+        return self.run.plan
+
+    @property
+    def passes_on(self) -> bool:
+        """True if a node must publish a model even after a failed training.
+
+        A missing model would change the sum of the nodes' corrections, and so bias the result.
+        """
+        return bool(self.plan.algorithm.mixed or self.plan.algorithm.needs_same_node)
+
+    def begin(self, round: int, wanted: int) -> int:
+        """Announce a training, and return its round; raises ``SegmentEnded`` if none is due.
+
+        A node whose turn is ``round`` may skip to the ``wanted`` one, but must train the last.
+        """
+        self.link.begin(wanted)
+        last = self.link.context.last
+        if round > last:
+            raise SegmentEnded
+        return min(wanted, last)
 
     def take_state(self, mixed: Mixed) -> tuple[State, dict[str, Model]]:
         """Return the state of a slot and the records that travel, and empty ``mixed.model``.
@@ -61,7 +88,8 @@ class Session:
         The arrays are then freed as soon as the caller drops the result.
         """
         algorithm = self.plan.algorithm
-        model, beside = split(mixed.model, [*self.travelling, *algorithm.mixed, *algorithm.own])
+        records = [*self.run.options.travelling, *algorithm.mixed, *algorithm.own]
+        model, beside = split(mixed.model, records)
         mixed.model.clear()
         state = self.algorithm.init(model)
         parts = [
@@ -70,30 +98,75 @@ class Session:
         ]
         return State(state.model, *parts), beside
 
-    def mixed_model(self, slot: int, round: int) -> tuple[Model, Notes, Findings]:
-        """Return the model that is evaluated or collected after the mixing of ``round``."""
+    def mixed_model(self, slot: int, round: int) -> MixedModel:
+        """Mix the models of ``round`` for an evaluation or for the ServerApp."""
         mixed = self.exchange.mix(slot, round)
         state, _ = self.take_state(mixed)
         model, findings = self.algorithm.model(state)
-        return model, mixed.notes, mixed.findings | findings
+        return MixedModel(model, mixed.notes, mixed.findings | findings)
+
+    def sketch(self, model: Model) -> bytes:
+        """Return the count-sketch of a model, from which the ServerApp estimates distances."""
+        options = self.run.options
+        return sketch(options.roles.measured(model), options.seed).astype("<f4").tobytes()
+
+    def abort(self, error: BaseException) -> None:
+        """Close the link, and tell the nodes that wait for this one of the ``error``."""
+        self.link.close(f"{type(error).__name__}: {error}")
+
+    def usage(self, has_failed: bool) -> Usage:
+        """Return the totals after the session; the peer of a failed one may not answer."""
+        usage = Usage(self.exchange.traffic, self.exchange.missing, self.probed)
+        if self.run.local or has_failed:
+            return usage
+        try:
+            peer_memory = describe(self.peer, timeout_s=2.0).memory
+        except PeerError:  # the work is done, and must not fail for a measurement
+            return usage
+        child_memory = getattr(self.link, "peak_bytes", 0)
+        return replace(usage, child_memory=child_memory, peer_memory=peer_memory)
 
 
 @contextmanager
-def open_session(
-    request: WorkRequest, msg: Message, ctxt: Context, report: Report
-) -> Iterator[Session]:
+def open_session(request: WorkRequest, msg: Message, ctxt: Context) -> Iterator[Session]:
     """Connect to this client's peer for one request.
 
-    If the message carries the initial arrays, they are published first. The ``report`` gets the
-    probes, the traffic and the missing models, also if the work fails.
+    If the message carries the initial arrays, they are published first. The message is emptied,
+    since Flower keeps it until the reply: take the user's records out of it before.
     """
+    run, plan = request.run, request.run.plan
+    context = _context_of(request)
+    local = own_peer(request, ctxt)
+    # Nodes on one peer have no transfers to hide. They mix first, with the same result.
+    is_remote = not (run.local or local.startswith("memory:"))
+    overlaps = is_remote and bool(context.segment) and plan.algorithm.overlaps
+    # Other nodes wait silence_s for a peer that restarts, so its own client waits as long.
+    with connect(local, context, return_s=run.options.silence_s, overlaps=overlaps) as link:
+        _check_unchanged(request, link.info)
+        initial = record_of(msg.content, INITIAL_RECORD, ArrayRecord)
+        if initial is not None:
+            link.publish(INITIAL, from_record(initial), ())
+        del initial  # else this frame would keep the arrays in memory until the segment ends
+        msg.content = RecordDict()
+        # In a simulation all nodes share one terminal, and the ServerApp logs what is missing.
+        log_context = "" if run.local else f"run={ctxt.run_id} training={run.training}"
+        exchange = Exchange(
+            plan, link, run.signature, run.options, log_context, bool(run.local), request.arrived
+        )
+        algorithm = for_clients(plan.algorithm, run.options.roles)
+        probed = _probe(link, request.probe) if request.probe else Probed()
+        yield Session(run, link, exchange, algorithm, local, probed, overlaps)
+
+
+def _context_of(request: WorkRequest) -> RunContext:
+    """Return this client's role in the run, as its peer needs it."""
     run, plan = request.run, request.run.plan
     segment = (
         request
         if isinstance(request, SegmentRequest) and request.last >= request.first
         else None  # this client only reads
     )
-    context = RunContext(
+    return RunContext(
         training=run.training,
         key=run.key,
         node=request.node,
@@ -115,42 +188,6 @@ def open_session(
         readers=_readers_before(segment) if segment else frozenset(),
         **_largest(run),
     )
-    local = own_peer(request, ctxt)
-    # Nodes on one peer have no transfers to hide. They mix first, with the same result.
-    is_remote = not (run.local or local.startswith("memory:"))
-    overlaps = is_remote and segment is not None and plan.algorithm.overlaps
-    # Other nodes wait silence_s for a peer that restarts, so its own client waits as long.
-    with connect(local, context, return_s=run.options.silence_s, overlaps=overlaps) as link:
-        _check_unchanged(request, link.info)
-        initial = record_of(msg.content, INITIAL_RECORD, ArrayRecord)
-        if initial is not None:
-            link.publish(INITIAL, from_record(initial), ())
-        del initial  # else this frame would keep the arrays in memory until the segment ends
-        # In a simulation all nodes share one terminal, and the ServerApp logs what is missing.
-        log_context = "" if run.local else f"run={ctxt.run_id} training={run.training}"
-        exchange = Exchange(
-            plan, link, run.signature, run.options, log_context, bool(run.local), request.arrived
-        )
-        algorithm = for_clients(plan.algorithm, run.options.roles)
-        if request.probe:
-            report.probed = _probe(link, request.probe)
-        try:
-            yield Session(plan, link, exchange, algorithm, run.options.travelling, overlaps)
-        finally:
-            traffic = exchange.traffic
-            report.bytes_fetched = traffic.bytes_fetched
-            report.bytes_relayed = traffic.bytes_relayed
-            report.relayed = dict(traffic.relayed)
-            report.indirect = traffic.indirect
-            if isinstance(request, SegmentRequest):
-                report.bytes_published = traffic.bytes_published
-            report.missing_models = missing_to_table(exchange.missing)
-    if not run.local:
-        with suppress(PeerError):  # the work is done, and must not fail for a measurement
-            report.measured = Measured(
-                memory=getattr(link, "peak_bytes", 0),  # of the client's child process
-                peer_memory=describe(local, timeout_s=2.0).memory,
-            )
 
 
 def _readers_before(segment: SegmentRequest) -> frozenset[int]:
@@ -199,40 +236,6 @@ def _largest(run: RunSetup) -> dict[str, int]:
     parts = 2 + len(run.plan.algorithm.mixed) + len(run.plan.algorithm.own)
     max_bytes = parts * run.model_bytes + PADDING_BYTES
     return {"max_bytes": max_bytes, "max_tensors": parts * len(run.signature)}
-
-
-def reply_content(report: Report, run: RunSetup, mixing: Traffic, **seconds: Any) -> RecordDict:
-    """Return the content of a reply with the report, and the measurements if the run wants them."""
-    if run.measures:
-        report.measured = Measured(
-            links=dict(mixing.links),
-            fetches=mixing.fetches,
-            bytes_fetched=mixing.bytes_fetched,
-            memory=0 if run.local else process_bytes(peak=True) + report.measured.memory,
-            peer_memory=report.measured.peer_memory,
-            **seconds,
-        )
-    return RecordDict({RECORD: ConfigRecord(report.to_values())})
-
-
-def user_config(request: Request, msg: Message) -> ConfigRecord:
-    """Return the ConfigRecord that the user passed to ``strategy.start``."""
-    records = records_of(msg.content, ConfigRecord)
-    if request.run.config_key in records:
-        return records[request.run.config_key]
-    others = [record for key, record in records.items() if key != RECORD]
-    return others[0] if others else ConfigRecord()
-
-
-def config_in(round: int, config: Mapping[str, Any], as_sent: bool = False) -> ConfigRecord:
-    """Return a copy of the user's config with the round; the user's function may modify it."""
-    copied = config.copy() if isinstance(config, ConfigRecord) else ConfigRecord(dict(config))
-    for key, value in config.items():
-        if isinstance(value, list):
-            copied[key] = value.copy()
-    if not as_sent:
-        copied["server-round"] = round
-    return copied
 
 
 def configured_peer(ctxt: Context) -> str:

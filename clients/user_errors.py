@@ -11,44 +11,39 @@ from traceback import walk_tb
 
 from flwr.app import ConfigRecord, RecordDict
 
-from ..server_free.messages import Request
+from ..server_free.errors import GossipError, ModelError
+from ..server_free.messages import RunSetup
 from ..server_free.support.logs import log
 from ..server_free.support.tracebacks import last_frame, short_traceback, with_place
+from .outcomes import Fault
 
 
-def log_traceback(error: Exception, function: str, request: Request) -> str:
-    """Log the traceback and return ""; in a simulation, return it for the ServerApp instead.
+def fault_of(error: Exception, function: str, content: RecordDict, run: RunSetup) -> Fault:
+    """Return an exception as one line; that of the user's code gets its place and advice.
 
-    ``function`` is the name of the user's function, "train" or "evaluate".
+    ``function`` is the name of the user's function, "train" or "evaluate", and ``content`` that of
+    the message that it was called with.
 
-    All nodes of a simulation share one terminal. The ServerApp shows the same mistake only once
-    there, however many nodes make it.
+    The traceback goes to the log. In a simulation it goes to the ServerApp instead: all nodes share
+    one terminal there, and it shows the same mistake only once, however many nodes make it.
     """
-    if request.run.local:
-        return short_traceback(error)
-    log(ERROR, "gossip_mod: the %s function raised", function, exc_info=error)
-    return ""
-
-
-def explained(error: Exception, content: RecordDict, argument: str) -> str:
-    """Return an exception of the user's function as one line, with its place and advice.
-
-    Parameters
-    ----------
-    error : Exception
-        The exception.
-    content : RecordDict
-        The content of the message that the function was called with.
-    argument : str
-        The argument of ``strategy.start`` that sets the function's config.
-    """
+    if isinstance(error, GossipError):
+        return Fault(str(error) or type(error).__name__, is_invalid=isinstance(error, ModelError))
     frame = last_frame(error)
-    advice = _advice(error, content, argument, frame.line or "") if frame else ""
-    return f"{with_place(error)}{advice}"
+    advice = _advice(error, content, f"{function}_config", frame.line or "") if frame else ""
+    reason = f"{with_place(error)}{advice}"
+    if run.local:
+        return Fault(reason, short_traceback(error))
+    log(ERROR, "gossip_mod: the %s function raised", function, exc_info=error)
+    return Fault(reason)
 
 
 def _advice(error: Exception, content: RecordDict, argument: str, source: str) -> str:
-    """Return advice on a likely mistake, else ""; ``source`` is the line of code that raised it."""
+    """Return advice on a likely mistake, else "".
+
+    ``argument`` is that of ``strategy.start`` which sets the function's config, and ``source`` the
+    line of code that has raised the error.
+    """
     if isinstance(error, TypeError) and "unsupported ScalarType BFloat16" in str(error):
         return (
             ": numpy and Flower's ArrayRecord have no bfloat16. Convert such tensors with "

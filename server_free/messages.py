@@ -578,7 +578,7 @@ class StaleModel(OldStaleModel):
 
 
 class Report(Payload, frozen=False, kw_only=True):  # type: ignore[misc]
-    """A node's report on a segment or an evaluation; the node fills it in as it works.
+    """A node's report on a segment or an evaluation.
 
     Attributes
     ----------

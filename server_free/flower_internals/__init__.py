@@ -18,6 +18,7 @@ from .mods import (
     Mod,
     Placement,
     find_placement,
+    message_with,
     mods_in,
     with_mods,
 )
@@ -60,6 +61,7 @@ __all__ = [
     "is_protocol_step",
     "is_simulation",
     "lost_old_loop",
+    "message_with",
     "metrics_of",
     "missing",
     "mods_in",

@@ -18,7 +18,7 @@ from traceback import walk_stack
 from types import CodeType
 from typing import Any
 
-from flwr.app import Context, Message
+from flwr.app import Context, Message, Metadata, RecordDict
 from flwr.clientapp import ClientApp
 
 from .lookup import extends, missing
@@ -140,6 +140,12 @@ def find_placement() -> Placement:
                 legacy = not app._registered_funcs  # Flower allows them or a client_fn
                 return Placement(max(0, wrappers - 1), legacy, app)
     return Placement(num_mods_before=0, legacy=False)
+
+
+def message_with(content: RecordDict, metadata: Metadata) -> Message:
+    """Return a message for a call of the app's function, with the metadata of one that arrived."""
+    message: Message = Message(content=content, metadata=metadata)  # type: ignore[call-overload]
+    return message
 
 
 def mods_in(call_next: ClientAppCallable) -> list[Mod]:

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from flwr.app import MetricRecord, RecordDict
 
-from flwr_gossip.clients.rounds import stacked
+from flwr_gossip.clients.reports import stacked
 from flwr_gossip.strategies import Settings
 from flwr_gossip.strategies.contract import mean_metrics, train_metrics
 from flwr_gossip.strategies.nodes.replies import per_round
@@ -108,7 +108,7 @@ def without_nan(record: MetricRecord) -> dict[str, Any]:
 @pytest.mark.parametrize("rounds", ROUNDS)
 def test_each_round_gets_its_own_values_back(rounds: list[dict[str, Any]]) -> None:
     numbers = [3 + 2 * place for place in range(len(rounds))]
-    found = per_round(numbers, *stacked(numbers, rounds))
+    found = per_round(numbers, *stacked(dict(zip(numbers, rounds, strict=True))))
     back = {t: without_nan(record["metrics"]) for t, record in found.items()}  # type: ignore[arg-type]
     assert back == dict(zip(numbers, rounds, strict=True))
 

@@ -12,7 +12,6 @@ from functools import cache
 from math import exp, log, sqrt
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -26,7 +25,7 @@ from scipy.stats import norm
 from common.apps import Calls, initial, local_update, over_grpc, play, quadratic_app, to_vector
 from common.reference import dense
 from flwr_gossip.clients import gossip_mod, privacy
-from flwr_gossip.clients.noise import NoisyTraining
+from flwr_gossip.clients.noise import Noise
 from flwr_gossip.server_free.errors import CheckpointError, NoNodesLeft, PlanError
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.store import Store
@@ -233,9 +232,8 @@ def test_a_peer_that_has_lost_the_count_gets_it_back() -> None:
     assert noise is not None
     for _ in range(3):
         link: Any = ForgetfulPeer()
-        train = Mock(NoisyTraining, mod=local_dp(), is_perturbed=True, withheld=[])
-        budget = privacy.PrivacyBudget(link, FetchTimeouts(), state, None, train)
-        assert budget.charge({})
+        budget = privacy.PrivacyBudget(link, FetchTimeouts(), state, None, local_dp())
+        assert budget.charge({}, Noise(is_perturbed=True))
     assert budget.spent == {"LocalDpMod": {noise: 3}}
 
 

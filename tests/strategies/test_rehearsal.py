@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import sys
 from collections import Counter
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +15,7 @@ from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 
 from common.apps import Calls, initial, over_grpc, peers, play, quadratic_app, to_vector
-from flwr_gossip.clients import evaluation, gossip_mod, session
+from flwr_gossip.clients import evaluation, gossip_mod, reports
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.server_free.forecast import Forecast
@@ -131,12 +132,11 @@ class ByRound(Gossip):
 def test_the_start_of_a_process_is_not_charged_to_every_evaluation(
     kind: type[Gossip], options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def reply(report: Any, run: Any, traffic: Any, **seconds: Any) -> RecordDict:
-        if "rounds_s" not in seconds:  # the final evaluation, in a message of its own
-            seconds["evaluation_s"] = 5000.0
-        return session.reply_content(report, run, traffic, **seconds)
+    def report(outcome: Any, *others: Any, **named: Any) -> RecordDict:
+        """Make the final evaluation, which has a message of its own, look slow."""
+        return reports.evaluation_report(replace(outcome, seconds=5000.0), *others, **named)
 
-    monkeypatch.setattr(evaluation, "reply_content", reply)
+    monkeypatch.setattr(evaluation, "evaluation_report", report)
     strategy, means = kind("complete", rehearsal=True, evaluate_every=2, **options), []
     start = {"grid": {"max_workers": 4}, "evaluate_fn": lambda round, _: means.append(round)}
     result = play(strategy, quadratic_app(), 4, ROUNDS, **start)
@@ -221,7 +221,7 @@ def test_the_memory_is_measured_at_the_sites(monkeypatch: pytest.MonkeyPatch) ->
 
 @pytest.mark.slow
 def test_the_process_that_fetches_during_a_training_counts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(session, "process_bytes", lambda peak: 1)
+    monkeypatch.setattr(reports, "process_bytes", lambda peak: 1)
     with peers(2) as hosts:
         strategy = Gossip(overlap=True, rehearsal=True)
         forecast = forecast_of(strategy, quadratic_app(), 2, 1, grid=over_grpc(hosts))

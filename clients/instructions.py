@@ -1,0 +1,59 @@
+"""The contents of a message of the ServerApp: its request, and the user's records beside it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from flwr.app import ArrayRecord, ConfigRecord, RecordDict
+
+from ..server_free.messages import (
+    EVALUATION_RECORD,
+    GIVEN_RECORD,
+    RECORD,
+    Request,
+    SegmentRequest,
+)
+from .records import record_of, records_of, users_records
+
+
+@dataclass(frozen=True, slots=True)
+class Instructions:
+    """The ServerApp's instructions for one round or many."""
+
+    request: SegmentRequest
+    config: ConfigRecord
+    evaluate_config: ConfigRecord
+    added: RecordDict  # further records for the train function, from ``configure_train``
+    given: ArrayRecord | None  # the user's initial arrays, if the first segment begins again
+    version: object  # the ServerApp's version of this package
+
+    @staticmethod
+    def of(request: SegmentRequest, content: RecordDict) -> Instructions:
+        """Return the instructions in the ``content`` of a message."""
+        return Instructions(
+            request=request,
+            config=user_config(request, content),
+            evaluate_config=record_of(content, EVALUATION_RECORD, ConfigRecord) or ConfigRecord(),
+            added=users_records(content, request.run.config_key),
+            given=record_of(content, GIVEN_RECORD, ArrayRecord),
+            version=content[RECORD].get("version"),
+        )
+
+    def train_config_of(self, round: int) -> Mapping[str, Any]:
+        """Return the config for the training of ``round``."""
+        return self.request.train_configs.get(round, self.config)
+
+    def evaluate_config_of(self, round: int) -> Mapping[str, Any]:
+        """Return the config for the evaluation after ``round``."""
+        return self.request.evaluate_configs.get(round, self.evaluate_config)
+
+
+def user_config(request: Request, content: RecordDict) -> ConfigRecord:
+    """Return the ConfigRecord that the user passed to ``strategy.start``."""
+    records = records_of(content, ConfigRecord)
+    if request.run.config_key in records:
+        return records[request.run.config_key]
+    others = [record for key, record in records.items() if key != RECORD]
+    return others[0] if others else ConfigRecord()

@@ -1,0 +1,185 @@
+"""One local training: the call of the user's function, the checks of its reply, and its privacy."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+from typing import Any, NamedTuple
+
+import numpy as np
+from flwr.app import Message, MessageType, RecordDict
+
+from ..server_free.algorithms.weights_only import ClientAlgorithm
+from ..server_free.arrays.layouts import ArrayLayout
+from ..server_free.arrays.models import Model
+from ..server_free.arrays.weighting import examples_in
+from ..server_free.flower_internals import from_record
+from ..server_free.messages import Findings
+from .adapters import views_of
+from .exchange import HalfStep, frozen_arrays
+from .first_reply import NO_START, keep_reply, take_reply
+from .instructions import Instructions
+from .noise import NoisyTraining, TrainReply
+from .outcomes import Fault, TrainingOutcome
+from .privacy import PrivacyBudget
+from .records import join
+from .trained import OtherShapes
+from .user_code import UserCode
+from .user_errors import fault_of
+
+
+class Trained(NamedTuple):
+    """A valid model after a training, the records beside it, and its arrays that are frozen."""
+
+    model: Model
+    beside: dict[str, Model]
+    frozen: Model
+
+
+@dataclass(frozen=True, slots=True)
+class Start:
+    """The arrays that a training begins with; the dicts belong to this object."""
+
+    round: int
+    layout: ArrayLayout
+    model: dict[str, np.ndarray]
+    beside: dict[str, Model] = field(default_factory=dict)
+    # The mixed state, from which the slot continues if it publishes no model.
+    unchanged: dict[str, np.ndarray] = field(default_factory=dict)
+    is_stand_in: bool = False  # see first_reply
+
+    def share_memory(self, content: RecordDict) -> None:
+        """Replace the arrays by views of the ``content`` that was made of them.
+
+        While the user's function runs, only its message then has a copy of the model, unless the
+        algorithm or an evaluation needs one.
+        """
+        model, beside = views_of(self.model, self.layout, content)
+        views = join(model, beside)
+        for name, array in join(self.model, self.beside).items():
+            if self.unchanged.get(name) is array:
+                self.unchanged[name] = views[name]
+        self.model.update(model)
+        self.beside.update(beside)
+
+    def untrained(self) -> Trained:
+        """Return the start as the result of a training that has not taken place."""
+        return Trained(self.model, self.beside, {})
+
+
+@dataclass(frozen=True, slots=True)
+class LocalTrainer:
+    """Runs the trainings of one node; ``check`` raises ``ModelError`` for an invalid model."""
+
+    code: UserCode
+    noisy: NoisyTraining
+    budget: PrivacyBudget
+    check: Callable[[Model, str], None]
+
+    def train(self, told: Instructions, start: Start) -> tuple[Trained | None, TrainingOutcome]:
+        """Return the trained model and the outcome; a failure of the training is an outcome.
+
+        There is no model after a failure, without examples, or without a privacy budget for the
+        round. The start then takes its place, which reveals nothing new about this node's data.
+        """
+        if told.request.sits_out or self.budget.is_used_up():
+            return None, TrainingOutcome()
+        if start.is_stand_in and (told.given is None or start.round > 1):
+            return None, TrainingOutcome(fault=Fault(NO_START))
+        with self.code.message(MessageType.TRAIN, start.round, self._content(told, start)) as msg:
+            began = time.perf_counter()
+            try:
+                reply = self._reply(msg, start)
+                trained, outcome = self._read(reply, start)
+            except Exception as error:
+                fault = fault_of(error, MessageType.TRAIN, msg.content, self.code.run)
+                return None, TrainingOutcome(call_s=time.perf_counter() - began, fault=fault)
+            noise = reply.noise
+            del reply  # it may have the records of the message, which are freed next
+        if trained and not self.budget.charge(outcome.metrics or {}, noise):
+            return None, TrainingOutcome(call_s=outcome.call_s, travelled=outcome.travelled)
+        return trained, outcome
+
+    def _content(self, told: Instructions, start: Start) -> RecordDict:
+        kind, round = MessageType.TRAIN, start.round
+        config = told.train_config_of(round)
+        if start.is_stand_in and told.given is not None:
+            given = from_record(told.given)
+            content = self.code.content(kind, round, config, given, ArrayLayout(), {})
+        else:
+            content = self.code.content(
+                kind, round, config, start.model, start.layout, start.beside
+            )
+            start.share_memory(content)
+        content.update(told.added)
+        return content
+
+    def _reply(self, msg: Message, start: Start) -> TrainReply:
+        """Call the user's function, unless its reply for this round was kept."""
+        kept = take_reply(self.code.ctxt.state)  # in any case, so that none is left behind
+        if kept and start.is_stand_in:
+            return kept
+        return self.noisy(msg, self.code.ctxt)
+
+    def _read(self, reply: TrainReply, start: Start) -> tuple[Trained | None, TrainingOutcome]:
+        """Return the valid model in a reply, if it has any weight, and keep its private layers."""
+        code, options = self.code, self.code.run.options
+        try:
+            returned = code.adapter.arrays(reply.content, code.whole(start.model), start.layout)
+        except OtherShapes as error:
+            return None, self._with_other_shapes(reply, start, error)
+        model: Model = returned.model
+        own: Model = {}
+        if code.private:
+            model, own = code.private.separate(model)
+        outcome = replace(self._completed(reply), travelled=tuple(returned.beside))
+        if options.weighted_by and not outcome.examples:  # whatever it has returned
+            return None, outcome
+        self.check(join(model, returned.beside), "its trained model")
+        if code.private:
+            code.private.keep(own)
+        trained = Trained(model, returned.beside, frozen_arrays(model, start.model, options.roles))
+        checksums = options.roles.watched_checksums(model)
+        return trained, replace(outcome, names=returned.names, checksums=checksums)
+
+    def _completed(self, reply: TrainReply) -> TrainingOutcome:
+        """Return the outcome of a completed round, as far as it does not depend on the arrays."""
+        adapter, run, content = self.code.adapter, self.code.run, reply.content
+        metrics = adapter.metrics(content)
+        key = run.options.weighted_by
+        return TrainingOutcome(
+            call_s=reply.call_s,
+            metrics=metrics,
+            records=adapter.records(content, content.keys()) if run.wants_train_records else {},
+            examples=examples_in(metrics, key) if key else 0.0,
+        )
+
+    def _with_other_shapes(
+        self, reply: TrainReply, start: Start, error: OtherShapes
+    ) -> TrainingOutcome:
+        """Return the outcome of a reply whose arrays do not fit, and keep it if it is the first."""
+        if self.code.run.options.weighted_by:
+            outcome = self._completed(reply)
+            if not outcome.examples:
+                return outcome
+        failed = TrainingOutcome(call_s=reply.call_s, fault=Fault(str(error), is_invalid=True))
+        if start.round > 1 or not start.layout.follows_shapes:
+            return failed
+        keep_reply(self.code.ctxt.state, reply)
+        return replace(failed, shapes=error.shapes)
+
+
+def half_step(
+    algorithm: ClientAlgorithm, trained: Trained, kept: Any, outcome: TrainingOutcome
+) -> tuple[HalfStep, Findings]:
+    """Return what the slot publishes and keeps after a training, as its algorithm says."""
+    state, findings = algorithm.after_training(trained.model, kept)
+    step = HalfStep(
+        model=join(state.model, {**trained.beside, **state.mixed}),
+        private=join({}, state.own),
+        examples=outcome.examples,
+        is_trained=outcome.metrics is not None,
+        frozen=trained.frozen,
+    )
+    return step, findings

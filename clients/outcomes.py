@@ -1,0 +1,143 @@
+"""The results of a client's work, from which :mod:`.reports` builds its replies.
+
+None of them holds a model: a client keeps the outcomes of all rounds until its segment ends.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from flwr.app import Error
+
+from ..server_free.arrays.layouts import ArrayLayout, Names
+from ..server_free.arrays.models import Signature
+from ..server_free.backoff import Backoff
+from ..server_free.messages import Findings, MissingModel, PlainRecords, PrivacySpent, StaleModel
+from ..server_free.peers.types import Traffic
+from ..server_free.plans import Plan
+from ..server_free.reachability import Probed
+from .exchange import Published
+
+Metrics = dict[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class Fault:
+    """The cause of a failed training, evaluation or segment."""
+
+    reason: str
+    traceback: str = ""  # only in a simulation, whose nodes have no log of their own
+    is_invalid: bool = False  # the cause is an invalid model, such as one with NaN
+
+
+@dataclass(frozen=True, slots=True)
+class TrainingOutcome:
+    """The outcome of a local training. The default is that of a node that has not trained."""
+
+    call_s: float | None = None  # None if the train function was not called
+    fault: Fault | None = None
+    metrics: Metrics | None = None  # None unless the round counts as completed
+    records: PlainRecords = field(default_factory=dict)
+    examples: float = 0.0  # the model's weight, in a run that weights models
+    names: Names | None = None  # those in the reply; None unless its model counts
+    checksums: Mapping[str, int] = field(default_factory=dict)
+    travelled: Sequence[str] = ()
+    shapes: Signature = ()  # those of a first reply that was kept; see first_reply
+
+
+@dataclass(frozen=True, slots=True)
+class EvaluationOutcome:
+    """The outcome of an evaluation of a model after ``round``."""
+
+    round: int
+    seconds: float
+    metrics: Metrics = field(default_factory=dict)
+    records: PlainRecords = field(default_factory=dict)
+    fault: Fault | None = None
+    error: Error | None = None  # if the fault is an error reply of the user's function
+
+
+@dataclass(frozen=True, slots=True)
+class Progress:
+    """The state that one round leaves for the next, and that the ServerApp cannot know yet."""
+
+    layout: ArrayLayout
+    backoff: Backoff = field(default_factory=Backoff)
+    published: int = 0  # the latest round that this node has taken part in
+    completed: int = 0  # the latest round that it has trained
+    has_trained_model: bool = False  # a trained model of this node has counted
+    has_other_shapes: bool = False  # its first reply was kept; see first_reply
+
+    def after(
+        self, round: int, training: TrainingOutcome, plan: Plan, signature: Signature
+    ) -> Progress:
+        """Return the progress after the ``training`` of ``round``."""
+        backoff = self.backoff
+        if training.fault:
+            backoff = backoff.after_failure(plan, round)
+        elif training.call_s is not None:
+            backoff = Backoff()
+        layout = self.layout
+        if training.names is not None:
+            layout = layout.after(training.names, signature)
+        return Progress(
+            layout=layout,
+            backoff=backoff,
+            published=round,
+            completed=self.completed if training.metrics is None else round,
+            has_trained_model=self.has_trained_model or training.names is not None,
+            has_other_shapes=self.has_other_shapes or bool(training.shapes),
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class RoundOutcome:
+    """The outcome of one round at one client.
+
+    The ``sketches`` and the ``evaluation`` are those of the mixed model that it began with.
+    """
+
+    round: int  # later than the one that was asked for, if the node has skipped some
+    progress: Progress
+    training: TrainingOutcome
+    seconds: float  # from the arrival of all models to the publication, without an evaluation
+    published: Published | None  # None if the slot has no model of this round
+    sketches: Mapping[int, bytes]
+    evaluation: EvaluationOutcome | None
+    clipped: Sequence[int]
+    stale: Sequence[StaleModel]
+    findings: Findings
+
+
+@dataclass(frozen=True, slots=True)
+class LastMixing:
+    """The outcome of the mixing after the last round, and of computing the mean model."""
+
+    sketches: Mapping[int, bytes] = field(default_factory=dict)
+    averaged: Sequence[int] = ()  # the slots in the mean
+    findings: Findings = frozenset()
+    traffic: Traffic = field(default_factory=Traffic)  # of the segment, without that for the mean
+
+
+@dataclass(frozen=True, slots=True)
+class Usage:
+    """A node's use of its peer and of the network during one message."""
+
+    traffic: Traffic = field(default_factory=Traffic)
+    missing: Sequence[MissingModel] = ()
+    probed: Probed = field(default_factory=Probed)
+    child_memory: int = 0  # peak bytes of the process that fetches during a training, if any
+    peer_memory: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Work:
+    """The work that one report covers: any number of rounds, and what came after them."""
+
+    rounds: Sequence[RoundOutcome] = ()
+    last_mixing: LastMixing = field(default_factory=LastMixing)
+    fault: Fault | None = None  # the error that has ended the work
+    privacy: PrivacySpent | None = None
+    seconds: float = 0.0

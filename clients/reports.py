@@ -1,0 +1,155 @@
+"""Builds a client's replies to the ServerApp from its outcomes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from flwr.app import ConfigRecord, MetricRecord, RecordDict
+from msgspec.structs import replace
+
+from ..server_free.messages import (
+    EVALUATION_RECORD,
+    RECORD,
+    Findings,
+    Measured,
+    OddMetrics,
+    Report,
+    RunSetup,
+    findings_to_table,
+    missing_to_table,
+)
+from ..server_free.peers.types import Traffic
+from ..server_free.support.platforms import process_bytes
+from .outcomes import EvaluationOutcome, Fault, Metrics, TrainingOutcome, Usage, Work
+
+
+def report_of(work: Work, usage: Usage, run: RunSetup) -> RecordDict:
+    """Return the report on one round or many, and their metrics as lists with a value per round."""
+    rounds, last = work.rounds, work.last_mixing
+    trainings = {one.round: one.training for one in rounds}
+    completed = {t: one.metrics for t, one in trainings.items() if one.metrics is not None}
+    failed = {t: one.fault for t, one in trainings.items() if one.fault}
+    counted = [one for one in trainings.values() if one.names is not None]
+    newest = counted[-1] if counted else TrainingOutcome()
+    calls_s = [one.call_s for one in trainings.values() if one.call_s is not None]
+    published = [one.published for one in rounds if one.published]
+
+    evaluations = [one.evaluation for one in rounds if one.evaluation]
+    evaluated = {one.round: one.metrics for one in evaluations if not one.fault}
+    evaluation_faults = [one.fault for one in evaluations if one.fault]
+    # The ServerApp shows one traceback, and takes it for that of the first of these.
+    faults = [work.fault] if work.fault else [*failed.values(), *reversed(evaluation_faults)]
+
+    metrics, odd_metrics = stacked(completed)
+    evaluation_metrics, odd_evaluations = stacked(evaluated)
+    sketches = {t: sketch for one in rounds for t, sketch in one.sketches.items()}
+    rounds_s = [one.seconds for one in rounds if one.round in completed]
+    report = replace(
+        _common_report(usage, work.fault, last.findings.union(*(one.findings for one in rounds))),
+        rounds=list(completed),
+        odd_metrics=odd_metrics,
+        train_records={t: trainings[t].records for t in completed if trainings[t].records},
+        unpublished=len(completed) - len(counted),
+        failed_rounds={t: fault.reason for t, fault in failed.items()},
+        is_invalid=bool(failed) and failed[max(failed)].is_invalid,
+        traceback=faults[0].traceback if faults else "",
+        call_s=calls_s[-1] if calls_s else None,
+        returned=newest.names,
+        checksums=dict(newest.checksums),
+        shapes=trainings[1].shapes if 1 in trainings else (),
+        travelled=sorted({name for one in trainings.values() for name in one.travelled}),
+        evaluated=list(evaluated),
+        odd_evaluations=odd_evaluations,
+        evaluate_records={one.round: one.records for one in evaluations if one.records},
+        evaluation_failure=evaluation_faults[-1].reason if evaluation_faults else "",
+        sketches={**sketches, **last.sketches},
+        averaged=list(last.averaged),
+        clipped=[node for one in rounds for node in one.clipped],
+        stale_models=[stale for one in rounds for stale in one.stale],
+        bytes_published=usage.traffic.bytes_published,
+        published=published[-1].sizes if published else (0, 0),
+        omitted=list(published[-1].omitted) if published else [],
+        privacy=work.privacy,
+        seconds=work.seconds,
+        measured=_measured(run, usage, last.traffic, rounds_s, evaluations),
+    )
+    content = RecordDict({RECORD: ConfigRecord(report.to_values()), "metrics": metrics})
+    if evaluated:
+        content[EVALUATION_RECORD] = evaluation_metrics
+    return content
+
+
+def evaluation_report(
+    evaluation: EvaluationOutcome | None,
+    fault: Fault | None,
+    usage: Usage,
+    run: RunSetup,
+    *,
+    findings: Findings,
+    lacks_mean: bool,
+) -> RecordDict:
+    """Return the report on a message that only evaluates or saves a model."""
+    evaluations = [evaluation] if evaluation else []
+    report = replace(
+        _common_report(usage, fault, findings),
+        lacks_mean=lacks_mean,
+        evaluate_records={one.round: one.records for one in evaluations if one.records},
+        measured=_measured(run, usage, Traffic(), [], evaluations),
+    )
+    return RecordDict({RECORD: ConfigRecord(report.to_values())})
+
+
+def _common_report(usage: Usage, fault: Fault | None, findings: Findings) -> Report:
+    """Return a report with the fields that both kinds have."""
+    return Report(
+        failure=fault.reason if fault else "",
+        traceback=fault.traceback if fault else "",
+        probed=usage.probed,
+        bytes_fetched=usage.traffic.bytes_fetched,
+        bytes_relayed=usage.traffic.bytes_relayed,
+        relayed=dict(usage.traffic.relayed),
+        indirect=usage.traffic.indirect,
+        missing_models=missing_to_table(usage.missing),
+        findings=findings_to_table(findings),
+    )
+
+
+def _measured(
+    run: RunSetup,
+    usage: Usage,
+    mixing: Traffic,
+    rounds_s: list[float],
+    evaluations: Sequence[EvaluationOutcome],
+) -> Measured:
+    if not run.measures:
+        return Measured()
+    return Measured(
+        rounds_s=rounds_s,
+        evaluation_s=max((one.seconds for one in evaluations), default=0.0),
+        links=dict(mixing.links),
+        fetches=mixing.fetches,
+        bytes_fetched=mixing.bytes_fetched,
+        memory=0 if run.local else process_bytes(peak=True) + usage.child_memory,
+        peer_memory=usage.peer_memory,
+    )
+
+
+def stacked(by_round: Mapping[int, Metrics]) -> tuple[MetricRecord, OddMetrics]:
+    """Return the metrics as lists with one value per round, and those that have another form."""
+    regular: dict[str, Any] = {}
+    odd: OddMetrics = {}
+    for key in dict.fromkeys(key for one in by_round.values() for key in one):
+        column = {t: one[key] for t, one in by_round.items() if key in one}
+        if len(column) < len(by_round) or any(isinstance(v, list) for v in column.values()):
+            odd[key] = column
+        else:
+            regular[key] = _one_type(list(column.values()))
+    return MetricRecord(regular), odd
+
+
+def _one_type(values: list[Any]) -> list[Any]:
+    """Return the values as floats unless all are ints: a Flower list has a single type."""
+    if all(isinstance(value, int) for value in values):
+        return values
+    return [float(value) for value in values]

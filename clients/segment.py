@@ -1,0 +1,178 @@
+"""A segment at one client: its rounds, the mixing after the last one, and the reply.
+
+The ServerApp takes no part in this until the segment ends.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from dataclasses import replace
+from logging import WARNING
+from pathlib import Path
+
+import numpy as np
+from flwr.app import ArrayRecord, Message, RecordDict
+
+from ..server_free.errors import PlanMismatch, one_line
+from ..server_free.flower_internals import to_record
+from ..server_free.messages import BUDGET_RECORD, Findings, SegmentRequest
+from ..server_free.peers.client.connect import PeerClient
+from ..server_free.peers.late_models import AwaitedModel
+from ..server_free.peers.types import SegmentEnded
+from ..server_free.support.logs import log
+from ..server_free.support.versions import plugin_version
+from .instructions import Instructions
+from .local_training import LocalTrainer
+from .noise import NoisyTraining
+from .outcomes import Fault, LastMixing, Progress, RoundOutcome, Usage, Work
+from .privacy import PrivacyBudget
+from .records import state_key
+from .reports import report_of
+from .rounds import run_round
+from .session import Session, open_session
+from .steps import Participant
+from .user_code import UserCode
+from .user_errors import fault_of
+
+
+def run_segment(request: SegmentRequest, code: UserCode, msg: Message) -> Message:
+    """Run the rounds of ``request`` and return the reply to the ServerApp.
+
+    The reply has a report, the metrics, and a model if the request asks for one. A failure of the
+    training costs that round. Any other one ends the segment; the report then has the error and the
+    rounds that were completed.
+    """
+    told = Instructions.of(request, msg.content)
+    work, collected, session = Work(), None, None
+    try:
+        with open_session(request, msg, code.ctxt) as session:
+            _check_digest(told)
+            if request.final_key and session.link.info.save_models:
+                _await_final(session.link, request.final_key, code.ctxt.run_id)
+            work, collected = _work(participant(session, code, request.max_epsilon), told)
+    except Exception as error:
+        work = replace(work, fault=_fault(error, _outside_rounds(request, work), code))
+    usage = session.usage(has_failed=work.fault is not None) if session else Usage()
+    content = report_of(work, usage, request.run)
+    if collected is not None:
+        content[request.run.arrays_key] = _moved_to_record(collected)
+    return Message(content, reply_to=msg)
+
+
+def participant(session: Session, code: UserCode, max_epsilon: float) -> Participant:
+    """Return the node that runs rounds in this session; a ``max_epsilon`` of 0 is no limit."""
+    noisy = NoisyTraining(code.train, code.run)
+    state = code.ctxt.state
+    budget = PrivacyBudget(
+        session.link,
+        session.exchange.timeouts,
+        state,
+        max_epsilon=max_epsilon or None,
+        mod=noisy.mod,
+        key=state_key(state, BUDGET_RECORD, code.run.training),
+    )
+    return Participant(session, code, LocalTrainer(code, noisy, budget, session.exchange.check))
+
+
+def _work(node: Participant, told: Instructions) -> tuple[Work, dict[str, np.ndarray] | None]:
+    """Run all rounds and the last mixing; also return the model for the ServerApp, if any."""
+    session, request = node.session, told.request
+    began = time.monotonic()
+    rounds: list[RoundOutcome] = []
+    progress = Progress(request.run.layout)
+    last_mixing, collected, fault = LastMixing(), None, None
+    place = ""
+    try:
+        for round, slot in _turns(session, request):
+            if round > progress.published:  # else this node has skipped it
+                place = f"round {round}"
+                rounds.append(run_round(node, told, slot, round, progress))
+                progress = rounds[-1].progress
+        place = _outside_rounds(request, Work(rounds))
+        last_mixing, collected = _mix_last_round(session, request)
+    except SegmentEnded:
+        pass
+    except Exception as error:
+        fault = _fault(error, place, node.code)
+        session.abort(error)
+    last = session.link.context.last or request.last
+    privacy = node.trainer.budget.report(session.plan.num_rounds - last)
+    return Work(rounds, last_mixing, fault, privacy, time.monotonic() - began), collected
+
+
+def _turns(session: Session, request: SegmentRequest) -> Iterator[tuple[int, int]]:
+    """Yield this node's rounds with its slots; raises ``SegmentEnded`` after an early end."""
+    for round in range(request.first, request.last + 1):
+        slot = session.plan.slot(request.node, round)
+        if slot is not None:
+            yield round, slot
+        if round == session.link.context.last < request.last:
+            raise SegmentEnded
+
+
+def _mix_last_round(
+    session: Session, request: SegmentRequest
+) -> tuple[LastMixing, dict[str, np.ndarray] | None]:
+    """Mix the models of the last round once more and compute their mean, as far as it is asked."""
+    exchange, last = session.exchange, request.last
+    collected: dict[str, np.ndarray] | None = None
+    sketches: dict[int, bytes] = {}
+    findings: Findings = frozenset()
+    if request.slot >= 0:
+        model, notes, findings = session.mixed_model(request.slot, last)
+        if request.sketch:
+            sketches[last] = session.sketch(model)
+        if request.collect:
+            collected = dict(model)
+        if request.offer:
+            exchange.offer(request.slot, last, model, notes)
+        del model  # the mean needs the memory
+    outcome = LastMixing(sketches, findings=findings, traffic=exchange.traffic)
+    if not request.average:
+        return outcome, collected
+    mean = exchange.compute_mean(request.average, last, request.offer)
+    return replace(outcome, averaged=mean.slots), dict(mean.model)
+
+
+def _check_digest(told: Instructions) -> None:
+    """Raise ``PlanMismatch`` if this client computes another plan than the ServerApp.
+
+    Two versions of the package might: the nodes would then wait for models that never come.
+    """
+    request = told.request
+    if request.run.plan.digest(request.node, request.first, request.last) != request.digest:
+        raise PlanMismatch(
+            f"node {request.node} (flwr-gossip {plugin_version()}) computes another plan for "
+            f"rounds {request.first}..{request.last} than the ServerApp (flwr-gossip "
+            f"{told.version!r}); install the same version on both."
+        )
+
+
+def _await_final(link: PeerClient, key: bytes, run_id: int) -> None:
+    """Let the own peer get the final model in case this node is away when the run ends."""
+    try:
+        AwaitedModel(link.context, str(run_id), key).write(Path(link.info.save_models))
+    except OSError as error:
+        text = "gossip: if this node is offline when the run ends, it gets no final model: %s"
+        log(WARNING, text, one_line(error))
+
+
+def _outside_rounds(request: SegmentRequest, work: Work) -> str:
+    """Return the place of a failure that belongs to no round."""
+    if any(one.training.metrics is not None for one in work.rounds):
+        return f"after round {request.last}"
+    return f"before round {request.first}"
+
+
+def _fault(error: Exception, place: str, code: UserCode) -> Fault:
+    fault = fault_of(error, "train", RecordDict(), code.run)
+    return replace(fault, reason=f"{place}: {fault.reason}")
+
+
+def _moved_to_record(model: dict[str, np.ndarray]) -> ArrayRecord:
+    """Return a model as a record and empty it: each copy can use the memory of the one before."""
+    record = ArrayRecord()
+    for name in list(model):
+        record.update(to_record({name: model.pop(name)}))
+    return record

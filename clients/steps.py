@@ -1,0 +1,154 @@
+"""The middle of a round: from the mixed model z to the half-step model h = train(z)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import Any, NamedTuple
+
+from ..server_free.algorithms import State
+from ..server_free.arrays.layouts import ArrayLayout
+from ..server_free.arrays.models import Model
+from ..server_free.messages import OTHER_SHAPES, SITS_OUT, Findings
+from .exchange import HalfStep, Mixed
+from .first_reply import NO_START, awaits_shapes, is_stand_in
+from .instructions import Instructions
+from .local_training import LocalTrainer, Start, half_step
+from .outcomes import EvaluationOutcome, Progress, TrainingOutcome
+from .session import Session
+from .user_code import UserCode
+
+
+@dataclass(frozen=True, slots=True)
+class Participant:
+    """A node that takes part in rounds: its connections, the user's code, and its trainer."""
+
+    session: Session
+    code: UserCode
+    trainer: LocalTrainer
+
+
+@dataclass(frozen=True, slots=True)
+class Observation:
+    """The sketch and the evaluation of the mixed model of ``round``, as far as they are wanted."""
+
+    round: int = 0
+    sketches: Mapping[int, bytes] = field(default_factory=dict)
+    evaluation: EvaluationOutcome | None = None
+    postponed: Model | None = None  # the model, if it is evaluated after the publication
+    findings: Findings = frozenset()
+
+    @property
+    def seconds(self) -> float:
+        """The time of the evaluation, unless it was postponed."""
+        return self.evaluation.seconds if self.evaluation else 0.0
+
+
+class NoModel(NamedTuple):
+    """The reason why a slot publishes no model, and the state from which it continues."""
+
+    reason: str
+    unchanged: Model
+
+
+@dataclass(frozen=True, slots=True)
+class LocalStep:
+    """All that the middle of a round yields besides the model to publish."""
+
+    training: TrainingOutcome = field(default_factory=TrainingOutcome)
+    observation: Observation = field(default_factory=Observation)
+    findings: Findings = frozenset()
+
+
+def train_mixed(
+    node: Participant, told: Instructions, slot: int, round: int, mixed: Mixed, before: Progress
+) -> tuple[HalfStep | NoModel, LocalStep]:
+    """Observe the model that was mixed for ``round``, and train it; this empties ``mixed.model``.
+
+    A node that does not train publishes its start if the algorithm ``passes_on``, or for want of
+    examples or of a privacy budget, or during a pause. That leaves no gap in the topology, so the
+    others count alike and need not wait.
+    """
+    session = node.session
+    if told.request.first == 1 and awaits_shapes(session.exchange, mixed, before):
+        return NoModel(OTHER_SHAPES, mixed.model), LocalStep()
+    start, kept, observation = _start_of(node, told, slot, round, mixed, before.layout)
+    # If no neighbour trains either, a pause helps nobody, and all might pause at once.
+    others_train = bool(mixed.trained_by - {told.request.node})
+    if others_train and before.backoff.pauses_in(start.round):
+        trained, training = None, TrainingOutcome()
+    else:
+        trained, training = node.trainer.train(told, start)
+    reason = _why_no_model(told, start, training)
+    if reason and not session.passes_on:
+        return NoModel(reason, start.unchanged), LocalStep(training, observation)
+    trained = trained or start.untrained()
+    del start  # the algorithm needs the memory
+    h, findings = half_step(session.algorithm, trained, kept, training)
+    return h, LocalStep(training, observation, findings)
+
+
+def _start_of(
+    node: Participant, told: Instructions, slot: int, round: int, mixed: Mixed, layout: ArrayLayout
+) -> tuple[Start, Any, Observation]:
+    """Return the start that the algorithm makes of a mixed model, and what it keeps meanwhile."""
+    session = node.session
+    stands_in = is_stand_in(session.exchange, mixed, layout)
+    unchanged = {} if session.passes_on else dict(mixed.model)
+    state, beside = session.take_state(mixed)
+    observation = observe(session, node.code, told, round - 1, state, layout)
+    if (masses := session.plan.masses(mixed.next_round)) is not None:
+        state = replace(state, mass=float(masses[slot]))
+    model, kept, findings = session.algorithm.before_training(state)
+    # A dict of its own, since the algorithm may have kept the same object.
+    start = Start(mixed.next_round, layout, dict(model), beside, unchanged, stands_in)
+    return start, kept, replace(observation, findings=observation.findings | findings)
+
+
+def _why_no_model(told: Instructions, start: Start, training: TrainingOutcome) -> str:
+    if training.shapes:
+        return OTHER_SHAPES
+    if training.fault:
+        return training.fault.reason
+    if told.request.sits_out:
+        return SITS_OUT
+    if start.is_stand_in and training.metrics is None:
+        return NO_START
+    return ""
+
+
+def observe(
+    session: Session,
+    code: UserCode,
+    told: Instructions,
+    round: int,
+    state: State,
+    layout: ArrayLayout,
+) -> Observation:
+    """Sketch and evaluate the mixed model of ``round``, if the ServerApp asks for it.
+
+    A node that is idle in the next round evaluates after its publication, so that nobody waits.
+    """
+    request = told.request
+    is_sketched = round in request.sketch_after
+    will_idle = round in request.evaluate_idle
+    # The training replaces private layers, so their evaluation cannot be put off.
+    is_due = round in request.evaluate_after or (will_idle and code.private is not None)
+    if not (is_sketched or will_idle or is_due):
+        return Observation()
+    model, findings = session.algorithm.model(state)
+    sketches = {round: session.sketch(model)} if is_sketched else {}
+    if is_due:
+        evaluation = code.evaluation(round, told.evaluate_config_of(round), model, layout, {})
+        return Observation(round, sketches, evaluation, findings=findings)
+    return Observation(round, sketches, postponed=model if will_idle else None, findings=findings)
+
+
+def evaluation_of(
+    observation: Observation, code: UserCode, told: Instructions, layout: ArrayLayout
+) -> EvaluationOutcome | None:
+    """Return the evaluation of the observed model; it is made now if it was postponed."""
+    if observation.postponed is None:
+        return observation.evaluation
+    config = told.evaluate_config_of(observation.round)
+    return code.evaluation(observation.round, config, observation.postponed, layout, {})

@@ -1,0 +1,101 @@
+"""A round returns an outcome without models, and reports are built from any number of them."""
+
+import dataclasses
+import gc
+import weakref
+
+import numpy as np
+import pytest
+from flwr.app import ArrayRecord
+
+from common.apps import play, quadratic_app
+from flwr_gossip.clients import reports, segment
+from flwr_gossip.clients.outcomes import Usage, Work
+from flwr_gossip.server_free.messages import RECORD, Report, read
+from flwr_gossip.strategies import Gossip, Teleportation
+
+NODES, ROUNDS = 3, 4
+
+
+def fails_once(node, round):
+    if (node, round) == (0, 2):
+        raise ValueError("no data")
+
+
+@pytest.fixture
+def works(monkeypatch):
+    """Collect the arguments from which the segments' reports are built."""
+    found = []
+
+    def report_of(work, usage, run):
+        if work.rounds:
+            found.append((work, run))
+        return reports.report_of(work, usage, run)
+
+    monkeypatch.setattr(segment, "report_of", report_of)
+    return found
+
+
+def run(kind, *arguments, app=None, **options):
+    strategy = kind(*arguments, rounds_per_message=ROUNDS, evaluate_every=1, **options)
+    app = app or quadratic_app(before_train=fails_once)
+    return play(strategy, app, NODES, ROUNDS, grid={"max_workers": NODES})
+
+
+def has_arrays(value):
+    if isinstance(value, np.ndarray | ArrayRecord):
+        return True
+    parts = (one for one in gc.get_referents(value) if not isinstance(one, type))
+    return any(map(has_arrays, parts))
+
+
+@pytest.mark.parametrize(
+    "start",
+    [
+        lambda: run(Gossip, "ring", momentum=0.5),
+        lambda: run(Gossip, "complete", private=["scale"], codec="bf16"),
+        lambda: run(Teleportation, 2),
+    ],
+)
+def test_an_outcome_is_frozen_and_holds_no_model(start, works):
+    start()
+    outcomes = [outcome for work, _ in works for outcome in work.rounds]
+    assert any(outcome.evaluation for outcome in outcomes)
+    assert has_arrays(dataclasses.replace(outcomes[0], sketches={1: [np.zeros(1)]}))
+    assert not any(map(has_arrays, outcomes))
+    with pytest.raises(dataclasses.FrozenInstanceError):
+        outcomes[0].round = 0
+
+
+def test_the_reports_of_single_rounds_add_up_to_that_of_the_segment(works):
+    run(Gossip, "ring")
+    work, setup = next(one for one in works if one[0].rounds[1].training.fault)
+
+    def report_on(*rounds):
+        content = reports.report_of(Work(rounds), Usage(), setup)
+        return read(Report, dict(content[RECORD]), "node 0"), content["metrics"].get("loss", [])
+
+    whole, losses = report_on(*work.rounds)
+    singles, single_losses = zip(*map(report_on, work.rounds), strict=True)
+    assert (whole.rounds, whole.evaluated) == ([1, 3, 4], [1, 2, 3])
+    assert [one.rounds for one in singles] == [[1], [], [3], [4]]
+    assert [one.evaluated for one in singles] == [[], [1], [2], [3]]
+    assert [one.failed_rounds for one in singles] == [{}, whole.failed_rounds, {}, {}]
+    assert "no data" in whole.failed_rounds[2]
+    assert whole.traceback == singles[1].traceback != ""
+    assert len(losses) == 3 and losses == [loss for one in single_losses for loss in one]
+
+
+def test_each_call_has_a_message_of_its_own_which_is_emptied_afterwards():
+    messages, records, alive = [], {}, []
+
+    def meddle(msg, ctxt, call_next):
+        alive.append(ctxt.node_id in records and records[ctxt.node_id]() is not None)
+        records[ctxt.node_id] = weakref.ref(msg.content["arrays"])
+        messages.append((msg, msg.metadata.group_id))
+        msg.metadata.group_id = "changed"
+        return call_next(msg, ctxt)
+
+    run(Gossip, "ring", app=quadratic_app(train_mods=[meddle]))
+    assert alive == [False] * NODES * ROUNDS
+    assert {(len(msg.content), group) for msg, group in messages} == {(0, "")}
