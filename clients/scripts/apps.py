@@ -26,7 +26,7 @@ from ...server_free.runs.writer import RUNS_VARIABLE
 from ...server_free.simulation.in_process import InProcessGrid
 from ...server_free.support.logs import WaitLog, log
 from ..noise import as_script
-from .calls import Call, accept_weights
+from .calls import StartCall, accept_weights
 from .children import Children, Targets
 from .client_script import ClientScript, secret_of
 from .folders import Folders
@@ -72,7 +72,7 @@ class _LocalServer:
     """A server's script in this process, with the random generators of its simulated clients."""
 
     process: Process
-    call: Call
+    call: StartCall
     generators: GlobalGenerators
     seed: bytes  # with which the script began, if it has children
 
@@ -104,7 +104,7 @@ def _serve(root: Path, wrap: Callable[[Any], Any], grid: Grid, context: Context)
             with refusing():
                 if name not in ("start_server", "start_simulation"):
                     raise PlanError(f"server-command {command!r} starts a client.")
-                call = Call.of(name, in_order, by_name)
+                call = StartCall.of(name, in_order, by_name)
                 config, strategy = call.config, call.strategy
                 accept_weights(strategy)
                 calls.append(name)
@@ -141,7 +141,7 @@ def _serve(root: Path, wrap: Callable[[Any], Any], grid: Grid, context: Context)
         raise PlanError(f"server-command {command!r} has ended without starting a server.")
 
 
-def _run_server(grid: Grid, call: Call, config: Any, strategy: Any, wrap: Any) -> Any:
+def _run_server(grid: Grid, call: StartCall, config: Any, strategy: Any, wrap: Any) -> Any:
     """Return the ``History`` of Flower's server, with the wrapped strategy."""
     server = call.given.get("server")
     try:
@@ -166,7 +166,7 @@ def _common_seed(context: Context) -> bytes:
     return str(context.run_id).encode()
 
 
-def _warn_of_known_numbers(process: Process, call: Call) -> None:
+def _warn_of_known_numbers(process: Process, call: StartCall) -> None:
     if process.generators.has_drawn() and generators_in([call.given["client_fn"]], process.own()):
         text = (
             "The script makes a random generator before start_simulation. If it has a seed, also "
@@ -199,7 +199,7 @@ def _tell_of_restarts(calls: list[str]) -> None:
         )
 
 
-def _await_nodes(grid: Grid, call: Call, at_least: int) -> None:
+def _await_nodes(grid: Grid, call: StartCall, at_least: int) -> None:
     """Wait for the nodes that the script expects; raise ``PlanError`` if they cannot come."""
     exactly = len(call.ids) if call.name == "start_simulation" else None
     wanted = exactly or at_least

@@ -58,14 +58,14 @@ _STRATEGY_CALLS = {
 
 
 @dataclass(frozen=True)
-class Call:
+class StartCall:
     """A call of the function ``name``; ``given`` has its arguments that are not None."""
 
     name: str
     given: Mapping[str, Any]
 
     @staticmethod
-    def of(name: str, in_order: Sequence[Any], by_name: Mapping[str, Any]) -> Call:
+    def of(name: str, in_order: Sequence[Any], by_name: Mapping[str, Any]) -> StartCall:
         """Return the call; raise ``PlanError`` for arguments that cannot be applied."""
         names = _IN_ORDER[name]
         given = dict(zip(names, in_order, strict=False))
@@ -76,7 +76,7 @@ class Call:
                 advice = "Add them in serverless_app.py" if key == "mods" else "Remove it"
                 raise PlanError(f"{name} got {key}, which Flower does not take there. {advice}.")
         given.update(by_name)
-        call = Call(name, {key: value for key, value in given.items() if value is not None})
+        call = StartCall(name, {key: value for key, value in given.items() if value is not None})
         call._check()
         return call
 

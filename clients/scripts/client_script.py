@@ -16,7 +16,7 @@ from flwr.app import ConfigRecord, Context
 from ...server_free.errors import PlanError
 from ...server_free.support.logs import log
 from ...server_free.support.tracebacks import with_place
-from .calls import Call
+from .calls import StartCall
 from .children import Children, Targets
 from .process import Process, Start, refusing
 from .randomness import SECRET_BYTES, Streams, generators_in
@@ -48,7 +48,7 @@ class ClientScript:
         self._pid = os.getpid()
         self._serving = Lock()
         self._has_rival = False  # True once a second thread has called Flower
-        self.call: Call
+        self.call: StartCall
         self._jobs: SimpleQueue[Callable[[], Any] | None] = SimpleQueue()
         self._results: SimpleQueue[tuple[Any, BaseException | None]] = SimpleQueue()
         self._streams: Streams | None = None
@@ -148,7 +148,7 @@ class ClientScript:
                 raise self._too_many_nodes()
             if name == "start_server":
                 raise PlanError(f"client-command {self.process.command!r} starts a server.")
-            call = Call.of(name, in_order, by_name)
+            call = StartCall.of(name, in_order, by_name)
         if not self._serving.acquire(blocking=False):
             self._has_rival = True
             return

@@ -15,7 +15,7 @@ from ...server_free.errors import PlanError
 from ...server_free.flower_internals import old
 from ...server_free.simulation.in_process import FIRST_NODE_ID, InProcessGrid
 from ...server_free.support.logs import brief, counted, log
-from .calls import Call
+from .calls import StartCall
 
 QUESTION = "query.partition_of_script"
 """The type of the message that asks a node for its partition-id."""
@@ -24,7 +24,7 @@ _PARTITION = "partition-id"
 _ANSWER_S = 3600.0  # a SuperNode may first install the app's dependencies
 
 
-def context_for(call: Call, context: Context) -> Context:
+def context_for(call: StartCall, context: Context) -> Context:
     """Return the context of a ``client_fn``. It shares its state with the node's ``context``."""
     if call.name != "start_simulation":
         return Context(0, -1, {}, context.state, {})
@@ -41,7 +41,7 @@ def answer(question: Message, context: Context) -> Message:
 
 
 @contextmanager
-def simulated_proxies(call: Call, grid: Grid) -> Iterator[None]:
+def simulated_proxies(call: StartCall, grid: Grid) -> Iterator[None]:
     """Give the client proxies of the block the ids that they have under ``start_simulation``."""
     ids = call.ids
     # Up to Flower 1.9, cid was the id that client_fn got. Since then it is the context's node_id.

@@ -91,7 +91,7 @@ class Process:
             (signal, "signal"): partial(_set_handler, signal.signal),
             **{(module, name): partial(start, name) for module, name in start_functions()},
             # set_start_method may be called only once in a process.
-            (multiprocessing.context._default_context, "_actual_context"): None,  # type: ignore[attr-defined]
+            (multiprocessing.context._default_context, "_actual_context"): None,
             **self.generators.replacements(),
             **replacements,
         }

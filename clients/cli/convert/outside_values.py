@@ -15,12 +15,12 @@ from pathlib import Path
 
 from .conversion import Conversion
 from .scripts.commands import FOR_THE_MACHINE
-from .scripts.script_arguments import Input, Kind
+from .scripts.script_arguments import Input, Purpose
 from .source.modules import project_files
 from .source.project_code import Code
 
 _SIMULATED = ("partition-id", "num-partitions")
-_PLACEHOLDERS = {Kind.INDEX: "{partition-id}", Kind.COUNT: "{num-partitions}"}
+_PLACEHOLDERS = {Purpose.INDEX: "{partition-id}", Purpose.COUNT: "{num-partitions}"}
 _NODE_CONFIG = re.compile(r"""--node-config[ =]+("(?:[^"\\\n]|\\.)*"|'[^'\n]*'|\S+)""")
 _STARTERS = re.compile(r".*\.(sh|bash|slurm|sbatch|bat)|(docker-)?compose.*\.ya?ml|dockerfile.*")
 _MAX_BYTES = 500_000
@@ -130,7 +130,7 @@ def _shown_configs(folder: Path, keys: Collection[str]) -> tuple[list[str], str]
 
 
 def _placeholder(key: str) -> str:
-    return _PLACEHOLDERS.get(Input(key, "").kind, '"VALUE"')
+    return _PLACEHOLDERS.get(Input(key, "").purpose, '"VALUE"')
 
 
 def _texts(folder: Path, names: re.Pattern[str]) -> dict[str, str]:

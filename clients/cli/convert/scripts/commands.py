@@ -10,7 +10,7 @@ from pathlib import Path
 
 from ..source.project_settings import Setting, Settings, file_settings, hydra_settings, typed
 from .launches import Launch
-from .script_arguments import Input, Kind, Script
+from .script_arguments import Input, Purpose, Script
 from .shell import UNKNOWN
 
 _NODE_KEY = r"\{(?:partition-id(?:\+\d+)?|num-partitions)\}"
@@ -62,7 +62,7 @@ class Command:
         effective = [
             str(one)
             for one in self.arguments
-            if one.input.kind is not Kind.ADDRESS and one.value != str(one.input.default)
+            if one.input.purpose is not Purpose.ADDRESS and one.value != str(one.input.default)
         ]
         return self.script.name, frozenset(effective)
 

@@ -15,7 +15,7 @@ from typing import Any
 from .....server_free.errors import PlanError
 from ..source.modules import project_files
 from ..source.project_settings import read_table
-from .shell import UNKNOWN, Call, Shell
+from .shell import UNKNOWN, Invocation, Shell
 
 _SHELL = re.compile(r".*\.(sh|bash|zsh|slurm|sbatch)")
 _BATCH = re.compile(r".*\.(bat|cmd)")
@@ -32,13 +32,13 @@ class Launch:
     """A start of a script. The words of ``call`` are the script's arguments."""
 
     script: Path
-    call: Call
+    call: Invocation
     place: str  # the file and the line
     directory: Path | None  # the working directory, if the script's path confirms it
 
 
 @dataclass(frozen=True)
-class Run:
+class LaunchGroup:
     """Clients that a file starts together, and the servers that it starts before them.
 
     A program, such as a shell script, starts exactly these clients. A document may show only some
@@ -56,11 +56,11 @@ class Run:
         return any(one.call.is_open for one in self.clients)
 
 
-def find_runs(folder: Path, roles: Mapping[Path, set[str]]) -> list[Run]:
+def find_runs(folder: Path, roles: Mapping[Path, set[str]]) -> list[LaunchGroup]:
     """Return how the project's files start the scripts in ``roles``; programs come first."""
     root = folder.resolve()
     scripts = {root / path.relative_to(folder): path for path in roles}
-    runs: list[Run] = []
+    runs: list[LaunchGroup] = []
     for file, text in _relevant_files(root, list(roles)).items():
         name = file.relative_to(root).as_posix()
         try:
@@ -105,7 +105,7 @@ def _is_client(launch: Launch, roles: Mapping[Path, set[str]]) -> bool:
 
 def _runs(
     launches: Sequence[Launch | None], roles: Mapping[Path, set[str]], is_program: bool
-) -> Iterator[Run]:
+) -> Iterator[LaunchGroup]:
     """Divide a file's launches into runs. None stands for the shell's ``wait``."""
     parts: list[tuple[list[Launch], list[Launch]]] = [([], [])]
     for launch in launches:
@@ -126,10 +126,12 @@ def _runs(
         for branch in branches or [()]:
             together = tuple(one for one in clients if one.call.branch == branch)
             if servers or together:
-                yield Run(tuple(servers), together, is_program, is_certain)
+                yield LaunchGroup(tuple(servers), together, is_program, is_certain)
 
 
-def _launch(call: Call, file: Path, scripts: Mapping[Path, Path], place: str) -> Launch | None:
+def _launch(
+    call: Invocation, file: Path, scripts: Mapping[Path, Path], place: str
+) -> Launch | None:
     """Return the launch that a command is, if it starts one of the ``scripts``."""
     for index, word in enumerate(call.words):
         before = call.words[:index]
@@ -183,7 +185,7 @@ def _relative(word: str, directory: Path) -> str:
     return f"{found[1] or ''}{UNKNOWN}" if found else word
 
 
-def _calls(file: Path, root: Path, text: str) -> tuple[list[Call], bool]:
+def _calls(file: Path, root: Path, text: str) -> tuple[list[Invocation], bool]:
     """Return the commands in a file, and whether it is a program."""
     name = file.name.lower()
     shell = Shell(root, file, file.parent)
@@ -271,7 +273,7 @@ def _from_batch(text: str) -> str:
     return "\n".join(lines)
 
 
-def _services(file: Path, root: Path, text: str) -> list[Call]:
+def _services(file: Path, root: Path, text: str) -> list[Invocation]:
     """Return the commands of the services in a file of Docker Compose."""
     services = read_table(file).get("services")
     services = services if isinstance(services, dict) else {}

@@ -24,7 +24,7 @@ from ..source.modules import Module, project_files
 from ..source.project_code import Code
 from ..source.project_settings import strategy_files
 from .commands import Command, as_flags, command_of, script_settings
-from .launches import Launch, Run, find_runs
+from .launches import Launch, LaunchGroup, find_runs
 from .script_arguments import Script, read_script, script_modules
 from .script_children import Parent, as_parent
 from .script_commands import (
@@ -38,7 +38,7 @@ from .script_commands import (
 )
 from .script_project import APP, plan_project
 from .script_roles import Roles, families, find_scripts, likeliest_servers, main_family, own_clients
-from .shell import Call
+from .shell import Invocation
 
 _APP_TEXT = '''\
 """Runs this project's scripts as a Flower app. Their commands are in pyproject.toml."""
@@ -101,7 +101,7 @@ class _Project:
 
     folder: Path
     roles: Roles
-    runs: Sequence[Run]
+    runs: Sequence[LaunchGroup]
     read: Read
 
     def name(self, path: Path) -> str:
@@ -114,7 +114,7 @@ class _Given:
 
     path: Path
     text: str
-    call: Call
+    call: Invocation
     is_only_name: bool
 
 
@@ -361,7 +361,7 @@ def _given(command: str, folder: Path) -> _Given:
         )
     index = words.index(name)
     environment = tuple(word.partition("=")[::2] for word in words[:index])
-    call = Call(tuple(words[index + 1 :]), environment)
+    call = Invocation(tuple(words[index + 1 :]), environment)
     return _Given(folder / name, text, call, is_only_name=len(shlex.split(command)) == 1)
 
 

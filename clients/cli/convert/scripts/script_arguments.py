@@ -53,7 +53,7 @@ _OTHER_PARSERS = re.compile(
 )
 
 
-class Kind(Enum):
+class Purpose(Enum):
     """The purpose of an input."""
 
     ADDRESS = auto()  # for the connection, which the app does not use
@@ -102,30 +102,30 @@ class Input:
         return self.address or next(named, "")
 
     @property
-    def kind(self) -> Kind:
+    def purpose(self) -> Purpose:
         """The purpose that the input seems to have."""
         key = self.key
         is_setting = _OUTPUT.search(key) or (_SETTING.search(key) and not _DATA.search(key))
         if self.type == "bool" or key == "num_workers":
-            return Kind.SETTING if is_setting else Kind.UNLIKELY
+            return Purpose.SETTING if is_setting else Purpose.UNLIKELY
         if self.any_address:
-            return Kind.ADDRESS
+            return Purpose.ADDRESS
         counts = re.match(
             rf"(?i)(the )?(total )?(how many|number of) (\w+ ){{0,2}}\(?({SITE})s", self.help
         )
         if COUNT.fullmatch(key) or counts:
-            return Kind.COUNT
+            return Purpose.COUNT
         is_scheme = any(_SCHEMES.fullmatch(str(one)) for one in (self.default, *self.choices))
         is_processor = key in ("device", "device_id") and re.search(r"(?i)gpu|cuda", self.help)
         if is_scheme or is_processor or (key == "device" and self.type != "int"):
-            return Kind.SETTING if key.startswith("device") else Kind.OTHER
+            return Purpose.SETTING if key.startswith("device") else Purpose.OTHER
         if _INDEX.fullmatch(key):
-            return Kind.INDEX
+            return Purpose.INDEX
         if re.search(r"seed|random_state", key):
-            return Kind.UNLIKELY
+            return Purpose.UNLIKELY
         if is_setting:
-            return Kind.SETTING
-        return Kind.UNLIKELY if self.type == "float" and not _DATA.search(key) else Kind.OTHER
+            return Purpose.SETTING
+        return Purpose.UNLIKELY if self.type == "float" and not _DATA.search(key) else Purpose.OTHER
 
 
 @dataclass(frozen=True)

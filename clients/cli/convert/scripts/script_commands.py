@@ -13,8 +13,8 @@ from pathlib import Path
 
 from ..node_count import Count
 from .commands import Command, as_flags, command_of, for_all_nodes, node_number
-from .launches import Launch, Run
-from .script_arguments import Input, Kind, Script
+from .launches import Launch, LaunchGroup
+from .script_arguments import Input, Purpose, Script
 from .shell import UNKNOWN
 
 _HOW = (
@@ -47,7 +47,7 @@ class Decision:
 class _Shown:
     """The clients' commands in one run of the project's files."""
 
-    run: Run
+    run: LaunchGroup
     commands: tuple[Command, ...]  # one for each client
     short: tuple[Command, ...]  # the same, as one command for all nodes if that is possible
 
@@ -87,7 +87,7 @@ def single_command(script: Script, launches: Sequence[Launch], flag: str) -> Dec
 
 
 def client_commands(
-    family: Sequence[Path], runs: Sequence[Run], read: Read, least: Count | None
+    family: Sequence[Path], runs: Sequence[LaunchGroup], read: Read, least: Count | None
 ) -> Decision:
     """Return the clients' commands.
 
@@ -118,7 +118,7 @@ def client_commands(
     return _inferred(read(family[0]), [one for one in examples if one.script.path == family[0]])
 
 
-def shown_count(command: str, runs: Sequence[Run], read: Read) -> Count | None:
+def shown_count(command: str, runs: Sequence[LaunchGroup], read: Read) -> Count | None:
     """Return the number of clients in the first run that starts the script of a given command."""
     shown = filter(None, (_shown(run, read) for run in runs))
     fitting = [one for one in shown if one.commands[1:] and one.short[0].script.name in command]
@@ -131,7 +131,7 @@ def suggestion(script: Script) -> Command:
     return _draft(script, [], _indices(script)[:1], "{partition-id}")
 
 
-def _shown(run: Run, read: Read) -> _Shown | None:
+def _shown(run: LaunchGroup, read: Read) -> _Shown | None:
     """Return the commands of a run, or None if it has none or the scripts no longer take them."""
     found = [command_of(one, read(one.script)) for one in run.clients]
     commands = [one.completed() for one in found if one]
@@ -215,7 +215,7 @@ def _doubt(shown: _Shown, least: Count | None) -> str:
     else:
         is_sure = any(_tells_apart(one, commands) for one in varying)
         is_sure &= all(one.type not in ("bool", "float") for one in varying)
-        is_sure &= all(one.kind is not Kind.SETTING or one.key == "device" for one in varying)
+        is_sure &= all(one.purpose is not Purpose.SETTING or one.key == "device" for one in varying)
     if not is_sure:
         return f"The commands in {shown.place} may be alternatives, not the clients of one run."
     if len(scripts) == 1 and any(_has_gaps(one, commands) for one in varying):
@@ -231,7 +231,7 @@ def _varying(commands: Sequence[Command]) -> list[Input]:
     varying = []
     for one in inputs:
         given = {tuple(str(a) for a in c.arguments if a.input == one) for c in commands}
-        if len(given) > 1 and one.kind is not Kind.ADDRESS:
+        if len(given) > 1 and one.purpose is not Purpose.ADDRESS:
             varying.append(one)
     return varying
 
@@ -239,9 +239,13 @@ def _varying(commands: Sequence[Command]) -> list[Input]:
 def _tells_apart(one: Input, commands: Sequence[Command]) -> bool:
     """Return True if an input's values look like those of different sites."""
     values = [command.value(one) for command in commands]
-    if None in values or len(set(values)) < len(values) or one.kind in (Kind.COUNT, Kind.SETTING):
+    if (
+        None in values
+        or len(set(values)) < len(values)
+        or one.purpose in (Purpose.COUNT, Purpose.SETTING)
+    ):
         return False
-    if one.kind is Kind.INDEX or all(_DATA_FILE.fullmatch(str(value)) for value in values):
+    if one.purpose is Purpose.INDEX or all(_DATA_FILE.fullmatch(str(value)) for value in values):
         return True
     alone = for_all_nodes([Command(c.script).giving(one, str(c.value(one))) for c in commands])
     return bool(alone and re.search(r"\{partition-id(\+1)?\}", str(alone)))
@@ -252,7 +256,7 @@ def _has_gaps(one: Input, commands: Sequence[Command]) -> bool:
     endings = [re.search(r"\d{1,9}$", command.value(one) or "") for command in commands]
     numbers = sorted(int(found[0]) for found in endings if found)
     is_complete = numbers in (list(range(len(numbers))), list(range(1, len(numbers) + 1)))
-    return one.kind is Kind.INDEX and not is_complete
+    return one.purpose is Purpose.INDEX and not is_complete
 
 
 def stated_count(command: Command) -> Count | None:
@@ -260,7 +264,7 @@ def stated_count(command: Command) -> Count | None:
     inputs = sorted(command.script.inputs, key=lambda one: command.value(one) is None)
     for one in inputs:
         value = str(command.value(one) or one.default)
-        if one.kind is Kind.COUNT and value.isdecimal() and int(value) > 1:
+        if one.purpose is Purpose.COUNT and value.isdecimal() and int(value) > 1:
             return Count(int(value), f"{one.name} of {command.script.name}")
     for one in _indices(command.script):
         if one.choices:
@@ -315,11 +319,13 @@ def _inferred(script: Script, examples: Sequence[Command]) -> Decision:
     """Return the command for all nodes, if the script leaves no doubt about it."""
     indices = _indices(script)
     extra = [a.input for one in examples for a in one.arguments if a.input not in script.inputs]
-    rivals = [one for one in dict.fromkeys([*script.inputs, *extra]) if one.kind is Kind.OTHER]
+    rivals = [
+        one for one in dict.fromkeys([*script.inputs, *extra]) if one.purpose is Purpose.OTHER
+    ]
     if not indices or script.only_logs(
         indices[0]
     ):  # then a seed or a switch may choose the node's sample
-        rivals += [one for one in script.inputs if one.kind is Kind.UNLIKELY]
+        rivals += [one for one in script.inputs if one.purpose is Purpose.UNLIKELY]
     if rivals or indices[1:] or script.may_read_more:
         return Decision(question=_question(script, examples, indices, rivals))
     values, reason = _values(indices[0], script, examples) if indices else ([""], "")
@@ -358,7 +364,7 @@ def _inferred(script: Script, examples: Sequence[Command]) -> Decision:
 
 
 def _indices(script: Script) -> list[Input]:
-    return [one for one in script.inputs if one.kind is Kind.INDEX]
+    return [one for one in script.inputs if one.purpose is Purpose.INDEX]
 
 
 def _draft(
@@ -372,7 +378,7 @@ def _draft(
             draft = draft.giving(one, value)
         draft = draft.completed()
         for argument in draft.arguments:
-            if argument.is_unknown and argument.input.kind is Kind.COUNT:
+            if argument.is_unknown and argument.input.purpose is Purpose.COUNT:
                 draft = draft.giving(argument.input, "{num-partitions}")
         drafts.append(draft)
     agree = len({one.meaning for one in drafts[:-1]}) == 1
@@ -397,7 +403,7 @@ def _question(
         text += " that convert cannot read"
     candidates = []
     for one in inputs[:_MAX_SHOWN]:
-        is_index = one.kind is Kind.INDEX
+        is_index = one.purpose is Purpose.INDEX
         values = (_values(one, script, examples)[0] or [node_number(0)]) if is_index else []
         if not is_index and (not indices or one.is_required):
             is_number = one.type == "int" and not one.choices

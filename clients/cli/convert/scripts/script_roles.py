@@ -11,7 +11,7 @@ from pathlib import Path
 
 from .....server_free.errors import PlanError
 from ..source.modules import Module, importers, project_files
-from .launches import Run
+from .launches import LaunchGroup
 from .script_arguments import SITE, script_modules
 
 _STARTS = {
@@ -82,7 +82,9 @@ def roles_of(
     return roles
 
 
-def likeliest_servers(roles: Roles, runs: Sequence[Run], clients: Sequence[Path]) -> list[Path]:
+def likeliest_servers(
+    roles: Roles, runs: Sequence[LaunchGroup], clients: Sequence[Path]
+) -> list[Path]:
     """Return the project's main server, or several that are equally likely.
 
     ``clients`` are the scripts that the user has named.

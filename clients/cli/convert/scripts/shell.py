@@ -17,7 +17,7 @@ from itertools import count
 from pathlib import Path
 
 from .....server_free.errors import PlanError
-from .shell_syntax import Branches, Function, Loop, Simple, Statement, Subshell, end_of, parse
+from .shell_syntax import Branches, Function, ShellLoop, Simple, Statement, Subshell, end_of, parse
 
 UNKNOWN = "\0"
 _AND_SO_ON = "\1"  # the last value of a sequence whose end is unknown
@@ -40,7 +40,7 @@ _OPERATIONS = {
 
 
 @dataclass(frozen=True)
-class Call:
+class Invocation:
     """A command with its expanded words, and the circumstances under which it runs."""
 
     words: tuple[str, ...] = ()
@@ -66,19 +66,19 @@ class Shell:
     depth: int = 0
     steps: Iterator[int] = field(default_factory=count)  # shared with subshells
 
-    def run(self, text: str) -> list[Call]:
+    def run(self, text: str) -> list[Invocation]:
         """Return the commands of a text. Raises ``PlanError`` if there are far too many."""
         return self._block(parse(text))
 
-    def _block(self, body: Sequence[Statement]) -> list[Call]:
+    def _block(self, body: Sequence[Statement]) -> list[Invocation]:
         return [call for statement in body for call in self._statement(statement)]
 
-    def _statement(self, statement: Statement) -> list[Call]:
+    def _statement(self, statement: Statement) -> list[Invocation]:
         self._step()
         match statement:
             case Simple():
                 return self._simple(statement)
-            case Loop():
+            case ShellLoop():
                 return self._loop(statement)
             case Branches(bodies):
                 return self._branches(bodies)
@@ -100,7 +100,7 @@ class Shell:
         everything = {"@": list(arguments)} if arguments else {}
         return replace(self, variables=self.variables | numbered | everything)
 
-    def _branches(self, bodies: Sequence[list[Statement]]) -> list[Call]:
+    def _branches(self, bodies: Sequence[list[Statement]]) -> list[Invocation]:
         calls = []
         changed = {}
         for body in bodies:
@@ -116,7 +116,7 @@ class Shell:
         self.variables |= changed
         return calls
 
-    def _loop(self, loop: Loop) -> list[Call]:
+    def _loop(self, loop: ShellLoop) -> list[Invocation]:
         name, values = self._loop_values(loop.head)
         is_open = any(UNKNOWN in value or _AND_SO_ON in value for value in values)
         calls = []
@@ -146,7 +146,7 @@ class Shell:
         last = counting[4] if counting[3] else f"({counting[4]})-1"
         return counting[1], _sequence(self._arithmetic(counting[2]), "1", self._arithmetic(last))
 
-    def _simple(self, simple: Simple) -> list[Call]:
+    def _simple(self, simple: Simple) -> list[Invocation]:
         words = list(simple.words)
         if words[0] in ("export", "local", "declare", "readonly"):
             names = [word for word in words[1:] if not word.startswith("-")]
@@ -182,7 +182,7 @@ class Shell:
             for call in child._command(words)
         ]
 
-    def _command(self, words: list[str]) -> list[Call]:
+    def _command(self, words: list[str]) -> list[Invocation]:
         """Return a command, or those of the function, shell script or quoted text that it runs."""
         self.depth += 1
         if self.depth > _MAX_DEPTH:
@@ -199,7 +199,7 @@ class Shell:
             if re.search(r"python[\d.]* |\.(py|sh) ", word):  # as in `bash -c "..."`
                 return self.run(word)
         environment = [(name, self._variable(name)[0]) for name in sorted(self.exported)]
-        return [Call(tuple(words), tuple(environment), self.directory)]
+        return [Invocation(tuple(words), tuple(environment), self.directory)]
 
     def _inside(self, name: str) -> Path | None:
         path = Path(os.path.normpath(self.directory / name))

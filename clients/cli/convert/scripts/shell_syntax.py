@@ -23,7 +23,7 @@ class Simple:
 
 
 @dataclass(frozen=True)
-class Loop:
+class ShellLoop:
     """A ``for`` loop; ``head`` has the words between ``for`` and ``do``."""
 
     head: list[str]
@@ -53,7 +53,7 @@ class Subshell:
     is_background: bool
 
 
-Statement = Simple | Loop | Branches | Function | Subshell
+Statement = Simple | ShellLoop | Branches | Function | Subshell
 
 
 def parse(text: str) -> list[Statement]:
@@ -140,7 +140,7 @@ class _Parser:
             return self._closed_by("}")
         if word == "for":
             head = [one for one in self._up_to("do") if one not in _SEPARATORS]
-            return [Loop(head, self._closed_by("done"))]
+            return [ShellLoop(head, self._closed_by("done"))]
         if word in ("while", "until"):
             condition = " ".join(self._up_to("do"))
             body = self._closed_by("done")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ast
 import operator
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -52,6 +52,22 @@ class Known:
 
     value: Any
     sources: tuple[Setting, ...] = ()
+
+
+def _applied(function: Callable[..., Any], arguments: Iterable[Known | None]) -> Known | None:
+    """Return a function's result with the sources of all arguments; None if one is unknown."""
+    given = list(arguments)
+    parts = [one for one in given if one]
+    if len(parts) < len(given):
+        return None
+    sources = tuple(dict.fromkeys(source for one in parts for source in one.sources))
+    return Known(function(*(one.value for one in parts)), sources)
+
+
+def _agreed(alternatives: Iterable[Known | None]) -> Known | None:
+    """Return the value that all alternatives are known to have, or None."""
+    first, *others = alternatives
+    return first if first and all(one and one.value == first.value for one in others) else None
 
 
 class ConfiguredCode(Code):
@@ -187,32 +203,32 @@ class ConfiguredCode(Code):
             case ast.Constant(value):
                 return Known(value)
             case ast.List(items) | ast.Tuple(items) | ast.Set(items):
-                return self._apply(lambda *values: list(values), items)
+                return _applied(lambda *values: list(values), map(self.known, items))
             case ast.UnaryOp(ast.Not(), operand):
-                return self._apply(operator.not_, [operand])
+                return _applied(operator.not_, map(self.known, [operand]))
             case ast.BinOp(left, operation, right) | ast.Compare(left, [operation], [right]):
-                return self._apply(_OPERATIONS[type(operation)], [left, right])
+                return _applied(_OPERATIONS[type(operation)], map(self.known, [left, right]))
             case ast.BoolOp(operation, parts):
                 return self._short_circuit(parts, stops_at=isinstance(operation, ast.Or))
             case ast.IfExp():
-                return self._agreed(self._taken(node) or [node.body, node.orelse])
+                return _agreed(map(self.known, self._taken(node) or [node.body, node.orelse]))
             case ast.ListComp(_, [ast.comprehension(iter=items, ifs=[])]):
                 unknown = object()  # only the length of the list is known
-                return self._apply(lambda values: [unknown] * len(values), [items])
+                return _applied(lambda values: [unknown] * len(values), map(self.known, [items]))
             case ast.Call(ast.Name("len"), [inner]) if isinstance(
                 self._definition(inner), ast.Dict
             ):
                 return Known(len(vars(self._definition(inner))["keys"]))
             case ast.Call(ast.Name(name), arguments, []) if name in _FUNCTIONS:
-                return self._apply(_FUNCTIONS[name], arguments)
+                return _applied(_FUNCTIONS[name], map(self.known, arguments))
             case ast.Call(ast.Name("cast"), [_, inner]):
                 return self.known(inner)
             case ast.Call(ast.Attribute(text, name), arguments) if name in _TEXT_METHODS:
-                return self._apply(getattr(str, name), [text, *arguments])
+                return _applied(getattr(str, name), map(self.known, [text, *arguments]))
             case ast.Name() | ast.Attribute():
                 definitions = self._definitions(node)
                 if definitions:
-                    return self._agreed(definitions)
+                    return _agreed(map(self.known, definitions))
         return self._looked_up(node)
 
     def _looked_up(self, node: ast.AST) -> Known | None:
@@ -236,13 +252,6 @@ class ConfiguredCode(Code):
         setting = self._by_key.get(getattr(node, "id", ""))
         return bool(setting and setting.name.startswith("-") and vars(node)["id"] in names)
 
-    def _apply(self, function: Callable[..., Any], nodes: Sequence[ast.expr]) -> Known | None:
-        parts = [one for one in map(self.known, nodes) if one]
-        if len(parts) < len(nodes):
-            return None
-        sources = tuple(dict.fromkeys(source for one in parts for source in one.sources))
-        return Known(function(*(one.value for one in parts)), sources)
-
     def _short_circuit(self, parts: Sequence[ast.expr], stops_at: bool) -> Known | None:
         sources: tuple[Setting, ...] = ()
         for part in parts:
@@ -253,10 +262,6 @@ class ConfiguredCode(Code):
             if bool(known.value) == stops_at or part is parts[-1]:
                 return Known(known.value, sources)
         return None
-
-    def _agreed(self, nodes: Sequence[ast.AST | None]) -> Known | None:
-        first, *others = map(self.known, nodes)
-        return first if first and all(one and one.value == first.value for one in others) else None
 
     def _definitions(self, node: ast.Name | ast.Attribute) -> list[ast.expr | None]:
         """Return the expressions that a variable may have got. None stands for an unknown one."""
