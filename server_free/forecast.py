@@ -276,9 +276,15 @@ class Forecast:
                 f"{duration_text(self.links[reader, holder])}, {times:.1f} times the median."
             )
         for option, share in sorted(self.savings.items(), key=lambda item: -item[1]):
-            text = f"{option} would save about {share:.0%} of the time."
-            lines.append(self.overlap_advice if option.startswith("overlap=") else text)
+            lines.append(self._advice(option, share))
         return "\n".join(lines + self._table())
+
+    def _advice(self, option: str, share: float) -> str:
+        """Return the sentence about an entry of ``savings``."""
+        # Overlap changes the number of rounds too, so the share alone would mislead.
+        if self.overlap_advice and option.startswith("overlap="):
+            return self.overlap_advice
+        return f"{option} would save about {share:.0%} of the time."
 
     def _table(self) -> list[str]:
         """Return the traffic and the memory of each site, or of those with the most traffic."""

@@ -34,7 +34,7 @@ class DeviceStates:
     ----------
     num_nodes : int
     online : callable, optional
-        ``Network.online``, which tells when the nodes are absent.
+        ``Network.online``, which tells when the nodes are offline. Stored rows call that "absent".
     """
 
     def __init__(self, num_nodes: int, online: Online | None = None) -> None:

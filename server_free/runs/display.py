@@ -140,8 +140,8 @@ class RunProgress:
 
     def _nodes(self) -> str:
         nodes = self.config.num_nodes
-        gone = "" if self.live == nodes else f", {nodes - self.live} offline"
-        return f"{self.active} of {nodes} nodes{gone}"
+        absent = "" if self.live == nodes else f", {nodes - self.live} absent"
+        return f"{self.active} of {nodes} nodes{absent}"
 
     def _missing(self) -> str:
         if self.missing_models:

@@ -156,3 +156,12 @@ def test_the_table_has_the_sites_with_the_most_traffic() -> None:
     text = str(Forecast(60.0, 10, 1, sites))
     assert "  site 99" in text and "  site 70" in text and "  site 69" not in text
     assert text.endswith("70 more nodes have less traffic.")
+
+
+def test_each_saving_has_a_sentence() -> None:
+    forecast = Forecast(60.0, 2, 1, (SITE,), savings={"overlap=True": 0.3, "codec": 0.4})
+    assert str(forecast).splitlines()[1:3] == [
+        "codec would save about 40% of the time.",
+        "overlap=True would save about 30% of the time.",
+    ]
+    assert str(replace(forecast, overlap_advice="Its own.")).splitlines()[2] == "Its own."

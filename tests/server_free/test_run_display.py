@@ -30,7 +30,7 @@ def test_the_metrics_are_those_of_the_latest_rows() -> None:
         ]
     )
     assert shown(progress) == {
-        "active": "4 of 8 nodes, 1 offline",
+        "active": "4 of 8 nodes, 1 absent",
         "train loss": "0.25",
         "accuracy": "mean 0.75, worst 0.5, after round 3",
         "consensus distance": "0.0125",
@@ -38,7 +38,7 @@ def test_the_metrics_are_those_of_the_latest_rows() -> None:
         "missing": "node 7 (gone)",
         "time": "2 s, about 6 s left, 6 local updates/s",
     }
-    assert progress.line().startswith("round 3/12, active: 4 of 8 nodes, 1 offline, train loss")
+    assert progress.line().startswith("round 3/12, active: 4 of 8 nodes, 1 absent, train loss")
 
 
 def test_the_largest_epsilon_of_each_mechanism_is_shown() -> None:

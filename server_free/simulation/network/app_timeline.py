@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, replace
@@ -19,7 +19,7 @@ from .distributions import Floats
 from .jobs import Job, Node, Round, Transfer
 from .networks import Network
 from .server_link import ServerFlows
-from .timeline import Step, Timeline
+from .timeline import SlotBytes, Step, Timeline
 
 _MAX_TRIES = 100
 """Limit of the attempts at one round, since nodes may never be online for a whole training."""
@@ -185,9 +185,9 @@ class AppTimeline(Timeline):
         if not self._waits:
             return step
         nodes = np.array([node for node in step.active if node != VACANT], np.int64)
-        gone = set(nodes[~self.network.online(nodes, step.mixed_s)[0]].tolist())
-        active = tuple(VACANT if node in gone else node for node in step.active)
-        return replace(step, active=active, offline=step.offline | gone)
+        offline = set(nodes[~self.network.online(nodes, step.mixed_s)[0]].tolist())
+        active = tuple(VACANT if node in offline else node for node in step.active)
+        return replace(step, active=active, offline=step.offline | offline)
 
     def next_without_estimates(self, known: int, plan: Plan, last: int) -> Played | None:
         """Play on until the next round is over, or until a node would need a round after ``known``.
@@ -233,6 +233,7 @@ class AppTimeline(Timeline):
         self._rounds, self._stale, self._before = clock.rounds, {}, step
         self._played = self._last = number = step.round if step else 0
         self._rounds[number] = round = Round(number, ended_at=time_s)
+        self._waited_s = defaultdict(float)
         clock.now = time_s
         if step is None:
             return
@@ -281,10 +282,11 @@ class AppTimeline(Timeline):
         amounts = self._costs.of(round, self._plan.active(round))[list(held), 0]
         return self.network.compute(np.array([*held.values()], np.int64), round) * amounts
 
-    def _sizes(self, round: int) -> Sequence[Sequence[int]]:
+    def _sizes(self, round: int) -> SlotBytes:
         sizes = self._costs.of(round, self._plan.active(round))[:, 1:]
         self._model_bytes[round] = float(sizes[:, 0].mean())
-        return [column.tolist() for column in sizes.round().astype(np.int64).T]
+        model, own, exact = sizes.round().astype(np.int64).T.tolist()
+        return SlotBytes(model, own, exact)
 
     def _add_inputs(self, round: Round) -> None:
         super()._add_inputs(round)

@@ -1,4 +1,4 @@
-"""The simulated clock: plays jobs and transfers in order of time, with timeouts for absent nodes.
+"""The simulated clock: plays jobs and transfers in order of time, with timeouts for offline nodes.
 
 A node that goes offline pauses: its training stops, and its transfers stall until it is back. Its
 timeout starts as soon as it is needed, because a job is due on it or one of its transfers stalls.
@@ -114,7 +114,7 @@ class Clock:
                 self.end_job(job, trained=False)
                 return
             # No other node has trained in this round either, so nobody has learned that this node
-            # is gone. Without a new timeout, rounds would pass in no time while all are offline.
+            # is offline. Without a new timeout, rounds would pass in no time while all are.
             node.missed_since = None
         self.nodes.start_timeout(node)
 
@@ -191,11 +191,11 @@ class Clock:
             ends = (transfer.sender, transfer.receiver)
             for node in ends:
                 self.nodes.monitor(node)
-            absent = [node for node in ends if not node.online]
-            if any(node.given_up for node in absent):
+            offline = [node for node in ends if not node.online]
+            if any(node.given_up for node in offline):
                 self.mark_missing(transfer, _offline_end(transfer))
                 return
-            for node in absent:
+            for node in offline:
                 self.nodes.start_timeout(node)
         self.flows.start(transfer, self.now)
 
@@ -215,7 +215,7 @@ class Clock:
 class Nodes:
     """Pauses, resumes and gives up the work of a clock as its nodes go offline and come back.
 
-    An absent node or a failed transfer is given up after ``timeout_s`` seconds. If that is
+    An offline node or a failed transfer is given up after ``timeout_s`` seconds. If that is
     infinite, the others wait forever.
     """
 

@@ -51,8 +51,6 @@ class Node:
         The latest round that it has trained.
     awaited : list of Transfer
         With ``max_staleness``: the transfers that wait for a newer model of this node.
-    waited_s : float
-        With ``max_staleness``: for how long it has waited for models that were not trained yet.
     """
 
     node: int
@@ -73,7 +71,6 @@ class Node:
     timeout_used: bool = False
     newest: int = 0
     awaited: list[Transfer] = field(default_factory=list)
-    waited_s: float = 0.0
 
     @property
     def busy(self) -> bool:

@@ -156,11 +156,11 @@ class Network:
                     "give one for each."
                 )
         if isinstance(self.availability, OnlineTrace):
-            absent = set(range(num_nodes)).difference(self.availability.nodes)
-            if absent:
+            untraced = set(range(num_nodes)).difference(self.availability.nodes)
+            if untraced:
                 raise PlanError(
-                    f"the availability trace lacks {len(absent)} of {num_nodes} nodes, first node "
-                    f"{min(absent)}; give it an interval, (0, inf) if it is always online."
+                    f"the availability trace lacks {len(untraced)} of {num_nodes} nodes, first "
+                    f"node {min(untraced)}; give it an interval, (0, inf) if it is always online."
                 )
 
     def compute(self, nodes: Ints, round: int) -> Floats:

@@ -16,7 +16,7 @@ from .networks import Network
 from .server_link import ServerFlows
 
 TIMEOUT_S = 10.0
-"""Seconds until a lost transfer or an absent node is given up: Gossip's ``peer_timeout``."""
+"""Seconds until a lost transfer or an offline node is given up: Gossip's ``peer_timeout``."""
 
 _NODE_POLL_S = 3.0
 """The interval at which a SuperNode asks for messages."""

@@ -23,11 +23,12 @@ round. So models depend only on those of earlier rounds, and can be computed in 
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from math import ceil, inf, isnan, nan
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -42,7 +43,7 @@ from ...topologies import Topology
 from .clock import Clock
 from .description import add_work
 from .distributions import Floats
-from .jobs import Job, Round, Transfer
+from .jobs import Job, Node, Round, Transfer
 from .networks import Network
 
 MissingEdge = tuple[int, int, int]
@@ -131,7 +132,7 @@ class Step(OldStep):
         return frozenset((reader, self.round, slot) for slot in untrained for reader in readers)
 
 
-def absent_in_topology(step: Step) -> frozenset[MissingEdge]:
+def untrained_edges(step: Step) -> frozenset[MissingEdge]:
     """Return those of a step's ``absent_edges`` that the topology has, which are far fewer."""
     if VACANT not in step.active:
         return frozenset()
@@ -153,6 +154,17 @@ class NodeUsage:
     last_s: float = 0.0
     sent: int = 0
     received: int = 0
+
+
+class SlotBytes(NamedTuple):
+    """The bytes that the slots publish in a round; each field is slot -> its size."""
+
+    model: Sequence[int]
+    """The model as it is sent."""
+    own: Sequence[int]
+    """The arrays that only the slot's next holder fetches."""
+    exact: Sequence[int]
+    """The model without a codec."""
 
 
 class Timeline:
@@ -247,6 +259,8 @@ class Timeline:
         self._last_trained = 0
         self._played = 0
         self._stale: dict[MissingEdge, int] = {}
+        # With max_staleness: for how long each node has waited for models that were not trained.
+        self._waited_s = defaultdict[Node, float](float)
         self._sources = lru_cache(maxsize=64)(_sources)
         timeout_s = timeout_s if plan.num_nodes > 1 else inf
         self._clock = Clock(network, timeout_s, self._on_job_end)
@@ -385,28 +399,33 @@ class Timeline:
         """Return the training times of a round; ``held`` is slot -> node."""
         return self._local_steps * self.network.compute(np.array([*held.values()], np.int64), round)
 
-    def _sizes(self, round: int) -> Sequence[Sequence[int]]:
-        """Return each slot's bytes: of its model, only for its next holder, and without a codec."""
-        sizes = self.model_bytes, self.slot_bytes, self._whole_bytes
-        return [[size] * self._plan.num_slots for size in sizes]
+    def _sizes(self, round: int) -> SlotBytes:
+        """Return the sizes of what the slots have published in a round."""
+        num_slots = self._plan.num_slots
+        return SlotBytes(
+            model=[self.model_bytes] * num_slots,
+            own=[self.slot_bytes] * num_slots,
+            exact=[self._whole_bytes] * num_slots,
+        )
 
     def _add_inputs(self, round: Round) -> None:
         """Add the models that the jobs of a round read, according to W of the round before."""
         if round.number == 1:
             return
         before = self._rounds[round.number - 1]
-        models, kept, exact = self._sizes(before.number)
+        sizes = self._sizes(before.number)
         # An algorithm with state would keep a codec's error, so its averages are exact.
-        averages = exact if self._plan.algorithm.keeps_errors else models
+        averages = sizes.exact if self._plan.algorithm.keeps_errors else sizes.model
         topology, own_round = self._plan.topology_in(before.number)
         sources = self._sources(topology, topology.phase(own_round))
         for job in round.jobs.values():
             reader, count = round.averaging.get(job.slot, job), 1
+            own_bytes = sizes.own[job.slot]
             if reader is not job:
                 group = self._plan.group(job.slot, before.number)
                 count = len(group)
-                self._connect(round.averaging, group, job, averages, count, kept[job.slot])
-            self._connect(before.jobs, sources[job.slot], reader, models, count, kept[job.slot])
+                self._connect(round.averaging, group, job, averages, count, own_bytes)
+            self._connect(before.jobs, sources[job.slot], reader, sizes.model, count, own_bytes)
         transfers = round.transfers
         remote = [one for one in transfers if one.sender is not one.receiver]
         senders = np.array([one.sender.node for one in remote], dtype=np.int64)
@@ -445,7 +464,7 @@ class Timeline:
         if node.awaited and not job.skipped:
             awaited, node.awaited = node.awaited, []
             for transfer in awaited:
-                transfer.receiver.waited_s += now - transfer.since
+                self._waited_s[transfer.receiver] += now - transfer.since
                 self._fetch_newest(transfer)
         if job.round.number < self._last:
             self._round(job.round.number + 1)
@@ -467,7 +486,7 @@ class Timeline:
             return
         newest = max((transfer.sender.newest for transfer in job.inputs), default=0)
         # Only nodes that are slow themselves skip rounds, not those that have waited for them.
-        if newest > job.round.number and job.node.waited_s <= self._clock.now / 2:
+        if newest > job.round.number and self._waited_s[job.node] <= self._clock.now / 2:
             for earlier in tuple(job.node.jobs):
                 if earlier.round.number < min(newest + 1, self._last_trained):
                     earlier.skipped = True
@@ -512,8 +531,8 @@ class Timeline:
             round.averaging.get(slot, job) for slot, job in round.jobs.items() if job.trained
         ]
         needed = [one for reader in readers for one in reader.inputs]
-        absent = [job for job in round.jobs.values() if not (job.trained or job.skipped)]
-        offline = {job.node.node for job in absent}
+        given_up = [job for job in round.jobs.values() if not (job.trained or job.skipped)]
+        offline = {job.node.node for job in given_up}
         offline |= {one.sender.node for one in needed if one.reason == "sender offline"}
         offline |= {one.receiver.node for one in needed if one.reason == "receiver offline"}
         sent, received = Counter[int](), Counter[int]()

@@ -8,6 +8,7 @@ from __future__ import annotations
 import warnings
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
+from copy import copy
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 
@@ -69,6 +70,12 @@ class Mixer:
         self._sizes = sizes
         self._exchange = lru_cache(maxsize=64)(partial(_exchange, dtype, device))
 
+    def for_plan(self, plan: Plan) -> Mixer:
+        """Return a mixer for a plan with further live lists, which shares this one's cache."""
+        other = copy(self)
+        other.plan = plan
+        return other
+
     def active(self, round: int) -> Ints:
         """Return A_t as an array, slot -> node."""
         return _as_array(self.plan.active(round))
@@ -105,14 +112,14 @@ class Mixer:
     def exchange(self, round: int, missing: Collection[MissingEdge] = ()) -> MixingMatrix:
         """Return the exchange after a round, from the cache if there was an identical one."""
         vacant = frozenset(np.flatnonzero(self.active(round) == VACANT).tolist())
-        absent = frozenset((reader, slot) for reader, when, slot in missing if when == round)
+        edges = frozenset((reader, slot) for reader, when, slot in missing if when == round)
         topology, own_round = self.plan.topology_in(round)
         planned = partial(self._exchange, topology, topology.phase(own_round), vacant)
         if (shares := self.shares(round)) is None:
-            return planned(absent)
+            return planned(edges)
         slots = range(self.plan.num_slots)
         is_exact = np.array([bool(self.plan.group(slot, round, least=1)) for slot in slots])
-        return _by_examples(planned(frozenset()), planned(absent), shares, is_exact)
+        return _by_examples(planned(frozenset()), planned(edges), shares, is_exact)
 
     def shares(self, round: int) -> Floats | None:
         """Return the examples of each slot's node in a round, (k,); None if all count alike."""
@@ -224,19 +231,19 @@ def _exchange(
     topology: Topology,
     phase: int,
     vacant: frozenset[int],
-    absent: frozenset[tuple[int, int]],
+    missing: frozenset[tuple[int, int]],
 ) -> MixingMatrix:
-    """Return the exchange without the models of vacant slots and the absent (reader, slot)."""
+    """Return the exchange without the models of vacant slots and the missing (reader, slot)."""
     num_slots = topology.num_nodes
     terms = [
         (receiver, sender, weight)
         for receiver in range(num_slots)
         for sender, weight in sorted(weights_read(topology, receiver, phase + 1).items())
-        if sender not in vacant and (receiver, sender) not in absent
+        if sender not in vacant and (receiver, sender) not in missing
     ]
     columns = np.array(terms, dtype=np.float64).reshape(-1, 3).T
     receivers, senders, weights = *columns[:2].astype(np.int64), columns[2]
-    if absent:
+    if missing:
         sums, is_own = np.bincount(receivers, weights, num_slots), receivers == senders
         weights[is_own] += 1.0 - sums[senders[is_own]]
         weights = weights / np.bincount(receivers, weights, num_slots)[receivers]

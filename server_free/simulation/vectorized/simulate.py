@@ -16,10 +16,9 @@ import math
 import os
 from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import replace
 from functools import partial
 from logging import INFO, WARNING
-from typing import Any, Protocol
 
 import torch
 from torch import nn
@@ -32,7 +31,7 @@ from ...arrays.weighting import EXAMPLES
 from ...compression import coded_bytes
 from ...compression.codec import NONE, Codec
 from ...errors import PlanError
-from ...options import Place, check_run, refuse
+from ...options import Place, refuse
 from ...plans import Plan
 from ...runs.devices import DeviceStates
 from ...runs.verdict import Verdict
@@ -48,41 +47,9 @@ from .history import SimulationResult, run_record
 from .jsonl import Record
 from .mixer import Compression
 from .node_data import NodeData, Pair
+from .planners import PEER_TIMEOUT, Planner, applied_options, changed_settings, plan_of
 from .sgd import SGD, LearningRate
 from .trainer import Trainer
-
-_PEER_TIMEOUT = 10.0
-
-
-class Planner(Protocol):
-    """The interface that :func:`simulate` needs from a strategy, such as ``Gossip``."""
-
-    def plan(self, num_nodes: int, num_rounds: int) -> Plan:
-        """Return the plan for ``num_nodes`` nodes and ``num_rounds`` rounds."""
-
-
-@dataclass(frozen=True, slots=True)
-class Applied:
-    """The options of a strategy that :func:`simulate` applies beside those in the plan."""
-
-    seed: int = 0
-    weighting: str = "equal"
-    codec: str = NONE
-    max_staleness: int = 0
-    evaluate_every: int | None = None
-    folder: str | os.PathLike[str] | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class Checked:
-    """A plan with the options that are left after :func:`applied_options` has warned of others."""
-
-    own_plan: Plan
-    options: Applied
-
-    def plan(self, num_nodes: int, num_rounds: int) -> Plan:
-        """Return the plan, which is already for these nodes and rounds."""
-        return self.own_plan
 
 
 def simulate(
@@ -109,7 +76,7 @@ def simulate(
     folder: str | os.PathLike[str] | None = None,
     network: Network | None = None,
     max_seconds: float | None = None,
-    peer_timeout: float = _PEER_TIMEOUT,
+    peer_timeout: float = PEER_TIMEOUT,
     replan_every: int | None = None,
 ) -> SimulationResult:
     """Train a model on all nodes of a decentralized network, in this process.
@@ -232,7 +199,7 @@ def simulate(
     batched = BatchedModel(model, loss, device)
     node_data = data if isinstance(data, NodeData) else NodeData.from_pairs(data)
     node_data = node_data.placed(batched.start.device, batched.layout.dtype)
-    plan = _plan(strategy, node_data.num_nodes, num_rounds)
+    plan = plan_of(strategy, node_data.num_nodes, num_rounds)
     options = applied_options(
         strategy, network, evaluate_every=evaluate_every, folder=folder, peer_timeout=peer_timeout
     )
@@ -354,9 +321,9 @@ def simulate(
         run.finish(result)
     if any(record.get("missing") or record["active"] < plan.num_slots for record in history):
         warn_of_bias(plan.algorithm)
-    settings: Any = getattr(strategy, "settings", None)
-    if timeline and diverged_at is None and hasattr(settings, "changed"):
-        other = overlap_advice.switched(plan, settings.changed(), Place.SIMULATE, Place.NETWORK)
+    chosen = changed_settings(strategy)
+    if timeline and diverged_at is None and chosen is not None:
+        other = overlap_advice.switched(plan, chosen, Place.SIMULATE, Place.NETWORK)
         times = [record["seconds"] for record in history]
         if advice := replayed_advice(plan, other, times, timeline.network, new_timeline):
             log(INFO, "%s", advice)
@@ -408,51 +375,3 @@ def _rounds_within(max_seconds: float, plan: Plan, new_timeline: Callable[[Plan]
         f"max_seconds is {max_seconds!r}, but the first round takes longer; allowed is the time of "
         "a round or more."
     )
-
-
-def applied_options(strategy: object, network: Network | None, **arguments: object) -> Applied:
-    """Return the options of a strategy that are applied, and warn of those that are not.
-
-    The ``arguments`` are those of :func:`simulate` that have the name of an option.
-    """
-    if isinstance(strategy, Checked):
-        return strategy.options
-    settings: Any = getattr(strategy, "settings", None)  # as in this package's strategies
-    if hasattr(settings, "changed"):
-        chosen = dict(settings.changed())
-    else:  # a planner of the user's own
-        names = ("seed", "max_staleness", "private")
-        chosen = {name: value for name in names if (value := getattr(settings, name, None))}
-    if isinstance(codec := getattr(strategy, "codec", None), Codec) and codec.text != NONE:
-        chosen["codec"] = codec.text
-    for name, value in arguments.items():
-        if value == chosen.get(name):
-            chosen.pop(name, None)  # the argument does what the option asks for
-        elif value is not None:
-            chosen[f"simulate's {name}"] = value
-    if network is None and (seconds := arguments["peer_timeout"]) not in (None, _PEER_TIMEOUT):
-        log(WARNING, "peer_timeout is %r, which has no effect without a network.", seconds)
-    place = Place.NO_NETWORK if network is None else Place.NETWORK
-    applied = check_run(chosen, Place.SIMULATE, place)
-    return Applied(**{name: applied[name] for name in applied.keys() & asdict(Applied())})
-
-
-def _plan(strategy: Planner | Plan, num_nodes: int, num_rounds: int) -> Plan:
-    plan: object = None
-    if isinstance(strategy, Plan):
-        plan = replace(strategy, num_rounds=num_rounds)
-    elif callable(getattr(strategy, "plan", None)) and not isinstance(strategy, type):
-        search = getattr(strategy, "search", None)
-        if callable(search) and search(num_nodes) is not None:
-            refuse({"num_active": "auto"}, Place.SIMULATE)
-        plan = strategy.plan(num_nodes, num_rounds)
-    if not isinstance(plan, Plan):
-        given: object = strategy
-        found = f"the class {given.__name__}" if isinstance(given, type) else type(given).__name__
-        raise PlanError(
-            f"strategy is {found}, allowed are Gossip(...), Teleportation(...), another object "
-            "whose plan(num_nodes, num_rounds) returns a Plan, or a Plan."
-        )
-    if plan.num_nodes != num_nodes:
-        raise PlanError(f"the plan is for {plan.num_nodes} nodes, but the data are of {num_nodes}.")
-    return plan

@@ -12,7 +12,7 @@ import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import product
-from typing import Any, Protocol
+from typing import Any
 
 from torch import nn
 
@@ -26,14 +26,8 @@ from .batched import BatchedModel, LossFunction
 from .evaluator import Evaluator, Metric, mean_model
 from .history import SimulationResult
 from .node_data import NodeData, Pair
-from .simulate import Checked, applied_options, simulate
-
-
-class Searcher(Protocol):
-    """The interface that :func:`simulate_search` needs from a strategy."""
-
-    def search(self, num_nodes: int) -> Search | None:
-        """Return the search over ``num_nodes`` nodes, None if the strategy does not search."""
+from .planners import Checked, Searcher, applied_options, search_of
+from .simulate import simulate
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,10 +158,7 @@ def simulate_search(
 
 
 def _search(strategy: Searcher | Search, num_nodes: int) -> Search:
-    if isinstance(strategy, Search):
-        found: Search | None = strategy
-    else:
-        found = strategy.search(num_nodes) if hasattr(strategy, "search") else None
+    found = strategy if isinstance(strategy, Search) else search_of(strategy, num_nodes)
     if found is None:
         raise PlanError(
             f"strategy is {strategy!r}, allowed are TeleportationSearch, Teleportation('auto') or "

@@ -19,7 +19,7 @@ from ...runs.verdict import MissingTally
 from ...schedules import check_seed
 from ...support.validation import check_int
 from ..network.distributions import Floats, Ints, Words
-from ..network.timeline import MissingEdge, NodeUsage, Step, Timeline, absent_in_topology
+from ..network.timeline import MissingEdge, NodeUsage, Step, Timeline, untrained_edges
 from .batched import BatchedModel
 from .jsonl import Record
 from .mixer import Compression, Mixer
@@ -208,9 +208,10 @@ class Trainer:
         is_last = round == self.plan.num_rounds
         before = self._step
         step = self.timeline.finish() if is_last else self.timeline.play(round + 1)
-        self._step, self.mixer.plan = step, step.plan
+        self._step = step
+        self.mixer = self.mixer.for_plan(step.plan)
         # With max_staleness, older models replace those that were not trained.
-        untrained = frozenset() if self.timeline.max_staleness else absent_in_topology(before)
+        untrained = frozenset() if self.timeline.max_staleness else untrained_edges(before)
         missing = untrained | step.missing.keys()
         self._mix(round, missing)
         if missing:

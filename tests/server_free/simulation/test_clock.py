@@ -19,7 +19,7 @@ from flwr_gossip.server_free.schedules import AllActive, Schedule, Teleport
 from flwr_gossip.server_free.simulation.network.availability import OnlineTrace, OnOff
 from flwr_gossip.server_free.simulation.network.distributions import LogNormal
 from flwr_gossip.server_free.simulation.network.networks import Network
-from flwr_gossip.server_free.simulation.network.timeline import Step, Timeline, absent_in_topology
+from flwr_gossip.server_free.simulation.network.timeline import Step, Timeline, untrained_edges
 from flwr_gossip.server_free.topologies import Topology
 
 SIZE = 100
@@ -387,4 +387,4 @@ def test_the_live_are_those_that_are_online_when_the_server_asks() -> None:
 def test_only_some_absent_edges_are_in_the_topology() -> None:
     [step] = played(timeline(gossip(topologies.ring(6), 1), [], *[ALWAYS] * 5), 1)
     assert len(step.absent_edges) == 6
-    assert absent_in_topology(step) == {(5, 1, 0), (0, 1, 0), (1, 1, 0)}
+    assert untrained_edges(step) == {(5, 1, 0), (0, 1, 0), (1, 1, 0)}

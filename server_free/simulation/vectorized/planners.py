@@ -1,0 +1,125 @@
+"""The plan and the options that the vectorized runtime takes from a strategy."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import asdict, dataclass, replace
+from logging import WARNING
+from typing import Protocol, runtime_checkable
+
+from ...compression.codec import NONE, Codec
+from ...errors import PlanError
+from ...options import Chosen, Place, check_run, refuse
+from ...plans import Plan
+from ...searches import Search
+from ...support.logs import log
+from ..network.networks import Network
+
+PEER_TIMEOUT = 10.0
+
+
+class Planner(Protocol):
+    """The interface that :func:`simulate` needs from a strategy, such as ``Gossip``."""
+
+    def plan(self, num_nodes: int, num_rounds: int) -> Plan:
+        """Return the plan for ``num_nodes`` nodes and ``num_rounds`` rounds."""
+
+
+class Searcher(Protocol):
+    """The interface that :func:`simulate_search` needs from a strategy."""
+
+    def search(self, num_nodes: int) -> Search | None:
+        """Return the search over ``num_nodes`` nodes, None if the strategy does not search."""
+
+
+@runtime_checkable
+class _TracksChanges(Protocol):
+    """The ``settings`` of this package's strategies, which cannot be imported here."""
+
+    def changed(self) -> Chosen:
+        """Return the options that differ from their defaults."""
+
+
+@dataclass(frozen=True, slots=True)
+class Applied:
+    """The options of a strategy that :func:`simulate` applies beside those in the plan."""
+
+    seed: int = 0
+    weighting: str = "equal"
+    codec: str = NONE
+    max_staleness: int = 0
+    evaluate_every: int | None = None
+    folder: str | os.PathLike[str] | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Checked:
+    """A plan with the options that are left after :func:`applied_options` has warned of others."""
+
+    own_plan: Plan
+    options: Applied
+
+    def plan(self, num_nodes: int, num_rounds: int) -> Plan:
+        """Return the plan, which is already for these nodes and rounds."""
+        return self.own_plan
+
+
+def changed_settings(strategy: object) -> Chosen | None:
+    """Return the options chosen for a strategy of this package; None for any other planner."""
+    settings = getattr(strategy, "settings", None)
+    return settings.changed() if isinstance(settings, _TracksChanges) else None
+
+
+def search_of(strategy: object, num_nodes: int) -> Search | None:
+    """Return the search of a :class:`Searcher`; None if the strategy does not search."""
+    search = getattr(strategy, "search", None)
+    return search(num_nodes) if callable(search) else None
+
+
+def applied_options(strategy: object, network: Network | None, **arguments: object) -> Applied:
+    """Return the options of a strategy that are applied, and warn of those that are not.
+
+    The ``arguments`` are those of :func:`simulate` that have the name of an option.
+    """
+    if isinstance(strategy, Checked):
+        return strategy.options
+    changed = changed_settings(strategy)
+    if changed is not None:
+        chosen = dict(changed)
+    else:  # a planner of the user's own
+        settings = getattr(strategy, "settings", None)
+        names = ("seed", "max_staleness", "private")
+        chosen = {name: value for name in names if (value := getattr(settings, name, None))}
+    if isinstance(codec := getattr(strategy, "codec", None), Codec) and codec.text != NONE:
+        chosen["codec"] = codec.text
+    for name, value in arguments.items():
+        if value == chosen.get(name):
+            chosen.pop(name, None)  # the argument does what the option asks for
+        elif value is not None:
+            chosen[f"simulate's {name}"] = value
+    if network is None and (seconds := arguments["peer_timeout"]) not in (None, PEER_TIMEOUT):
+        log(WARNING, "peer_timeout is %r, which has no effect without a network.", seconds)
+    place = Place.NO_NETWORK if network is None else Place.NETWORK
+    applied = check_run(chosen, Place.SIMULATE, place)
+    return Applied(**{name: applied[name] for name in applied.keys() & asdict(Applied())})
+
+
+def plan_of(strategy: Planner | Plan, num_nodes: int, num_rounds: int) -> Plan:
+    """Return the strategy's plan for these nodes; raise ``PlanError`` if it has none."""
+    plan: object = None
+    if isinstance(strategy, Plan):
+        plan = replace(strategy, num_rounds=num_rounds)
+    elif callable(getattr(strategy, "plan", None)) and not isinstance(strategy, type):
+        if search_of(strategy, num_nodes) is not None:
+            refuse({"num_active": "auto"}, Place.SIMULATE)
+        plan = strategy.plan(num_nodes, num_rounds)
+    if not isinstance(plan, Plan):
+        given: object = strategy
+        found = f"the class {given.__name__}" if isinstance(given, type) else type(given).__name__
+        raise PlanError(
+            f"strategy is {found}, allowed are Gossip(...), Teleportation(...), another object "
+            "whose plan(num_nodes, num_rounds) returns a Plan, or a Plan."
+        )
+    if plan.num_nodes != num_nodes:
+        raise PlanError(f"the plan is for {plan.num_nodes} nodes, but the data are of {num_nodes}.")
+    return plan
