@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from logging import INFO
 from pathlib import Path
 
-from flwr.app import Context
+from flwr.app import ArrayRecord, Context
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import FedAvg, Result, Strategy
 
@@ -67,7 +67,7 @@ def save_result(
     wanted = default_folder(name) if folder is None else Path(folder).expanduser().absolute()
     if wanted is None:
         return None
-    model = from_record(result.arrays)
+    model = from_record(result.arrays) if isinstance(result.arrays, ArrayRecord) else {}
     last = max((round for field in METRICS for round in getattr(result, field)), default=0)
     num_nodes = len(list(grid.get_node_ids())) if grid else 0
     runtime = "unknown"
