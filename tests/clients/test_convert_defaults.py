@@ -243,6 +243,12 @@ fl.simulation.start_simulation(
     assert "value 3.0" in run_app_in_process(tmp_path, 2, "")
 
 
+def test_an_app_inside_a_function_needs_no_components(tmp_path):
+    script = f"{FLOWER}def main():\n    run(fl.server.ServerApp(), fl.client.ClientApp(f))\nmain()"
+    write(tmp_path, {"pyproject.toml": "[tool.flwr.app]\nrounds = 3", "main.py": script})
+    assert "serverless(" in plan_conversion(tmp_path).text("main.py")
+
+
 def test_a_copy_of_flower_in_the_project_is_in_the_way(tmp_path):
     names = ("__init__.py", "client/a.py", "server/a.py", "common/a.py")
     files = {f"flwr/{name}": "import flwr\nflwr.server.start_server(" for name in names}

@@ -8,6 +8,7 @@ import pytest
 
 from flwr_gossip.clients.cli.convert.packaging import dependency
 from flwr_gossip.clients.cli.convert.planning import plan_conversion
+from flwr_gossip.server_free.errors import PlanError
 from script_projects import write
 from simulated_apps import run_app_in_process
 
@@ -76,6 +77,42 @@ def test_the_server_gets_the_arguments_that_go_with_the_clients(tmp_path):
         "README.md": "python server.py --data c.csv",
     }
     assert config_of(plan(tmp_path, files))["server-command"] == "server.py --data b.csv"
+
+
+BOTH = """
+import sys, flwr as fl
+{}
+def serve():
+    fl.server.start_server()
+if {} == "server":
+    serve()
+else:
+    fl.client.start_client(client=load(client_id))
+"""
+
+
+@pytest.mark.parametrize(
+    ("inputs", "switch", "server", "client"),
+    [
+        ("client_id = int(sys.argv[2])", "sys.argv[1]", None, "client {partition-id}"),
+        (
+            'p.add_argument("--mode")\np.add_argument("--id", type=int)',
+            "args.mode.lower()",
+            "main.py --mode server",
+            "--mode client --id {partition-id}",
+        ),
+    ],
+)
+def test_a_script_for_both_sides_gets_its_role(tmp_path, inputs, switch, server, client):
+    write(tmp_path, {"main.py": BOTH.format(inputs, switch)})
+    config = config_of(plan_conversion(tmp_path, None if server else "main.py server 0"))
+    assert config["server-command"] == (server or "main.py server 0")
+    assert config["client-command"] == f"main.py {client}"
+
+
+def test_a_syntax_error_in_the_only_client_is_named(tmp_path):
+    with pytest.raises(PlanError, match=r"client\.py:3"):
+        plan(tmp_path, {"client.py": f"{CLIENT}if"})
 
 
 def loop(head, arguments="--id $i"):

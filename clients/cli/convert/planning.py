@@ -92,7 +92,9 @@ def plan_conversion(
         conversion.notes[advice].append(file.name)
         return conversion
     modules = component_files(file.parent, components.get("serverapp"))
-    loose = _plan_loose_apps(file.parent, besides=modules[0]) if modules else None
+    loose = None
+    if modules or not defined_apps(file.parent, "ServerApp"):  # a function may make the app
+        loose = _plan_loose_apps(file.parent, besides=modules[0] if modules else None)
     if loose:
         loose.notes[stale].append(file.name)
     return loose or _plan_app(file, components)

@@ -77,6 +77,14 @@ class Command:
         arguments = [Argument(one, value) if a.input == one else a for a in self.arguments]
         return replace(self, arguments=tuple(arguments))
 
+    def in_role(self, role: str) -> Command:
+        """Return the command that starts the "server" or a "client", if the script asks which."""
+        command = self
+        for one in self.script.inputs:
+            if one.selects_role:
+                command = command.giving(one, role)
+        return command
+
     def completed(self) -> Command:
         """Return the command with all required inputs, whose values may be unknown."""
         command = self

@@ -37,7 +37,15 @@ from .script_commands import (
     suggestion,
 )
 from .script_project import APP, plan_project
-from .script_roles import Roles, families, find_scripts, likeliest_servers, main_family, own_clients
+from .script_roles import (
+    Roles,
+    families,
+    find_scripts,
+    likeliest_servers,
+    main_family,
+    own_clients,
+    with_role_switch,
+)
 from .shell import Invocation
 
 _APP_TEXT = '''\
@@ -126,7 +134,12 @@ def _plan_commands(
     roles = find_scripts(folder)
     if not server and not roles:
         raise PlanError(_no_project(folder))
-    read = cache(lambda path: read_script(path, folder))
+
+    @cache
+    def read(path: Path) -> Script:
+        script = read_script(path, folder)
+        return with_role_switch(script) if roles.get(path) == {"server", "client"} else script
+
     project = _Project(folder, roles, find_runs(folder, roles), read)
     named_server = _given(server, folder) if server else None
     named_clients = [_given(command, folder) for command in clients]
@@ -265,6 +278,8 @@ def _decide_clients(
     if given[1:] or (given and not given[0].is_only_name):
         return _as_given(project, given)
     own = [given[0].path] if given else own_clients(main, project.roles)
+    if not own and any(one.selects_role for one in project.read(main).inputs):
+        own = [main]
     runs = []
     for run in project.runs:
         scripts = {one.script for one in run.clients}

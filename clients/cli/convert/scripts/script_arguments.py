@@ -61,6 +61,7 @@ class Purpose(Enum):
     UNLIKELY = auto()  # a seed, switch or fraction, which counts only if there is no index
     COUNT = auto()  # the number of clients
     INDEX = auto()  # the client's own number or name
+    ROLE = auto()  # "server" or "client", in a script that can start either
     OTHER = auto()
 
 
@@ -82,6 +83,7 @@ class Input:
     aliases: tuple[str, ...] = ()
     variable: str = ""  # the name under which the code has it, if that differs
     address: str = ""  # a value that will do, if the code uses it only for the connection
+    selects_role: bool = False
 
     @property
     def key(self) -> str:
@@ -104,6 +106,8 @@ class Input:
     @property
     def purpose(self) -> Purpose:
         """The purpose that the input seems to have."""
+        if self.selects_role:
+            return Purpose.ROLE
         key = self.key
         is_setting = _OUTPUT.search(key) or (_SETTING.search(key) and not _DATA.search(key))
         if self.type == "bool" or key == "num_workers":

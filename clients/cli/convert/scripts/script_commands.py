@@ -71,7 +71,7 @@ def single_command(script: Script, launches: Sequence[Launch], flag: str) -> Dec
     found = [command_of(one, script) for one in launches]
     shown = [_without_blanks(one).completed() for one in found if one]
     different = list({one.meaning: one for one in reversed(shown)}.values())[::-1]
-    plain = Command(script).completed()
+    plain = Command(script).in_role(flag.removeprefix("--")).completed()
     if len(different) == 1 and not different[0].unknown:
         command = different[0]
         note = f"{runner} runs `{command}`, as in {_place(command)}. {flag} changes that."
@@ -373,7 +373,7 @@ def _draft(
     """Return a command with a value for ``indices``, and what the examples agree on otherwise."""
     drafts = []
     for example in [*examples, Command(script)]:
-        draft = _without_blanks(example)
+        draft = _without_blanks(example).in_role("client")
         for one in indices:
             draft = draft.giving(one, value)
         draft = draft.completed()

@@ -6,13 +6,14 @@ import ast
 import os
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
 from functools import cache
 from pathlib import Path
 
 from .....server_free.errors import PlanError
 from ..source.modules import Module, importers, project_files
 from .launches import LaunchGroup
-from .script_arguments import SITE, script_modules
+from .script_arguments import SITE, Script, script_modules
 
 _STARTS = {
     "start_server": "server",
@@ -40,7 +41,8 @@ def find_scripts(folder: Path) -> dict[Path, set[str]]:
             found[path] = roles_of(script_modules([path], folder, parse))
         except PlanError as error:  # a script that cannot run may have a sibling that can
             errors.append(error)
-    if errors and not any(roles - {"client"} for roles in found.values()):
+    started = set().union(*found.values())
+    if errors and "simulation" not in started and started != {"server", "client"}:
         raise errors[0]
     return {path: roles for path, roles in found.items() if roles}
 
@@ -80,6 +82,24 @@ def roles_of(
                     named = [pair for pair in definitions if pair[1].name == name]
                     waiting += [pair for pair in named if pair[0] is module and not full] or named
     return roles
+
+
+def with_role_switch(script: Script) -> Script:
+    """Mark the input by which a script decides whether it starts the server or a client."""
+    module = script.modules[0]
+    tested = set()
+    for node in module.nodes:
+        match node:
+            case ast.If(ast.Compare(left, [ast.Eq()], [ast.Constant("server" | "client" as role)])):
+                roles = [roles_of(script.modules, (module, one)) for one in node.body]
+                if set().union(*roles) == {role}:
+                    text = re.sub(r"\.(lower|strip)\(\)", "", ast.unparse(left))
+                    tested |= {text, text.rpartition(".")[2]}
+    inputs = [
+        replace(one, selects_role=True) if {one.name, one.variable} & tested else one
+        for one in script.inputs
+    ]
+    return replace(script, inputs=tuple(inputs))
 
 
 def likeliest_servers(
