@@ -128,7 +128,8 @@ def _serve(root: Path, wrap: Callable[[Any], Any], grid: Grid, context: Context)
         return history
 
     command = str(context.run_config.get("server-command", ""))
-    process = _process(root, context, command, start, Children(targets, None))
+    children = Children(targets, None)
+    process = _process(root, context, command, start, children)
     if process.folders.warning:
         log(WARNING, "%s", process.folders.warning)
     runs = os.environ.get(RUNS_VARIABLE, "runs")
@@ -139,6 +140,15 @@ def _serve(root: Path, wrap: Callable[[Any], Any], grid: Grid, context: Context)
         process.run()
     if not calls:
         raise PlanError(f"server-command {command!r} has ended without starting a server.")
+    if children.num_clients:
+        _warn_of_left_out_clients(children.num_clients, grid)
+
+
+def _warn_of_left_out_clients(num_clients: int, grid: Grid) -> None:
+    num_nodes = grid.num_nodes if isinstance(grid, InProcessGrid) else len([*grid.get_node_ids()])
+    if num_clients > num_nodes:
+        text = "The script starts %d clients, but only %d nodes ran one. Use as many nodes."
+        log(WARNING, text, num_clients, num_nodes)
 
 
 def _run_server(grid: Grid, call: StartCall, config: Any, strategy: Any, wrap: Any) -> Any:
@@ -298,7 +308,8 @@ def _process(
     root: Path, context: Context, command: str, start: Start, children: Children
 ) -> Process:
     directory = partial(_directory, root, context)
-    return Process(Folders.of(root, context), command, directory, start, children.replacements())
+    folders = Folders.of(root, context)
+    return Process(folders, command, directory, start, children.replacements(folders.shown))
 
 
 def _command(context: Context, is_pair: bool) -> str:

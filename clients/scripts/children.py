@@ -9,11 +9,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from inspect import unwrap
 from multiprocessing.process import BaseProcess
+from pathlib import Path
 from threading import Thread
 from typing import Any
 
 from flwr.app import Context
+
+from .folders import is_own
 
 _STARTS = {kind: kind.start for kind in (BaseProcess, Thread)}
 
@@ -47,18 +51,20 @@ class Children:
         self._on_entry = on_entry
         self.num_clients = 0  # that the script has tried to start so far
 
-    def replacements(self) -> dict[tuple[Any, str], Any]:
-        """Return the methods to put in place of ``start``; none if the script has no children."""
+    def replacements(self, project: Path) -> dict[tuple[Any, str], Any]:
+        """Return the methods to put in place of ``start``; none if the script has no children.
+
+        Only functions in the folder ``project`` count: a library may have one of the same name.
+        """
         if not self._targets.client:
             return {}
-        return {(kind, "start"): self._method(start) for kind, start in _STARTS.items()}
+        return {(kind, "start"): self._method(start, project) for kind, start in _STARTS.items()}
 
-    def _method(self, start: Callable[[Any], None]) -> Callable[[Any], None]:
-        return lambda child: self._start(child, start)
+    def _method(self, start: Callable[[Any], None], project: Path) -> Callable[[Any], None]:
+        return lambda child: self._start(child, _target_name(child, project), start)
 
-    def _start(self, child: Any, start: Callable[[Any], None]) -> None:
-        name = _target_name(child)
-        if name not in (self._targets.client, self._targets.server or None):
+    def _start(self, child: Any, name: str | None, start: Callable[[Any], None]) -> None:
+        if name not in (self._targets.client, self._targets.server):
             start(child)  # such as a DataLoader's worker
             return
         # The child has ended, or has never run, by the time the script looks at it.
@@ -74,8 +80,9 @@ class Children:
             raise SystemExit  # the rest of the script is the parent's
 
 
-def _target_name(child: Any) -> str:
+def _target_name(child: Any, project: Path) -> str | None:
     target = getattr(child, "_target", None)
     while isinstance(target, partial):
         target = target.func
-    return str(getattr(target, "__name__", type(child).__name__))
+    code = getattr(unwrap(target), "__code__", None) if callable(target) else None
+    return code.co_name if code and is_own(Path(code.co_filename), project) else None

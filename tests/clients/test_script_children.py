@@ -99,9 +99,31 @@ def test_a_second_client_of_one_node_is_an_error(tmp_path):
     # The first client trains only once the second one has called Flower.
     client = CONNECT.replace("        return [np.binc", "        rival()\n        return [np.binc")
     client += "def rival():\n    children[1].start()\n    children[1].join()\nconnect(parts[0])"
-    plan(tmp_path, {"server.py": f"{SERVE}serve()", "client.py": client}).apply()
+    conversion = plan(tmp_path, {"server.py": f"{SERVE}serve()", "client.py": client})
+    assert any("can also start several clients" in note for note in conversion.notes)
+    conversion.apply()
     with pytest.raises(GossipError, match="a node runs only one client"):
         restarted(tmp_path, Context(1, 1, {}, RecordDict(), run_config(tmp_path)))
+
+
+def test_clients_that_no_node_has_run_get_a_warning(tmp_path, caplog):
+    plan(tmp_path, LAYOUTS["the server is a child"]).apply()
+    run_app_in_process(tmp_path, 2, "")
+    assert "The script starts 3 clients, but only 2 nodes ran one" in caplog.text
+
+
+def test_a_librarys_function_of_the_same_name_still_runs(tmp_path):
+    other = """
+import queue
+done = queue.Queue()
+helper = threading.Thread
+helper(target=getattr(done, "put"), args=[1]).start()
+done.get(timeout=60)
+"""
+    client = other + CONNECT.replace("connect", "put") + START
+    plan(tmp_path, {"server.py": f"{SERVE}serve()", "client.py": client}).apply()
+    context = Context(1, 1, {"partition-id": 0}, RecordDict(), run_config(tmp_path))
+    assert parameters_to_ndarrays(restarted(tmp_path, context).parameters)[0].sum() == 10
 
 
 def test_a_pool_of_clients_is_in_the_way(tmp_path):

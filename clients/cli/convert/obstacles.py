@@ -114,11 +114,12 @@ def _verdict(code: Code, places: Sequence[tuple[ast.Call, ast.expr | None]]) -> 
     refused: list[tuple[ast.AST, str]] = []
     unknown = []
     has_choice = False
+    made = _named_strategies(code)
     for call, named in places:
         if code.is_skipped(call):
             continue
         given = named or next((item.value for item in call.keywords if item.arg is None), None)
-        choices = _choices(code, given) if given else {}
+        choices = _choices(code, given, made) if given else {}
         if given and not choices:
             unknown.append(call)
         verdicts = [
@@ -210,8 +211,8 @@ def _is_plain_class(code: Code, value: Value) -> bool:
     )
 
 
-def _choices(code: Code, given: ast.expr) -> dict[Value, ast.AST]:
-    """Return the strategies that an expression may be, each with a place that names it."""
+def _named_strategies(code: Code) -> dict[Value, ast.AST]:
+    """Return the strategies that the code makes or lists, each with the first such place."""
     named: dict[Value, ast.AST] = {}
     for node in code.live:
         parent = code.around(node)[0]
@@ -221,6 +222,11 @@ def _choices(code: Code, given: ast.expr) -> dict[Value, ast.AST]:
             for value in code.values(node):
                 if _is_strategy(code, value):
                     named.setdefault(value, node)
+    return named
+
+
+def _choices(code: Code, given: ast.expr, named: dict[Value, ast.AST]) -> dict[Value, ast.AST]:
+    """Return the strategies that an expression may be, each with a place that names it."""
     values = [one for one in code.values(given) if not is_none(one)]
     if not values:
         return {"flwr.server.strategy.FedAvg": given}

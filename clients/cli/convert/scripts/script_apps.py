@@ -26,7 +26,7 @@ from ..source.project_settings import strategy_files
 from .commands import Command, as_flags, command_of, script_settings
 from .launches import Launch, LaunchGroup, find_runs
 from .script_arguments import Script, read_script, script_modules
-from .script_children import Parent, as_parent
+from .script_children import Parent, as_parent, note_optional_children
 from .script_commands import (
     Decision,
     Read,
@@ -166,6 +166,8 @@ def _plan_commands(
             config |= parent.config
         else:
             for_clients = _decide_clients(project, main, named_clients, least)
+            for path in dict.fromkeys(one.script.path for one in for_clients.commands):
+                note_optional_children(read(path), conversion)
         used = [one.script.path for one in for_clients.commands] or own_clients(main, roles)
         places = [project.name(path) for path in used or [main]]
         _report(for_clients, ", ".join(dict.fromkeys(places)), conversion)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from ..conversion import Conversion
@@ -97,11 +97,24 @@ def as_parent(script: Script) -> Parent | None:
     """Return the script's children if it starts several clients, and none without a child."""
     children = list(_children(script))
     clients = tuple(one for one in children if "client" in one.roles)
-    are_several = clients[1:] or any(one.loops or not _is_single(one) for one in clients)
     targets = {node for one in clients for node in ast.walk(one.target)}
-    if not are_several or "client" in roles_of(script.modules, ignored=targets):
+    if not _are_several(clients) or "client" in roles_of(script.modules, ignored=targets):
         return None
     return Parent(clients, tuple(one for one in children if one.roles == {"server"}))
+
+
+def note_optional_children(script: Script, conversion: Conversion) -> None:
+    """Add a note if a script that is taken for one client can also start several."""
+    clients = [one for one in _children(script) if "client" in one.roles]
+    if _are_several(clients):
+        conversion.notes[
+            "The script can also start several clients by itself, but a node runs only one. Check "
+            "that its command does not lead here."
+        ] += [conversion.place(one.module, one.call) for one in clients]
+
+
+def _are_several(children: Sequence[Child]) -> bool:
+    return len(children) > 1 or any(one.loops or not _is_single(one) for one in children)
 
 
 def _children(script: Script) -> Iterator[Child]:
