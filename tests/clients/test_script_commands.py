@@ -48,6 +48,12 @@ def test_the_servers_command_may_state_the_number_of_nodes(tmp_path):
     assert plan(tmp_path, {"server.py": server}, "server.py --n 20", [FROM_0]).num_nodes == 20
 
 
+def test_the_clients_of_one_round_are_not_the_number_of_nodes(tmp_path):
+    server = f'{SERVER}p.add_argument("--k", default=3, help="Number of clients per round")'
+    files = {"server.py": f"{server}\nNUM_CLIENTS = 9"}
+    assert plan(tmp_path, files, None, [FROM_0]).num_nodes == 9
+
+
 def test_a_strategy_that_waits_for_one_node_does_not_state_their_number(tmp_path):
     server = f"{SERVER}fl.server.strategy.FedAvg(min_fit_clients=1)"
     assert plan(tmp_path, {"server.py": server, "client.py": CLIENT}).num_nodes == 2

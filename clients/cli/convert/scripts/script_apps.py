@@ -155,24 +155,10 @@ def _plan_commands(
     settings = script_settings(for_server.commands[0], folder)
     config = {"server-command": for_server.joined}
     for_clients = Decision()
-    parent = None
     is_pair = bool(clients) or "simulation" not in roles.get(main, ())
     if is_pair:
-        code = Code(script.modules, (folder, folder / "src"), is_imported=False)
-        least = minimum(ConfiguredCode(code, settings), conversion)
-        parent, for_clients = _decide_parent(project, for_server, named_clients)
-        if parent:
-            parent.report(conversion)
-            config |= parent.config
-        else:
-            for_clients = _decide_clients(project, main, named_clients, least)
-            for path in dict.fromkeys(one.script.path for one in for_clients.commands):
-                note_optional_children(read(path), conversion)
-        used = [one.script.path for one in for_clients.commands] or own_clients(main, roles)
-        places = [project.name(path) for path in used or [main]]
-        _report(for_clients, ", ".join(dict.fromkeys(places)), conversion)
-        config["client-command"] = for_clients.joined
-        conversion.notes[_RESTARTS] += places
+        for_clients, entries = _plan_clients(project, for_server, named_clients, conversion)
+        config |= entries
     else:
         conversion.notes[_SIDE_EFFECTS].append(script.name)
     commands = [*for_server.commands, *for_clients.commands]
@@ -193,8 +179,6 @@ def _plan_commands(
         conversion.num_nodes = len(for_clients.commands)
     else:
         counts = [for_clients.count, stated_count(for_server.commands[0])]
-        if parent:
-            counts[0] = _count_children(parent, for_clients.commands[0], conversion)
         stated = [count for count in counts if count]
         default = 2 if is_pair else 8  # Flower's strategies wait for two by default
         conversion.num_nodes, note = settle_count(configured, conversion, stated, default)
@@ -204,6 +188,36 @@ def _plan_commands(
         directory = _working_directory(paths, modules, folder)
     config["working-dir"] = directory
     return config, modules
+
+
+def _plan_clients(
+    project: _Project, for_server: Decision, given: Sequence[_Given], conversion: Conversion
+) -> tuple[Decision, dict[str, str]]:
+    """Return the commands of a server's clients and their entries in the run config; add advice."""
+    server = for_server.commands[0]
+    main = server.script.path
+    parent, decision = _decide_parent(project, for_server, given)
+    if parent:
+        parent.report(conversion)
+        command = decision.commands[0]
+        count = parent.count(_configured(command, project.folder), conversion)
+        decision = replace(decision, count=count or stated_count(command))
+    else:
+        least = minimum(_configured(server, project.folder), conversion)
+        decision = _decide_clients(project, main, given, least)
+        for path in dict.fromkeys(one.script.path for one in decision.commands):
+            note_optional_children(project.read(path), conversion)
+    used = [one.script.path for one in decision.commands] or own_clients(main, project.roles)
+    places = [project.name(path) for path in used or [main]]
+    _report(decision, ", ".join(dict.fromkeys(places)), conversion)
+    conversion.notes[_RESTARTS] += places
+    return decision, {"client-command": decision.joined, **(parent.config if parent else {})}
+
+
+def _configured(command: Command, folder: Path) -> ConfiguredCode:
+    """Return a script's code as this command runs it."""
+    code = Code(command.script.modules, (folder, folder / "src"), is_imported=False)
+    return ConfiguredCode(code, script_settings(command, folder))
 
 
 def _no_project(folder: Path) -> str:
@@ -264,13 +278,6 @@ def _decide_parent(
         return parent, replace(for_server, note="", question="")
     launches = [one for run in project.runs for one in run.clients if one.script == script.path]
     return parent, single_command(script, launches, "--client")
-
-
-def _count_children(parent: Parent, command: Command, conversion: Conversion) -> Count | None:
-    folder = conversion.folder
-    code = Code(command.script.modules, (folder, folder / "src"), is_imported=False)
-    count = parent.count(ConfiguredCode(code, script_settings(command, folder)), conversion)
-    return count or stated_count(command)
 
 
 def _decide_clients(

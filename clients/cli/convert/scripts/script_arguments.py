@@ -114,9 +114,7 @@ class Input:
             return Purpose.SETTING if is_setting else Purpose.UNLIKELY
         if self.any_address:
             return Purpose.ADDRESS
-        counts = re.match(
-            rf"(?i)(the )?(total )?(how many|number of) (\w+ ){{0,2}}\(?({SITE})s", self.help
-        )
+        counts = re.match(rf"(?i)(the )?(total )?(how many|number of) \w* ?\(?({SITE})s", self.help)
         if COUNT.fullmatch(key) or counts:
             return Purpose.COUNT
         is_scheme = any(_SCHEMES.fullmatch(str(one)) for one in (self.default, *self.choices))

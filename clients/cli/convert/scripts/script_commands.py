@@ -22,6 +22,7 @@ _HOW = (
     "({partition-id+1} counts from 1)."
 )
 _DATA_FILE = re.compile(r".*\.(csv|tsv|txt|np[yz]|parquet|pkl|pt|h5|xlsx?|jsonl|mat|db)")
+_SOME_CLIENTS = re.compile(r"(?i)round|sampled|select|\bmin|malicious|attack|byzantine")
 _MAX_SHOWN = 4
 
 Read = Callable[[Path], Script]
@@ -264,7 +265,10 @@ def stated_count(command: Command) -> Count | None:
     inputs = sorted(command.script.inputs, key=lambda one: command.value(one) is None)
     for one in inputs:
         value = str(command.value(one) or one.default)
-        if one.purpose is Purpose.COUNT and value.isdecimal() and int(value) > 1:
+        is_total = one.purpose is Purpose.COUNT and not _SOME_CLIENTS.search(
+            f"{one.key} {one.help}"
+        )
+        if is_total and value.isdecimal() and int(value) > 1:
             return Count(int(value), f"{one.name} of {command.script.name}")
     for one in _indices(command.script):
         if one.choices:
