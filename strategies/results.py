@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from dataclasses import astuple, dataclass, field
-from itertools import islice
 from numbers import Integral, Real
 from operator import add
-from typing import Any, TypeVar
+from typing import Any
 
 from flwr.app import MetricRecord
 from flwr.serverapp.strategy import Result
@@ -37,8 +36,6 @@ _MAX_FAILED = 5
 
 _MAX_REASON = 200
 """Characters of a reason. Its advice comes last, and must not be cut off."""
-
-T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -154,22 +151,16 @@ class GossipResult(Result, OldResult):
     verdict: Verdict = field(default_factory=Verdict, kw_only=True)
     relayed: Counter[tuple[int, int]] = field(default_factory=Counter, kw_only=True)
     simulated_seconds: float | None = field(default=None, kw_only=True)
-    # Pairs of a node and the first round that it has trained; the last pair of a node counts.
-    _first_trained: list[tuple[int, int]] = field(default_factory=list, init=False)
 
     @property
     def epsilon(self) -> dict[str, dict[int, float]]:
         """``"LocalDpMod"`` or ``"Opacus"`` -> node -> its epsilon over all its rounds."""
-        found: dict[str, dict[int, float]] = {}
-        for node, spent in sorted(self.privacy.items()):
-            for mechanism, epsilon in spent.epsilon.items():
-                found.setdefault(mechanism, {})[node] = epsilon
-        return found
+        return epsilon_by_mechanism(self.privacy)
 
     @property
     def without_budget(self) -> set[int]:
         """The nodes that train no more, since another round would exceed ``max_epsilon``."""
-        return {node for node, spent in self.privacy.items() if spent.rounds_left == 0}
+        return without_budget(self.privacy)
 
     def __repr__(self) -> str:
         """Return Flower's representation, followed by the fields of this class."""
@@ -212,38 +203,38 @@ class GossipResult(Result, OldResult):
         Honest nodes are not listed: at most 27 % of their models were clipped in measurements with
         very different data. Lying neighbours cannot accuse one either, since they are a minority.
         """
-        found = {}
-        for node, clipped in sorted(self.clipped.items()):
-            sent = len(plan.topology.readers(node, 1)) * (num_rounds - 1)
-            if 2 * clipped > sent:
-                found[node] = clipped, sent
-        return found
+        return mostly_clipped(self.clipped, plan, num_rounds)
+
+
+def mostly_clipped(
+    clipped: Mapping[int, int], plan: Plan, num_rounds: int
+) -> dict[int, tuple[int, int]]:
+    """Return the outliers among the nodes; see :meth:`GossipResult.outliers`."""
+    found = {}
+    for node, count in sorted(clipped.items()):
+        sent = len(plan.topology.readers(node, 1)) * (num_rounds - 1)
+        if 2 * count > sent:
+            found[node] = count, sent
+    return found
+
+
+def epsilon_by_mechanism(spent: Mapping[int, PrivacySpent]) -> dict[str, dict[int, float]]:
+    """Return mechanism -> node -> its epsilon."""
+    found: dict[str, dict[int, float]] = {}
+    for node, one in sorted(spent.items()):
+        for mechanism, epsilon in one.epsilon.items():
+            found.setdefault(mechanism, {})[node] = epsilon
+    return found
+
+
+def without_budget(spent: Mapping[int, PrivacySpent]) -> set[int]:
+    """Return the nodes for which another round would exceed ``max_epsilon``."""
+    return {node for node, one in spent.items() if one.rounds_left == 0}
 
 
 def rounds_left(spent: Mapping[int, PrivacySpent]) -> dict[int, int]:
     """Return node -> the number of rounds that its privacy budget allows, if it has a limit."""
     return {n: one.rounds_left for n, one in spent.items() if one.rounds_left is not None}
-
-
-def take_new(counts: dict[str, int], name: str, entries: Collection[T]) -> list[T]:
-    """Return the entries that a result has got since the last call with this ``name``.
-
-    Results only grow: an entry never changes once it is there. So ``counts``, the number of entries
-    by name, is all that has to be kept.
-    """
-    before, counts[name] = counts.get(name, 0), len(entries)
-    return list(islice(entries, before, None))
-
-
-def take_relayed(counts: dict[str, int], result: GossipResult) -> list[tuple[int, int, int]]:
-    """Return reader, holder and the bytes that were relayed since the last call, as above."""
-    found = []
-    for (reader, holder), total in sorted(result.relayed.items()):
-        name = f"relayed {reader} {holder}"
-        if new := total - counts.get(name, 0):
-            found.append((reader, holder, new))
-            counts[name] = total
-    return found
 
 
 @dataclass(slots=True)

@@ -21,14 +21,19 @@ from ..server_free.options import Place, refuse
 from ..server_free.plans import VACANT, Plan
 from ..server_free.searches import Pass, Search, SearchCandidate
 from ..server_free.support.logs import log
-from .contract import train_metrics
-from .loop import evaluate_at_server, run_segments
+from .loop.arguments import StartArguments
+from .loop.contract import train_metrics
+from .loop.evaluating import evaluate_at_nodes, evaluate_at_server
+from .loop.fetching import collect_mean
+from .loop.segments import run_segments
+from .loop.startup import RunKind, default_policy, open_run
+from .loop.training_run import TrainingRun
 from .nodes.client_errors import NO_EVALUATE, lacks_evaluate
 from .nodes.roster import Roster
 from .results import SearchResult, TrafficTotal, Trial
-from .run import TrainingRun
+from .run.order import EvaluationOrder, EvaluationTask, UserRecords
+from .run.outcome import Outcome, ServedModel
 from .settings import ONE_PEER, Options, check_spec, topology_of_slots
-from .startup import StartArguments, open_run
 from .strategy import Decentralized
 
 _NO_CRITERION = (
@@ -164,6 +169,7 @@ class TeleportationSearch(Decentralized):
             trials=tuple(trial for result in results for trial in result.trials),
             missing_models=[missing for result in results for missing in result.missing_models],
             traffic=sum((result.traffic for result in results), TrafficTotal()),
+            failures=roster.failures,
             privacy={},  # that of the best pass alone would be too low
         )
 
@@ -178,10 +184,18 @@ class TeleportationSearch(Decentralized):
             arguments = replace(arguments, train=config)
         self._trials = [(one_k, Trial(one_k.num_active, rate)) for one_k in one.candidates]
         result = SearchResult(arrays=arguments.initial.whole, learning_rate=rate)
-        # The mean models are fetched by candidate, when these are evaluated.
-        with open_run(self, roster, one.plan, arguments, serves="never", result=result) as training:
-            evaluate = partial(self._evaluate_all, training, arguments, result)
-            run_segments(self, training, arguments, evaluate=evaluate)
+        # The search evaluates in each pause, and fetches the mean models by candidate.
+        policy = default_policy(self, arguments)
+        policy = replace(policy, pauses=True, waits_for_metrics=True, fetches_mean=False)
+        kind = RunKind(result=result, has_common_model=False, counts_idle=False)
+        with open_run(self, roster, one.plan, arguments, policy, kind) as run:
+            run_segments(
+                self,
+                run,
+                arguments,
+                policy,
+                evaluate=lambda _: self._evaluate_all(run, arguments, result),
+            )
         result.trials = tuple(trial for _, trial in self._trials)
         return result
 
@@ -200,9 +214,9 @@ class TeleportationSearch(Decentralized):
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord | None, MetricRecord | None]:
         """Put the segment's train metrics into the trials, round by round."""
-        training = self._current
-        for round, records in training.messenger.metrics_by_round(list(replies)).items():
-            active = training.plan.active(round)
+        run = self._current
+        for round, records in run.metrics_by_round(replies).items():
+            active = run.state.plan.active(round)
             for candidate, trial in self._trials:
                 nodes = {active[slot] for slot in candidate.slots}
                 own = [record for node, record in records.items() if node in nodes]
@@ -210,16 +224,19 @@ class TeleportationSearch(Decentralized):
                     trial.train_metrics[round] = train_metrics(own, self.settings)
         return None, None
 
+    def _add_evaluate_metrics(self, round: int, metrics: MetricRecord) -> None:
+        """Add nothing: the result gets the metrics of the best candidate when that is known."""
+
     def _evaluate_all(
-        self, training: TrainingRun, arguments: StartArguments, result: SearchResult
+        self, run: TrainingRun, arguments: StartArguments, result: SearchResult
     ) -> None:
         """Evaluate all candidates, and after the last round keep the mean model of the best one."""
-        last = training.last
-        means = {}  # number of active nodes -> the mean model, if that is what was evaluated
+        last = run.state.last
+        means: dict[int, ServedModel | None] = {}  # by number of active nodes, if it was evaluated
         for candidate, trial in self._trials:
-            training.mean.served = {}
-            metrics = self._evaluated(training, arguments, candidate)
-            training.roster.check_alive()
+            run.discard_models()
+            metrics = self._evaluated(run, arguments, candidate)
+            run.roster.check_alive()
             if metrics is None:
                 trial.value = math.nan
                 log(WARNING, "k=%d was not evaluated after round %d.", trial.num_active, last)
@@ -227,41 +244,44 @@ class TeleportationSearch(Decentralized):
             result.metric = self._metric_name(metrics)
             trial.value = float(str(metrics[result.metric]))
             trial.evaluate_metrics[last] = metrics
-            means[trial.num_active] = training.mean.served
+            means[trial.num_active] = run.mean_model()
             arguments.log.add_candidate(last, trial.num_active, metrics)
         if last < arguments.num_rounds:
             return
         candidate, trial = min(self._trials, key=lambda pair: self._sort_key(pair[1]))
-        training.mean.served = means.get(trial.num_active, {})
-        if not training.mean.served:
-            training.fetch(candidate.slots)
-        # The metrics of the nodes are those of the candidate that was evaluated last.
-        training.messenger.per_node.take_metrics()
-        training.mean.enter(result, training.plan, last)
-        result.num_active, result.slots = candidate.num_active, candidate.slots
-        result.train_metrics_clientapp = trial.train_metrics
+        served = means.get(trial.num_active)
+        if served is None:
+            collect_mean(run, candidate.slots)
+            served = run.mean_model()
+        result.num_active = candidate.num_active
+        result.slots = candidate.slots
+        run.apply(Outcome(served=served, train_metrics=trial.train_metrics))
         if self.settings.fraction_evaluate > 0.0:
-            result.evaluate_metrics_clientapp = trial.evaluate_metrics
-            evaluate_at_server(training, arguments)
+            run.apply(Outcome(evaluate_metrics=trial.evaluate_metrics))
+            evaluate_at_server(run, arguments.evaluate_fn, is_due=False)
         else:
-            result.evaluate_metrics_serverapp = trial.evaluate_metrics
+            run.apply(Outcome(server_metrics=trial.evaluate_metrics))
 
     def _evaluated(
-        self, training: TrainingRun, arguments: StartArguments, candidate: SearchCandidate
+        self, run: TrainingRun, arguments: StartArguments, candidate: SearchCandidate
     ) -> MetricRecord | None:
         """Return a candidate's metrics after the current round, from the nodes or the server."""
+        plan, last = run.state.plan, run.state.last
         if self.settings.fraction_evaluate == 0.0:
-            training.fetch(candidate.slots)
-            if not training.mean.served or arguments.evaluate_fn is None:
+            collect_mean(run, candidate.slots)
+            served = run.mean_model()
+            if served is None or arguments.evaluate_fn is None:
                 return None
-            return arguments.evaluate_fn(training.last, training.mean.arrays(training.plan))
-        evaluators = training.planner.evaluators(training.plan, training.last, candidate.slots)
-        if training.is_over and self.settings.final_average:
-            replies = _evaluate_mean(training, candidate, evaluators)
+            return arguments.evaluate_fn(last, served.arrays)
+        evaluators = run.evaluations.evaluators.sample(plan, last, candidate.slots)
+        if run.state.is_over and self.settings.final_average:
+            replies = _evaluate_mean(run, candidate, evaluators)
         else:
-            replies = training.evaluate(evaluators)
-        metrics = self.aggregate_evaluate(training.last, replies)
-        if metrics is None and any(map(lacks_evaluate, training.messenger.reasons)):
+            order = EvaluationOrder.of_slots(last, evaluators)
+            evaluated = evaluate_at_nodes(run, order, UserRecords(run.spec.evaluate_config))
+            replies = list(evaluated.replies.values())
+        metrics = self.aggregate_evaluate(last, replies)
+        if metrics is None and any(map(lacks_evaluate, run.answers.reasons)):
             raise PlanError(_NO_CRITERION)
         return metrics
 
@@ -279,24 +299,24 @@ class TeleportationSearch(Decentralized):
 
 
 def _evaluate_mean(
-    training: TrainingRun, candidate: SearchCandidate, evaluators: Mapping[int, int]
+    run: TrainingRun, candidate: SearchCandidate, evaluators: Mapping[int, int]
 ) -> list[Message]:
     """Let nodes evaluate the mean model of a candidate; return the replies of those that got it."""
-    mean, plan, last, planner = training.mean, training.plan, training.last, training.planner
-    held = [slot for slot in candidate.slots if plan.active(last)[slot] != VACANT]
-    mean.fetch(plan, last, held, training.request, is_candidate=True)
-    if not mean.served:
-        return []
-    (model,) = mean.served.values()
-    live = {node: slot for node, slot in evaluators.items() if node in training.roster.live}
-    config, digest = planner.evaluate_config, content_digest(model)
-    messages = planner.evaluation_messages(
-        plan, last, config, live, mean.holder, digest, is_final=False
+    last = run.state.last
+    active = run.state.plan.active(last)
+    collect_mean(
+        run, [slot for slot in candidate.slots if active[slot] != VACANT], is_candidate=True
     )
-    replies = training.exchange(messages)
-    reports, members = training.messenger.reports, training.roster.members
-    lacking = {members[node].node_id for node, one in reports.items() if one.report.lacks_mean}
-    return [reply for reply in replies if reply.metadata.src_node_id not in lacking]
+    holder = run.collected.holder
+    if holder is None or not run.collected.models:
+        return []
+    (model,) = run.collected.models.values()
+    # All get it from its holder: a peer has a place for only one model that it passes on.
+    tasks = {node: EvaluationTask(slot=slot, holders=[holder]) for node, slot in evaluators.items()}
+    order = EvaluationOrder(round=last, tasks=tasks, digest=content_digest(model))
+    evaluated = evaluate_at_nodes(run, order, UserRecords(run.spec.evaluate_config))
+    lacking = {node for node, one in run.answers.reports.items() if one.report.lacks_mean}
+    return [reply for node, reply in evaluated.replies.items() if node not in lacking]
 
 
 def _checked_rates(rates: Sequence[float]) -> tuple[float, ...]:

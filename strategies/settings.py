@@ -27,7 +27,7 @@ from ..server_free.schedules import check_seed
 from ..server_free.support.validation import check_int, check_number
 from ..server_free.topologies import SPECS, Topology, from_spec
 from ..server_free.topologies.specs import maker_of
-from .nodes.roster import UNREACHABLE_MODES
+from .nodes.connections import UNREACHABLE_MODES
 
 T = TypeVar("T", bound=str | Topology)
 MetricsFn = Callable[[list[RecordDict], str], MetricRecord]

@@ -1,7 +1,7 @@
 """The base class of all decentralized strategies, and what its ``start`` does.
 
-A run is assembled in :mod:`.startup` and trained in :mod:`.loop`, which calls the methods of
-:mod:`.contract`. :mod:`.rehearsal`, :mod:`.alone` and :mod:`.search` use these three as well.
+A run is assembled in :mod:`.loop.startup` and trained in :mod:`.loop.segments`, which calls the
+methods of :mod:`.loop.contract`. The search and the runs in :mod:`.trials` use these three as well.
 """
 
 from __future__ import annotations
@@ -28,18 +28,21 @@ from ..server_free.plans import Plan
 from ..server_free.simulation.baselines.timing import paused_timing
 from ..server_free.support.logs import log
 from ..server_free.support.validation import check_int
-from .contract import SegmentStrategy
-from .initial import InitialModel
-from .loop import evaluate_at_server, run_segments, stop_requests
+from .loop.arguments import OnRound, ShouldStop, StartArguments
+from .loop.contract import SegmentStrategy
+from .loop.evaluating import EvaluateFn, evaluate_at_server
+from .loop.segments import run_segments
+from .loop.startup import default_policy, open_run
+from .loop.stop_requests import stop_requests
+from .loop.training_run import TrainingRun
 from .nodes.roster import Roster
-from .quorum import lacks_quorum
-from .records.checkpoints import open_checkpoint
+from .planning.budgets import lacks_quorum
+from .records.checkpoint import open_checkpoint
 from .records.recording import Recording
 from .records.run_log import RunLog
 from .results import GossipResult
-from .run import TrainingRun
+from .run.initial import InitialModel
 from .settings import Options, Settings, check_arguments
-from .startup import EvaluateFn, OnRound, ShouldStop, StartArguments, open_run
 from .trials.alone import train_alone
 from .trials.rehearsal import rehearse
 
@@ -164,7 +167,7 @@ class Decentralized(SegmentStrategy):
             settings = replace(settings, folder="", tensorboard=False, checkpoint=None)
         places = [Place.EVALUATE_FN] if evaluate_fn else []
         places += [] if evaluating else [Place.UNEVALUATED]
-        recording = Recording(type(self).__name__, settings)
+        recording = Recording(type(self).__name__, settings, self.metrics_at_end)
         try:
             with (
                 paused_timing(grid),
@@ -172,7 +175,7 @@ class Decentralized(SegmentStrategy):
                 open_checkpoint(settings, recording.folder) as checkpoint,
             ):
                 if checkpoint and checkpoint.saved:
-                    self._follow(checkpoint.saved.plan)
+                    self._follow(checkpoint.saved.state.plan)
                 self.summary()
                 run_log.start(initial_arrays, every)
                 initial.log_roles(settings)
@@ -209,48 +212,50 @@ class Decentralized(SegmentStrategy):
             return None
         plan = self.plan(len(saved.head.roster), rounds)
         saved.check(type(self).__name__, self.settings, plan, arguments.initial.whole)
+        state = saved.state
         # The plan of a run that should_stop ended was cut to the rounds that it completed.
-        live = set(saved.plan.live_in(saved.last) or range(len(saved.head.roster)))
-        is_cut = saved.plan.num_rounds == saved.last
-        is_spent = is_cut and lacks_quorum(live, saved.result.without_budget)
+        live = set(state.plan.live_in(state.last) or range(len(saved.head.roster)))
+        is_cut = state.plan.num_rounds == state.last
+        is_spent = is_cut and lacks_quorum(live, state.result.without_budget)
         stop = arguments.should_stop if is_cut else None
-        if saved.last < rounds and not is_spent and not (stop and stop(saved.last, saved.result)):
+        if state.last < rounds and not is_spent and not (stop and stop(state.last, state.result)):
             return None
-        log(INFO, "The run in %s was completed after round %d.", saved.folder, saved.last)
+        log(INFO, "The run in %s was completed after round %d.", saved.folder, state.last)
         if self.settings.compare != "none":
             text = "To compare it, train with Gossip('alone'), and name both runs for the report."
             log(WARNING, "%s", text)
-        return saved.result
+        return state.result
 
     def _execute(self, roster: Roster, arguments: StartArguments) -> GossipResult:
         """Run the strategy's plan from the first round, or the resumed one, to the end."""
         plan = self._plan_of(roster, arguments)
         if self.settings.rehearsal:
             return rehearse(self, roster, plan, arguments)
-        with open_run(self, roster, plan, arguments) as training:
-            if training.last == 0:
-                evaluate_at_server(training, arguments)  # the initial arrays
-            with stop_requests(training, arguments.recording.written) as is_stop_requested:
-                run_segments(self, training, arguments, is_stop_requested)
+        policy = default_policy(self, arguments)
+        with open_run(self, roster, plan, arguments, policy) as run:
+            if run.state.last == 0:  # the initial arrays
+                evaluate_at_server(run, arguments.evaluate_fn, is_due=False)
+            with stop_requests(run.runtime, arguments.recording.written) as is_stop_requested:
+                run_segments(self, run, arguments, policy, is_stop_requested=is_stop_requested)
                 is_stopped = is_stop_requested()
         if not is_stopped:
-            self._compare(training, arguments)
-        return training.result
+            self._compare(run, arguments)
+        return run.state.result
 
     def _plan_of(self, roster: Roster, arguments: StartArguments) -> Plan:
         """Return the plan for these nodes, with the absences of the run to resume."""
-        joined = arguments.saved.plan.joined if arguments.saved else ()
+        joined = arguments.saved.state.plan.joined if arguments.saved else ()
         plan = self.plan(len(roster.members) - len(joined), arguments.num_rounds)
         plan = plan.with_newcomers(joined)
         if self.settings.compare != "none" and plan.num_rounds == 0 and not self.settings.rehearsal:
             raise PlanError("compare needs a run with 1 or more rounds; num_rounds is 0.")
-        return replace(plan, live=arguments.saved.plan.live) if arguments.saved else plan
+        return replace(plan, live=arguments.saved.state.plan.live) if arguments.saved else plan
 
-    def _compare(self, training: TrainingRun, arguments: StartArguments) -> None:
+    def _compare(self, run: TrainingRun, arguments: StartArguments) -> None:
         """Let each node train alone after the run, if the option ``compare`` asks for it."""
-        if self.settings.compare != "none" and training.evaluations.enabled:
+        if self.settings.compare != "none" and run.evaluations.enabled:
             try:
-                training.result.alone = train_alone(self.settings, training, arguments)
+                run.state.apply(train_alone(run, arguments))
             except GossipError as error:  # the app still gets the model that it has trained
                 log(WARNING, "The nodes could not be compared: %s", error)
 

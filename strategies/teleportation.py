@@ -15,11 +15,11 @@ from ..server_free.schedules import Teleport
 from ..server_free.searches import Search
 from ..server_free.support.validation import as_int
 from ..server_free.topologies import Topology, from_spec, resized
+from .loop.arguments import StartArguments
 from .nodes.roster import Roster
 from .results import GossipResult
 from .search import TeleportationSearch
 from .settings import ONE_PEER, Options, check_spec, check_topology, topology_for, topology_of_slots
-from .startup import StartArguments
 from .strategy import Decentralized
 
 

@@ -219,7 +219,7 @@ def numbers():
     from flwr_gossip.server_free.migrations import formats
     from flwr_gossip.server_free.peers import peer_pb2, types
     from flwr_gossip.server_free.runs.rows import Row
-    from flwr_gossip.strategies.records.checkpoints import RunHead, SavedSegment
+    from flwr_gossip.strategies.records.journal import RunHead, SavedSegment
 
     def digest(content):
         return hashlib.sha256(content).hexdigest()[:16]

@@ -24,7 +24,7 @@ from flwr_gossip.server_free.options import TABLE, Ignored, Option, Refused, che
 from flwr_gossip.server_free.peers.in_process_peer import InProcessPeer
 from flwr_gossip.server_free.simulation import InProcessGrid, Network
 from flwr_gossip.strategies import Gossip, Settings, Teleportation, TeleportationSearch
-from flwr_gossip.strategies.runtimes import Runtime
+from flwr_gossip.strategies.runtimes.shared_peer import SharedPeer
 from flwr_gossip.strategies.settings import Options
 from options_page import PAGE, RUNTIMES, page, rules_in
 
@@ -273,7 +273,7 @@ def test_a_runtime_does_what_the_table_says(
 
 
 def test_flowers_simulation_looks_up_its_column() -> None:
-    assert Runtime("simulation", sequential=True).places == RUNTIMES["Flower's simulation"]
+    assert SharedPeer("simulation", True, host=None).places == RUNTIMES["Flower's simulation"]
 
 
 class OneShard(InProcessGrid):

@@ -10,8 +10,8 @@ from ...server_free.errors import PlanError
 from ...server_free.flower_internals import is_flowers
 from ...server_free.topologies import Topology
 from ..settings import Options
+from .facade import Facade
 from .message_api import MessageApiStrategy
-from .strategy import Facade
 
 
 def serverless(

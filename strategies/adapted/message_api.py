@@ -22,12 +22,13 @@ from flwr.serverapp.strategy import FedProx, Result, Strategy
 
 from ...server_free.errors import PlanError
 from ...server_free.flower_internals import ErrorCode, content_of, metrics_of, record_with
+from ..loop.arguments import OnRound, ShouldStop
+from ..loop.evaluating import EvaluateFn
 from ..results import METRICS
-from ..startup import EvaluateFn, OnRound, ShouldStop
-from .models import Deferred
+from .driven_run import DrivenRun
+from .facade import Facade
+from .handed_arrays import Deferred
 from .polling import PolledGrid
-from .rounds import Rounds
-from .strategy import Facade
 
 _START = [*signature(Strategy.start).parameters][1:]
 _FIRST_ARGUMENTS: tuple[Callable[[object], bool], ...] = (
@@ -52,7 +53,7 @@ class MessageApiStrategy(Facade):
         ``should_stop`` and ``on_round`` are as in :meth:`.Gossip.start`. Returns a
         :class:`.GossipResult` with the metrics that the strategy has aggregated.
         """
-        strategy, rounds = self._strategy, Rounds(self._next_run())
+        strategy, rounds = self._strategy, DrivenRun(self._next_run())
         traits = rounds.strategy.traits
         given = _arguments(strategy, args, kwargs)
         if "start" in traits.overridden and rounds.strategy.settings.resume:
@@ -69,7 +70,7 @@ class MessageApiStrategy(Facade):
             {id(run.evaluate_fn): run.evaluate} if run.evaluate_fn else {}
         )
         with rounds.guarded():
-            rounds.open(run.grid, _stand_in(run), "", **start)
+            rounds.open(run.grid, _stand_in(run), **start)
             if not rounds.is_open:
                 return rounds.close()
             theirs = strategy.start(
@@ -81,7 +82,7 @@ class MessageApiStrategy(Facade):
         result = rounds.close()
         if type(theirs) is not Result:
             return theirs
-        resumed = rounds.training.planner.resumed
+        resumed = rounds.run.spec.resumed
         for name in METRICS:
             earlier = {
                 t: one for t, one in getattr(result, name).items() if resumed and t <= resumed
@@ -115,7 +116,7 @@ def _arguments(strategy: Strategy, args: tuple[Any, ...], kwargs: dict[str, Any]
 class _Run:
     """The grid that the strategy gets. Its train and evaluate messages drive the ``rounds``."""
 
-    rounds: Rounds
+    rounds: DrivenRun
     grid: Grid
     evaluate_fn: EvaluateFn | None
     round: int = 0  # that of the next train messages, if Flower's loop has said so
@@ -268,7 +269,7 @@ def _stand_in(run: _Run) -> type[Any]:
     def configure_train(self: Any, server_round: int, *args: Any, **kwargs: Any) -> list[Message]:
         drawn = list(traits.averaging.configure_train(self, server_round, *args, **kwargs))
         node_ids = rounds.sampled(server_round, [one.metadata.dst_node_id for one in drawn])
-        if not rounds.training.plan.has_idle_nodes:
+        if not rounds.run.state.plan.has_idle_nodes:
             return drawn
         return [Message(drawn[0].content, node_id, MessageType.TRAIN) for node_id in node_ids]
 

@@ -14,8 +14,8 @@ from ...server_free.flower_internals import after_fit, old, old_evaluation, runn
 from ...server_free.messages import OLD_METRICS, OLD_RESULT
 from ...server_free.support.logs import log
 from ..results import GossipResult
-from .rounds import Replies, Rounds
-from .strategy import Facade
+from .driven_run import DrivenRun, Replies
+from .facade import Facade
 
 _TIMEOUT_S = 12 * 3600.0
 """Without a ``round_timeout``, Flower waits until its message expires."""
@@ -72,7 +72,7 @@ class OldApiStrategy(Facade, old.Strategy):  # type: ignore[misc, name-defined]
         return found
 
     def _open(self, parameters: Any) -> None:
-        object.__setattr__(self, "_run", _Run(Rounds(self._next_run())))
+        object.__setattr__(self, "_run", _Run(DrivenRun(self._next_run())))
         with self._run.rounds.guarded():
             self._run.open(parameters, self._close)
 
@@ -114,7 +114,7 @@ def _in_order(results: list[tuple[_Answered, Any]]) -> list[tuple[_Answered, Any
 class _Run:
     """Translates between the calls of Flower's server and the ``rounds``."""
 
-    rounds: Rounds
+    rounds: DrivenRun
     server: Any = None
     grid: Any = None
     # Round and whether it is an evaluation -> the configs, which are asked for only once.
@@ -131,13 +131,13 @@ class _Run:
         self.server, config, self.grid = _running_server()
         rounds, serverless = self.rounds, self.rounds.strategy
         serverless.selects |= self._has_own_manager
-        rounds.config_of = self._config_of
         own = "" if type(self.server) is old.Server else f"{type(self.server).__name__} is a Server"
         evaluates = self.strategy.evaluate_fn or "evaluate" in serverless.traits.overridden
         rounds.open(
             self.grid,
             _stand_in(self),
             own or ("it has its own ClientManager" if self._has_own_manager else ""),
+            self._config_of,
             initial_arrays=ArrayRecord(old.parameters_to_ndarrays(parameters)),
             num_rounds=config.num_rounds,
             timeout=config.round_timeout or _TIMEOUT_S,
@@ -250,7 +250,7 @@ class _Run:
         clients = []
         for node_id, reply in replies.items():
             client = self.proxy(node_id, _Answered)
-            client.place = self.rounds.training.roster.node_of(node_id)
+            client.place = self.rounds.run.roster.node_of(node_id)
             client.reply = reply if isinstance(reply, str) else self._result(reply, evaluating)
             clients.append(client)
         return clients
@@ -278,7 +278,7 @@ def _stand_in(run: _Run) -> type[Any]:
     def configure_fit(self: Any, server_round: int, parameters: Any, client_manager: Any) -> Any:
         drawn = traits.averaging.configure_fit(self, server_round, parameters, client_manager)
         node_ids = rounds.sampled(server_round, [client.node_id for client, _ in drawn])
-        if not rounds.training.plan.has_idle_nodes:
+        if not rounds.run.state.plan.has_idle_nodes:
             return drawn
         return [(run.proxy(node_id), drawn[0][1]) for node_id in node_ids]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
 from logging import INFO
@@ -16,10 +16,16 @@ from ...server_free.errors import GossipError, RosterError
 from ...server_free.plans import Plan
 from ...server_free.runs.reader import REMOVED
 from ...server_free.support.logs import brief, log, warn_once
-from .joining import Member, check_newcomer, join_request, read_join_reply, send_join_requests
-from .membership import check_keys
+from .joining import (
+    Member,
+    check_keys,
+    check_newcomer,
+    join_request,
+    read_join_reply,
+    send_join_requests,
+)
+from .pending_messages import PendingMessages
 from .relays import check_routes
-from .replies import PendingMessages
 from .roster import Roster
 
 _REPEAT_S = 10.0
@@ -29,33 +35,31 @@ _LOOK_S = 1.0
 """Seconds between two looks for new SuperNodes during a segment."""
 
 
+@dataclass(frozen=True, slots=True)
+class RosterChange:
+    """The changes of the roster before a segment."""
+
+    plan: Plan
+    """With the nodes that have joined."""
+    removed: set[int]
+    returned: list[int]
+    moved: set[int]
+    """The nodes with a peer that the other peers do not know yet."""
+
+
 @dataclass(slots=True)
 class Arrivals:
-    """Asks the SuperNodes that take no part in a run who they are, and enters them in the roster.
-
-    Attributes
-    ----------
-    admits : bool
-        Whether nodes that are not in the roster may join.
-    wait_s : float
-        Seconds for which a segment waits for the reply of a new SuperNode, once for each.
-    relays : collection of str
-        The addresses of the run's relays.
-    folder : Path, optional
-        The run folder, into which ``flwr-gossip remove`` writes.
-    on_change : callable
-        Called when nodes were added or removed, before any node learns of it.
-    moved : set of int
-        The nodes with a peer that the other peers do not know yet.
-    """
+    """Asks the SuperNodes that take no part in a run who they are, and lets them in."""
 
     roster: Roster
     admits: bool
+    """True if nodes that are not in the roster may join."""
     wait_s: float
+    """Seconds for which a segment waits for the reply of a new SuperNode, once for each."""
     relays: Collection[str] = ()
+    """The addresses of the run's relays."""
     folder: Path | None = None
-    on_change: Callable[[], None] = lambda: None
-    moved: set[int] = field(default_factory=set)
+    """The run folder, into which ``flwr-gossip remove`` writes."""
     requests: PendingMessages = field(init=False)
     _asked_at: dict[int, float] = field(default_factory=dict)  # Flower node id -> last request
     _seen: set[int] = field(default_factory=set)  # Flower node ids that were waited for
@@ -74,46 +78,45 @@ class Arrivals:
             self._next_look = time.monotonic() + _LOOK_S
             send_join_requests(self.requests, self._seen)
 
-    def poll(self, plan: Plan, first: int | None) -> tuple[Plan, list[int]]:
-        """Return the plan with the nodes that join in round ``first``, and those that came back.
+    def poll(self, plan: Plan, first: int | None) -> RosterChange:
+        """Remove the nodes that the operator has named, and enter those that return or join.
 
-        ``first`` is None after the last round. A node that replies too late is returned by a later
-        call.
+        They do so in round ``first``, which is None after the last round. A node that replies too
+        late is entered by a later call.
         """
-        roster, returned = self.roster, []
+        roster = self.roster
+        removed = self.leaving()
+        for one in sorted(removed):
+            log(INFO, "node %d (%s) is removed from the run.", one, roster.members[one].identity)
+        roster.remove(removed)
+        returned: list[int] = []
+        moved: set[int] = set()
         for member in self._replies(ask=first is not None):
-            node = next(
-                (n for n, m in enumerate(roster.members) if m.identity == member.identity), -1
-            )
+            identities = (n for n, m in enumerate(roster.members) if m.identity == member.identity)
+            node = next(identities, None)
             try:
-                if node >= 0:
-                    returned += [node] if self._take_back(node, member) else []
-                elif first is not None:
+                if node is not None and self._may_return(node, member):
+                    if _has_moved(roster.members[node], member):
+                        moved.add(node)
+                    roster.enter(node, member)
+                    returned.append(node)
+                elif node is None and first is not None:
                     plan = self._admit(member, plan, first)
+                    moved.add(plan.num_nodes - 1)
             except GossipError as error:
                 self._warn(str(error))
         if first is not None:
             self._ask()
-        return plan, returned
+        return RosterChange(plan, removed, returned, moved)
 
-    def read_removals(self) -> set[int]:
-        """Return the nodes that the operator has newly named; the roster has them as leaving."""
-        roster, named = self.roster, set[str]()
+    def leaving(self) -> set[int]:
+        """Return the nodes that the operator has named, but that still finish their last round."""
+        named: set[str] = set()
         if self.folder:
             with suppress(OSError):  # usually there is no such file
                 named.update((self.folder / REMOVED).read_text("utf-8", "replace").splitlines())
-        nodes = {node for node, one in enumerate(roster.members) if one.identity in named}
-        roster.leaving = nodes - roster.removed
-        return roster.leaving
-
-    def remove(self) -> set[int]:
-        """Remove the nodes that the operator has named, and return the new ones among them."""
-        roster, nodes = self.roster, self.read_removals()
-        for node in sorted(nodes):
-            log(INFO, "node %d (%s) is removed from the run.", node, roster.members[node].identity)
-        roster.removed |= nodes
-        roster.live -= nodes
-        return nodes
+        members = enumerate(self.roster.members) if named else ()
+        return {node for node, one in members if one.identity in named} - self.roster.removed
 
     def _replies(self, ask: bool) -> list[Member]:
         """Return the nodes that have sent a valid reply, in an order that does not vary."""
@@ -134,8 +137,8 @@ class Arrivals:
                 break
         return sorted(members.values(), key=lambda m: (m.join_reply.name, m.join_reply.partition))
 
-    def _take_back(self, node: int, member: Member) -> bool:
-        """Let ``member`` continue as ``node``; return False if it does so already."""
+    def _may_return(self, node: int, member: Member) -> bool:
+        """Return False if ``member`` is ``node`` already; raise ``RosterError`` if it cannot be."""
         roster, before = self.roster, self.roster.members[node]
         if node in roster.removed:
             self._ignored.add(member.node_id)
@@ -150,9 +153,6 @@ class Arrivals:
                 "ignored while that one is online. Each node needs an identity of its own."
             )
         self._check_peer(node, member)
-        if replace(member.join_reply, process=0) != replace(before.join_reply, process=0):
-            self.moved.add(node)
-        roster.enter(node, member)
         return True
 
     def _admit(self, member: Member, plan: Plan, first: int) -> Plan:
@@ -168,7 +168,6 @@ class Arrivals:
         self._check_peer(node, member)
         plan = plan.with_newcomers([first])
         self.roster.enter(node, member)
-        self.moved.add(node)
         log(INFO, "node %d (%s) joins in round %d.", node, brief(member.identity), first)
         return plan
 
@@ -202,9 +201,13 @@ class Arrivals:
 
     def _forget(self, node_id: int) -> None:
         """Stop waiting for further replies of a node that has replied to one of its requests."""
-        pending = self.requests.messages.items()
-        self.requests.messages = {k: m for k, m in pending if m.metadata.dst_node_id != node_id}
+        self.requests.forget(node_id)
         self._asked_at.pop(node_id, None)
 
     def _warn(self, text: str) -> None:
         warn_once(self._logged, text, "%s", text)  # a node is asked again before each segment
+
+
+def _has_moved(before: Member, now: Member) -> bool:
+    """Return whether more than the process of a node has changed."""
+    return replace(before.join_reply, process=0) != replace(now.join_reply, process=0)

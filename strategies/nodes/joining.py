@@ -19,13 +19,13 @@ from ...server_free.flower_internals import ErrorCode, is_simulation
 from ...server_free.messages import RECORD, JoinReply, JoinRequest, read
 from ...server_free.peers.addresses import parse_host_port
 from ...server_free.peers.own_keys import name_of
-from ...server_free.support.logs import WaitLog, brief, log
+from ...server_free.support.logs import WaitLog, brief, log, node_list
 from .client_errors import NO_MOD, at_first_contact
-from .replies import PendingMessages
+from .pending_messages import PendingMessages
 
 _DEFAULT_MINIMUM = 2
 
-AWAY = {ErrorCode.NODE_UNAVAILABLE, ErrorCode.MESSAGE_UNAVAILABLE}
+OFFLINE = {ErrorCode.NODE_UNAVAILABLE, ErrorCode.MESSAGE_UNAVAILABLE}
 """Flower's error codes for a node that is offline, as opposed to one that failed."""
 
 _NAMELESS = "no identity"
@@ -74,7 +74,7 @@ def read_join_reply(reply: Message) -> Member | None:
     """
     node = f"Flower node {reply.metadata.src_node_id}"
     if reply.has_error():
-        if reply.error.code in AWAY:
+        if reply.error.code in OFFLINE:
             return None
         raise at_first_contact(node, reply.error)
     record = reply.content.get(RECORD)
@@ -256,6 +256,25 @@ def check_newcomer(new: Member, member: Member) -> None:
     raise RosterError(
         f"Flower node {new.node_id} ({new.identity}) cannot join: like the nodes of this run, it "
         f"must have {needed} in its node-config."
+    )
+
+
+def check_keys(members: Mapping[int, Member]) -> None:
+    """Raise ``RosterError`` if some of these nodes have self-made keys and others do not."""
+    own = [node for node, member in members.items() if member.join_reply.certificate]
+    if not own or len(own) == len(members):
+        return
+    kinds: dict[str, list[int]] = {}
+    for node, member in members.items():
+        kind = "issued certificates (--ssl-...)" if member.join_reply.tls else "--insecure"
+        kinds.setdefault("self-made keys" if node in own else kind, []).append(node)
+    groups = [
+        f"{kind} on {node_list(nodes)} ({members[nodes[0]].identity}{', ...' if nodes[1:] else ''})"
+        for kind, nodes in kinds.items()
+    ]
+    raise RosterError(
+        f"these peers cannot talk to each other: {'; '.join(groups)}. Start all peers without "
+        "--insecure and --ssl-..., or all with certificates of one CA."
     )
 
 

@@ -10,12 +10,12 @@ from logging import INFO, WARNING
 from flwr.app import ConfigRecord
 
 from ...server_free.errors import PeerUnreachable, RosterError
-from ...server_free.messages import RECORD
+from ...server_free.messages import RECORD, Report
 from ...server_free.peers.tunnel.tickets import Token, find_token
 from ...server_free.reachability import USE_A_RELAY, RelayAccess, pair_list
 from ...server_free.support.logs import brief, log, node_list
 from .joining import Member, join_request
-from .replies import PendingMessages
+from .pending_messages import PendingMessages
 from .roster import Roster
 
 CHECK_S = 60.0
@@ -79,9 +79,11 @@ class Relays:
                 raise PeerUnreachable(text)
             log(WARNING, "%s", text)
 
-    def log_new(self, pairs: Collection[tuple[int, int]]) -> None:
-        """Log those of the relayed pairs (reader, holder) that are not in the log yet."""
-        if new := set(pairs) - self._logged:
+    def add_reports(self, reports: Mapping[int, Report]) -> None:
+        """Note how the nodes reach each other, and log the relayed pairs that are new."""
+        self.indirect |= {node: report.indirect for node, report in reports.items()}
+        pairs = {(node, holder) for node, report in reports.items() for holder in report.relayed}
+        if new := pairs - self._logged:
             self._logged |= new
             log(INFO, "Through a relay (%s): %s.", ", ".join(self.tokens), pair_list(new))
 

@@ -1,4 +1,4 @@
-"""Sends messages to the nodes, waits for their replies, and validates these.
+"""Validates the replies of the nodes.
 
 A reply comes from another machine and is untrusted. Every field is checked here, so that an
 invalid one counts as a failure of its node and of nobody else.
@@ -6,22 +6,21 @@ invalid one counts as a failure of its node and of nobody else.
 
 from __future__ import annotations
 
-import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from logging import WARNING
 from typing import Any
 
 import numpy as np
-from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
-from flwr.serverapp import Grid
+from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 from numpy.typing import NDArray
 
 from ...server_free.arrays.layouts import check_names, check_shapes
 from ...server_free.arrays.models import Model, signature
 from ...server_free.arrays.sketches import NUM_BUCKETS
 from ...server_free.errors import GossipError, ModError, PlanError, one_line
-from ...server_free.flower_internals import announced_replies, from_record, metrics_of, unavailable
+from ...server_free.flower_internals import from_record
+from ...server_free.flower_internals.sent_records import SentRecords
 from ...server_free.messages import (
     RECORD,
     MissingModel,
@@ -37,93 +36,8 @@ from ...server_free.messages import (
 from ...server_free.support.logs import brief, log
 from ...server_free.support.platforms import machine_bytes
 
-_FAST_S, _SLOW_S = 0.02, 0.5
-"""Bounds of the polling interval, in seconds. It grows while no replies arrive."""
-
-_ONLINE_CHECK_S = 1.0
-"""Seconds between two requests to Flower for the nodes that are online."""
-
 _MOST_LINES, _MOST_CHARACTERS = 12, 300
 """Limits of a node's traceback in the log: lines, and characters per line."""
-
-_BROKEN_UPLOAD = "the upload of its reply to the SuperLink did not finish"
-
-
-@dataclass(slots=True)
-class PendingMessages:
-    """Messages without a reply, by message id.
-
-    A node that goes offline, or whose reply is lost in the upload, counts as having replied with an
-    error, so that the run does not wait for it. Up to release 1.42, Flower creates that reply; for
-    later releases, this class does.
-    """
-
-    grid: Grid
-    messages: dict[str, Message] = field(default_factory=dict)
-    _next_check: float = 0.0
-
-    @property
-    def node_ids(self) -> set[int]:
-        """The Flower node ids of the nodes that have not replied."""
-        return {message.metadata.dst_node_id for message in self.messages.values()}
-
-    def push(self, messages: Sequence[Message]) -> list[Message]:
-        """Send the messages and return those that Flower refused."""
-        accepted = set(self.grid.push_messages(messages)) if messages else set()
-        refused = []
-        for message in messages:
-            if message.metadata.message_id in accepted:
-                self.messages[message.metadata.message_id] = message
-            else:
-                refused.append(message)
-        return refused
-
-    def pull(self) -> list[Message]:
-        """Return the replies that arrived since the last call."""
-        replies = self._take(self.messages)
-        now = time.monotonic()
-        if self.messages and now >= self._next_check:
-            self._next_check = now + _ONLINE_CHECK_S
-            online = set(self.grid.get_node_ids())
-            offline = [i for i, m in self.messages.items() if m.metadata.dst_node_id not in online]
-            # A node may have replied just before it left: that reply counts, not the error.
-            replies += self._take(offline)
-            replies += [unavailable(self.messages.pop(i)) for i in offline if i in self.messages]
-        return replies
-
-    def poll(self, timeout_s: float) -> Iterator[list[Message]]:
-        """Yield the replies that arrived since the last poll, again and again until the deadline.
-
-        The caller leaves the loop earlier if it expects no more replies, and may push messages in
-        it.
-        """
-        deadline, pause = time.monotonic() + timeout_s, _FAST_S
-        while True:
-            # Read the clock before the replies. If this process was suspended past the deadline,
-            # the replies that arrived meanwhile still count.
-            now = time.monotonic()
-            replies = self.pull()
-            yield replies
-            if now >= deadline:
-                return
-            pause = _FAST_S if replies else min(_SLOW_S, pause * 1.3)
-            time.sleep(pause)
-
-    def _take(self, message_ids: Iterable[str]) -> list[Message]:
-        wanted = list(message_ids)
-        if not wanted:
-            return []
-        with announced_replies(self.grid) as announced:
-            pulled = list(self.grid.pull_messages(wanted))
-        replies = []
-        for reply in pulled:
-            message = self.messages.pop(reply.metadata.reply_to_message_id, None)
-            if message is not None and reply.has_error():
-                # Flower's own errors name the SuperLink as their sender, not the node.
-                reply = Message(reply.error, reply_to=message)
-            replies.append(reply)
-        lost = sorted(i for i in announced if i in self.messages)
-        return replies + [unavailable(self.messages.pop(i), _BROKEN_UPLOAD) for i in lost]
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,43 +65,6 @@ class Reported:
     model: Model | None
     train_records: dict[int, RecordDict]
     evaluate_records: dict[int, RecordDict]
-
-
-class _SentRecords(RecordDict):
-    """The records of a client. Whatever it named them, ``["metrics"]`` has all its metrics.
-
-    Iterating gives the records as they were sent, so that nothing counts twice.
-    """
-
-    def __getitem__(self, key: str) -> Any:
-        if key == "metrics":
-            own, merged = self._sent.get(key), metrics_of(self)
-            if own is None or (isinstance(own, MetricRecord) and len(own) < len(merged)):
-                return MetricRecord(merged | dict(own or {}))
-        return super().__getitem__(key)
-
-    def items(self) -> Any:
-        return self._sent.items()
-
-    def values(self) -> Any:
-        return self._sent.values()
-
-    @property
-    def metric_records(self) -> Any:
-        found = _MetricRecords(super().metric_records)
-        found.merged = self["metrics"]
-        return found
-
-    @property
-    def _sent(self) -> dict[str, Any]:
-        return {key: RecordDict.__getitem__(self, key) for key in self}
-
-
-class _MetricRecords(dict[str, MetricRecord]):
-    merged: MetricRecord
-
-    def __getitem__(self, key: str) -> MetricRecord:
-        return self.merged if key == "metrics" else super().__getitem__(key)
 
 
 def read_reply(request: WorkRequest, content: RecordDict) -> Reported:
@@ -304,7 +181,7 @@ def _sketch(content: bytes) -> NDArray[np.float32]:
 
 def _records(plain: PlainRecords) -> RecordDict:
     """Return Flower's records, whose constructors check the types of the values."""
-    records = _SentRecords()
+    records = SentRecords()
     for key, (kind, values) in plain.items():
         if kind == "metrics":
             records[key] = MetricRecord({name: _checked_metric(v) for name, v in values.items()})

@@ -2,103 +2,101 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from logging import INFO, WARNING
 
 from ...server_free.backoff import PATIENCE, Backoff
+from ...server_free.messages import Report
 from ...server_free.plans import Plan
 from ...server_free.support.logs import log, node_list
-from .replies import Reported
+from .messenger import Answers
 from .roster import Roster
 
 _ENOUGH_NODES = 8
 """If so many nodes fail before any has trained, the idle ones are not asked as well."""
 
 
+Failing = Mapping[int, Backoff]
+"""Node -> its failures in a row, for the nodes whose last training has failed."""
+
+
 @dataclass(slots=True)
 class Retries:
-    """The nodes whose last training has failed.
-
-    Attributes
-    ----------
-    failing : dict of int to Backoff
-        Node -> its failures in a row.
-    has_trained : bool
-        Whether any node has completed a round in this run.
-    is_stalled : bool
-        Whether no node has completed the latest round.
-    wants_short_segment : bool
-        Whether the next segment should be short. A node that was lost in the latest one is asked
-        to join during it, and can train only afterwards. Two short ones never follow each other, or
-        a run with unreliable nodes would consist of pauses.
-    """
+    """Follows the failed trainings of one run."""
 
     roster: Roster
-    failing: dict[int, Backoff] = field(default_factory=dict)
     has_trained: bool = False
-    is_stalled: bool = False
+    """True if any node has completed a round in this run."""
     wants_short_segment: bool = False
+    """True if the next segment should be short. A node that became absent in the latest one is
+    asked to join during it, and can train only afterwards. Two short ones never follow each other,
+    or a run with unreliable nodes would consist of pauses."""
+    _is_stalled: bool = False  # no node has completed the latest round
     _invalid: set[int] = field(default_factory=set)  # nodes whose last failure was their model
     _failed: set[int] = field(default_factory=set)  # nodes that have failed in this run
     _logged: dict[int, int] = field(default_factory=dict)  # node -> end of its pause in the log
 
-    def add_segment(
-        self, plan: Plan, nodes: Iterable[int], reports: Mapping[int, Reported], last: int
-    ) -> None:
-        """Count the failures of the ``nodes`` that were asked to train up to round ``last``.
-
-        No node stays live if nodes fail and none has ever trained: the app has a mistake. Nor if
-        all keep returning invalid models: the training has diverged, and would do so again.
-        """
+    def add_segment(self, plan: Plan, failing: Failing, answers: Answers) -> Failing:
+        """Return ``failing`` after the segment that has these ``answers``."""
+        failing = dict(failing)
         trained: set[int] = set()
         failed: set[int] = set()
         was_short = self.wants_short_segment
         self.wants_short_segment = False
-        for node in nodes:
-            report = reports[node].report if node in reports else None
-            rounds, failures = (report.rounds, list(report.failed_rounds)) if report else ([], [])
+        for node in answers.asked:
+            report = answers.reports[node].report if node in answers.reports else Report()
+            rounds = report.rounds
+            failures = list(report.failed_rounds)
             trained.update(rounds)
             failed.update(failures)
-            if has_crashed := node not in self.roster.live:  # it has lost the rest of the segment
-                failures.append(last)
+            has_crashed = node not in self.roster.live
+            if has_crashed:  # it has missed the rest of the segment
+                failures.append(answers.last)
                 self.wants_short_segment = not was_short
-            if report and report.is_invalid:
+            if report.is_invalid:
                 self._invalid.add(node)
             elif failures:
                 self._invalid.discard(node)
             if rounds:
-                self.failing.pop(node, None)
+                failing.pop(node, None)
                 if self._logged.pop(node, 0):
                     log(INFO, "node %d trains again.", node)
             for round in failures:
                 if not rounds or round > rounds[-1]:
-                    before = self.failing.get(node, Backoff())
-                    self.failing[node] = before.after_failure(plan, round, has_crashed)
+                    before = failing.get(node, Backoff())
+                    failing[node] = before.after_failure(plan, round, has_crashed)
                     self._failed.add(node)
         self.has_trained |= bool(trained)
         if self.has_trained:
-            if failed - trained and not self.is_stalled:
+            if failed - trained and not self._is_stalled:
                 text = "No node has completed round %d. The models stay as they are until one does."
                 log(WARNING, text, min(failed - trained))
-            self.is_stalled = last not in trained
-            if self.roster.live <= self._invalid & self._persistent():
-                self.roster.live.clear()
-        elif self.roster.live <= self._failed or len(self._failed) >= _ENOUGH_NODES:
-            self.roster.live.clear()
-            for reasons in self.roster.failures.values():
-                del reasons[1:]  # the error names the last one, and later rounds only repeat it
+            self._is_stalled = answers.last not in trained
+        return failing
 
-    def without_paused(self, nodes: set[int], first: int, num_rounds: int) -> set[int]:
+    def is_hopeless(self, failing: Failing) -> bool:
+        """Return whether further attempts would only repeat the failures.
+
+        That is so if nodes fail and none has ever trained: the app has a mistake. Also if all keep
+        returning invalid models: the training has diverged, and would do so again.
+        """
+        if self.has_trained:
+            return self.roster.live <= self._invalid & _persistent(failing)
+        return self.roster.live <= self._failed or len(self._failed) >= _ENOUGH_NODES
+
+    def without_paused(
+        self, failing: Failing, nodes: set[int], first: int, num_rounds: int
+    ) -> set[int]:
         """Return those of ``nodes`` that train in the segment that starts with ``first``.
 
         If all of them keep failing, none pauses: there is nobody whom they could harm.
         """
-        persistent = self._persistent()
+        persistent = _persistent(failing)
         if nodes <= persistent:
             return nodes
-        paused = {node for node in nodes & persistent if self.failing[node].paused_until >= first}
-        new = dict({(n, self.failing[n].paused_until) for n in paused} - self._logged.items())
+        paused = {node for node in nodes & persistent if failing[node].paused_until >= first}
+        new = dict({(n, failing[n].paused_until) for n in paused} - self._logged.items())
         for end in sorted(set(new.values())):
             group = {node for node in new if new[node] == end}
             attempt = f"before round {end + 1}" if end < num_rounds else "in the rest of the run"
@@ -108,18 +106,19 @@ class Retries:
         self._logged |= new
         return nodes - paused
 
-    def last_round(self, plan: Plan, first: int, last: int) -> int:
+    def last_round(self, plan: Plan, failing: Failing, first: int, last: int) -> int:
         """Return the end of a segment: the first round of a node that has failed repeatedly.
 
         If it fails again, the others are then not left with a gap in their topology for long.
         A segment also ends with a pause, since only the next one can take the node back.
         """
         last = min([last, *(end for end in self._logged.values() if end >= first)])
-        doubtful = {n for n, one in self.failing.items() if one.count > 1 and not one.is_harmless}
+        doubtful = {n for n, one in failing.items() if one.count > 1 and not one.is_harmless}
         nodes = plan.live_in(first) or range(plan.num_nodes)
         if not doubtful or doubtful.isdisjoint(nodes) or doubtful.issuperset(nodes):
             return last
         return next((t for t in range(first, last) if doubtful.intersection(plan.active(t))), last)
 
-    def _persistent(self) -> set[int]:
-        return {node for node, one in self.failing.items() if one.count >= PATIENCE}
+
+def _persistent(failing: Failing) -> set[int]:
+    return {node for node, one in failing.items() if one.count >= PATIENCE}

@@ -1,39 +1,26 @@
-"""The roster of a run: its nodes, which of them are missing, and which pairs cannot connect.
+"""The roster of a run: its nodes, which of them are live, and why the others are absent.
 
-This is the only place where the ServerApp keeps who is missing. The plan has the history: the nodes
+This is the only place where the ServerApp keeps who is live. The plan has the history: the nodes
 that were live in each segment.
 """
 
 from __future__ import annotations
 
 import re
-from collections import Counter
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field
 from logging import INFO, WARNING
-from typing import Any
+from typing import NoReturn
 
 from flwr.serverapp import Grid
 
-from ...server_free.errors import NoNodesLeft, PeerUnreachable
+from ...server_free.errors import NoNodesLeft
 from ...server_free.messages import MissingModel
 from ...server_free.peers.types import FAILED
-from ...server_free.plans import Plan
-from ...server_free.reachability import (
-    MAX_TARGETS,
-    NO_WAY,
-    USE_A_RELAY,
-    Probed,
-    Relayed,
-    Unreachable,
-    choose_relays,
-    pairs_table,
-    targets,
-)
+from ...server_free.reachability import Probed
 from ...server_free.support.logs import brief, log, node_list
+from .connections import Connections
 from .joining import Member
-
-UNREACHABLE_MODES = ("report", "refuse", "relay")
 
 _NUMBER = re.compile(r"(?<!line )\b\d+")
 """Numbers in a failure, except for line numbers, which tell two failures apart."""
@@ -54,57 +41,29 @@ class Roster:
 
     A node that failed is absent until it replies to a new join request. It may come back under
     another Flower node id; its identity shows which node it is.
-
-    Parameters
-    ----------
-    mode : str (default: "report")
-        What to do about pairs that cannot connect; one of ``UNREACHABLE_MODES``.
-    failures : dict of int to list of str
-        Node -> reasons of all its failures.
-
-    Attributes
-    ----------
-    live : set of int
-        The nodes that take part in the next segment.
-    evaluating : set of int
-        The nodes whose apps have an evaluate function, as far as is known.
-    reached : dict of int to set of int
-        Reader -> the holders whose peers it reached.
-    unreachable : dict of (int, int) to Unreachable
-        (reader, holder) -> why the reader cannot connect to the holder's peer.
-    missing : list of MissingModel
-        Models that the nodes newly report as missing in the current exchange of messages.
-    first_read : int
-        The first round whose models are read in this exchange.
-    removed : set of int
-        The nodes that the operator has removed for good.
-    leaving : set of int
-        The nodes that are to be removed, but still finish their last round.
-    untested : set of int
-        The nodes with a new peer, which the others probe in this exchange.
     """
 
     grid: Grid
     members: list[Member]
-    mode: str = "report"
+    connections: Connections = field(default_factory=Connections)
     failures: dict[int, list[str]] = field(default_factory=dict)
+    """Node -> the reasons of all its failures, also in earlier runs of this roster."""
     live: set[int] = field(init=False)
+    """The nodes that take part in the next segment."""
     removed: set[int] = field(default_factory=set)
-    leaving: set[int] = field(default_factory=set)
+    """The nodes that the operator has removed for good."""
     evaluating: set[int] = field(init=False)
-    reached: dict[int, set[int]] = field(default_factory=dict)
-    unreachable: dict[tuple[int, int], Unreachable] = field(default_factory=dict)
+    """The nodes whose apps have an evaluate function, as far as is known."""
     missing: list[MissingModel] = field(default_factory=list)
-    first_read: int = 0
-    untested: set[int] = field(default_factory=set)
+    """The models that the nodes newly report as missing in the current exchange of messages."""
+    _first_read: int = 0  # the first round whose models are read in this exchange
     _nodes: dict[int, int] = field(default_factory=dict)  # Flower node id -> node
+    _new_failures: list[tuple[int, str]] = field(default_factory=list)
     _named: dict[str, set[int]] = field(default_factory=dict)  # failure -> nodes in the log
     _unnamed: dict[str, set[int]] = field(default_factory=dict)  # failure -> nodes not logged yet
-    _away: set[int] = field(default_factory=set)  # nodes that failed, according to the log
+    _logged_absent: set[int] = field(default_factory=set)
     _replied: set[int] = field(default_factory=set)  # nodes that replied in this exchange
-    _ever: set[tuple[int, int]] = field(default_factory=set)  # pairs that have connected before
     _unreached: dict[int, str] = field(default_factory=dict)  # node -> failed probe, this exchange
-    _logged: set[tuple[int, int]] | None = None  # the pairs in the last table in the log
 
     def __post_init__(self) -> None:
         self.live = set(range(len(self.members)))
@@ -124,7 +83,7 @@ class Roster:
         """Remove ``node`` from the live nodes and record the reason."""
         self.record_failure(node, reason, traceback)
         self.live.discard(node)
-        self._away.add(node)
+        self._logged_absent.add(node)
 
     def record_failure(self, node: int, reason: str, traceback: str = "") -> None:
         """Record a failure of ``node``, which stays live.
@@ -134,6 +93,7 @@ class Roster:
         it is back.
         """
         self.failures.setdefault(node, []).append(reason)
+        self._new_failures.append((node, reason))
         kind = _NUMBER.sub("#", reason)  # similar failures differ in rounds, sizes, ...
         if kind in self._named:
             if node not in self._named[kind]:
@@ -146,28 +106,38 @@ class Roster:
     def absent(self) -> dict[int, str]:
         """Return node -> last failure for the nodes that are not live."""
         failures = sorted(self.failures.items())
-        working = self.live | (self.removed - self._away)  # the last models of these still count
+        # The last models of nodes that were only removed still count.
+        working = self.live | (self.removed - self._logged_absent)
         return {node: reasons[-1] for node, reasons in failures if node not in working}
 
-    def check_alive(self) -> None:
-        """Raise ``NoNodesLeft`` with the reasons if no node is live.
+    def take_failures(self) -> tuple[tuple[int, str], ...]:
+        """Return the node and the reason of each failure since the last call."""
+        taken = tuple(self._new_failures)
+        self._new_failures = []
+        return taken
 
-        Also if most have failed since a process of Flower's simulation died. Flower goes on sending
-        it messages, so the run would end with the model of a few nodes, and look like a success.
-        """
-        lost = [node for node, reason in self.absent().items() if "ActorDiedError" in reason]
-        if 2 * len(lost) > len(self.members):
-            raise NoNodesLeft(
-                "a process of Flower's simulation has died, often for lack of memory, and with it "
-                f"{len(lost)} of {len(self.members)} nodes were lost. Let fewer clients run at the "
-                "same time (client-resources in Flower's configuration), or run the app with: "
-                "flwr-gossip simulate APP --nodes N --ray"
-            )
-        if self.live:
-            return
+    def leave_out(self, nodes: Collection[int]) -> None:
+        """Go on without nodes whose failures are recorded already."""
+        self.live.difference_update(nodes)
+
+    def remove(self, nodes: Collection[int]) -> None:
+        """Remove nodes for good."""
+        self.removed.update(nodes)
+        self.leave_out(nodes)
+
+    def check_alive(self) -> None:
+        """Raise ``NoNodesLeft`` with the reasons if no node is live."""
+        _check_actors(self.absent(), len(self.members))
+        if not self.live:
+            self.give_up()
+
+    def give_up(self, by_first_failure: bool = False) -> NoReturn:
+        """Raise ``NoNodesLeft`` with the last or the first failure of each node."""
+        _check_actors(self.absent(), len(self.members))
+        place = 0 if by_first_failure else -1
         nodes: dict[str, list[int]] = {}
         for node, reasons in self.failures.items():
-            nodes.setdefault(reasons[-1], []).append(node)
+            nodes.setdefault(reasons[place], []).append(node)
         if self.removed:
             nodes["removed by the operator"] = sorted(self.removed)
         lines = [f"{node_list(group)}: {reason}" for reason, group in nodes.items()]
@@ -183,11 +153,11 @@ class Roster:
         self.live.add(node)
         if member.join_reply.evaluates:
             self.evaluating.add(node)
-        # Its peer may have a new address: what is known of its connections is out of date.
-        self.reached.pop(node, None)
-        for holders in self.reached.values():
-            holders.discard(node)
-        self.unreachable = {k: one for k, one in self.unreachable.items() if node not in k}
+        self.connections.forget(node)
+
+    def mark_without_evaluation(self, node: int) -> None:
+        """Note that the app of ``node`` has no evaluate function."""
+        self.evaluating.discard(node)
 
     # ----- what the nodes report about each other
 
@@ -196,22 +166,18 @@ class Roster:
 
         Reports about rounds before ``first_read`` are outdated: the holder may have come back.
         """
-        self.first_read, self.missing, self._unreached = first_read, [], {}
+        self._first_read = first_read
+        self.missing = []
+        self._unreached = {}
         self._replied = set()
 
     def add_report(self, node: int, missing: Iterable[MissingModel], probed: Probed) -> None:
         """Add the missing models and the probe results that ``node`` reports."""
         self.missing += missing
         self._replied.add(node)
-        self.reached.setdefault(node, set()).update(probed.reached)
-        self._ever.update((node, holder) for holder in probed.reached)
-        for holder in probed.reached:
-            self.unreachable.pop((node, holder), None)
-        for one in probed.unreachable:
-            self.unreachable[node, one.holder] = one
-            if (node, one.holder) in self._ever:
-                where = f"node {one.holder}'s peer at {one.address}"
-                self._unreached.setdefault(one.holder, f"{where} is unreachable now, {one.why}")
+        for one in self.connections.add(node, probed):
+            where = f"node {one.holder}'s peer at {one.address}"
+            self._unreached.setdefault(one.holder, f"{where} is unreachable now, {one.why}")
 
     def reported_dead(self) -> dict[int, str]:
         """Return node -> reason for the nodes that others report as dead in this exchange."""
@@ -225,17 +191,16 @@ class Roster:
         does not answer, it is down now. If its client has ended, that says nothing: it was the
         client of the previous segment, and a new one may be training already.
         """
-        pair = missing.reader, missing.holder
-        if pair in self.unreachable and pair not in self._ever:
-            return False  # they never had a connection: the network between them is at fault
+        if self.connections.never_connected(missing.reader, missing.holder):
+            return False  # the network between them is at fault
         if missing.kind == _GONE:
-            return missing.round > self.first_read
-        return missing.kind in _SILENT and missing.round >= self.first_read
+            return missing.round > self._first_read
+        return missing.kind in _SILENT and missing.round >= self._first_read
 
     def log_exchange(self) -> None:
         """Log which nodes failed in this exchange, which are back, and the pairs that are new.
 
-        A node that fails again whenever it is asked is away all the time, so it is logged once. It
+        A node that fails whenever it is asked is absent all the time, so it is logged once. It
         is back when it has replied, and nobody is missing its models.
         """
         for kind, nodes in self._unnamed.items():
@@ -244,97 +209,30 @@ class Roster:
             self._named[kind] |= nodes
         self._unnamed.clear()
         # A node whose training has failed says so itself.
-        current = (one for one in self.missing if one.round >= self.first_read)
+        current = (one for one in self.missing if one.round >= self._first_read)
         missing = {one.holder: one for one in current if one.kind != FAILED}
-        for holder in sorted(missing.keys() - self._away):
+        for holder in sorted(missing.keys() - self._logged_absent):
             log(WARNING, "models of node %d are missing: %s", holder, missing[holder].reason)
-        self._away |= missing.keys()
-        for node in sorted(self._away & self._replied & self.live - missing.keys()):
+        self._logged_absent |= missing.keys()
+        for node in sorted(self._logged_absent & self._replied & self.live - missing.keys()):
             log(INFO, "node %d (%s) is back.", node, self.members[node].identity)
-            self._away.remove(node)
+            self._logged_absent.remove(node)
             for nodes in self._named.values():
                 nodes.discard(node)
-        if self._num_probed and self._logged != self.unreachable.keys():
-            self._logged = set(self.unreachable)
-            for line in self._pairs_table():
-                log(WARNING if self.unreachable else INFO, line)
+        self.connections.log_changes(self.live)
 
-    # ----- pairs of nodes that cannot connect
 
-    def by_connections(self, nodes: Iterable[int]) -> list[int]:
-        """Return the nodes sorted: first those that stay, and can connect with most others."""
-        lacking = Counter(node for pair in self.unreachable for node in pair)
-        return sorted(nodes, key=lambda node: (node in self.leaving, lacking[node], node))
+def _check_actors(absent: Mapping[int, str], num_nodes: int) -> None:
+    """Raise ``NoNodesLeft`` if most nodes have failed since a process of Flower's simulation died.
 
-    @property
-    def _num_probed(self) -> int:
-        return len(self.unreachable) + sum(map(len, self.reached.values()))
-
-    def relays(self) -> dict[tuple[int, int], int]:
-        """Return (reader, holder) -> relaying node; empty unless the mode is "relay"."""
-        if self.mode != "relay":
-            return {}
-        return choose_relays(self.unreachable, self.reached, self.live)
-
-    def unreachable_pairs(self) -> list[Unreachable]:
-        """Return the pairs that cannot connect, sorted, each with its relay."""
-        relays = self.relays()
-        pairs = self.unreachable.items()
-        return sorted(replace(one, relay=relays.get(pair, -1)) for pair, one in pairs)
-
-    def connection_fields(
-        self,
-        plan: Plan,
-        node: int,
-        relays: Mapping[tuple[int, int], int],
-        first: bool,
-        again: bool = False,
-    ) -> Mapping[str, Any]:
-        """Return the fields of a request that say how ``node`` reaches the peers of others.
-
-        ``probe`` lists the nodes to probe: with its ``first`` message all that it will need, and
-        ``again`` those that it could not reach. ``cut`` names the nodes that it does not read,
-        ``unread_by`` those that do not read it, and ``relayed`` lists its relayed pairs.
-        """
-        pairs = {pair: one for pair, one in self.unreachable.items() if pair not in relays}
-        cut = {
-            holder: f"not reached from node {node}, {one.why}"
-            for (reader, holder), one in pairs.items()
-            if reader == node
-        }
-        probe = tuple(cut.keys() & self.live) if again else ()
-        if first or self.untested:
-            wanted = set(targets(plan, node, everyone=self.mode == "relay")) - self.removed
-            probe = tuple(sorted(wanted if first else wanted & self.untested))
-        unread_by = [reader for reader, holder in pairs if holder == node]
-        # A pair that connects in one direction only is dropped in both: W must stay symmetric, or
-        # some nodes count more than others. A node that nobody reaches may go on reading.
-        if any(node in reached for reached in self.reached.values()):
-            cut = {
-                reader: f"node {reader} does not reach node {node}, so neither reads the other"
-                for reader in unread_by
-            } | cut
-        own = [Relayed(*pair, relay) for pair, relay in relays.items() if node in (*pair, relay)]
-        return {
-            "probe": list(probe),
-            "cut": cut,
-            "unread_by": sorted({*unread_by, *cut}),
-            "relayed": tuple(own),
-        }
-
-    def check_pairs(self) -> None:
-        """Raise ``PeerUnreachable`` if the mode is "refuse" and a pair cannot connect."""
-        if self.mode == "refuse" and self.unreachable:
-            raise PeerUnreachable(
-                "some peers cannot be reached by their neighbours; check --listen, --advertise, "
-                'certificates and firewalls, or set unreachable="report":\n'
-                + "\n".join(self._pairs_table())
-            )
-
-    def _pairs_table(self) -> list[str]:
-        lines = pairs_table(self.unreachable_pairs(), self._num_probed)
-        if any(len(reached) + 1 >= MAX_TARGETS for reached in self.reached.values()):
-            lines.append(f"Each node probes at most {MAX_TARGETS} others, drawn at random.")
-        if any(one.relay < 0 and one.kind in NO_WAY for one in self.unreachable_pairs()):
-            lines.append(USE_A_RELAY)
-        return lines
+    Flower goes on sending it messages, so the run would end with the model of a few nodes, and look
+    like a success.
+    """
+    count = sum("ActorDiedError" in reason for reason in absent.values())
+    if 2 * count > num_nodes:
+        raise NoNodesLeft(
+            "a process of Flower's simulation has died, often for lack of memory, and with it "
+            f"{count} of {num_nodes} nodes were lost. Let fewer clients run at the "
+            "same time (client-resources in Flower's configuration), or run the app with: "
+            "flwr-gossip simulate APP --nodes N --ray"
+        )

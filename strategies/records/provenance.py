@@ -6,20 +6,25 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from itertools import pairwise
-from logging import WARNING
 
 from flwr.app import Message, MetricRecord
+from msgspec.structs import replace
 
 from ...server_free.arrays.models import content_digest
 from ...server_free.arrays.weighting import EXAMPLES
-from ...server_free.errors import PeerUnreachable
 from ...server_free.flower_internals import from_record
 from ...server_free.messages import FOR_ALL_NODES, MAX_TEXT, SITS_OUT, MissingModel
 from ...server_free.plans import VACANT, Plan
 from ...server_free.runs.verdict import MissingTally, Verdict
-from ...server_free.support.logs import brief, log
+from ...server_free.support.logs import brief
+from ..nodes.messenger import Answers
+from ..nodes.roster import Roster
 from ..results import GossipResult, SearchResult
-from ..run import TrainingRun
+from ..run.outcome import Outcome
+from ..run.spec import RunSpec
+from ..run.state import RunState
+from ..runtimes.base import Runtime
+from ..settings import Settings
 
 _NOT_YET, _NO_EXAMPLES = -1, 0
 """Stand for the first trained round of a node that has had a turn, but has trained nothing."""
@@ -31,115 +36,115 @@ _EARLIER = re.compile(r"(slot \d+|this node's model) of round (\d{1,18})\b")
 class Provenance:
     """Notes the rounds that the nodes of a run have trained, and judges the final model."""
 
-    def __init__(self, training: TrainingRun) -> None:
-        self._training = training
-        self._has_warned = False
-        result = training.result
-        result.verdict = Verdict()  # not that of an earlier run, which this one extends
-        if training.last and not result._first_trained:  # older checkpoints do not have them
-            turns = range(training.last, 0, -1)
-            firsts = {node: t for t in turns for node in training.plan.active(t) if node != VACANT}
-            result._first_trained += firsts.items()
-        self._first = dict(result._first_trained)
+    def __init__(self, roster: Roster, runtime: Runtime) -> None:
+        self._roster = roster
+        self._runtime = runtime
         self._skipped: set[tuple[int, int]] = set()  # (node, round) of turns without training
 
-    def add_segment(self, first: int, replies: Iterable[Message]) -> None:
-        """Note which nodes have trained in the segment from ``first`` on."""
-        training = self._training
-        done = {node: set(one.report.rounds) for node, one in training.messenger.reports.items()}
-        for round in range(first, training.last + 1):
-            reporting = done.keys() & training.plan.active(round)
+    def add_segment(self, spec: RunSpec, state: RunState, first: int, answers: Answers) -> Outcome:
+        """Return the nodes whose first training was in the segment from ``first`` on."""
+        done = {node: set(one.report.rounds) for node, one in answers.reports.items()}
+        for round in range(first, answers.last + 1):
+            reporting = done.keys() & state.plan.active(round)
             self._skipped.update((node, round) for node in reporting if round not in done[node])
-        settings = training.planner.settings
-        by_node = {training.roster.node_of(one.metadata.src_node_id): one for one in replies}
-        for request in training.messenger.requests.values():
-            node = request.node
-            before = self._first.get(node, _NOT_YET)
+        first_trained = {}
+        for node in answers.asked:
+            before = state.first_trained.get(node, _NOT_YET)
             if before > 0:
                 continue
             # A node without a report may have trained before it failed. If it has not, the others
             # report its models as missing.
             round = first
-            if reported := training.messenger.reports.get(node):
+            if reported := answers.reports.get(node):
                 rounds = reported.report.rounds
                 round = rounds[0] if rounds else before
-                if rounds and settings.weighting == EXAMPLES:
-                    metrics = by_node[node].content.metric_records.get("metrics", MetricRecord())
-                    sizes = metrics.get(settings.weighted_by_key)
-                    if isinstance(sizes, list) and not any(sizes):
-                        round = _NO_EXAMPLES
-            if round != self._first.get(node):
-                self._first[node] = round
-                training.result._first_trained.append((node, round))
+                if rounds and _has_no_examples(answers.replies[node], spec.settings):
+                    round = _NO_EXAMPLES
+            if round != state.first_trained.get(node):
+                first_trained[node] = round
+        return Outcome(first_trained=first_trained)
 
-    def check_exchange(self) -> None:
-        """Raise ``PeerUnreachable`` if the run is over and has exchanged no model; warn before.
-
-        Until then, the nodes may still get a connection.
-        """
-        training, result = self._training, self._training.result
-        if result.traffic.bytes_between_clients or training.planner.settings.rehearsal:
-            return
-        if training.clock:  # no connection can be at fault
-            return
+    def why_no_exchange(self, spec: RunSpec, result: GossipResult) -> str:
+        """Return the reason and the remedy if connections have kept all models from arriving."""
+        if result.traffic.bytes_between_clients or spec.settings.rehearsal:
+            return ""
+        if self._runtime.network:  # no connection can be at fault
+            return ""
         # A node that has failed had no model to send, and the others go on without it.
         between = (one for one in result.missing_models if one.holder != one.reader)
-        blocked = (
-            one for one in between if result.unreachable or one.holder not in result.failures
-        )
+        failed = self._roster.failures
+        blocked = (one for one in between if result.unreachable or one.holder not in failed)
         if (one := next(blocked, None)) is None:
-            return
+            return ""
         check = "--listen, --advertise, certificates and firewalls"
-        if training.planner.settings.relay:
+        if spec.settings.relay:
             check = "that the option relay has the relay's address, and that the sites can reach it"
-        advice = (
+        return (
             f"Node {one.reader} got none from node {one.holder}: {brief(one.reason, MAX_TEXT)}. "
             f"Check {check}."
         )
-        if training.is_over:
-            result.verdict = Verdict(no_exchange=True)
-            raise PeerUnreachable(f"{result.verdict} {advice}")
-        if not self._has_warned:
-            self._has_warned = True
-            log(WARNING, "No model was exchanged so far; without one the run will fail. %s", advice)
 
-    def judge(self) -> None:
-        """Add the verdict to the result if the run is over; call this after the evaluation."""
-        training, result = self._training, self._training.result
-        if training.is_over:
-            # Nodes that were removed, or have spent their privacy budget, are away on purpose.
-            failed = result.failures.keys() - training.roster.removed - result.without_budget
-            tally = _missing_rounds(training.plan, training.last, result.missing_models, failed)
-            result.verdict = tally.added_to(self._judge_final_model(), training.last)
+    def verdict(self, spec: RunSpec, state: RunState, final: Answers, num_compared: int) -> Verdict:
+        """Judge a run that is over.
 
-    def _judge_final_model(self) -> Verdict:
-        training, result = self._training, self._training.result
-        num_compared = len(training.evaluations.sketches.get(training.last, ()))
-        if not (training.mean.has_final_model or isinstance(result, SearchResult)):
-            return Verdict(num_compared=num_compared)
-        trained = {node: round for node, round in self._first.items() if round > 0}
+        ``final`` are the answers to its last order, and ``num_compared`` is the number of models in
+        its last consensus distance.
+        """
+        result = state.result
+        verdict = Verdict(num_compared=num_compared)
+        if spec.has_final_model or isinstance(result, SearchResult):
+            reached, left_out = self._reached(state)
+            layout = replace(spec.initial.layout, names=state.names)
+            initial = content_digest(layout.arranged(from_record(spec.initial.shared)))
+            has_missing = any(one.holder != one.reader for one in result.missing_models)
+            lacking = (node for node, one in final.reports.items() if one.report.lacks_mean)
+            verdict = Verdict(
+                no_exchange=self._runtime.has_no_arrivals() and has_missing,
+                is_untrained=not reached or result.digest == initial,
+                older_round=result.served_round if result.served_round < state.last else 0,
+                left_out=tuple(sorted(left_out)),
+                without_final_model=tuple(sorted(lacking)),
+                num_compared=num_compared,
+            )
+        # Nodes that were removed, or have spent their privacy budget, are absent on purpose.
+        failed = self._roster.failures.keys() - self._roster.removed - result.without_budget
+        tally = _missing_rounds(state.plan, state.last, result.missing_models, failed)
+        return tally.added_to(verdict, state.last)
+
+    def _reached(self, state: RunState) -> tuple[set[int], set[int]]:
+        """Return the nodes whose training is in the final model, and those whose is not."""
+        result, firsts = state.result, state.first_trained
+        trained = {node: round for node, round in firsts.items() if round > 0}
         reached: set[int] = set()
-        for round, nodes in _contributors(training.plan, result):
+        for round, nodes in _contributors(state.plan, result):
             begun = (node for node in nodes if trained.get(node, round + 1) <= round)
             reached.update(node for node in begun if (node, round) not in self._skipped)
             if len(reached) == len(trained):  # usually after the last round alone
                 break
-        left_out = {node for node, round in self._first.items() if round != _NO_EXAMPLES} - reached
+        left_out = {node for node, round in firsts.items() if round != _NO_EXAMPLES} - reached
         if left_out and isinstance(result, SearchResult):  # others have trained other candidates
-            turns = map(training.plan.active, range(1, training.last + 1))
+            turns = map(state.plan.active, range(1, state.last + 1))
             left_out &= {active[slot] for active in turns for slot in result.slots}
-        layout = training.planner.arrays.layout
-        initial = content_digest(layout.arranged(from_record(training.planner.initial.shared)))
-        reports = training.messenger.reports
-        is_cut_off = training.clock is not None and not training.clock.totals.has_arrivals
-        return Verdict(
-            no_exchange=is_cut_off and any(m.holder != m.reader for m in result.missing_models),
-            is_untrained=not reached or result.digest == initial,
-            older_round=result.served_round if result.served_round < training.last else 0,
-            left_out=tuple(sorted(left_out)),
-            without_final_model=tuple(n for n in sorted(reports) if reports[n].report.lacks_mean),
-            num_compared=num_compared,
-        )
+        return reached, left_out
+
+
+def reopened(state: RunState) -> Outcome:
+    """Return the outcome that prepares the state of an earlier run for a new verdict."""
+    first_trained: dict[int, int] = {}
+    if not state.first_trained:  # older checkpoints do not have them
+        for round in range(state.last, 0, -1):
+            first_trained |= {node: round for node in state.plan.active(round) if node != VACANT}
+    return Outcome(verdict=Verdict(), first_trained=first_trained)
+
+
+def _has_no_examples(reply: Message, settings: Settings) -> bool:
+    """Return whether all trainings in a reply have the weight 0."""
+    if settings.weighting != EXAMPLES:
+        return False
+    sizes = reply.content.metric_records.get("metrics", MetricRecord()).get(
+        settings.weighted_by_key
+    )
+    return isinstance(sizes, list) and not any(sizes)
 
 
 def _missing_rounds(
@@ -155,21 +160,21 @@ def _missing_rounds(
         if not one.reason.endswith(SITS_OUT):
             holders[one.round].add(one.holder)
             # If all trainings have failed, the slot that stands in for them has no entry.
-            stand_in = re.fullmatch(r"the untrained model of slot (\d{1,9})", one.used)
-            if stand_in and 0 < one.round <= last and int(stand_in[1]) < plan.num_slots:
-                holders[one.round] |= {plan.active(one.round)[int(stand_in[1])]} - {VACANT}
+            slot = one.untrained_slot
+            if slot is not None and 0 < one.round <= last and slot < plan.num_slots:
+                holders[one.round] |= {plan.active(one.round)[slot]} - {VACANT}
     newcomers = range(plan.num_nodes - len(plan.joined), plan.num_nodes)
     joined = dict(zip(newcomers, plan.joined, strict=True))
     firsts = [first for first, _ in plan.live if first <= last] or [1]
     tally = MissingTally()
     for first, end in pairwise([*firsts, last + 1]):
         live = plan.live_in(first)
-        away = set() if live is None else failed.difference(live)
-        away = {node for node in away if joined.get(node, 1) <= first}
+        absent = set() if live is None else failed.difference(live)
+        absent = {node for node in absent if joined.get(node, 1) <= first}
         reported = [holders[round] for round in range(first, end) if round in holders]
         for nodes in reported:
-            tally.add(nodes | away)
-        tally.add(away, end - first - len(reported))
+            tally.add(nodes | absent)
+        tally.add(absent, end - first - len(reported))
     return tally
 
 
@@ -192,7 +197,7 @@ def _contributors(plan: Plan, result: GossipResult) -> Iterator[tuple[int, list[
             if one.reader_slot not in slots or readers[one.reader_slot] != one.reader:
                 continue
             # After a failed training, the model with which it began may take its place.
-            if one.used != f"the untrained model of slot {one.slot}":
+            if one.untrained_slot != one.slot:
                 cut.add((one.slot, one.reader_slot))
             if (found := _EARLIER.match(one.used)) and 0 < (earlier := int(found[2])) <= round:
                 is_own = found[1].startswith("this")

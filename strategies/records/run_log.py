@@ -6,12 +6,13 @@ import shlex
 import time
 from collections import Counter
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
 from logging import INFO, WARNING
 from pathlib import Path
 from typing import Any
 
 import numpy as np
-from flwr.app import ArrayRecord
+from flwr.app import ArrayRecord, MetricRecord
 
 from ...server_free.arrays.models import short
 from ...server_free.plans import Plan
@@ -19,7 +20,8 @@ from ...server_free.reachability import relayed_text
 from ...server_free.runs.display import clock_text, epsilon_text, time_text
 from ...server_free.support.logs import brief, log, size_text
 from ..results import GossipResult, SearchResult, storable
-from ..run import TrainingRun
+from ..run.order import SegmentOrder
+from ..run.outcome import Outcome
 
 SILENCE_S = 60.0
 """Longest time without a row in seconds, if segments are shorter."""
@@ -29,6 +31,37 @@ _FEWEST_ROWS = 4
 
 Cells = dict[str, str]
 """Column -> text of a row."""
+
+
+@dataclass(slots=True)
+class _Progress:
+    """The part of a run's outcomes that the table still needs."""
+
+    shows_evaluations: bool = True
+    counts_idle: bool = False
+    resumed: int = 0
+    last: int = 0
+    num_rounds: int = 0
+    num_bytes: int = 0
+    train: dict[int, MetricRecord] = field(default_factory=dict)
+    nodes: dict[int, MetricRecord] = field(default_factory=dict)
+    server: dict[int, MetricRecord] = field(default_factory=dict)
+
+    def add(self, outcome: Outcome) -> None:
+        if outcome.last is not None:
+            self.last = outcome.last
+        if outcome.plan is not None:
+            self.num_rounds = outcome.plan.num_rounds
+        if outcome.traffic is not None:
+            self.num_bytes = outcome.traffic.bytes_between_clients
+        self.train.update(outcome.train_metrics)
+        self.nodes.update(outcome.evaluate_metrics)
+        self.server.update(outcome.server_metrics)
+
+    def forget_before(self, round: int) -> None:
+        for metrics in (self.train, self.nodes, self.server):
+            for earlier in [one for one in metrics if one < round]:
+                del metrics[earlier]
 
 
 class RunLog:
@@ -53,6 +86,7 @@ class RunLog:
         self._last = 0  # the round of the newest row
         self._before = (0, 0.0, 0)  # round, seconds and bytes at the end of the previous segment
         self._advice = ""  # that of a simulated clock
+        self._now = _Progress()
 
     def start(self, initial: ArrayRecord, every: int | None) -> None:
         """Log the size of the run, and when it evaluates: after every ``every`` rounds, if ever."""
@@ -66,49 +100,37 @@ class RunLog:
             text += f"; evaluation after rounds {listed} (evaluate_every={every})"
         log(INFO, "%s", text)
 
-    def start_clock(self) -> None:
-        """Count the time from now, when the nodes have joined, as the run folder does."""
+    def begin(self, earlier: Outcome, shows_evaluations: bool, counts_idle: bool) -> None:
+        """Begin the rows of a run, which goes on from the ``earlier`` outcomes.
+
+        The time counts from now, when the nodes have joined, as in the run folder. A search adds
+        the rows of its candidates itself, so its passes do not show their evaluations.
+        """
         if self._trained_s is None:  # the passes of a search share one clock
             self._began = time.monotonic()
+        self._before = (0, 0.0, 0)
+        self._now = _Progress(shows_evaluations, counts_idle, resumed=earlier.last or 0)
+        self._now.add(earlier)
 
-    def end_rounds(self) -> None:
-        """Note the end of a segment's rounds. As in the run folder, its evaluation comes later."""
-        self._trained_s = self.seconds()
+    def add_order(self, order: SegmentOrder) -> None:
+        """Log nothing: the table has only rounds that are over."""
 
-    def add_segment(self, training: TrainingRun) -> None:
-        """Add the evaluations that are complete now, or else a sign of life if one is due."""
-        result, done = training.result, training.last_complete_round
-        nodes, server = result.evaluate_metrics_clientapp, result.evaluate_metrics_serverapp
-        now = (training.last, self._trained_s or 0.0, result.traffic.bytes_between_clients)
-        if self._before[0] >= training.last:  # the next pass of a search begins
-            self._before = (0, 0.0, 0)
-        if isinstance(result, SearchResult):  # the search adds the rows of its candidates itself
-            evaluated, num_silent = [], 0
-        else:
-            rounds = range(max(self._last + 1, training.planner.resumed), done + 1)
-            evaluated = [round for round in rounds if round in nodes or round in server]
-            num_silent = done - self._last
-            if training.evaluations.idle and self._evaluates_early and not self._before[0]:
-                log(INFO, "Idle nodes count in the metrics too, with their older models.")
-        for round in evaluated:
-            cells = _evaluation_cells(nodes.get(round, {}), storable(server.get(round)))
-            self._add(round, cells | self._cost_cells(round, now))
-        is_due = (
-            num_silent > self.num_rounds / _FEWEST_ROWS
-            or (num_silent and training.is_over)
-            or time.monotonic() - self._written >= SILENCE_S
-        )
-        if is_due and not evaluated:
-            trained = _metric_cells(result.train_metrics_clientapp.get(done, {}))
-            cells = {"train loss": trained["loss"]} if "loss" in trained else {}
-            self._add(done, cells | self._cost_cells(done, now), is_evaluation=False)
-        self._before = now
-        self._advice = training.clock.advice if training.clock else ""
+    def add(self, outcome: Outcome) -> None:
+        """Take the outcome of a step, and add rows once its segment is evaluated."""
+        self._now.add(outcome)
+        if outcome.advice is not None:
+            self._advice = outcome.advice
+        if outcome.is_trained:  # as in the run folder, the time of the evaluation comes later
+            self._trained_s = self.seconds()
+        if outcome.last_complete is not None:
+            self._add_rows(outcome.last_complete)
 
     def add_candidate(self, round: int, num_active: int, metrics: Mapping[str, Any]) -> None:
         """Add the evaluation of a candidate of a search."""
         time_cell = {"time": clock_text(self.seconds())}
-        self._add(round, {"active": str(num_active)} | _evaluation_cells(metrics, {}) | time_cell)
+        self._add_row(
+            round, {"active": str(num_active)} | _evaluation_cells(metrics, {}) | time_cell
+        )
 
     def end(self, result: GossipResult, folders: Iterable[Path]) -> None:
         """Log the result, what it cost, what went wrong, where to see more, and the verdict."""
@@ -158,6 +180,33 @@ class RunLog:
         """Return the seconds since the start."""
         return time.monotonic() - self._began
 
+    def _add_rows(self, done: int) -> None:
+        """Add the evaluations up to round ``done``, or else a sign of life if one is due."""
+        run = self._now
+        now = (run.last, self._trained_s or 0.0, run.num_bytes)
+        evaluated: list[int] = []
+        num_silent = 0
+        if run.shows_evaluations:
+            rounds = range(max(self._last + 1, run.resumed), done + 1)
+            evaluated = [round for round in rounds if round in run.nodes or round in run.server]
+            num_silent = done - self._last
+            if run.counts_idle and self._evaluates_early and not self._before[0]:
+                log(INFO, "Idle nodes count in the metrics too, with their older models.")
+        for round in evaluated:
+            cells = _evaluation_cells(run.nodes.get(round, {}), storable(run.server.get(round)))
+            self._add_row(round, cells | self._cost_cells(round, now))
+        is_due = (
+            num_silent > self.num_rounds / _FEWEST_ROWS
+            or (num_silent and run.last == run.num_rounds)
+            or time.monotonic() - self._written >= SILENCE_S
+        )
+        if is_due and not evaluated:
+            trained = _metric_cells(run.train.get(done, {}))
+            cells = {"train loss": trained["loss"]} if "loss" in trained else {}
+            self._add_row(done, cells | self._cost_cells(done, now), is_evaluation=False)
+        self._before = now
+        run.forget_before(done)
+
     def _cost_cells(self, round: int, now: tuple[int, float, int]) -> Cells:
         """Return the traffic and the time until the end of a round, interpolated in its segment."""
         rounds, seconds, traffic = zip(self._before, now, strict=True)
@@ -166,7 +215,7 @@ class RunLog:
             "time": clock_text(float(np.interp(round, rounds, seconds))),
         }
 
-    def _add(self, round: int, cells: Cells, is_evaluation: bool = True) -> None:
+    def _add_row(self, round: int, cells: Cells, is_evaluation: bool = True) -> None:
         """Log a row, below a new header if the evaluation has other columns than the last one."""
         total = str(self.num_rounds)
         cells = {"round": f"{round:{len(total)}}/{total}"} | cells

@@ -9,17 +9,22 @@ from logging import INFO
 from ...server_free.errors import GossipError
 from ...server_free.plans import VACANT, Plan
 from ...server_free.runs.reader import ALONE
+from ...server_free.runs.rows import Metrics
 from ...server_free.schedules import AllActive
 from ...server_free.support.logs import log
 from ...server_free.topologies import from_spec
-from ..contract import SegmentStrategy
-from ..loop import run_segments, stop_requests
+from ..loop.arguments import StartArguments
+from ..loop.contract import SegmentStrategy
+from ..loop.evaluating import evaluate_at_nodes
+from ..loop.segments import run_segments
+from ..loop.startup import RunKind, default_policy, open_run
+from ..loop.stop_requests import stop_requests
+from ..loop.training_run import TrainingRun
 from ..records.recording import Recording
 from ..records.run_log import RunLog
-from ..results import GossipResult
-from ..run import TrainingRun
-from ..settings import Settings, without_exchange
-from ..startup import StartArguments, open_run
+from ..run.order import EvaluationOrder, UserRecords
+from ..run.outcome import Outcome
+from ..settings import without_exchange
 
 
 class Alone(SegmentStrategy):
@@ -41,15 +46,16 @@ class Alone(SegmentStrategy):
         return "all nodes active, topology: alone"
 
 
-def train_alone(
-    settings: Settings, together: TrainingRun, arguments: StartArguments
-) -> GossipResult:
-    """Train all nodes alone after the run ``together``, in a folder inside its own."""
-    roster, privacy = together.roster, together.messenger.privacy
+def train_alone(together: TrainingRun, arguments: StartArguments) -> Outcome:
+    """Train all nodes alone after the run ``together``, and return what this adds to its result.
+
+    The new run gets a folder inside that of the other.
+    """
+    settings = together.spec.settings
     written = arguments.recording.written
     folder = written[0] / ALONE if written else ""
     strategy = Alone(replace(without_exchange(settings), folder=folder))
-    plan = strategy.plan_after(together.plan)
+    plan = strategy.plan_after(together.state.plan)
     log(INFO, "For comparison, each node now trains alone for %d rounds.", plan.num_rounds)
     own = replace(
         arguments,
@@ -61,35 +67,44 @@ def train_alone(
         log=RunLog(plan.num_rounds),
         checkpoint=None,
     )
+    policy = default_policy(strategy, own)
+    kind = RunKind(
+        has_common_model=False,  # the models stay where they are
+        is_alone=True,
+        # A sketch reveals much of a model, and the epsilon of the run does not cover this one.
+        asks_for_sketches=not together.state.result.privacy,
+    )
     with (
         closing(own.recording),
-        # The models have nothing in common, and stay where they are.
-        open_run(strategy, roster, plan, own, serves="never") as training,
-        stop_requests(training, own.recording.written) as is_stop_requested,
+        open_run(strategy, together.roster, plan, own, policy, kind) as run,
+        stop_requests(run.runtime, own.recording.written) as is_stop_requested,
     ):
-        training.messenger.privacy.is_alone = True
-        training.messenger.privacy.logged = privacy.logged
-        # A sketch reveals much of a model, and the epsilon of the run does not cover this one.
-        training.evaluations.asks_for_sketches = not privacy.counts
-        run_segments(strategy, training, own, is_stop_requested)
-        if is_stop_requested() and training.last < plan.num_rounds:
+        run_segments(strategy, run, own, policy, is_stop_requested=is_stop_requested)
+        if is_stop_requested() and run.state.last < plan.num_rounds:
             # As a finished run, it would make the common model look better than it is.
-            raise GossipError(f"their training was stopped after round {training.last}.")
+            raise GossipError(f"their training was stopped after round {run.state.last}.")
         if settings.compare == "cross-site":
-            _evaluate_across_sites(training)
-    privacy.add_comparison(training.result)
-    return training.result
+            run.apply(Outcome(cross_site=_evaluate_across_sites(run)))
+    alone = run.state.result
+    return Outcome(
+        alone=alone,
+        privacy=together.accounting.ledger.add_comparison(alone),
+        failures=tuple((node, one) for node, own in alone.failures.items() for one in own),
+    )
 
 
-def _evaluate_across_sites(training: TrainingRun) -> None:
-    """Let each node evaluate the models of all others, one after another."""
-    roster, last = training.roster, training.last
-    slots = {node: slot for slot, node in enumerate(training.plan.active(last))}
+def _evaluate_across_sites(run: TrainingRun) -> dict[int, dict[int, Metrics]]:
+    """Return owner -> node -> the metrics of the owner's model on the node's data."""
+    roster, last = run.roster, run.state.last
+    slots = {node: slot for slot, node in enumerate(run.state.plan.active(last))}
     nodes = sorted(slots.keys() & roster.evaluating - {VACANT})
+    found: dict[int, dict[int, Metrics]] = {}
     for shift in range(1, len(nodes)):
         # At any time, each model is read by one node only.
         owners = dict(zip(nodes, nodes[shift:] + nodes[:shift], strict=True))
-        training.evaluate({node: slots[owners[node]] for node in nodes if node in roster.live})
-        for node, metrics in training.messenger.per_node.take_metrics().get(last, {}).items():
-            if not training.messenger.reports[node].missing:  # else it has evaluated another model
-                training.result.cross_site.setdefault(owners[node], {})[node] = metrics
+        order = EvaluationOrder.of_slots(last, {node: slots[owners[node]] for node in nodes})
+        evaluated = evaluate_at_nodes(run, order, UserRecords(run.spec.evaluate_config))
+        for node, metrics in evaluated.metrics.items():
+            if not run.answers.reports[node].missing:  # else it has evaluated another model
+                found.setdefault(owners[node], {})[node] = metrics
+    return found

@@ -32,13 +32,18 @@ from ...server_free.forecast import (
 from ...server_free.messages import Measured
 from ...server_free.plans import Plan
 from ...server_free.topologies import from_spec
-from ..contract import SegmentStrategy
-from ..loop import evaluate_at_server, run_segments
+from ..loop.arguments import StartArguments
+from ..loop.contract import SegmentStrategy
+from ..loop.evaluating import evaluate_at_server
+from ..loop.segments import run_segments
+from ..loop.startup import RunKind, default_policy, open_run
+from ..loop.training_run import TrainingRun
 from ..nodes.roster import Roster
+from ..planning.mean_model import is_shared
+from ..planning.scheduler import SegmentScheduler
 from ..results import GossipResult
-from ..run import TrainingRun
-from ..segments import SegmentScheduler
-from ..startup import StartArguments, open_run
+from ..run.order import Policy, SegmentOrder, Task
+from ..run.outcome import Outcome
 from .alone import Alone
 
 MOST_ROUNDS = 15
@@ -67,22 +72,43 @@ def rehearse(
         raise PlanError("num_rounds is 0, which leaves nothing to rehearse; allowed is 1..")
     short = replace(arguments, evaluate_every=None, should_stop=None, on_round=None)
     whole = strategy.rehearsal_plan(plan.num_nodes, MOST_ROUNDS + 1)
-    with open_run(strategy, roster, whole, short) as training:
-        evaluate_at_server(training, arguments)
-        rehearsal = Rehearsal(training, plan, arguments)
-        training.scheduler.fix_length(1)
-        run_segments(strategy, training, short, is_done=rehearsal.is_over)
+    usual = default_policy(strategy, short)
+    policy = replace(usual, length=1, pauses=False)
+    measurements = Measurements()
+    with open_run(strategy, roster, whole, short, policy, RunKind(records=[measurements])) as run:
+        evaluate_at_server(run, arguments.evaluate_fn, is_due=False)
+        rehearsal = Rehearsal(run, plan, arguments, usual, measurements.by_node)
+        run_segments(strategy, run, short, policy, steer=rehearsal.next_policy)
         forecast = rehearsal.forecast()
-    return replace(training.result, forecast=forecast)
+    return replace(run.state.result, forecast=forecast)
+
+
+@dataclass(slots=True)
+class Measurements:
+    """Collects what the nodes measure in a rehearsal."""
+
+    by_node: dict[int, list[Measured]] = field(default_factory=dict)
+    """Node -> its measurements, one for each order."""
+
+    def add_order(self, order: SegmentOrder) -> None:
+        """Do nothing."""
+
+    def add(self, outcome: Outcome) -> None:
+        """Keep the measurements of an outcome."""
+        for cost in outcome.costs:
+            self.by_node.setdefault(cost.node, []).append(cost.measured)
 
 
 @dataclass(slots=True)
 class Rehearsal:
-    """Controls the rehearsal ``training``, and forecasts a run with ``plan`` and ``arguments``."""
+    """Steers the rehearsal ``run``, and forecasts one with ``plan`` and ``arguments``."""
 
-    training: TrainingRun
+    run: TrainingRun
     plan: Plan
     arguments: StartArguments
+    usual: Policy
+    """The policy that the strategy's class asks for."""
+    measured: Mapping[int, Sequence[Measured]]
     _rounds: list[tuple[int, int, float]] = field(default_factory=list)  # first, last, seconds
     _first_s: float = 0.0  # until the end of the first round
     _message_s: float = 0.0  # for a Flower message that asks for nothing
@@ -91,25 +117,25 @@ class Rehearsal:
 
     @property
     def _sequential(self) -> bool:
-        return self.training.planner.runtime.sequential
+        return self.run.runtime.sequential
 
-    def is_over(self) -> bool:
-        """Return whether to end the rehearsal; called after each message with rounds.
+    def next_policy(self, policy: Policy) -> Policy | None:
+        """Return the policy after a segment, or None to end the rehearsal.
 
         The first round may be slow, since clients load their data. Further ones show the pace of
         the run, and are left out if they would take too long.
         """
-        training, scheduler, clock = self.training, self.training.scheduler, self.arguments.log
-        now, last = clock.seconds(), training.last
+        run, scheduler, clock = self.run, self.run.planner.scheduler, self.arguments.log
+        now, last = clock.seconds(), run.state.last
         is_first = not self._rounds
         first = 1 if is_first else self._rounds[-1][1] + 1
-        took_s = now - self._resumed_s if self._sequential else training.messenger.segment_s(last)
+        took_s = now - self._resumed_s if self._sequential else run.answers.rounds_s
         self._rounds.append((first, last, took_s))
         self._trained_s = now
         if is_first:
             self._first_s = now
             if not self._sequential:
-                training.request({node: {} for node in training.roster.live})
+                run.request(dict.fromkeys(run.roster.live, Task()))
                 self._trained_s = clock.seconds()
                 self._message_s = self._trained_s - now
         self._resumed_s = clock.seconds()
@@ -117,22 +143,24 @@ class Rehearsal:
         limit_s = max(_LONGEST_S, _SHARE * self.plan.num_rounds * round_s)
         most = min(MOST_ROUNDS, self.plan.num_rounds)
         length = min(most - last, int((limit_s - (now - self._first_s)) / round_s))
-        scheduler.fix_length(1 if self._sequential else min(length, 2) if is_first else length)
-        evaluates = not self._sequential and scheduler.last_round(last + 1) == _EVALUATED + 1
-        training.evaluations.every = _EVALUATED if evaluates and length > 0 else None
-        return length < 1
+        if length < 1:
+            return None
+        policy = replace(policy, length=min(length, 2) if is_first else length, evaluate_every=None)
+        if not self._sequential and scheduler.last_round(last + 1, policy) == _EVALUATED + 1:
+            return replace(policy, evaluate_every=_EVALUATED)
+        return policy
 
     def forecast(self) -> Forecast:
         """Return the forecast, once the rehearsal has ended."""
-        training, plan, every = self.training, self.plan, self.arguments.evaluate_every
+        run, plan, every = self.run, self.plan, self.arguments.evaluate_every
         measured = speed = self._speed()
         # The segment that has had the evaluation, by its last round.
         interval = {_EVALUATED + 1: _EVALUATED} if self._with_evaluation() else {}
         trained = [
-            finish_times(training.plan, speed, first, last, interval.get(last)).values()
+            finish_times(run.state.plan, speed, first, last, interval.get(last)).values()
             for first, last, _ in self._rounds
         ]
-        # ``segment_s`` is the time of the node that started last, which ends among the first ones.
+        # ``rounds_s`` is the time of the node that started last, which ends among the first ones.
         expected = [max(times) if self._sequential else min(times) for times in trained]
         factor = 1.0
         if steady_s := sum(expected[1:]):
@@ -150,8 +178,8 @@ class Rehearsal:
             for option, other in self._alternatives(speed).items()
         }
         savings = {option: share for option, share in savings.items() if share >= WORTHWHILE}
-        advice, planner = None, training.planner
-        other = overlap_advice.switched(plan, planner.settings.changed(), *planner.runtime.places)
+        advice = None
+        other = overlap_advice.switched(plan, run.spec.settings.changed(), *run.runtime.places)
         if other and speed.links:  # a simulation tells nothing about the transfers of a deployment
 
             def switched_s(rounds: int) -> float:
@@ -161,7 +189,7 @@ class Rehearsal:
             if advice := overlap_advice.compare(plan, total_s, switched_s):
                 savings[advice.option] = advice.saving
         received, sent = self._traffic()
-        roster, reports = training.roster, training.messenger.measured
+        roster, reports = run.roster, self.measured
         sites = tuple(
             SiteForecast(
                 name=member.identity,
@@ -180,8 +208,8 @@ class Rehearsal:
             num_messages=num_messages + alone_messages,
             sites=sites,
             links=measured.links,
-            unreachable=tuple(training.result.unreachable),
-            relayed=dict(training.result.relayed),
+            unreachable=tuple(run.state.result.unreachable),
+            relayed=dict(run.state.result.relayed),
             failures={node: reasons[-1] for node, reasons in sorted(roster.failures.items())},
             savings=savings,
             overlap_advice=advice.text if advice else "",
@@ -197,7 +225,7 @@ class Rehearsal:
         steady: dict[int, float] = {}
         counts: Counter[Pair] = Counter()
         links_s: defaultdict[Pair, float] = defaultdict(float)
-        for node, reports in self.training.messenger.measured.items():
+        for node, reports in self.measured.items():
             trained = [one.rounds_s for one in reports if one.rounds_s]
             trained = trained[1:] or trained
             if trained:
@@ -229,14 +257,14 @@ class Rehearsal:
 
     def _with_evaluation(self) -> dict[int, Measured]:
         """Return node -> its report of the segment in which it has also evaluated."""
-        measured = self.training.messenger.measured.items()
+        measured = self.measured.items()
         return {n: one for n, own in measured for one in own if one.rounds_s and one.evaluation_s}
 
     def _final_evaluation_s(self) -> list[float]:
         """Return the seconds of each node's evaluation in a message of its own."""
         found = {
             node: max((one.evaluation_s for one in reports if not one.rounds_s), default=0.0)
-            for node, reports in self.training.messenger.measured.items()
+            for node, reports in self.measured.items()
         }
         return self._of_all(found)
 
@@ -251,26 +279,23 @@ class Rehearsal:
 
         If the ServerApp waits for an evaluation, this costs about as much as the end of a run.
         """
-        arguments, settings = self.arguments, self.training.planner.settings
+        arguments, runtime = self.arguments, self.run.runtime
         # With twice as many models, each takes twice as long on the same lines.
-        load = fetches_per_node(plan) / (fetches_per_node(self.training.plan) or 1.0)
+        load = fetches_per_node(plan) / (fetches_per_node(self.run.state.plan) or 1.0)
         speed = speed.scaled(1.0, load)
-        waits = arguments.should_stop is not None or self.training.evaluations.waits_for_metrics
+        waits = arguments.should_stop is not None or self.usual.waits_for_metrics
         pauses = arguments.evaluate_fn is not None or waits
-        fixed = (
-            1
-            if self._sequential or self.training.scheduler.by_round
-            else settings.rounds_per_message
-        )
+        length = runtime.segment_length(self.usual.length)
+        policy = replace(self.usual, length=length, evaluate_every=every, pauses=pauses)
         num_rounds = self._num_computed(plan)
-        scheduler = SegmentScheduler(num_rounds, every, fixed, arguments.timeout_s, pauses)
+        scheduler = SegmentScheduler(num_rounds, arguments.timeout_s)
         evaluates_within = None if waits else every
-        has_helper = plan.algorithm.overlaps and self.training.planner.runtime.deployed
+        has_helper = plan.algorithm.overlaps and runtime.deployed
         message_s = self._message_s + has_helper * _OVERLAP_START_S
         evaluation_s = self._message_s + max(self._final_evaluation_s())
         last, seconds, num_messages = 0, 0.0, 0
         while last < num_rounds:
-            first, last = last + 1, scheduler.last_round(last + 1)
+            first, last = last + 1, scheduler.last_round(last + 1, policy)
             trained_s = max(finish_times(plan, speed, first, last, evaluates_within).values())
             scheduler.record_duration(last - first + 1, trained_s, trained_s + message_s)
             seconds += trained_s + message_s
@@ -283,7 +308,7 @@ class Rehearsal:
 
     def _comparison(self, speed: MeasuredSpeed) -> tuple[float, int]:
         """Return the seconds and messages for the option ``compare``, (0, 0) without it."""
-        settings, every = self.training.planner.settings, self.arguments.evaluate_every
+        settings, every = self.run.spec.settings, self.arguments.evaluate_every
         if settings.compare == "none":
             return 0.0, 0
         alone = Alone(settings).plan_after(self.plan)
@@ -307,15 +332,16 @@ class Rehearsal:
 
         Only options that leave the result about as accurate are among them.
         """
-        planner, plan, every = self.training.planner, self.plan, self.arguments.evaluate_every
-        settings, found = planner.settings, dict[str, tuple[Plan, MeasuredSpeed, int | None]]()
-        compression = planner.compression
+        spec, plan, every = self.run.spec, self.plan, self.arguments.evaluate_every
+        settings, compression = spec.settings, self.run.codecs
+        found: dict[str, tuple[Plan, MeasuredSpeed, int | None]] = {}
         if compression.current == NONE:
             for codec in ("bf16", *(one for one in compression.safe[-1:] if one in UPDATES)):
                 share = compression.sizes[codec] / max(1, compression.sizes[NONE])
                 found[f'codec="{codec}"'] = plan, speed.scaled(1.0, share), every
         # Nodes that average in parts receive less than two models, so this would save little.
-        in_parts = planner.in_parts and parts.group(plan, 0, 1, planner.model_bytes)
+        has_parts = self.run.runtime.peer_setup(spec).in_parts
+        in_parts = has_parts and parts.group(plan, 0, 1, spec.model_bytes)
         needs_it = settings.needs_fixed_neighbours or settings.robust or settings.codec in UPDATES
         if not (needs_it or in_parts or settings.weighting == EXAMPLES):  # the graph is directed
             topology = from_spec("one-peer-exponential", plan.num_slots)
@@ -326,15 +352,13 @@ class Rehearsal:
 
     def _traffic(self) -> tuple[Counter[int], Counter[int]]:
         """Return node -> bytes that it receives from other nodes, and that it sends to them."""
-        plan, arguments, planner = self.plan, self.arguments, self.training.planner
+        plan, arguments, run = self.plan, self.arguments, self.run
         last, computed, every = plan.num_rounds, self._num_computed(plan), arguments.evaluate_every
-        reports = [
-            one for own in self.training.messenger.measured.values() for one in _with_fetches(own)
-        ]
+        reports = [one for own in self.measured.values() for one in _with_fetches(own)]
         fetched = sum(one.bytes_fetched for one in reports)
         half_step = fetched / max(1, sum(one.fetches for one in reports))  # maybe compressed
-        whole = encoded_bytes(planner.signature)
-        mean = whole - planner.model_bytes + planner.mean_bytes
+        whole = encoded_bytes(run.spec.signature)
+        mean = whole - run.spec.model_bytes + run.state.sent_bytes(run.spec)
         received: Counter[int] = Counter()
         sent: Counter[int] = Counter()
 
@@ -353,14 +377,16 @@ class Rehearsal:
             if arguments.evaluate_fn:
                 add(self._averaged(t)[1], share * mean)
             if arguments.should_stop:
-                add(fetches(plan, t, planner.evaluators(plan, t)), share * half_step)
+                add(fetches(plan, t, run.evaluations.evaluators.sample(plan, t)), share * half_step)
         add(fetches(plan, last, holders(plan, last)), half_step)
         mean_holder, averaged = self._averaged(last)
         add(averaged, mean)
-        evaluators = planner.evaluators(plan, last) if self.training.evaluations.enabled else {}
-        if self.training.shares_mean and not plan.robust:
-            nodes = dict.fromkeys([*evaluators, *self.training.roster.saving])
-            sources = planner.mean_sources(nodes, mean_holder)
+        evaluators = (
+            run.evaluations.evaluators.sample(plan, last) if run.evaluations.enabled else {}
+        )
+        if is_shared(run.spec, run.state.plan) and not plan.robust:
+            nodes = list(dict.fromkeys([*evaluators, *run.roster.saving]))
+            sources = run.planner.mean_sources(run.spec, run.state, nodes, mean_holder)
             for node in sources.keys() - {mean_holder}:
                 source = sources[node]
                 add(Counter([(node, source)]), mean if source == mean_holder else whole)
@@ -370,10 +396,10 @@ class Rehearsal:
 
     def _averaged(self, round: int) -> tuple[int, Counter[Pair]]:
         """Return the node that computes the mean model after ``round``, and what it fetches."""
-        roster, active = self.training.roster, self.plan.active(round)
-        slots = self.training.planner.spread(holders(self.plan, round).values())
+        run, active = self.run, self.plan.active(round)
+        slots = run.planner.serving(run.spec, list(holders(self.plan, round).values()))
         serving = [active[slot] for slot in slots]
-        reader = roster.by_connections(roster.live if self._sequential else serving)[0]
+        reader = run.planner.averagers(list(run.roster.live) if self._sequential else serving)[0]
         if self.plan.robust:
             serving = []  # the server gets them all
         return reader, Counter((reader, holder) for holder in serving if holder != reader)

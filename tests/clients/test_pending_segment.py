@@ -15,7 +15,7 @@ from flwr_gossip.clients.cli import run_commands
 from flwr_gossip.server_free.runs.pending import PENDING, PendingSegment, read_pending
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip
-from flwr_gossip.strategies.segments import SegmentScheduler
+from flwr_gossip.strategies.planning.scheduler import SegmentScheduler
 
 
 def test_the_round_is_estimated_from_the_time() -> None:

@@ -12,7 +12,7 @@ from flwr.app import Message, RecordDict
 from common.apps import quadratic_app
 from flwr_gossip.server_free.flower_internals import ErrorCode
 from flwr_gossip.server_free.simulation import InProcessGrid
-from flwr_gossip.strategies.nodes.replies import PendingMessages
+from flwr_gossip.strategies.nodes.pending_messages import PendingMessages
 
 
 class SlowGrid(InProcessGrid):

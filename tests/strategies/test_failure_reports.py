@@ -16,7 +16,8 @@ from flwr_gossip.server_free.flower_internals import ErrorCode
 from flwr_gossip.server_free.messages import MissingModel, missing_to_table
 from flwr_gossip.server_free.reachability import Probed, Unreachable
 from flwr_gossip.server_free.simulation import InProcessGrid
-from flwr_gossip.strategies import Gossip, GossipResult, messenger
+from flwr_gossip.strategies import Gossip, GossipResult
+from flwr_gossip.strategies.nodes import messenger
 from flwr_gossip.strategies.nodes.joining import assemble
 from flwr_gossip.strategies.nodes.roster import Roster
 from message_fields import fields_of, set_fields

@@ -9,7 +9,7 @@ from flwr.app import MetricRecord, RecordDict
 
 from flwr_gossip.clients.reports import stacked
 from flwr_gossip.strategies import Settings
-from flwr_gossip.strategies.contract import mean_metrics, train_metrics
+from flwr_gossip.strategies.loop.contract import mean_metrics, train_metrics
 from flwr_gossip.strategies.nodes.replies import per_round
 
 KEY = "num-examples"

@@ -6,6 +6,7 @@ import socket
 import subprocess
 import threading
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from typing import Any
 from unittest.mock import Mock
 
@@ -32,7 +33,7 @@ from flwr_gossip.server_free.peers.client.subprocess import _send
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import FetchTimeouts, ModelId, RunContext
 from flwr_gossip.strategies import Gossip
-from flwr_gossip.strategies.segments import SegmentPlanner
+from flwr_gossip.strategies.runtimes.shared_peer import SharedPeer
 
 pytestmark = pytest.mark.slow
 
@@ -106,7 +107,10 @@ def test_the_whole_mixing_runs_during_the_training_with_the_numbers_of_one_proce
     options = {"overlap": True, "evaluate_every": 2, **options}
     alone, calls = Calls(), Calls()
     with monkeypatch.context() as patch:  # a codec rounds parts otherwise than whole models
-        patch.setattr(SegmentPlanner, "in_parts", in_parts)
+        setup = SharedPeer.peer_setup
+        patch.setattr(
+            SharedPeer, "peer_setup", lambda *args: replace(setup(*args), in_parts=in_parts)
+        )
         grid = {"max_workers": NODES}
         app = quadratic_app(alone)
         one = play(Gossip(**options), app, NODES, ROUNDS, initial("float64"), grid=grid)

@@ -378,7 +378,7 @@ def test_pairs_are_named_and_secrets_are_not(
 def test_a_relay_that_is_down_is_named(
     relay: TappedRelay, start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("flwr_gossip.strategies.segments._START_S", 0.1)
+    monkeypatch.setattr("flwr_gossip.strategies.runtimes.deployment.START_S", 0.1)
     monkeypatch.setattr(routes, "RECONNECT_S", 0.0)
     check = Relays.check
 

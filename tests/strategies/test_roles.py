@@ -24,7 +24,7 @@ from flwr_gossip.server_free.errors import ModelError, NoNodesLeft, PlanError
 from flwr_gossip.server_free.flower_internals import from_record, to_record
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, Teleportation
-from flwr_gossip.strategies.codec_choice import _safe_codecs
+from flwr_gossip.strategies.planning.codec_choice import _safe_codecs
 
 Arrays = dict[str, np.ndarray]
 Update = Callable[[Arrays, int, int], Arrays]

@@ -17,7 +17,7 @@ from common.apps import Crash, play, quadratic_app
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.strategies import Gossip, Teleportation, TeleportationSearch
-from flwr_gossip.strategies.records import recording, run_log
+from flwr_gossip.strategies.records import recorder, run_log
 from report_pages import page_of
 
 ROUNDS = 20
@@ -70,7 +70,7 @@ def test_the_times_are_those_of_the_run_folder(
 ) -> None:
     clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
     monkeypatch.setattr(run_log, "time", clock)
-    monkeypatch.setattr(recording, "time", clock)
+    monkeypatch.setattr(recorder, "time", clock)
 
     def take_ten_seconds(*_: Any) -> MetricRecord:
         clock.now += 10

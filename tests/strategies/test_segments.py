@@ -8,14 +8,19 @@ from hypothesis import strategies as st
 
 from common.apps import Crash, play, quadratic_app
 from flwr_gossip.strategies import Gossip
-from flwr_gossip.strategies.segments import SegmentScheduler
+from flwr_gossip.strategies.planning.scheduler import SegmentScheduler
+from flwr_gossip.strategies.run.order import Policy
+
+FREE = Policy()
 
 
-def ends(scheduler: SegmentScheduler, seconds_per_round: float | None = None) -> list[int]:
+def ends(num_rounds, every, length, timeout_s, seconds_per_round=None, pauses=True) -> list[int]:
     """Return the last rounds of all segments of a run."""
+    scheduler = SegmentScheduler(num_rounds, timeout_s)
+    policy = Policy(length=length, evaluate_every=every, pauses=pauses)
     found, first = [], 1
-    while first <= scheduler.num_rounds:
-        last = scheduler.last_round(first)
+    while first <= num_rounds:
+        last = scheduler.last_round(first, policy)
         assert last >= first
         if seconds_per_round is not None:
             seconds = seconds_per_round * (last - first + 1)
@@ -26,18 +31,18 @@ def ends(scheduler: SegmentScheduler, seconds_per_round: float | None = None) ->
 
 
 def test_a_fixed_length() -> None:
-    assert ends(SegmentScheduler(7, None, 3, 3600.0)) == [3, 6, 7]
+    assert ends(7, None, 3, 3600.0) == [3, 6, 7]
 
 
 def test_stops_end_segments() -> None:
-    assert ends(SegmentScheduler(10, 4, 3, 3600.0)) == [3, 4, 7, 8, 10]
-    assert ends(SegmentScheduler(4, 2, 1, 3600.0)) == [1, 2, 3, 4]
-    assert ends(SegmentScheduler(5, 100, None, 3600.0)) == [2, 4, 5]
-    assert ends(SegmentScheduler(10, 4, 3, 3600.0, pauses=False)) == [3, 6, 9, 10]
+    assert ends(10, 4, 3, 3600.0) == [3, 4, 7, 8, 10]
+    assert ends(4, 2, 1, 3600.0) == [1, 2, 3, 4]
+    assert ends(5, 100, None, 3600.0) == [2, 4, 5]
+    assert ends(10, 4, 3, 3600.0, pauses=False) == [3, 6, 9, 10]
 
 
 def test_the_first_segment_is_short_and_later_ones_last_about_a_minute() -> None:
-    assert ends(SegmentScheduler(100, None, None, 3600.0), seconds_per_round=2.0) == [
+    assert ends(100, None, None, 3600.0, seconds_per_round=2.0) == [
         2,
         32,
         62,
@@ -47,11 +52,11 @@ def test_the_first_segment_is_short_and_later_ones_last_about_a_minute() -> None
 
 
 def test_no_segment_lasts_longer_than_a_quarter_of_the_timeout() -> None:
-    assert ends(SegmentScheduler(30, None, None, 80.0), seconds_per_round=2.0) == [2, 12, 22, 30]
+    assert ends(30, None, None, 80.0, seconds_per_round=2.0) == [2, 12, 22, 30]
 
 
 def test_rounds_longer_than_the_budget_go_one_by_one() -> None:
-    assert ends(SegmentScheduler(8, None, None, 3600.0), seconds_per_round=500.0) == [
+    assert ends(8, None, None, 3600.0, seconds_per_round=500.0) == [
         2,
         3,
         4,
@@ -63,33 +68,33 @@ def test_rounds_longer_than_the_budget_go_one_by_one() -> None:
 
 
 def test_rounds_that_take_no_time_are_no_division_by_zero() -> None:
-    assert ends(SegmentScheduler(1000, None, None, 3600.0), seconds_per_round=0.0) == [2, 1000]
+    assert ends(1000, None, None, 3600.0, seconds_per_round=0.0) == [2, 1000]
 
 
 def test_an_empty_measurement_changes_nothing() -> None:
-    scheduler = SegmentScheduler(100, None, None, 3600.0)
+    scheduler = SegmentScheduler(100, 3600.0)
     scheduler.record_duration(0, 1.0, 1.0)
-    assert scheduler.last_round(1) == 2
+    assert scheduler.last_round(1, FREE) == 2
 
 
 def test_the_first_evaluation_is_measured_before_a_segment_has_many() -> None:
-    scheduler = SegmentScheduler(10_000, 10, None, 3600.0, pauses=False)
-    assert ends(scheduler, seconds_per_round=0.01) == [2, 11, 6011, 10_000]
-    scheduler.resumed = 100
-    assert scheduler.last_round(103) == 111
+    assert ends(10_000, 10, None, 3600.0, 0.01, pauses=False) == [2, 11, 6011, 10_000]
+    scheduler = SegmentScheduler(10_000, 3600.0, resumed=100)
+    scheduler.record_duration(2, 0.02, 0.02)
+    assert scheduler.last_round(103, Policy(evaluate_every=10)) == 111
 
 
 def test_a_false_duration_cannot_make_a_segment_exceed_the_timeout() -> None:
-    scheduler = SegmentScheduler(10_000, None, None, 3600.0)
+    scheduler = SegmentScheduler(10_000, 3600.0)
     scheduler.record_duration(2, seconds=0.0, wall_s=8.0)  # at most 4 s for a round
-    assert scheduler.last_round(3) == 452
+    assert scheduler.last_round(3, FREE) == 452
 
 
 def walls(pauses_s: list[float], round_s: float, timeout_s: float = 3600.0) -> list[float]:
     """Return the wall seconds of segments with these pauses."""
-    scheduler, found, first = SegmentScheduler(10**9, None, None, timeout_s), [], 1
+    scheduler, found, first = SegmentScheduler(10**9, timeout_s), [], 1
     for pause_s in pauses_s:
-        rounds = scheduler.last_round(first) - first + 1
+        rounds = scheduler.last_round(first, FREE) - first + 1
         found.append(rounds * round_s + pause_s)
         scheduler.record_duration(rounds, rounds * round_s, found[-1])
         first += rounds
@@ -114,11 +119,11 @@ def test_one_wait_for_a_failed_node_does_not_lengthen_segments() -> None:
 
 
 def test_nodes_that_drift_apart_are_no_pause() -> None:
-    scheduler = SegmentScheduler(10**9, None, None, 3600.0)
+    scheduler = SegmentScheduler(10**9, 3600.0)
     for _ in range(20):
-        rounds = scheduler.last_round(1)
+        rounds = scheduler.last_round(1, FREE)
         scheduler.record_duration(rounds, seconds=rounds, wall_s=1.5 * rounds)
-    assert scheduler.last_round(1) == 60
+    assert scheduler.last_round(1, FREE) == 60
     assert scheduler.expected_s(60) == pytest.approx(90.0)
 
 
@@ -132,7 +137,7 @@ def test_nodes_that_drift_apart_are_no_pause() -> None:
 def test_every_round_is_in_one_segment_and_no_stop_inside_one(
     num_rounds: int, stops: int | None, fixed: int | None, seconds: float, timeout_s: float
 ) -> None:
-    found = ends(SegmentScheduler(num_rounds, stops, fixed, timeout_s), seconds)
+    found = ends(num_rounds, stops, fixed, timeout_s, seconds)
     assert found[-1] == num_rounds
     assert found == sorted(set(found))
     if stops is not None:
@@ -141,7 +146,7 @@ def test_every_round_is_in_one_segment_and_no_stop_inside_one(
 
 @pytest.mark.parametrize("num_rounds", [1, 2, 6])
 def test_short_runs_are_one_or_two_segments(num_rounds: int) -> None:
-    assert len(ends(SegmentScheduler(num_rounds, None, None, 3600.0), 0.01)) == 1 + (num_rounds > 2)
+    assert len(ends(num_rounds, None, None, 3600.0, 0.01)) == 1 + (num_rounds > 2)
 
 
 def test_one_short_segment_follows_the_loss_of_nodes(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -32,7 +32,8 @@ from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.tunnel.tickets import TOKEN_VARIABLE
 from flwr_gossip.server_free.peers.types import Kind, RunContext
 from flwr_gossip.server_free.simulation import InProcessGrid
-from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, run, serverless
+from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
+from flwr_gossip.strategies.loop import training_run as run
 
 pytestmark = pytest.mark.usefixtures("patient_probes", "running_clock")
 ROUNDS, STOP_IN = 24, 5
@@ -211,7 +212,7 @@ def test_the_segment_goes_on_if_a_peer_takes_no_order(
 def test_a_peer_that_is_out_of_reach_is_given_up(
     stopped: StoppedRun, relay: str, start: Any, monkeypatch, caplog
 ) -> None:
-    monkeypatch.setattr("flwr_gossip.strategies.stopping.MAX_HOLD_S", 1.0)
+    monkeypatch.setattr("flwr_gossip.strategies.runtimes.deployment.MAX_HOLD_S", 1.0)
     stop = SegmentStop.run
 
     async def run_without_admission(self, peers, closed, tickets) -> int:

@@ -27,6 +27,8 @@ from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
 from flwr_gossip.strategies.nodes.joining import assemble
 from flwr_gossip.strategies.nodes.roster import Roster
+from flwr_gossip.strategies.run.order import SegmentOrder, Task
+from flwr_gossip.strategies.runtimes.deployment import Deployment
 from flwr_gossip.strategies.strategy import Decentralized
 from proxies import free_port
 
@@ -175,7 +177,10 @@ def test_a_pair_that_connects_in_one_direction_only_is_dropped_in_both() -> None
     plan = Gossip("ring").plan(4, 10)
 
     def fields(node: int, again: bool = False) -> tuple[set[int], list[int]]:
-        found = roster.connection_fields(plan, node, {}, False, again)
+        runtime = Deployment(roster)
+        order = SegmentOrder.after(1, {node: Task()})
+        for _ in range(4 if again else 3):  # pairs are probed again with orders 1, 2, 4, 8, ...
+            found = runtime.request_fields(None, plan, order, [node], started={node})[node]
         cut = set(found["cut"])
         assert found["unread_by"] == sorted(cut)
         return cut, found["probe"]

@@ -20,7 +20,7 @@ from flwr_gossip.server_free.peers import in_process_peer
 from flwr_gossip.server_free.peers.types import Kind, Missing, ModelId
 from flwr_gossip.server_free.simulation import Network, OnOff
 from flwr_gossip.strategies import Gossip, Teleportation, TeleportationSearch, serverless
-from flwr_gossip.strategies.codec_choice import CodecChoice
+from flwr_gossip.strategies.planning.codec_choice import CodecChoice
 
 INT4, INT8 = "update:int4", "update:int8"
 NODES, ROUNDS = 4, 6
@@ -300,6 +300,7 @@ def test_a_layer_that_was_frozen_before_the_updates_began_costs_next_to_nothing(
 
     def choose(self, first, reported):
         self.current = INT4 if first > 2 else "none"
+        return {}
 
     def trained(rounds):
         arrays = ArrayRecord({name: Array(start(LARGE)) for name in ("a.weight", "b.weight")})

@@ -27,7 +27,7 @@ from flwr_gossip.server_free.peers.types import (
     StaleRun,
     final_id,
 )
-from flwr_gossip.strategies import segments
+from flwr_gossip.strategies.planning import scheduler
 
 KEY, OTHER_KEY = b"k" * 32, b"o" * 32
 MODEL = encode({"w": np.arange(10, dtype=np.float32)})
@@ -317,7 +317,7 @@ def test_a_run_keeps_its_models_during_the_longest_segment_of_another(
     for name in ("waiting", "at work"):
         box.open(name, KEY)
         box.put(name, INITIAL, MODEL)
-    now += 1.2 * segments._LONGEST_S
+    now += 1.2 * scheduler._LONGEST_S
     with pytest.raises(MailboxFull):
         box.put("at work", at(1), MODEL)
     assert box.held("waiting") == (INITIAL,)

@@ -1,0 +1,178 @@
+"""The decentralized strategy that does the work of a project's own, and the base of its facades."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from logging import INFO, WARNING
+from typing import Any
+from weakref import WeakSet
+
+from flwr.app import Message, RecordDict
+
+from ...server_free.algorithms.server_optimizers import FedAdagrad
+from ...server_free.arrays.layouts import DROP
+from ...server_free.arrays.weighting import EQUAL, EXAMPLES
+from ...server_free.errors import PlanError
+from ...server_free.options import refuse
+from ...server_free.plans import Plan
+from ...server_free.support.logs import log
+from ...server_free.topologies import Topology, from_spec
+from ..gossip import Gossip
+from ..settings import Options
+from ..strategy import Decentralized
+from ..teleportation import Teleportation
+from .server_steps import server_optimizer
+from .traits import Traits
+
+_KEYS = ("weighted_by_key", "arrayrecord_key", "configrecord_key")
+_OF_THE_STRATEGY = (
+    *_KEYS,
+    "fraction_evaluate",
+    "train_metrics_aggr_fn",
+    "evaluate_metrics_aggr_fn",
+)
+
+_MANY_NODES = 32
+_SPARSE = "base-graph:3"
+
+_TRAINED: WeakSet[Any] = WeakSet()
+"""The strategy objects with an optimizer that have had a run."""
+
+
+class Serverless(Decentralized):
+    """Gossip, or Teleportation if the project's strategy samples some of the nodes."""
+
+    _reports_as_sent = True
+    _replaces_server = True
+
+    def __init__(self, traits: Traits, topology: str | Topology, options: Options) -> None:
+        strategy = traits.strategy
+        for name in options.keys() & _OF_THE_STRATEGY:
+            raise PlanError(
+                f"serverless(...) got {name}, but the strategy decides that: leave it out, and set "
+                f"it in {traits.name}(...)."
+            )
+        self.optimizer = server_optimizer(traits)
+        # A node that may lie about its model may also lie about its examples.
+        weighting = EQUAL if options.get("robust") and not self.optimizer else EXAMPLES
+        given: Any = {"weighting": weighting, **options}
+        # Flower's adaptive optimizers keep the initial arrays and their order; all others follow.
+        if not options.get("unreturned") and not isinstance(self.optimizer, FedAdagrad):
+            given["unreturned"] = DROP
+        given["fraction_evaluate"] = float(traits.evaluates)
+        given |= {name: getattr(strategy, name) for name in _KEYS if not traits.is_old}
+        if self.optimizer:
+            for name in options.keys() & {"algorithm", "momentum"}:
+                raise PlanError(
+                    f"serverless(...) got {name}, but {traits.name} has an optimizer of its own: "
+                    f"leave {name} out, or use FedAvg."
+                )
+            given["algorithm"] = self.optimizer
+        super().__init__(**given)
+        self.traits = traits
+        self.selects = traits.selects
+        self.trained: dict[int, dict[int, RecordDict]] = {}  # round -> node -> records
+        self._options: Options = given
+        self._gossip = Gossip(topology, **given)
+
+    def plan(self, num_nodes: int, num_rounds: int) -> Plan:
+        """Return the plan of Gossip or of Teleportation."""
+        return self._inner(num_nodes).plan(num_nodes, num_rounds)
+
+    def rehearsal_plan(self, num_nodes: int, num_rounds: int) -> Plan:
+        """Return the plan in which Gossip or Teleportation rehearses."""
+        return self._inner(num_nodes).rehearsal_plan(num_nodes, num_rounds)
+
+    def admits(self, plan: Plan) -> bool:
+        """Return whether new nodes join; by default they do, unless other options rule it out."""
+        if "admit_new_nodes" in self._options:
+            return self.settings.admit_new_nodes
+        topology = {} if plan.has_idle_nodes else {"topology": plan.topology}
+        try:
+            refuse({**self.settings.changed(), **topology, "admit_new_nodes": True})
+        except PlanError:
+            return False
+        return True
+
+    def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> Any:
+        """Keep the nodes' records of each round for the project's strategy, and record them."""
+        self.trained = self._current.metrics_by_round(replies)
+        return None, self._add_train_metrics(self.trained)
+
+    def describe(self) -> str:
+        """Return one line about the strategy and the topology."""
+        return f"{self.traits.name} without a server, topology: {self._gossip.topology}"
+
+    def log_plan(self, plan: Plan) -> None:
+        """Say how the nodes work, and with many of them what a sparser topology would save."""
+        count, inner = plan.num_nodes, self._inner(plan.num_nodes)
+        log(INFO, "It runs as %s: %s", type(inner).__name__, inner.describe())
+        is_dense = plan.topology.spec == "complete" and not plan.has_idle_nodes
+        if is_dense and count > _MANY_NODES and not self.optimizer:
+            sparse = from_spec(_SPARSE, count)
+            rounds = range(1, (sparse.period or 1) + 1)
+            most = max(len(sparse.weights(node, t)) - 1 for t in rounds for node in range(count))
+            text = (
+                "Each node exchanges with %d others in every round. With serverless(strategy, "
+                "topology=%r) these are at most %d, which saves %.0f %% of the transfers; the "
+                "result is then no longer exactly that of %s."
+            )
+            saved = 100 * (1 - most / (count - 1))
+            log(INFO, text, count - 1, _SPARSE, most, int(saved), self.traits.name)
+
+    def _evaluate_every(self, num_rounds: int) -> int:
+        return self.settings.evaluate_every or 1
+
+    def _inner(self, num_nodes: int) -> Decentralized:
+        """Return the strategy that plans the run.
+
+        Nobody can know in advance which nodes the project's own code selects. So all nodes hold
+        the model then, and those that it leaves out do not train.
+        """
+        num_active = self.traits.num_trained(num_nodes)
+        if self.selects or not 0 < num_active < num_nodes:
+            return self._gossip
+        if self.settings.overlap:
+            fraction = "fraction_fit" if self.traits.is_old else "fraction_train"
+            raise PlanError(
+                f"overlap is True, but with its {fraction}, {self.traits.name} trains "
+                f"{num_active} of {num_nodes} nodes in a round. Overlap needs all nodes to train: "
+                f"set {fraction}=1.0, or leave overlap out."
+            )
+        return Teleportation(num_active, self._gossip.topology, **self._options)
+
+
+class Facade:
+    """Base class of what ``serverless`` returns: its attributes are those of the strategy."""
+
+    records_itself = True
+    _strategy: Any
+    _arguments: tuple[str | Topology, Options]
+
+    def __init__(self, strategy: Any, topology: str | Topology, options: Options) -> None:
+        vars(self).update(_strategy=strategy, _arguments=(topology, options))
+        Serverless(Traits.of(strategy), topology, options)  # reports mistakes at once
+
+    def _next_run(self) -> Serverless:
+        """Return the strategy for one run; the project may have changed attributes before it."""
+        run = Serverless(Traits.of(self._strategy), *self._arguments)
+        if run.optimizer and self._strategy in _TRAINED:
+            text = (
+                "%s is started again, but the state of its optimizer ended with the previous run, "
+                "unlike at a server. To keep it, train all rounds in one run."
+            )
+            log(WARNING, text, run.traits.name)
+        if run.optimizer and not run.settings.rehearsal:
+            _TRAINED.add(self._strategy)
+        return run
+
+    def __getattr__(self, name: str) -> Any:
+        if "_strategy" not in vars(self):  # while it is copied or unpickled
+            raise AttributeError(name)
+        return getattr(self._strategy, name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        setattr(self._strategy, name, value)
+
+    def __repr__(self) -> str:
+        return f"serverless({self._strategy!r})"

@@ -1,0 +1,1 @@
+"""The ServerApp's loop: assembles a run, and drives it from one order to the next."""

@@ -1,0 +1,98 @@
+"""Turns the nodes' answers to an order into its outcome."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+
+from ...server_free.arrays.layouts import Names
+from ...server_free.messages import MissingModel, Report
+from ...server_free.plans import Plan
+from ..nodes.messenger import Answers
+from ..nodes.roster import Roster
+from ..planning.budgets import PrivacyLedger
+from ..run.order import Order, SegmentOrder
+from ..run.outcome import NodeCost, Outcome
+from ..run.spec import RunSpec
+from ..run.state import RunState
+from ..runtimes.base import Runtime
+from .observed_arrays import ObservedArrays
+
+
+@dataclass(slots=True)
+class Accounting:
+    """Reads the reports of one run."""
+
+    roster: Roster
+    runtime: Runtime
+    ledger: PrivacyLedger
+    warned: set[str]
+    """The warnings about arrays so far, also those of earlier runs of the same ``start``."""
+    entered: set[MissingModel]
+    """The missing models in the outcomes so far, as :func:`without_reason` returns them."""
+
+    def outcome(self, spec: RunSpec, state: RunState, order: Order, answers: Answers) -> Outcome:
+        """Return what the answers change in a run with this ``state``."""
+        traffic = self.runtime.add_answers(answers, state.result.traffic)
+        failures = self.roster.take_failures()
+        if answers.shapes:  # the segment begins again
+            return Outcome(traffic=traffic, failures=failures)
+        trains = isinstance(order, SegmentOrder) and order.has_rounds
+        reports = {node: one.report for node, one in answers.reports.items()}
+        return Outcome(
+            last=answers.last if trains else None,
+            traffic=traffic,
+            failures=failures,
+            privacy=self.ledger.add(set(answers.asked if trains else ()), answers.reports),
+            names=self._new_names(spec, state, reports),
+            unreachable=self.roster.connections.unreachable(self.roster.live),
+            missing_models=self._new_missing(answers.missing),
+            stale_models=tuple(one for report in reports.values() for one in report.stale_models),
+            clipped=_clipped(state.plan, state.result.clipped, reports),
+            relayed=tuple(
+                (node, holder, num_bytes)
+                for node, report in reports.items()
+                for holder, num_bytes in report.relayed.items()
+            ),
+            costs=tuple(
+                NodeCost(node, one.bytes_fetched, one.bytes_published, one.seconds, one.measured)
+                for node, one in reports.items()
+            ),
+        )
+
+    def _new_names(
+        self, spec: RunSpec, state: RunState, reports: dict[int, Report]
+    ) -> Names | None:
+        """Return the names of the layout, if the replies have changed them."""
+        initial = spec.initial
+        tells = spec.settings.unreturned is None
+        arrays = ObservedArrays(spec.signature, initial.roles, initial.layout, tells, self.warned)
+        names = arrays.read(reports)
+        return None if names == state.names else names
+
+    def _new_missing(self, reported: Iterable[MissingModel]) -> tuple[MissingModel, ...]:
+        new = []
+        for one in reported:
+            key = without_reason(one)
+            if key not in self.entered:
+                self.entered.add(key)
+                new.append(one)
+        return tuple(new)
+
+
+def without_reason(missing: MissingModel) -> MissingModel:
+    """Return the part of an entry that stays if a node mixes a round again, as to evaluate it."""
+    return replace(missing, kind="", reason="")
+
+
+def _clipped(plan: Plan, before: Counter[int], reports: dict[int, Report]) -> dict[int, int]:
+    """Return the new totals of the nodes whose models were clipped."""
+    new: Counter[int] = Counter()
+    for node, report in reports.items():
+        if report.clipped and plan.robust:
+            # A node can only speak of the models that it has read. In Gossip, slots are nodes.
+            rounds = (round - 1 for round in report.rounds if round > 1)
+            read = Counter(one.node for round in rounds for one in plan.row(node, round))
+            new += Counter(report.clipped) & read
+    return {node: before[node] + count for node, count in new.items()}

@@ -1,0 +1,218 @@
+"""Carries orders to the nodes in Flower's messages, and brings their answers back."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from typing import Any
+
+from flwr.app import ConfigRecord, Message, MessageType, RecordDict
+from msgspec.structs import asdict
+
+from ...server_free.arrays.layouts import ArrayLayout
+from ...server_free.arrays.weighting import EXAMPLES
+from ...server_free.membership import Membership
+from ...server_free.messages import (
+    EVALUATION_RECORD,
+    GIVEN_RECORD,
+    INITIAL_RECORD,
+    MAX_SECONDS,
+    PRIVATE_RECORD,
+    RECORD,
+    EvaluationRequest,
+    ExchangeOptions,
+    RunSetup,
+    SegmentRequest,
+    WorkRequest,
+)
+from ...server_free.peers.late_models import signed_text
+from ...server_free.plans import Plan, PlanContent
+from ..nodes.messenger import Answers, Meanwhile, Messenger
+from ..nodes.roster import Roster
+from ..run.order import EvaluationOrder, Order, SegmentOrder, UserRecords
+from ..run.spec import RunSpec
+from ..runtimes.base import Runtime
+
+_LOOK_BACK = 70
+"""Rounds of the plan before a segment that a client gets, to find its own last model."""
+
+
+@dataclass(frozen=True, slots=True)
+class Briefing:
+    """The facts about a run that go with each order, since a ClientApp keeps none of them."""
+
+    spec: RunSpec
+    plan: Plan
+    layout: ArrayLayout
+    codec: str
+    checkpoint: int
+    """The round of the checkpoint, whose models the peers must keep; -1 if there is none."""
+
+
+@dataclass(slots=True)
+class MessageCarrier:
+    """Writes one Flower message for each node of an order."""
+
+    roster: Roster
+    runtime: Runtime
+    messenger: Messenger
+    _started: set[int] = field(default_factory=set)  # nodes that have the initial model
+    _num_setups: int = 0
+
+    def carry_out(
+        self, order: Order, records: UserRecords, briefing: Briefing, meanwhile: Meanwhile
+    ) -> Answers:
+        """Give the order to its live nodes, and return their answers."""
+        spec, plan = briefing.spec, briefing.plan
+        nodes = [node for node in order.tasks if node in self.roster.live]
+        further = self.runtime.request_fields(spec, plan, order, nodes, self._started)
+        if isinstance(order, SegmentOrder):
+            requests = self._segment_requests(order, sorted(nodes), records, briefing, further)
+            last, expected_s = order.last, order.expected_s
+        else:
+            requests = self._evaluation_requests(order, nodes, briefing, further)
+            last, expected_s = order.round, 0.0
+        outgoing = [(request, self._message(request, records, spec)) for request in requests]
+        self._started.update(nodes)
+        return self.messenger.exchange(outgoing, last, expected_s, meanwhile)
+
+    def start_anew(self, nodes: Collection[int]) -> None:
+        """Treat the next message of each of these nodes as its first one."""
+        self._started.difference_update(nodes)
+
+    def _segment_requests(
+        self,
+        order: SegmentOrder,
+        nodes: list[int],
+        records: UserRecords,
+        briefing: Briefing,
+        further: dict[int, dict[str, Any]],
+    ) -> list[WorkRequest]:
+        spec = briefing.spec
+        run = self._setup(briefing, order.first)
+        segment = secrets.token_hex(4)
+        final_key = b""
+        if order.signs_final_model:
+            final_key = spec.signing_key.public_key().public_bytes_raw()
+        return [
+            SegmentRequest(
+                run=run,
+                node=node,
+                checkpoint=briefing.checkpoint,
+                segment=segment,
+                first=order.first,
+                last=order.last,
+                digest=briefing.plan.digest(node, order.first, order.last),
+                max_epsilon=spec.settings.max_epsilon or 0.0,
+                final_key=final_key,
+                train_configs=records.train_configs,
+                evaluate_configs=records.evaluate_configs,
+                **asdict(order.tasks[node]),
+                **further.get(node, {}),
+            )
+            for node in nodes
+        ]
+
+    def _evaluation_requests(
+        self,
+        order: EvaluationOrder,
+        nodes: list[int],
+        briefing: Briefing,
+        further: dict[int, dict[str, Any]],
+    ) -> list[WorkRequest]:
+        run = self._setup(briefing, order.round)
+        signature = b""
+        if order.is_signed:  # for the nodes that come back after the end
+            text = signed_text(order.save_as, order.round, order.digest)
+            signature = briefing.spec.signing_key.sign(text)
+        return [
+            EvaluationRequest(
+                run=run,
+                node=node,
+                checkpoint=briefing.checkpoint,
+                round=order.round,
+                digest=order.digest,
+                final_signature=signature,
+                save_as=order.save_as,
+                **asdict(order.tasks[node]),
+                **further.get(node, {}),
+            )
+            for node in nodes
+        ]
+
+    def _setup(self, briefing: Briefing, round: int) -> RunSetup:
+        """Return the part of the requests about ``round`` that is the same for all nodes."""
+        spec, settings = briefing.spec, briefing.spec.settings
+        peers = self.runtime.peer_setup(spec)
+        options = ExchangeOptions(
+            codec=briefing.codec,
+            max_staleness=peers.max_staleness,
+            travelling=tuple(settings.travelling),
+            seed=settings.seed,
+            weighted_by=settings.weighted_by_key if settings.weighting == EXAMPLES else "",
+            roles=spec.initial.roles,
+            in_parts=peers.in_parts,
+            silence_s=settings.peer_timeout,
+            start_s=peers.start_s,
+            ceiling_s=spec.timeout_s / 4,
+        )
+        self._num_setups += 1  # peers take only a list of members with a higher version
+        certificates = tuple(member.join_reply.certificate for member in self.roster.members)
+        members = Membership(
+            self._num_setups,
+            certificates if any(certificates) else (),
+            frozenset(self.roster.removed),
+            peers.server_certificate,
+        )
+        return RunSetup(
+            training=spec.training,
+            key=spec.key,
+            plan_content=PlanContent.of(briefing.plan.recent(round - _LOOK_BACK)),
+            options=options,
+            addresses=peers.addresses,
+            members=members,
+            local=peers.local,
+            resumed=spec.resumed,
+            run_no=spec.run_no,
+            signature=spec.signature,
+            arrays_key=settings.arrayrecord_key,
+            config_key=settings.configrecord_key,
+            lost=self.roster.absent(),
+            wants_train_records=spec.as_sent or settings.train_metrics_aggr_fn is not None,
+            wants_evaluate_records=spec.as_sent or spec.wants_evaluate_records,
+            as_sent=spec.as_sent,
+            layout=briefing.layout,
+            measures=peers.measures,
+        )
+
+    def _message(self, request: WorkRequest, records: UserRecords, spec: RunSpec) -> Message:
+        content = _user_content(request.node, records, spec)
+        content[RECORD] = ConfigRecord(request.to_values())
+        if request.node not in self._started:
+            if self.runtime.deployed:  # a shared peer has it already
+                content[INITIAL_RECORD] = spec.initial.shared
+            if spec.initial.private:
+                content[PRIVATE_RECORD] = spec.initial.private
+        if isinstance(request, SegmentRequest):
+            if request.evaluate_after or request.evaluate_idle:
+                content[EVALUATION_RECORD] = spec.evaluate_config
+            if request.first == 1 and spec.initial.layout.has_stand_ins:
+                content[GIVEN_RECORD] = spec.initial.whole
+        # Flower passes an evaluation only to an app that has an evaluate function.
+        evaluates = isinstance(request, EvaluationRequest) and request.evaluate
+        message_type = MessageType.EVALUATE if evaluates else MessageType.TRAIN
+        message = Message(content, self.roster.members[request.node].node_id, message_type)
+        # Flower drops a message, and its reply, when its time to live has passed.
+        message.metadata.ttl = max(message.metadata.ttl, min(2.0 * spec.timeout_s, MAX_SECONDS))
+        return message
+
+
+def _user_content(node: int, records: UserRecords, spec: RunSpec) -> RecordDict:
+    """Return the records for a node's function. Its model comes from the other nodes."""
+    settings = spec.settings
+    if records.by_node is None or node not in records.by_node:
+        return RecordDict({settings.configrecord_key: records.config})
+    own = dict(records.by_node[node].items())
+    own.pop(settings.arrayrecord_key, None)
+    return RecordDict({settings.configrecord_key: ConfigRecord(), **own})

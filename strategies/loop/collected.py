@@ -1,0 +1,91 @@
+"""The models and sketches that the nodes have sent to the ServerApp after the current segment."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from itertools import chain
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from ...server_free.arrays.layouts import ArrayLayout
+from ...server_free.arrays.mixing import mix
+from ...server_free.arrays.models import Model, content_digest
+from ...server_free.arrays.sketches import estimate
+from ...server_free.flower_internals import to_record
+from ...server_free.messages import SegmentRequest
+from ..nodes.messenger import Answers
+from ..run.initial import InitialModel
+from ..run.order import Order, SegmentOrder
+from ..run.outcome import ServedModel
+
+
+@dataclass(frozen=True, slots=True)
+class Collected:
+    """All that the answers since the start of a segment have had of these."""
+
+    models: Mapping[tuple[int, ...], Model] = field(default_factory=dict)
+    """Slots -> the mean of their mixed models."""
+    holder: int | None = None
+    """The node that has computed that mean."""
+    offered: tuple[int, ...] = ()
+    """The slots whose mixed models the nodes offer to the one that computes the mean."""
+    sketches: Mapping[int, Mapping[int, NDArray[Any]]] = field(default_factory=dict)
+    """Round -> node -> the sketch of its mixed model."""
+
+    def after(self, order: Order, answers: Answers) -> Collected:
+        """Return all this with the answers to one more order."""
+        if not isinstance(order, SegmentOrder):
+            return self
+        offered = self.offered
+        if mixing := [task for task in order.tasks.values() if task.slot >= 0]:
+            offered = tuple(sorted(task.slot for task in mixing if task.offer or task.collect))
+        models, holder = dict(self.models), self.holder
+        sketches = {round: dict(by_node) for round, by_node in self.sketches.items()}
+        for node, reported in sorted(answers.reports.items()):
+            for round, sketch in reported.sketches.items():
+                sketches.setdefault(round, {})[node] = sketch
+            if reported.model is not None and isinstance(reported.request, SegmentRequest):
+                averaged = tuple(reported.report.averaged)
+                models[averaged or (reported.request.slot,)] = reported.model
+                holder = node if averaged else None
+        return Collected(models, holder, offered, sketches)
+
+    def without_models(self) -> Collected:
+        """Return all but the models."""
+        return replace(self, models={})
+
+    def distances(self, answers: Answers) -> dict[int, float]:
+        """Return round -> consensus distance, for the rounds with sketches in ``answers``."""
+        rounds = {round for reported in answers.reports.values() for round in reported.sketches}
+        return {
+            round: estimate([sketch for _, sketch in sorted(self.sketches[round].items())])
+            for round in sorted(rounds)
+        }
+
+    def served(
+        self, round: int, initial: InitialModel, layout: ArrayLayout, is_robust: bool
+    ) -> ServedModel | None:
+        """Return the mean of the models, with the initial private layers; None without any.
+
+        If some may be false, each number is their median. Bools and whole counters are those of the
+        lowest slot.
+        """
+        if not self.models:
+            return None
+        models = dict(enumerate(self.models[slots] for slots in sorted(self.models)))
+        roles = initial.roles
+        mean = mix(models, dict.fromkeys(models, 1.0 / len(models)), 0, roles)
+        for name, array in mean.items() if is_robust else ():
+            if roles.is_averaged(name, array) and not roles.is_unchanged(name, array):
+                middle = np.median([model[name] for model in models.values()], axis=0)
+                mean[name] = np.asarray(middle, array.dtype)
+        return ServedModel(
+            round=round,
+            slots=tuple(sorted(chain(*self.models))),
+            digest=content_digest(layout.arranged(mean)),
+            arrays=to_record(layout.arranged(initial.completed(mean))),
+            sent_bytes=initial.sent_bytes(mean),
+        )

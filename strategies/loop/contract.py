@@ -1,0 +1,231 @@
+"""Flower's ``Strategy`` contract for runs in segments: the methods that a subclass may override."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from logging import INFO, WARNING
+
+from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
+from flwr.serverapp import Grid
+from flwr.serverapp.strategy import Strategy
+
+from ...server_free.aggregation import aggregate, has_nan, with_examples
+from ...server_free.arrays.weighting import EXAMPLES, SizeCheck
+from ...server_free.errors import PlanError
+from ...server_free.flower_internals import metrics_of
+from ...server_free.plans import Plan
+from ...server_free.support.logs import log, warn_once
+from ..nodes.messenger import ByRound
+from ..run.outcome import Outcome
+from ..settings import Settings
+from .training_run import TrainingRun
+
+Addressees = Sequence[tuple[int, str]]
+"""The Flower node id and the message type for each node of an order."""
+
+
+class SegmentStrategy(Strategy):
+    """Writes the messages of the current run and aggregates the replies, as the loop asks."""
+
+    metrics_at_end = False
+    """If true, the metrics are recorded when the run ends, because they can change until then."""
+
+    _reports_as_sent = False
+    """If true, clients get their configs and return their records as with Flower's strategies."""
+
+    def __init__(self, settings: Settings) -> None:
+        self.settings = settings
+        self._training: TrainingRun | None = None
+        self._addressees: Addressees = ()
+        self._warnings: set[str] = set()  # those that are logged only once
+        self._sizes = SizeCheck(is_due=False)
+
+    @abstractmethod
+    def plan(self, num_nodes: int, num_rounds: int) -> Plan:
+        """Return the plan for ``num_nodes`` nodes; raise ``PlanError`` if they do not fit it."""
+
+    def rehearsal_plan(self, num_nodes: int, num_rounds: int) -> Plan:
+        """Return a plan like that of the run, but with all nodes active in every round."""
+        return self.plan(num_nodes, num_rounds)
+
+    @abstractmethod
+    def describe(self) -> str:
+        """Return one line about the active nodes and the topology."""
+
+    def configure_train(
+        self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
+    ) -> Iterable[Message]:
+        """Return the messages that ask the active nodes to train in ``server_round``.
+
+        If a subclass overrides this method, it is called for each round, as with FedAvg. Each round
+        then needs a Flower message. ``arrays`` is the initial model, or the last one that
+        ``evaluate_fn`` got; the nodes do not get it.
+        """
+        return self._messages(server_round, arrays, config)
+
+    def aggregate_train(
+        self, server_round: int, replies: Iterable[Message]
+    ) -> tuple[ArrayRecord | None, MetricRecord | None]:
+        """Add the train metrics of each round of the segment to the result.
+
+        Returns the mean of the models that came with the replies, if any, and the metrics of
+        the segment's last round. Usually no model came, and none ever does if the clients run
+        sequentially. The run does not use what this method returns.
+        """
+        run = self._current
+        metrics = self._add_train_metrics(run.metrics_by_round(replies))
+        served = run.mean_model()
+        return (served.arrays if served else None), metrics
+
+    def configure_evaluate(
+        self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
+    ) -> Iterable[Message]:
+        """Return the messages that ask the sampled nodes to evaluate a mixed model.
+
+        If a subclass overrides this method, it is called for each round, as with FedAvg. There are
+        no messages in rounds without an evaluation. After the last round, they also ask all nodes
+        that save the final model to do so.
+        """
+        return self._messages(server_round, arrays, config)
+
+    def aggregate_evaluate(
+        self, server_round: int, replies: Iterable[Message]
+    ) -> MetricRecord | None:
+        """Return the mean, weighted mean, minimum and maximum of each metric over the nodes.
+
+        Idle nodes count too. They have evaluated earlier, so they are not among the ``replies``.
+        """
+        run = self._current
+        answered = [reply.content for reply in replies if not reply.has_error()]
+        contents = [content for content in answered if metrics_of(content)]
+        if not contents:
+            return None
+        everyone = contents + run.evaluations.idle_records(run.state.plan, server_round)
+        if own := self.settings.evaluate_metrics_aggr_fn:
+            metrics = own(everyone, self.settings.weighted_by_key)
+        else:
+            metrics = mean_metrics(everyone, self.settings, spread=True)
+            self._warn_of_nan(everyone, server_round)
+            if run.evaluations.idle:
+                metrics.update(_active_metrics(contents, self.settings))
+        self._add_evaluate_metrics(server_round, metrics)
+        return metrics
+
+    def summary(self) -> None:
+        """Log the active nodes, the topology and the options that differ from their defaults."""
+        defaults = Settings().plain()
+        changed = [f"; {k}={v!r}" for k, v in self.settings.plain().items() if v != defaults[k]]
+        log(INFO, "%s: %s%s", type(self).__name__, self.describe(), "".join(changed))
+
+    def initialize_parameters(self, client_manager: object) -> None:
+        """Raise ``PlanError``: only Flower's old ``server_fn`` API calls this method."""
+        raise PlanError(
+            f"{type(self).__name__} needs Flower's current ServerApp API. In a server_fn, write "
+            "strategy=serverless(FedAvg(...)). Or write app = ServerApp() and @app.main() above "
+            "def main(grid, context), which calls strategy.start(grid=grid, initial_arrays=...)."
+        )
+
+    def _add_train_metrics(self, trained: ByRound) -> MetricRecord | None:
+        """Add the metrics of each round to the result, and return those of the last one."""
+        run, key = self._current, self.settings.weighted_by_key
+        is_first = not run.state.result.train_metrics_clientapp
+        by_round = {}
+        for round, records in trained.items():
+            by_round[round] = train_metrics(list(records.values()), self.settings)
+            if not self.settings.train_metrics_aggr_fn:
+                self._warn_of_nan(records.values(), round)
+            self._sizes.add((node, metrics_of(one).get(key)) for node, one in records.items())
+            if is_first and (line := _missing_metrics(list(records.values()), key)):
+                log(WARNING, "%s", line)
+            is_first = False
+        run.apply(Outcome(train_metrics=by_round))
+        return by_round[max(by_round)] if by_round else None
+
+    def _add_evaluate_metrics(self, round: int, metrics: MetricRecord) -> None:
+        self._current.apply(Outcome(evaluate_metrics={round: metrics}))
+
+    def _warn_of_nan(self, records: Iterable[RecordDict], round: int) -> None:
+        """Log once for each metric that the means leave out some of its values."""
+        nodes = with_examples(list(map(metrics_of, records)), self.settings.weighted_by_key)
+        names = {name for node in nodes for name, value in node.items() if has_nan(value)}
+        for name in sorted(names):
+            text = (
+                "metric %r is NaN at a node in round %d; means and extremes leave such values out."
+            )
+            warn_once(self._warnings, name, text, name, round)
+
+    def _messages(self, round: int, arrays: ArrayRecord, config: ConfigRecord) -> list[Message]:
+        """Return a message like FedAvg's for each node of the order that is being configured."""
+        settings = self._current.spec.settings
+        config["server-round"] = round
+        records: dict[str, ArrayRecord | MetricRecord | ConfigRecord]
+        records = {settings.arrayrecord_key: arrays, settings.configrecord_key: config}
+        return [Message(RecordDict(records), id, kind) for id, kind in self._addressees]
+
+    @contextmanager
+    def _addressing(self, addressees: Addressees) -> Iterator[None]:
+        """Let the ``configure_...`` methods write to these nodes until the end of the block."""
+        self._addressees = addressees
+        try:
+            yield
+        finally:
+            self._addressees = ()
+
+    @contextmanager
+    def _working_on(self, training: TrainingRun) -> Iterator[None]:
+        """Make ``training`` the current run: Flower's signatures have no place for it."""
+        self._training = training
+        try:
+            yield
+        finally:
+            self._training = None
+
+    @property
+    def _current(self) -> TrainingRun:
+        if self._training is None:
+            raise PlanError(
+                f"{type(self).__name__} works only inside its own start(...): call that method "
+                "directly, since another strategy cannot wrap this one."
+            )
+        return self._training
+
+
+def overrides(strategy: SegmentStrategy, method: str) -> bool:
+    """Return whether the strategy has its own version of one of Flower's methods."""
+    function = getattr(getattr(strategy, method), "__func__", None)
+    return function is not getattr(SegmentStrategy, method)
+
+
+def train_metrics(records: list[RecordDict], settings: Settings) -> MetricRecord:
+    """Return the train metrics of a round, from the user's function if there is one."""
+    own = settings.train_metrics_aggr_fn
+    return own(records, settings.weighted_by_key) if own else mean_metrics(records, settings)
+
+
+def mean_metrics(
+    records: list[RecordDict], settings: Settings, spread: bool = False
+) -> MetricRecord:
+    """Return the metrics of :func:`aggregate`, in which nodes count as they do in the model."""
+    nodes, by_examples = list(map(metrics_of, records)), settings.weighting == EXAMPLES
+    return MetricRecord(aggregate(nodes, settings.weighted_by_key, spread, by_examples))
+
+
+def _active_metrics(records: list[RecordDict], settings: Settings) -> MetricRecord:
+    """Return each metric as ``key-active``, the mean over the ``records`` of the active nodes."""
+    means, names = mean_metrics(records, settings), set[str]().union(*map(metrics_of, records))
+    return MetricRecord({f"{name}-active": means[name] for name in means if name in names})
+
+
+def _missing_metrics(records: list[RecordDict], weighted_by_key: str) -> str:
+    """Return a warning if the nodes return no metrics, or none to weight them by; else ""."""
+    nodes = list(map(metrics_of, records))
+    if not any(nodes):
+        return "nodes return no metrics: put a MetricRecord({...}) into the reply."
+    if any(weighted_by_key not in node for node in nodes if node):
+        return (
+            f"nodes return no metric {weighted_by_key!r}, so there are no weighted means: put it "
+            "into the MetricRecord, or name another in the strategy's weighted_by_key."
+        )
+    return ""

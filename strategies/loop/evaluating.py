@@ -1,0 +1,106 @@
+"""Evaluations at the nodes and at the ServerApp."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from copy import copy
+from dataclasses import dataclass
+from logging import WARNING
+
+from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
+from flwr.serverapp.strategy import Strategy
+
+from ...server_free.flower_internals import metrics_of
+from ...server_free.messages import RECORD
+from ...server_free.runs.rows import Metrics
+from ...server_free.support.logs import log
+from ..run.order import EvaluationOrder, SegmentOrder, UserRecords
+from ..run.outcome import Outcome
+from .training_run import TrainingRun
+
+EvaluateFn = Callable[[int, ArrayRecord], MetricRecord | None]
+
+
+@dataclass(frozen=True, slots=True)
+class Evaluated:
+    """The nodes' evaluations of the models of one round."""
+
+    round: int
+    replies: dict[int, Message]
+    """Node -> its reply, as Flower's strategies would get it."""
+    metrics: dict[int, Metrics]
+
+
+def evaluate_at_nodes(run: TrainingRun, order: EvaluationOrder, records: UserRecords) -> Evaluated:
+    """Have an order for an evaluation carried out."""
+    if records.by_node is not None:
+        order = order.only(records.by_node)
+    answers = run.carry_out(order, records)
+    replies = dict(answers.replies)
+    contents: dict[int, RecordDict] = {}
+    metrics: dict[int, Metrics] = {}
+    for node, reported in sorted(answers.reports.items()):
+        content = RecordDict({k: one for k, one in replies[node].content.items() if k != RECORD})
+        if isinstance(record := content.get("metrics"), MetricRecord):
+            metrics[node] = dict(record.items())
+        contents[node] = reported.evaluate_records.get(order.round, content)
+        replies[node] = _with_content(replies[node], contents[node])
+    if idle := run.evaluations.idle:
+        run.apply(Outcome(node_evaluations={**idle.add(order.round, contents)}))
+    return Evaluated(order.round, replies, metrics)
+
+
+def evaluated_within(run: TrainingRun, order: SegmentOrder) -> list[Evaluated]:
+    """Return the evaluations that were part of the segment that has just been trained.
+
+    A node reports them all at its end. They are split here into one reply for each, as if it had
+    come by itself.
+    """
+    state, replies = run.state, run.answers.replies
+    found = run.metrics_by_round(replies.values(), evaluating=True)
+    if idle := run.evaluations.idle:
+        rounds = range(order.first, state.last + 1)
+        changes = idle.add_segment(state.plan, rounds, state.result.node_evaluations, found)
+        run.apply(Outcome(node_evaluations=changes))
+    evaluations = []
+    for round in order.evaluated:
+        if round < state.last:  # else the segment was cut short before this evaluation
+            contents = found.get(round, {})
+            split = {node: _with_content(replies[node], one) for node, one in contents.items()}
+            metrics: dict[int, Metrics] = {node: metrics_of(one) for node, one in contents.items()}
+            evaluations.append(Evaluated(round, split, metrics))
+    return evaluations
+
+
+def add_evaluation(strategy: Strategy, run: TrainingRun, evaluated: Evaluated) -> None:
+    """Let the strategy add the nodes' metrics to the result."""
+    if not run.evaluations.enabled:
+        return
+    round = evaluated.round
+    idle = run.evaluations.idle_after(run.state.plan, round)
+    by_node = {node: one.metrics for node, one in idle.items()} | evaluated.metrics
+    idle_rounds = {node: one.round for node, one in idle.items()}
+    run.apply(Outcome(node_metrics={round: by_node}, idle_rounds={round: idle_rounds}))
+    if strategy.aggregate_evaluate(round, list(evaluated.replies.values())) is None:
+        run.evaluations.add_failure(round, run.answers.reasons)
+
+
+def evaluate_at_server(run: TrainingRun, evaluate_fn: EvaluateFn | None, is_due: bool) -> None:
+    """Evaluate the mean model of the last round so far; warn if one ``is_due`` but is missing."""
+    result, last = run.state.result, run.state.last
+    if result.served_round != last:
+        if is_due:
+            text = "no model could be fetched after round %d; the newest one is from round %d."
+            log(WARNING, text, last, result.served_round)
+        return
+    if evaluate_fn is None or last in result.evaluate_metrics_serverapp:
+        return
+    metrics = evaluate_fn(last, result.arrays)
+    if metrics is not None:
+        run.apply(Outcome(server_metrics={last: metrics}))
+
+
+def _with_content(reply: Message, content: RecordDict) -> Message:
+    own = copy(reply)
+    own.content = content
+    return own

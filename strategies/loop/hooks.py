@@ -1,0 +1,140 @@
+"""Calls the ``configure_train`` and ``configure_evaluate`` of a subclass, as Flower's loop does.
+
+Each is called once per round, and may change the config, edit the messages, leave some out or write
+its own. The plan still decides who is active: only the records are taken from the messages.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from copy import deepcopy
+from dataclasses import dataclass, field
+
+from flwr.app import ArrayRecord, ConfigRecord, MessageType, RecordDict
+
+from ...server_free.support.logs import warn_once
+from ..run.order import EvaluationOrder, SegmentOrder, UserRecords
+from .arguments import StartArguments
+from .contract import SegmentStrategy, overrides
+from .training_run import TrainingRun
+
+_PACKAGE = __name__.partition(".")[0] + ".strategies."
+
+_ONE_ROUND = (
+    "%s overrides configure_train, so each round needs a Flower message of its own, whatever "
+    "rounds_per_message is. On real machines that adds about 6 s to each round. To avoid it, "
+    'compute the values in the train function from config["server-round"], and log with on_round.'
+)
+_OLD_ARRAYS = (
+    "Unlike with FedAvg, the argument arrays is the initial model until the last round has been "
+    "trained, or with evaluate_fn the model of the latest evaluation."
+)
+_NO_MODELS = (
+    "%s overrides aggregate_train, but the replies do not have each node's model, and super() "
+    "usually or always returns None for the arrays. Arrays that it returns do not reach the nodes. "
+    "To save the model, use evaluate_fn or result.arrays; to change it, do so in the ClientApp."
+)
+
+
+@dataclass(slots=True)
+class Hooks:
+    """Supplies the records of one run's orders, as the strategy's class writes them."""
+
+    strategy: SegmentStrategy
+    run: TrainingRun
+    arguments: StartArguments
+    _evaluated: int = field(init=False)  # the last round for which configure_evaluate was called
+    _evaluation: dict[int, RecordDict] = field(default_factory=dict)  # its records, by node
+    _first_configs: tuple[ConfigRecord, ConfigRecord] = field(init=False)
+
+    def __post_init__(self) -> None:
+        self._evaluated = self.run.state.last
+        self._first_configs = deepcopy((self.arguments.train, self.arguments.evaluate))
+        spec = self.run.spec
+        # The search has an aggregate_train of its own.
+        if not getattr(self.strategy.aggregate_train, "__module__", "").startswith(_PACKAGE):
+            self._warn(_NO_MODELS)
+        names = [
+            n for n in ("configure_train", "configure_evaluate") if overrides(self.strategy, n)
+        ]
+        is_slower = not self.run.runtime.sequential and spec.settings.rounds_per_message != 1
+        if "configure_train" in names and is_slower:
+            self._warn(f"{_ONE_ROUND} {_OLD_ARRAYS}")
+        elif names:
+            self._warn(f"%s overrides {' and '.join(names)}. {_OLD_ARRAYS}")
+        hooks = " or ".join(names)
+        if names and spec.resumed:
+            self._warn(
+                f"%s gets no call of {hooks} for the rounds before the checkpoint. If it changes "
+                "the config step by step, compute the values from server_round instead."
+            )
+        if names and spec.settings.compare != "none":
+            self._warn(
+                f"%s gets no call of {hooks} while the nodes train alone for the comparison: they "
+                "get the configs as they were passed to start."
+            )
+
+    def train_records(self, order: SegmentOrder) -> UserRecords:
+        """Return the records for the nodes of a segment."""
+        config = self.arguments.train
+        self._catch_up(order.first - 1)
+        if not overrides(self.strategy, "configure_train"):
+            return UserRecords(config)
+        types = dict.fromkeys(order.tasks, MessageType.TRAIN)
+        return UserRecords(config, self._call("configure_train", order.first, config, types))
+
+    def evaluate_records(self, order: EvaluationOrder) -> UserRecords:
+        """Return the records for the nodes of an evaluation."""
+        config = self.arguments.evaluate
+        if not overrides(self.strategy, "configure_evaluate"):
+            return UserRecords(config)
+        self._catch_up(order.round - 1)
+        if self._evaluated < order.round:
+            types = {
+                node: MessageType.EVALUATE if task.evaluate else MessageType.TRAIN
+                for node, task in order.tasks.items()
+            }
+            self._evaluation = self._call("configure_evaluate", order.round, config, types)
+            self._evaluated = order.round
+        elif (other := next(iter(self._evaluation.values()), None)) is not None:
+            # The run ends early, so the round is evaluated again, perhaps by further nodes.
+            self._evaluation = dict.fromkeys(order.tasks, other) | self._evaluation
+        return UserRecords(config, self._evaluation)
+
+    def close(self) -> None:
+        """Restore the configs if another training follows, which must start from the same ones."""
+        settings, arguments = self.strategy.settings, self.arguments
+        if settings.rehearsal or settings.compare != "none" or self.strategy.metrics_at_end:
+            configs = (arguments.train, arguments.evaluate)
+            for config, first in zip(configs, self._first_configs, strict=True):
+                config.clear()
+                config.update(first)
+
+    def _catch_up(self, last: int) -> None:
+        """Call ``configure_evaluate`` for the rounds without an evaluation: it may have a state."""
+        if overrides(self.strategy, "configure_evaluate"):
+            for round in range(self._evaluated + 1, last + 1):
+                self._call("configure_evaluate", round, self.arguments.evaluate, {})
+                self._evaluated = round
+
+    def _call(
+        self, name: str, round: int, config: ConfigRecord, types: Mapping[int, str]
+    ) -> dict[int, RecordDict]:
+        """Return a hook's records by node; its ``super()`` writes to the nodes of ``types``."""
+        roster, given = self.run.roster, self.run.state.result.arrays
+        addressees = [(roster.members[n].node_id, types[n]) for n in types if n in roster.live]
+        hook = getattr(self.strategy, name)
+        with self.strategy._addressing(addressees):
+            messages = list(hook(round, ArrayRecord(dict(given)), config, roster.grid))
+        written = {roster.node_of(one.metadata.dst_node_id): one.content for one in messages}
+        key = self.strategy.settings.arrayrecord_key
+        sent = {id(content[key]): content[key] for content in written.values() if key in content}
+        if any(record != given for record in sent.values()):
+            self._warn(
+                f"%s.{name} changes the arrays, which has no effect: the nodes get their models "
+                "from each other. Change them in the ClientApp."
+            )
+        return written
+
+    def _warn(self, text: str) -> None:
+        warn_once(self.strategy._warnings, text, text, type(self.strategy).__name__)

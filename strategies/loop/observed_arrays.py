@@ -1,0 +1,137 @@
+"""Follows the form of the nodes' replies, and warns when a guess about an array changes a number.
+
+The roles of arrays are guessed before the first round. Only the reports show whether that matters.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass
+from logging import WARNING
+
+from ...server_free.arrays.layouts import ArrayLayout, Names
+from ...server_free.arrays.models import Signature
+from ...server_free.arrays.roles import Role, Roles
+from ...server_free.messages import Finding, Report
+from ...server_free.support.logs import listed, log, node_list
+
+_ROUNDED = (
+    "Integer arrays are averaged and rounded, which loses small changes: {names}. To keep those, "
+    "give the arrays as floats in initial_arrays. If they hold no quantity, such as seeds or "
+    "indices, write roles={{{first!r}: 'counters'}}."
+)
+_NOT_AVERAGED = (
+    "These integers differ between the nodes, and each slot keeps its own, since they are named "
+    "like step counters: {names}. To average them, write roles={{{first!r}: 'statistics'}}; "
+    "'counters' ends this warning."
+)
+_NOT_MOVED = (
+    "The training changes these arrays, but the algorithm only averages them, since their names, "
+    "order or first values look like those of statistics: {names}. For trained weights, such as "
+    "those of LayerNorm, write roles={{{first!r}: 'weights'}}; 'statistics' ends this warning."
+)
+_KEPT_POSITIVE = (
+    "The algorithm would have taken numbers of these arrays to zero or below, and that step was "
+    "left out, since they begin like variances: {names}. For trained weights, write "
+    "roles={{{first!r}: 'weights'}}; for variances, 'statistics'."
+)
+_MADE_NEGATIVE = (
+    "The step of the server optimizer has made numbers of these arrays negative, as it does with a "
+    "server: {names}. They look like variances, which would be invalid now. To only average such "
+    "an array, write roles={{{first!r}: 'statistics'}}; 'weights' ends this warning."
+)
+_PARTLY_PRUNED = (
+    "Only some nodes set certain weights of these arrays to zero: {names}. Overlap takes such a "
+    "zero for pruned, so these weights end closer to zero than with FedAvg. If that matters, leave "
+    "overlap out."
+)
+_FINDINGS: dict[Finding, str] = {
+    "kept positive": _KEPT_POSITIVE,
+    "made negative": _MADE_NEGATIVE,
+    "partly pruned": _PARTLY_PRUNED,
+}
+_HANDED_OUT = (
+    "These arrays were not returned by the training, but are handed out again in every round, "
+    "unlike with FedAvg: {names}. They would overwrite a node's own layers with their initial "
+    "values. For FedAvg's behaviour, write unreturned='drop'; 'keep' ends this warning."
+)
+
+
+@dataclass(frozen=True, slots=True)
+class ObservedArrays:
+    """Reads what the reports of one run say about arrays."""
+
+    signature: Signature
+    roles: Roles
+    layout: ArrayLayout
+    """The layout before the first training."""
+    tells_of_unreturned: bool
+    """True if the user has left the option ``unreturned`` open."""
+    warned: set[str]
+    """The warnings that were given, also in earlier runs of the same ``start``."""
+
+    def read(self, reports: Mapping[int, Report]) -> Names | None:
+        """Return the layout's names after the reports to one order; None if no node has trained."""
+        for report in reports.values():
+            for finding, names in report.findings.items():
+                self._warn(_FINDINGS[finding], names)
+        trained = {n: one for n, one in reports.items() if one.rounds and one.returned is not None}
+        if not trained:
+            return None
+        last = max(one.rounds[-1] for one in trained.values())
+        newest = {n: trained[n] for n in sorted(trained) if trained[n].rounds[-1] == last}
+        common = self._most_common({node: one.returned or () for node, one in newest.items()})
+        self._check_guesses(trained.values(), newest.values())
+        return self.layout.after(common, self.signature).names
+
+    def _most_common(self, returned: Mapping[int, Names]) -> Names:
+        """Return the form that most nodes have returned, and warn of its consequences."""
+        common, _ = Counter(returned.values()).most_common(1)[0]
+        if (
+            0 < len(common) < len(self.signature)
+            and not self.layout.drops
+            and self.tells_of_unreturned
+        ):
+            kept = {spec.name for spec in self.signature} - {name for _, name in common}
+            self._warn(_HANDED_OUT, kept, is_once=True)
+        handed = self._handed(common)
+        odd = [n for n, one in returned.items() if one != common and self._handed(one) != handed]
+        if odd and "other arrays" not in self.warned:
+            self.warned.add("other arrays")
+            text = (
+                "The training of %s returns other arrays than that of the other nodes. The run "
+                "follows the others. Return the same names in the same order at every node%s."
+            )
+            keep = ", or write unreturned='keep' to hand out all" if self.layout.drops else ""
+            log(WARNING, text, node_list(odd), keep)
+        return common
+
+    def _handed(self, returned: Names) -> set[tuple[str, str]]:
+        """Return the arrays that are handed out after such a reply, in no order."""
+        names = self.layout.after(returned, self.signature).names
+        return set(names or ((spec.name, spec.name) for spec in self.signature))
+
+    def _check_guesses(self, trained: Iterable[Report], newest: Collection[Report]) -> None:
+        """Warn of the watched arrays that a training has changed."""
+        roles = self.roles
+        changed = {
+            name
+            for report in trained
+            for name, checksum in report.checksums.items()
+            if name in roles.watched and checksum != roles.checksums[name][1]
+        }
+        integers = {spec.name for spec in self.signature if "int" in spec.dtype}
+        counters = {name for name in changed & integers if roles.found[name] == Role.COUNTERS}
+        differing = (n for n in counters if len({one.checksums.get(n) for one in newest}) > 1)
+        self._warn(_NOT_AVERAGED, differing)
+        self._warn(_ROUNDED, changed & integers - counters)
+        self._warn(_NOT_MOVED, changed - integers)
+
+    def _warn(self, text: str, names: Iterable[str], is_once: bool = False) -> None:
+        """Warn of those arrays of the model that this ``text`` has not named yet."""
+        given = {name for name in names if text + name not in self.warned}
+        new = [spec.name for spec in self.signature if spec.name in given] if given else []
+        if new and text not in self.warned:
+            self.warned.update([text] if is_once else (text + name for name in new))
+            log(WARNING, "%s", text.format(names=listed(new), first=new[0]))

@@ -1,0 +1,66 @@
+"""The steps before a segment: nodes register with their peers, return, join and leave."""
+
+from __future__ import annotations
+
+from ...server_free.errors import CheckpointError
+from ...server_free.messages import MAX_TEXT
+from ...server_free.support.logs import brief
+from ..run.order import Task
+from ..run.outcome import Members, Outcome
+from .training_run import TrainingRun
+
+
+def connect(run: TrainingRun) -> None:
+    """Let the nodes register a resumed run with their peers, and test their connections.
+
+    The peers still hold the models of the earlier run, but serve them only to clients that have the
+    key of the run that is registered. In a new run the nodes do both with their first segment,
+    unless the settings say what to do about pairs that cannot connect. Raises ``PeerUnreachable``
+    if there are some and the settings say ``unreachable="refuse"``, and ``CheckpointError`` if a
+    peer refuses the resumed run.
+    """
+    roster = run.roster
+    is_resumed = run.spec.run_no > 0
+    if not run.runtime.deployed or not (is_resumed or roster.connections.mode != "report"):
+        return
+    answers = run.request(dict.fromkeys(roster.live, Task()))
+    for node, reported in sorted(answers.reports.items()) if is_resumed else ():
+        # Going on without it would move the checkpoint past models that it still has.
+        if failure := reported.report.failure:
+            raise CheckpointError(
+                f"node {node} cannot resume the run: {brief(failure, MAX_TEXT)}. "
+                "Nothing was trained; correct this and resume again."
+            )
+    roster.check_alive()
+    roster.connections.check(roster.live)
+
+
+def readmit(run: TrainingRun) -> None:
+    """Let nodes return, join and leave, and tell the peers before any model is read."""
+    roster, state = run.roster, run.state
+    change = run.planner.arrivals.poll(state.plan, None if state.is_over else state.last + 1)
+    if not (change.removed or change.returned or change.moved):
+        return
+    newcomers = roster.members[len(roster.members) - len(change.plan.joined) :]
+    members = Members(
+        newcomers=tuple(member.join_reply for member in newcomers),
+        joined=change.plan.joined,
+        removed=tuple(sorted(roster.removed)),
+    )
+    run.apply(Outcome(plan=change.plan, members=members, returned=tuple(change.returned)))
+    run.carrier.start_anew(change.returned)  # their peers may be other ones, or be empty
+    if run.runtime.deployed and (change.removed or change.moved):
+        _tell_peers(run, change.removed, change.moved)
+    if change.removed:
+        roster.check_alive()
+
+
+def _tell_peers(run: TrainingRun, removed: set[int], moved: set[int]) -> None:
+    """Give all peers the new list of members, and let them probe the peers that have ``moved``."""
+    roster = run.roster
+    for node in sorted(removed) if moved else ():  # else these would wait for its model
+        roster.mark_absent(node, "it was removed, so its peer does not serve new peers")
+    # Also the nodes that the next segment does not need: their models may be read in it.
+    run.request(dict.fromkeys(roster.live - moved, Task()), probed=moved)
+    if moved:
+        run.request(dict.fromkeys(moved, Task()))

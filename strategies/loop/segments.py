@@ -1,0 +1,293 @@
+"""The ServerApp's loop: what happens in each segment of a run, and how a run ends early."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from logging import DEBUG, INFO, WARNING
+
+from ...server_free.algorithms.registry import warn_of_bias
+from ...server_free.errors import CheckpointError, PeerUnreachable
+from ...server_free.messages import FROM_SCRATCH
+from ...server_free.runs.verdict import Verdict
+from ...server_free.support.logs import log, warn_once
+from ..nodes.messenger import Answers
+from ..planning.budgets import ends_run, quorum_of
+from ..planning.mean_model import held_slots, is_shared
+from ..records.provenance import Provenance
+from ..run.order import Policy, SegmentOrder, UserRecords
+from ..run.outcome import Outcome, SegmentEnd
+from .arguments import StartArguments
+from .contract import SegmentStrategy
+from .evaluating import (
+    Evaluated,
+    add_evaluation,
+    evaluate_at_nodes,
+    evaluate_at_server,
+    evaluated_within,
+)
+from .fetching import holder_leaves, mix_again
+from .hooks import Hooks
+from .preparation import connect, readmit
+from .training_run import TrainingRun, never
+
+Configure = Callable[[SegmentOrder], UserRecords]
+"""Returns the records that go with the order of a segment."""
+
+Evaluate = Callable[[Policy], None]
+"""Evaluates the models of the last round so far, which were trained under this policy."""
+
+Steer = Callable[[Policy], Policy | None]
+"""Returns the policy for the next segment, given that of the last one; None ends the run."""
+
+
+def run_segments(
+    strategy: SegmentStrategy,
+    run: TrainingRun,
+    arguments: StartArguments,
+    policy: Policy,
+    *,
+    is_stop_requested: Callable[[], bool] = never,
+    evaluate: Evaluate | None = None,
+    steer: Steer = lambda policy: policy,
+) -> None:
+    """Train to the end of the run, with the messages and the aggregation of ``strategy``.
+
+    If ``is_stop_requested`` returns true, the run ends with the current segment, which a deployment
+    shortens. ``evaluate`` replaces the evaluation at the nodes and at the server.
+    """
+    hooks = Hooks(strategy, run, arguments)
+    evaluate = evaluate or (lambda policy: _evaluate(hooks, policy))
+    loop = SegmentLoop(strategy, run, arguments, policy, evaluate, is_stop_requested)
+    while not run.state.is_over:
+        loop.train(policy, hooks.train_records)
+        if loop.pauses:
+            evaluate(policy)
+        following = steer(policy)
+        loop.complete(is_done=following is None)
+        policy = following or policy
+    hooks.close()
+
+
+@dataclass
+class SegmentLoop:
+    """The two halves of each segment. Between them, the caller evaluates if the run pauses."""
+
+    strategy: SegmentStrategy
+    run: TrainingRun
+    arguments: StartArguments
+    policy: Policy
+    """That of the current segment."""
+    evaluate: Evaluate
+    """Called here only if the run ends early."""
+    is_stop_requested: Callable[[], bool]
+
+    def __post_init__(self) -> None:
+        run, state = self.run, self.run.state
+        if run.checkpoint and not run.checkpoint.saved:
+            run.checkpoint.begin(
+                type(self.strategy).__name__, run.spec, state.plan, run.roster.members
+            )
+        if state.plan.num_rounds:
+            connect(run)
+        # Only now, since the peer of a node that was absent in a resumed run may have models.
+        if run.roster.live.difference(state.absent):
+            run.roster.leave_out(state.absent)
+        self._provenance = Provenance(run.roster, run.runtime)
+        self._last_complete = run.evaluations.last_complete(state, self.policy)
+        self._prepared = -1  # the round after which the members were last decided
+        self._warned: set[str] = set()
+
+    @property
+    def pauses(self) -> bool:
+        """True if the ServerApp needs models or metrics of the last round before the next one."""
+        return self.policy.pauses_after(self.run.state.last, self.run.state.plan.num_rounds)
+
+    def prepare(self) -> None:
+        """Decide, once, which nodes take part in the next segment."""
+        run = self.run
+        if self._prepared < run.state.last:
+            self._prepared = run.state.last
+            readmit(run)
+            run.apply(Outcome(plan=run.planner.next_plan(run.spec, run.state)))
+
+    def train(self, policy: Policy, configure: Configure) -> list[Evaluated]:
+        """Train the next segment, and return the evaluations that were part of it."""
+        run = self.run
+        self.policy = policy
+        self.prepare()
+        order = run.planner.next_order(run.spec, run.state, policy)
+        records = configure(order)
+        if records.by_node is not None:
+            order = order.only(records.by_node)
+        answers, wall_s = run.train(order, records, self.is_stop_requested)
+        self._count_failures(order, answers)
+        self._adapt(order, answers, wall_s)
+        evaluations = self._aggregate(order, answers)
+        if self.pauses:
+            mix_again(run, with_mean=policy.fetches_mean or run.state.is_over)
+        log(DEBUG, "[ROUND %d/%d]", run.state.last, run.state.plan.num_rounds)
+        run.apply(Outcome(is_trained=True, failures=run.roster.take_failures()))
+        self._check_exchange()
+        return evaluations
+
+    def complete(self, is_done: bool = False) -> None:
+        """End the run if that is asked for, and have the segment logged, recorded and saved."""
+        run, state = self.run, self.run.state
+        if self._must_end(is_done) and not state.is_over:
+            self._stop_early()
+        if state.is_over:
+            run.apply(run.runtime.finish(state, is_complete=True))
+            num_compared = len(run.collected.sketches.get(state.last, ()))
+            verdict = self._provenance.verdict(run.spec, state, run.answers, num_compared)
+            run.apply(Outcome(verdict=verdict))
+
+        last_complete = run.evaluations.last_complete(state, self.policy)
+        run.apply(Outcome(last_complete=last_complete))
+        if on_round := self.arguments.on_round:
+            for round in range(self._last_complete + 1, last_complete + 1):
+                on_round(round, state.result)
+        self._last_complete = last_complete
+
+        planned = state.plan.live_in(state.last) or range(state.plan.num_nodes)
+        end = SegmentEnd(
+            absent=tuple(node for node in planned if node not in run.roster.live),
+            num_live=len(run.roster.live),
+            has_stored_models=not run.checkpoint
+            or run.runtime.has_stored_models(run.spec.timeout_s),
+        )
+        run.apply(Outcome(end=end))
+
+    def _count_failures(self, order: SegmentOrder, answers: Answers) -> None:
+        run, state, retries = self.run, self.run.state, self.run.planner.retries
+        if order.first == run.spec.resumed + 1:
+            _check_resumed(run, answers)
+        if not retries.has_trained:
+            _check_travelling(run, answers)
+        run.apply(Outcome(failing=retries.add_segment(state.plan, state.failing, answers)))
+        run.apply(self._provenance.add_segment(run.spec, state, order.first, answers))
+
+    def _adapt(self, order: SegmentOrder, answers: Answers, wall_s: float) -> None:
+        """Adapt the length and the codec of later segments to the times of this one."""
+        run, last = self.run, answers.last
+        run.planner.scheduler.record_duration(last - order.first + 1, answers.rounds_s, wall_s)
+        run.codecs.update_sizes(last, [one.report for one in answers.reports.values()])
+        run.apply(run.runtime.end_segment(run.state.plan, answers, run.codecs))
+        if not run.state.is_over:
+            measured = run.runtime.measured(answers, run.codecs)
+            run.apply(Outcome(codecs=run.codecs.update(last + 1, measured)))
+
+    def _aggregate(self, order: SegmentOrder, answers: Answers) -> list[Evaluated]:
+        """Let the strategy add the segment's metrics; raise ``NoNodesLeft`` if none can go on."""
+        run, state, retries = self.run, self.run.state, self.run.planner.retries
+        self.strategy.aggregate_train(order.first, list(answers.replies.values()))
+        if retries.is_hopeless(state.failing):
+            # If no node has ever trained, later rounds only repeat its first failure.
+            run.roster.give_up(by_first_failure=not retries.has_trained)
+        if state.is_over and state.plan.topology.spec == "alone":
+            # The initial arrays must not pass for what such a node achieves by itself.
+            run.roster.leave_out([node for node, one in state.failing.items() if one.since == 1])
+        run.roster.check_alive()
+        evaluations = evaluated_within(run, order)
+        for evaluated in evaluations:
+            add_evaluation(self.strategy, run, evaluated)
+        return evaluations
+
+    def _check_exchange(self) -> None:
+        """Raise ``PeerUnreachable`` if the run is over and has exchanged no model; warn before.
+
+        Until then, the nodes may still get a connection.
+        """
+        run, state = self.run, self.run.state
+        if advice := self._provenance.why_no_exchange(run.spec, state.result):
+            if state.is_over:
+                run.apply(Outcome(verdict=Verdict(no_exchange=True)))
+                raise PeerUnreachable(f"{state.result.verdict} {advice}")
+            text = "No model was exchanged so far; without one the run will fail. %s"
+            warn_once(self._warned, "no exchange", text, advice)
+        has_gaps = state.result.missing_models or len(run.roster.live) < state.plan.num_nodes
+        if has_gaps and "bias" not in self._warned:
+            self._warned.add("bias")
+            warn_of_bias(state.plan.algorithm)
+
+    def _must_end(self, is_done: bool) -> bool:
+        """Return whether the user, the clock or the privacy budgets end the run here."""
+        run, state, should_stop = self.run, self.run.state, self.arguments.should_stop
+        is_asked = should_stop is not None and should_stop(state.last, state.result)
+        exhausted = state.result.without_budget
+        is_spent = not state.is_over and ends_run(run.roster.live, exhausted, quorum_of(run.spec))
+        if is_done or is_asked or is_spent:
+            return True
+        return run.runtime.is_out_of_time() or self.is_stop_requested()
+
+    def _stop_early(self) -> None:
+        """End the run with the current round: fetch and evaluate the models as after the last."""
+        run, state = self.run, self.run.state
+        # Without should_stop, a pause is only for the server's evaluation. Idle nodes have not
+        # evaluated the models of this round in any case.
+        is_evaluated = self.pauses and self.policy.waits_for_metrics and not run.evaluations.idle
+        if not run.spec.settings.rehearsal:
+            log(INFO, "Stopping early after round %d", state.last)
+        run.apply(Outcome(plan=replace(state.plan, num_rounds=state.last)))
+        if state.result.served_round < state.last or holder_leaves(run):
+            mix_again(run, with_mean=True)
+        self._check_exchange()
+        if is_shared(run.spec, state.plan) or run.roster.saving or not is_evaluated:
+            self.evaluate(self.policy)
+
+
+def _evaluate(hooks: Hooks, policy: Policy) -> None:
+    """Evaluate at the nodes and at the server after the last round so far."""
+    run, state = hooks.run, hooks.run.state
+    if state.is_over:
+        if run.spec.has_final_model:
+            readmit(run)  # nodes that came back get the final model too, removed ones do not
+        # The final models replace the older ones.
+        run.apply(Outcome(node_evaluations=dict.fromkeys(state.result.node_evaluations)))
+    if state.is_over or policy.waits_for_metrics:
+        evaluations = run.evaluations
+        nodes = evaluations.evaluators.sample(state.plan, state.last) if evaluations.enabled else {}
+        name = type(hooks.strategy).__name__
+        order = run.planner.evaluation_order(run.spec, state, nodes, run.collected.holder, name)
+        records = hooks.evaluate_records(order)
+        if order.tasks:
+            evaluated = evaluate_at_nodes(run, order, records)
+            if any(records.by_node is None or node in records.by_node for node in nodes):
+                add_evaluation(hooks.strategy, run, evaluated)
+            run.roster.check_alive()
+    is_due = run.spec.has_common_model and (policy.fetches_mean or state.is_over)
+    evaluate_at_server(run, hooks.arguments.evaluate_fn, is_due)
+
+
+def _check_resumed(run: TrainingRun, answers: Answers) -> None:
+    """Raise ``CheckpointError`` if no peer has a model of the round to resume from.
+
+    ``answers`` are those to the run's first segment. If some models are missing, the others replace
+    them, as in any round. If all are missing, the run would silently start again from the initial
+    arrays.
+    """
+    resumed = run.spec.resumed
+    reset = {one.reader_slot for one in answers.missing if one.used == FROM_SCRATCH}
+    if not resumed or not reset.issuperset(held_slots(run.state.plan, resumed + 1)):
+        return
+    advice = "Restore the folder 'peer' in the checkpoint from a copy, or start a new run."
+    if run.runtime.deployed:
+        advice = (
+            "A peer that is restarted keeps its models only with --store DIR. Start a new run, or "
+            "restore the peers' stores."
+        )
+    raise CheckpointError(
+        f"no peer has a model of round {resumed} any more: {answers.missing[0].reason}. {advice}"
+    )
+
+
+def _check_travelling(run: TrainingRun, answers: Answers) -> None:
+    """Warn of names in ``travelling`` that no training of a segment has returned."""
+    trained = [one.report for one in answers.reports.values() if one.report.rounds]
+    for name in run.spec.settings.travelling if trained else ():
+        if not any(name in report.travelled for report in trained):
+            text = (
+                "travelling has %r, but so far no train function has returned an ArrayRecord "
+                "of that name. Return one beside the model, or correct the name."
+            )
+            log(WARNING, text, name)

@@ -1,0 +1,224 @@
+"""Assembles a run from the arguments of ``start``: its runtime, its parts and its records."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from logging import INFO
+from pathlib import Path
+
+from ...server_free.flower_internals import from_record, to_record
+from ...server_free.plans import Plan
+from ...server_free.support.logs import log
+from ..nodes.arrivals import Arrivals
+from ..nodes.messenger import Messenger
+from ..nodes.retries import Retries
+from ..nodes.roster import Roster
+from ..planning.budgets import PrivacyLedger
+from ..planning.evaluations import Evaluations, Evaluators, IdleNodes
+from ..planning.planner import Planner
+from ..planning.scheduler import SegmentScheduler
+from ..records.provenance import reopened
+from ..records.recording import run_config
+from ..results import GossipResult, SearchResult
+from ..run.initial import InitialModel
+from ..run.order import Policy
+from ..run.outcome import Outcome, RunRecord, merged
+from ..run.spec import RunSpec, new_training_id
+from ..run.state import RunState
+from ..runtimes.base import Runtime
+from ..runtimes.selection import open_runtime
+from ..runtimes.simulated_time import ClockOptions
+from .accounting import Accounting, without_reason
+from .arguments import StartArguments
+from .carrier import MessageCarrier
+from .contract import SegmentStrategy, overrides
+from .training_run import TrainingRun
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RunKind:
+    """The ways in which the runs of a search, a trial or ``serverless`` differ from a plain one."""
+
+    result: GossipResult | None = None
+    """The result to add to, instead of a new one."""
+    has_common_model: bool = True
+    is_alone: bool = False
+    """True if the nodes train alone for a comparison."""
+    counts_idle: bool = True
+    """True if the metrics include the older models of idle nodes."""
+    asks_for_sketches: bool = True
+    admits: bool | None = None
+    """Replaces the option ``admit_new_nodes``."""
+    records: Sequence[RunRecord] = ()
+    """They get the outcomes too."""
+
+
+PLAIN = RunKind()
+
+
+def default_policy(strategy: SegmentStrategy, arguments: StartArguments) -> Policy:
+    """Return the policy with the longest segments that the user's code allows."""
+    by_round = overrides(strategy, "configure_train")
+    waits = (
+        arguments.should_stop is not None
+        or overrides(strategy, "configure_evaluate")
+        # The next config may depend on the metrics of the evaluation.
+        or (by_round and (_reads_evaluations(strategy) or arguments.on_round is not None))
+    )
+    return Policy(
+        length=strategy.settings.rounds_per_message,
+        by_round=by_round,
+        evaluate_every=arguments.evaluate_every,
+        pauses=waits or arguments.evaluate_fn is not None,
+        waits_for_metrics=waits,
+        fetches_mean=arguments.evaluate_fn is not None,
+    )
+
+
+@contextmanager
+def open_run(
+    strategy: SegmentStrategy,
+    roster: Roster,
+    plan: Plan,
+    arguments: StartArguments,
+    policy: Policy,
+    kind: RunKind = PLAIN,
+) -> Iterator[TrainingRun]:
+    """Yield a run of ``plan``. Until the block ends, it is the strategy's run and is recorded.
+
+    ``policy`` is that of its first segment.
+    """
+    checkpoint, saved, grid = arguments.checkpoint, arguments.saved, roster.grid
+    spec = _specification(strategy, arguments, kind)
+    if saved:
+        state, earlier = saved.state, saved.outcome
+    else:
+        state = RunState(plan, kind.result or GossipResult(arrays=spec.initial.whole))
+        earlier = Outcome()
+    store = checkpoint.folder / "peer" if checkpoint else None
+    max_seconds = getattr(grid, "max_seconds", None)
+    clock = ClockOptions(policy.by_round, arguments.recording.has_folders, max_seconds)
+    with open_runtime(roster, plan, from_record(spec.initial.shared), store, clock) as runtime:
+        arguments.check_options(*runtime.places)
+        beginning = merged([Outcome(plan=plan), reopened(state), runtime.begin(spec, plan)])
+        state.apply(beginning)
+        earlier = merged([earlier, beginning])
+        log(INFO, "%d nodes, runtime: %s", len(roster.members), runtime.kind)
+        evaluations = _evaluations(spec, plan, roster, policy, kind)
+        config = run_config(_description(strategy), spec, plan, roster, runtime)
+        shows_progress = getattr(grid, "progress", False)
+        recording = arguments.recording.record(config, spec, plan, earlier, shows_progress)
+        with recording as (recorder, folder):
+            is_search = isinstance(state.result, SearchResult)
+            arguments.log.begin(earlier, not is_search, evaluations.idle is not None)
+            if checkpoint:
+                checkpoint.add(beginning)
+            missing = state.result.missing_models
+            messenger = Messenger(roster, spec.timeout_s, set(missing))
+            ledger = _ledger(spec, state, roster, kind, arguments.warned)
+            entered = set(map(without_reason, missing))
+            run = TrainingRun(
+                spec=spec,
+                state=state,
+                planner=_planner(spec, plan, roster, runtime, evaluations, kind, folder),
+                carrier=MessageCarrier(roster, runtime, messenger),
+                accounting=Accounting(roster, runtime, ledger, arguments.warned, entered),
+                records=[
+                    arguments.log,
+                    recorder,
+                    *([checkpoint] if checkpoint else ()),
+                    *kind.records,
+                ],
+                checkpoint=checkpoint,
+            )
+            try:
+                with strategy._working_on(run):
+                    yield run
+            finally:
+                run.apply(runtime.finish(state, is_complete=False))
+
+
+def _specification(strategy: SegmentStrategy, arguments: StartArguments, kind: RunKind) -> RunSpec:
+    """Return that of a new run, or of one that goes on with the training of a checkpoint."""
+    settings, checkpoint, saved = strategy.settings, arguments.checkpoint, arguments.saved
+    spec = RunSpec(
+        settings=settings,
+        initial=arguments.initial,
+        train_config=arguments.train,
+        evaluate_config=arguments.evaluate,
+        timeout_s=arguments.timeout_s,
+        training=new_training_id(),
+        whole_models=not arguments.initial.fits_parts,
+        has_common_model=kind.has_common_model,
+        wants_evaluate_records=_reads_evaluations(strategy),
+        as_sent=strategy._reports_as_sent,
+    )
+    if checkpoint is None or saved is None:
+        return spec
+    run_no = checkpoint.begin_resumed(saved)
+    spec = replace(
+        spec,
+        initial=InitialModel.of(to_record(saved.initial), settings, saved.head.as_server),
+        training=saved.head.training,
+        resumed=saved.state.last,
+        run_no=run_no,
+        whole_models=saved.head.whole_models,
+    )
+    return spec.reshaped(saved.state.reshaped) if saved.state.reshaped else spec
+
+
+def _evaluations(
+    spec: RunSpec, plan: Plan, roster: Roster, policy: Policy, kind: RunKind
+) -> Evaluations:
+    evaluators = Evaluators(roster, spec.settings)
+    idle = None
+    if kind.counts_idle and plan.has_idle_nodes and policy.evaluate_every:
+        idle = IdleNodes(evaluators, policy.evaluate_every, spec.wants_evaluate_records)
+    return Evaluations(evaluators, idle, kind.asks_for_sketches)
+
+
+def _planner(
+    spec: RunSpec,
+    plan: Plan,
+    roster: Roster,
+    runtime: Runtime,
+    evaluations: Evaluations,
+    kind: RunKind,
+    folder: Path | None,
+) -> Planner:
+    settings = spec.settings
+    admits = settings.admit_new_nodes if kind.admits is None else kind.admits
+    relays = tuple(settings.relay or ()) if runtime.deployed else ()
+    arrivals = Arrivals(
+        roster, admits and not settings.rehearsal, settings.peer_timeout, relays, folder
+    )
+    scheduler = SegmentScheduler(plan.num_rounds, spec.timeout_s, spec.resumed)
+    return Planner(roster, arrivals, runtime, scheduler, Retries(roster), evaluations)
+
+
+def _ledger(
+    spec: RunSpec, state: RunState, roster: Roster, kind: RunKind, warned: set[str]
+) -> PrivacyLedger:
+    settings = spec.settings
+    is_compared = settings.compare == "cross-site" and not settings.rehearsal
+    is_partial = is_compared or isinstance(state.result, SearchResult)
+    ledger = PrivacyLedger(settings, dict(state.result.privacy), is_partial, kind.is_alone, warned)
+    if spec.resumed:
+        ledger.resume(len(roster.members), roster.live | roster.removed, spec.resumed)
+    return ledger
+
+
+def _reads_evaluations(strategy: SegmentStrategy) -> bool:
+    """Return whether code of the user reads the replies of the evaluate function."""
+    has_function = strategy.settings.evaluate_metrics_aggr_fn is not None
+    return has_function or overrides(strategy, "aggregate_evaluate")
+
+
+def _description(strategy: SegmentStrategy) -> dict[str, object]:
+    return {
+        "name": type(strategy).__name__,
+        "description": strategy.describe(),
+        "settings": strategy.settings.plain(),
+    }

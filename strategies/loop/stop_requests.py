@@ -1,0 +1,51 @@
+"""Notices that the user asks to end a run: by Ctrl-C, or with ``flwr-gossip stop``."""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from logging import WARNING
+from pathlib import Path
+
+from ...server_free.runs.reader import STOP
+from ...server_free.support.logs import log
+from ..runtimes.base import Runtime
+
+
+@contextmanager
+def stop_requests(runtime: Runtime, folders: Sequence[Path]) -> Iterator[Callable[[], bool]]:
+    """Yield a function that returns True once the user has asked to end the run.
+
+    ``flwr-gossip stop`` creates the file ``stop`` in the first of the run's ``folders``. If the
+    clients run in this process, the first Ctrl-C is such a request too, and the second one aborts
+    the run. If the app handles or ignores Ctrl-C itself, that is not changed.
+    """
+    file = folders[0] / STOP if folders else None
+    in_process = not runtime.by_flower
+    process, is_pressed = os.getpid(), False
+
+    def on_ctrl_c(*_: object) -> None:
+        nonlocal is_pressed
+        is_pressed = True
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        if os.getpid() == process:  # forked workers of a data loader get the signal too
+            text = (
+                "Stopping after the rounds in progress, which may take a minute; the common model "
+                "is kept. Press Ctrl-C again to abort at once."
+            )
+            log(WARNING, "%s", text)
+
+    is_main = threading.current_thread() is threading.main_thread()
+    if in_process and is_main and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+        signal.signal(signal.SIGINT, on_ctrl_c)
+    try:
+        yield lambda: is_pressed or (file is not None and file.exists())
+    finally:
+        if signal.getsignal(signal.SIGINT) is on_ctrl_c:
+            signal.signal(signal.SIGINT, signal.default_int_handler)
+        if file:
+            with suppress(OSError):  # usually there is none
+                file.unlink()

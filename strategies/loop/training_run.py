@@ -1,0 +1,144 @@
+"""One run at the ServerApp: it has orders carried out, and applies and records their outcomes."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from logging import INFO
+
+from flwr.app import Message
+from msgspec import structs
+
+from ...server_free.arrays.layouts import ArrayLayout
+from ...server_free.arrays.models import Signature
+from ...server_free.messages import WorkRequest
+from ...server_free.support.logs import counted, log
+from ..nodes.messenger import Answers, ByRound
+from ..planning.codec_choice import CodecChoice
+from ..planning.planner import Planner
+from ..records.checkpoint import Checkpoint
+from ..run.order import Order, SegmentOrder, Task, UserRecords
+from ..run.outcome import Outcome, RunRecord, ServedModel
+from ..run.spec import Reshaped, RunSpec, new_training_id
+from ..run.state import RunState
+from .accounting import Accounting
+from .carrier import Briefing, MessageCarrier
+from .collected import Collected
+
+
+def never() -> bool:
+    """Return False, for a run that nobody can stop."""
+    return False
+
+
+@dataclass
+class TrainingRun:
+    """The parts of a run, as :func:`.open_run` assembles them. Only :meth:`apply` changes it."""
+
+    spec: RunSpec
+    """Replaced at most once: if the first training returns other shapes than the initial ones."""
+    state: RunState
+    planner: Planner
+    carrier: MessageCarrier
+    accounting: Accounting
+    records: Sequence[RunRecord]
+    checkpoint: Checkpoint | None
+    answers: Answers = field(default_factory=Answers)
+    """Those to the latest order."""
+    collected: Collected = field(default_factory=Collected)
+
+    def __post_init__(self) -> None:
+        self.roster = self.planner.roster
+        self.runtime = self.planner.runtime
+        self.evaluations = self.planner.evaluations
+        self.codecs = self._new_codecs()
+
+    @property
+    def layout(self) -> ArrayLayout:
+        """The form in which the user's code gets a model now."""
+        return structs.replace(self.spec.initial.layout, names=self.state.names)
+
+    def apply(self, outcome: Outcome) -> None:
+        """Apply an outcome to the state, and pass it on to the records."""
+        self.state.apply(outcome)
+        for record in self.records:
+            record.add(outcome)
+
+    def train(
+        self, order: SegmentOrder, records: UserRecords, is_stop_requested: Callable[[], bool]
+    ) -> tuple[Answers, float]:
+        """Journal a segment's order and carry it out; return the answers and their wall time."""
+        for record in self.records:
+            record.add_order(order)
+        self.apply(self.runtime.start_segment(order))
+        while True:
+            self.collected = Collected()
+            sent = time.monotonic()
+            answers = self.carry_out(order, records, is_stop_requested)
+            if not answers.shapes:
+                return answers, time.monotonic() - sent
+            self._begin_again(answers.shapes)
+
+    def request(self, tasks: Mapping[int, Task], probed: Collection[int] = ()) -> Answers:
+        """Have nodes do tasks after the last round so far; see :class:`.SegmentOrder`."""
+        order = SegmentOrder.after(self.state.last, dict(tasks), probed)
+        return self.carry_out(order, UserRecords(self.spec.train_config))
+
+    def carry_out(
+        self, order: Order, records: UserRecords, is_stop_requested: Callable[[], bool] = never
+    ) -> Answers:
+        """Give an order to the nodes, apply its outcome, and return their answers."""
+        has_asked_to_stop = False
+
+        def meanwhile(requests: Sequence[WorkRequest]) -> int | None:
+            nonlocal has_asked_to_stop
+            self.planner.arrivals.look()
+            if has_asked_to_stop or not is_stop_requested():
+                return None
+            has_asked_to_stop = True
+            return self.runtime.shorten(self.spec, requests)
+
+        saved = self.checkpoint.round if self.checkpoint else -1
+        briefing = Briefing(self.spec, self.state.plan, self.layout, self.codecs.current, saved)
+        answers = self.carrier.carry_out(order, records, briefing, meanwhile)
+        if isinstance(order, SegmentOrder) and answers.last < order.last:
+            # Nodes whose turns were all later have not been asked to train after all.
+            rounds = range(order.first, answers.last + 1)
+            active = {node for round in rounds for node in self.state.plan.active(round)}
+            answers = replace(answers, asked=tuple(n for n in answers.asked if n in active))
+        self.answers = answers
+        self.collected = self.collected.after(order, answers)
+        outcome = self.accounting.outcome(self.spec, self.state, order, answers)
+        self.apply(replace(outcome, consensus_distance=self.collected.distances(answers)))
+        return answers
+
+    def metrics_by_round(self, replies: Iterable[Message], evaluating: bool = False) -> ByRound:
+        """Return the metrics in those of the latest ``replies`` that are valid."""
+        return self.carrier.messenger.metrics_by_round(self.answers, replies, evaluating)
+
+    def mean_model(self) -> ServedModel | None:
+        """Return the mean of the models that were collected after the last round, if any."""
+        state = self.state
+        return self.collected.served(
+            state.last, self.spec.initial, self.layout, state.plan.robust > 0
+        )
+
+    def discard_models(self) -> None:
+        """Forget the models that were collected, so that others can take their place."""
+        self.collected = self.collected.without_models()
+
+    def _begin_again(self, shapes: Signature) -> None:
+        """Go on as a new training with these shapes, of which the peers have no models yet."""
+        text = "The training returns other shapes than the initial ones: %s from now on."
+        log(INFO, text, counted(len(shapes), "array"))
+        reshaped = Reshaped(new_training_id(), shapes)
+        self.apply(Outcome(reshaped=reshaped))
+        self.spec = self.spec.reshaped(reshaped)
+        self.codecs = self._new_codecs()
+        self.runtime.begin_again(self.spec)
+        self.carrier.start_anew(range(self.state.plan.num_nodes))
+
+    def _new_codecs(self) -> CodecChoice:
+        has_transfers = self.runtime.deployed or self.runtime.network is not None
+        return CodecChoice(self.spec, self.state.plan, self.state.result.codecs, has_transfers)

@@ -1,0 +1,132 @@
+"""The pairs of nodes whose peers can and cannot connect, as their probes have shown."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Set
+from dataclasses import dataclass, field, replace
+from logging import INFO, WARNING
+from typing import Any
+
+from ...server_free.errors import PeerUnreachable
+from ...server_free.reachability import (
+    MAX_TARGETS,
+    NO_WAY,
+    USE_A_RELAY,
+    Probed,
+    Relayed,
+    Unreachable,
+    choose_relays,
+    pairs_table,
+)
+from ...server_free.support.logs import log
+
+UNREACHABLE_MODES = ("report", "refuse", "relay")
+
+Pair = tuple[int, int]
+"""A reader and a holder."""
+
+
+@dataclass(slots=True)
+class Connections:
+    """The results of the probes so far. Methods that choose relays get the ``live`` nodes."""
+
+    mode: str = "report"
+    """One of ``UNREACHABLE_MODES``: the rule for pairs that cannot connect."""
+    _reached: dict[int, set[int]] = field(default_factory=dict)  # reader -> holders
+    _unreachable: dict[Pair, Unreachable] = field(default_factory=dict)
+    _ever: set[Pair] = field(default_factory=set)  # pairs that have connected before
+    _logged: set[Pair] | None = None  # the pairs in the last table in the log
+
+    def add(self, node: int, probed: Probed) -> list[Unreachable]:
+        """Add the probes of a node, and return the failed ones of pairs that once connected."""
+        self._reached.setdefault(node, set()).update(probed.reached)
+        for holder in probed.reached:
+            self._ever.add((node, holder))
+            self._unreachable.pop((node, holder), None)
+        for one in probed.unreachable:
+            self._unreachable[node, one.holder] = one
+        return [one for one in probed.unreachable if (node, one.holder) in self._ever]
+
+    def forget(self, node: int) -> None:
+        """Forget the probes of a node whose peer may have a new address."""
+        self._reached.pop(node, None)
+        for holders in self._reached.values():
+            holders.discard(node)
+        self._unreachable = {k: one for k, one in self._unreachable.items() if node not in k}
+
+    def never_connected(self, reader: int, holder: int) -> bool:
+        """Return whether all probes of this pair have failed."""
+        return (reader, holder) in self._unreachable and (reader, holder) not in self._ever
+
+    def num_unreachable(self) -> Counter[int]:
+        """Return node -> the number of its pairs that cannot connect."""
+        return Counter(node for pair in self._unreachable for node in pair)
+
+    def relays(self, live: Set[int]) -> dict[Pair, int]:
+        """Return pair -> relaying node; empty unless the mode is "relay"."""
+        if self.mode != "relay":
+            return {}
+        return choose_relays(self._unreachable, self._reached, live)
+
+    def unreachable(self, live: Set[int]) -> list[Unreachable]:
+        """Return the pairs that cannot connect, sorted, each with its relay."""
+        relays = self.relays(live)
+        pairs = self._unreachable.items()
+        return sorted(replace(one, relay=relays.get(pair, -1)) for pair, one in pairs)
+
+    def not_reached_by(self, node: int, relays: Mapping[Pair, int]) -> dict[int, str]:
+        """Return holder -> reason for the peers that ``node`` reaches in no way."""
+        return {
+            holder: f"not reached from node {node}, {one.why}"
+            for (reader, holder), one in self._unreachable.items()
+            if reader == node and (reader, holder) not in relays
+        }
+
+    def request_fields(self, node: int, relays: Mapping[Pair, int]) -> dict[str, Any]:
+        """Return the fields of a request that say how ``node`` reaches the peers of others.
+
+        ``cut`` names the nodes that it does not read, ``unread_by`` those that do not read it, and
+        ``relayed`` lists its relayed pairs.
+        """
+        cut = self.not_reached_by(node, relays)
+        pairs = (pair for pair in self._unreachable if pair not in relays)
+        unread_by = [reader for reader, holder in pairs if holder == node]
+        # A pair that connects in one direction only is dropped in both: W must stay symmetric, or
+        # some nodes count more than others. A node that nobody reaches may go on reading.
+        if any(node in reached for reached in self._reached.values()):
+            cut = {
+                reader: f"node {reader} does not reach node {node}, so neither reads the other"
+                for reader in unread_by
+            } | cut
+        own = [Relayed(*pair, relay) for pair, relay in relays.items() if node in (*pair, relay)]
+        return {"cut": cut, "unread_by": sorted({*unread_by, *cut}), "relayed": tuple(own)}
+
+    def check(self, live: Set[int]) -> None:
+        """Raise ``PeerUnreachable`` if the mode is "refuse" and a pair cannot connect."""
+        if self.mode == "refuse" and self._unreachable:
+            raise PeerUnreachable(
+                "some peers cannot be reached by their neighbours; check --listen, --advertise, "
+                'certificates and firewalls, or set unreachable="report":\n'
+                + "\n".join(self._table(live))
+            )
+
+    def log_changes(self, live: Set[int]) -> None:
+        """Log the table of the pairs, unless the log has the same one already."""
+        if self._num_probed and self._logged != self._unreachable.keys():
+            self._logged = set(self._unreachable)
+            for line in self._table(live):
+                log(WARNING if self._unreachable else INFO, line)
+
+    @property
+    def _num_probed(self) -> int:
+        return len(self._unreachable) + sum(map(len, self._reached.values()))
+
+    def _table(self, live: Set[int]) -> list[str]:
+        unreachable = self.unreachable(live)
+        lines = pairs_table(unreachable, self._num_probed)
+        if any(len(reached) + 1 >= MAX_TARGETS for reached in self._reached.values()):
+            lines.append(f"Each node probes at most {MAX_TARGETS} others, drawn at random.")
+        if any(one.relay < 0 and one.kind in NO_WAY for one in unreachable):
+            lines.append(USE_A_RELAY)
+        return lines

@@ -1,0 +1,60 @@
+"""Takes the shapes of a run's model from its first training, if they are not the initial ones.
+
+FedAvg accepts any arrays on which the replies agree. Here, peers and clients need the shapes before
+a model travels. So nodes whose first training returns other ones keep that reply and report its
+shapes. The first segment then begins again as a new training, without a second call of their train
+functions; see :mod:`flwr_gossip.clients.first_reply`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from ...server_free.arrays.models import Signature, TensorSpec
+from ...server_free.errors import ModelError
+from ...server_free.messages import Report, SegmentRequest, WorkRequest
+from ...server_free.support.logs import brief, listed, node_list
+
+_MOST_GROUPS = 4
+
+
+def may_change_shapes(request: WorkRequest | None) -> bool:
+    """Return whether the replies to a request decide on the shapes of the run's model."""
+    if not isinstance(request, SegmentRequest):
+        return False
+    return request.run.layout.follows_shapes and request.first == 1 <= request.last
+
+
+def agreed_shapes(reports: Mapping[int, Report]) -> Signature:
+    """Return the shapes that the nodes report, or none; raise ``ModelError`` if they differ.
+
+    As with FedAvg, the order of the arrays may differ. That of the first node counts.
+    """
+    shapes = {node: reports[node].shapes for node in sorted(reports) if reports[node].shapes}
+    groups: dict[frozenset[TensorSpec], list[int]] = {}
+    for node, specs in shapes.items():
+        if all(spec.dtype == "uint8" and len(spec.shape) == 1 for spec in specs):
+            raise ModelError(
+                f"the training of node {node} returns only bytes (dtype uint8): a serialized "
+                "model, such as XGBoost's or a pickle, which cannot be averaged. Return the "
+                "parameters as arrays, or use one of Flower's own strategies."
+            )
+        groups.setdefault(frozenset(specs), []).append(node)
+    if len(groups) > 1:
+        raise ModelError(_disagreement(groups))
+    return next(iter(shapes.values()), ())
+
+
+def _disagreement(groups: Mapping[frozenset[TensorSpec], list[int]]) -> str:
+    common = frozenset.intersection(*groups)
+    parts = []
+    for specs, nodes in list(groups.items())[:_MOST_GROUPS]:
+        own = sorted(f"{brief(s.name)!r} {s.shape} {s.dtype}" for s in specs - common)
+        parts.append(f"{node_list(nodes)}: {listed(own, 3) if own else 'no further arrays'}")
+    if len(groups) > _MOST_GROUPS:
+        parts.append("...")
+    return (
+        f"the nodes' first trainings return different arrays, which cannot be averaged. "
+        f"{'; '.join(parts)}. Every node must use the same model. With scikit-learn, every node "
+        "needs examples of all classes."
+    )

@@ -1,0 +1,316 @@
+"""Sends Flower messages, reads the replies, and tells the roster which nodes have failed.
+
+A failed node does not stop the others.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from logging import WARNING
+
+from flwr.app import Message, MetricRecord, RecordDict
+from msgspec.structs import replace
+
+from ...server_free.arrays.models import Signature
+from ...server_free.errors import GossipError, ModError, PlanError
+from ...server_free.flower_internals import content_bytes
+from ...server_free.messages import (
+    EVALUATION_RECORD,
+    EvaluationRequest,
+    MissingModel,
+    Report,
+    SegmentRequest,
+    WorkRequest,
+)
+from ...server_free.support.logs import WaitLog, brief, log, node_list
+from ...server_free.unsupported import why_unsupported
+from .client_errors import lacks_evaluate, reason_of
+from .first_shapes import agreed_shapes, may_change_shapes
+from .joining import OFFLINE
+from .pending_messages import PendingMessages
+from .replies import Reported, per_round, read_reply
+from .roster import Roster
+
+_GRACE_S = 5.0
+"""Seconds to wait for the reply of a node that its neighbours reported dead."""
+
+_MAX_REASON = 2_000
+"""Characters of a failure's reason. The errors of PyTorch name all layers that do not fit."""
+
+_REFUSED = (
+    "Flower accepts no message for it: its SuperNode has left, or Flower's log line above says why"
+)
+
+ByRound = dict[int, dict[int, RecordDict]]
+"""Round -> node -> the records that a function of the user has returned."""
+
+Meanwhile = Callable[[Sequence[WorkRequest]], int | None]
+"""Called with the requests while replies are awaited. It may return an earlier last round."""
+
+
+@dataclass(frozen=True, slots=True)
+class Answers:
+    """The nodes' answers to one order."""
+
+    last: int = 0
+    """The last round of the order, or an earlier one if its segment was cut short."""
+    asked: tuple[int, ...] = ()
+    """The nodes that got the order."""
+    replies: dict[int, Message] = field(default_factory=dict)
+    """Node -> its reply, in the order of the nodes: no mean then depends on who was faster."""
+    reports: dict[int, Reported] = field(default_factory=dict)
+    """Node -> the contents of its reply, if they are valid."""
+    reasons: tuple[str, ...] = ()
+    """The failures, in the order of arrival."""
+    missing: tuple[MissingModel, ...] = ()
+    """The missing models that nobody had reported before."""
+    bytes_through_server: int = 0
+    shapes: Signature = ()
+    """Those of the first training, if they are not the initial ones. No report counts then."""
+
+    @property
+    def rounds_s(self) -> float:
+        """The wall time of the segment's rounds.
+
+        This is the shortest time among the nodes that trained the last round, the time of the node
+        that started last. The others first waited for its process to start, which does not count
+        as time for rounds.
+        """
+        reports = [one.report for one in self.reports.values()]
+        to_the_end = [one.seconds for one in reports if one.rounds[-1:] == [self.last]]
+        return min(to_the_end, default=max((one.seconds for one in reports), default=0.0))
+
+
+@dataclass(slots=True)
+class Messenger:
+    """Exchanges the messages of one run with the nodes."""
+
+    roster: Roster
+    timeout_s: float
+    known_missing: set[MissingModel]
+    """The missing models that were reported already, possibly by another node."""
+
+    def exchange(
+        self,
+        outgoing: Sequence[tuple[WorkRequest, Message]],
+        last: int,
+        expected_s: float,
+        meanwhile: Meanwhile,
+    ) -> Answers:
+        """Send messages about the rounds up to ``last``, each with its request.
+
+        A node that does not reply is absent from then on. The log says nothing of a wait until
+        ``expected_s`` have passed.
+        """
+        roster = self.roster
+        requests = {request.node: request for request, _ in outgoing}
+        messages = [message for _, message in outgoing]
+        inbox = _Inbox(roster, requests, last, self.known_missing)
+        sent_bytes = sum(content_bytes(message.content) for message in messages)
+        why_silent = dict.fromkeys(requests, f"no reply within timeout={self.timeout_s:g} s")
+        pending = PendingMessages(roster.grid)
+        for message in pending.push(messages):
+            why_silent[roster.node_of(message.metadata.dst_node_id)] = _REFUSED
+        self._wait(pending, inbox, expected_s, meanwhile)
+        shapes = inbox.close()
+        dead = roster.reported_dead()
+        for node in requests:
+            if node not in inbox.replies:
+                roster.mark_absent(node, dead.get(node, why_silent[node]))
+        roster.log_exchange()
+        return Answers(
+            last=inbox.last,
+            asked=tuple(requests),
+            replies=dict(sorted(inbox.replies.items())),
+            reports=inbox.reports,
+            reasons=tuple(inbox.reasons),
+            missing=tuple(roster.missing),
+            bytes_through_server=sent_bytes + inbox.num_bytes,
+            shapes=shapes,
+        )
+
+    def _wait(
+        self, pending: PendingMessages, inbox: _Inbox, expected_s: float, meanwhile: Meanwhile
+    ) -> None:
+        """Pass replies to the ``inbox`` until all are there, or no more can be expected."""
+        waiting = WaitLog(expected_s)
+        give_up_at = math.inf
+        for replies in pending.poll(self.timeout_s):
+            for reply in replies:
+                inbox.add(reply)
+                waiting.restart()
+            if not pending.messages:
+                return
+            last = meanwhile(list(inbox.requests.values()))
+            if last is not None:
+                inbox.shorten(last)
+            silent = {self.roster.node_of(node_id) for node_id in pending.node_ids}
+            # Wait a little longer for nodes that others report dead: they may only be slow. A few
+            # nodes are not believed about most of the others, since one of them could lie.
+            is_minority = 2 * len(silent) <= len(inbox.requests)
+            is_hopeless = is_minority and silent <= self.roster.reported_dead().keys()
+            give_up_at = min(give_up_at, time.monotonic() + _GRACE_S) if is_hopeless else math.inf
+            if time.monotonic() >= give_up_at:
+                return
+            waiting.update(f"{inbox.subject}: still waiting for {node_list(silent)}")
+
+    def metrics_by_round(
+        self, answers: Answers, replies: Iterable[Message], evaluating: bool = False
+    ) -> ByRound:
+        """Return the metrics of the trainings or evaluations in ``replies``, in the nodes' order.
+
+        Nodes with invalid metrics are left out, and the failure is recorded.
+        """
+        found: ByRound = {}
+        for reply in replies:
+            node = self.roster.node_of(reply.metadata.src_node_id)
+            if node not in answers.reports or reply.has_error():
+                continue
+            try:
+                by_round = _records_by_round(answers.reports[node], reply, evaluating)
+            except PlanError as error:
+                self.roster.record_failure(node, f"metrics of node {node}: {error}")
+                continue
+            for round, records in by_round.items():
+                found.setdefault(round, {})[node] = records
+        return {round: dict(sorted(found[round].items())) for round in sorted(found)}
+
+
+class _Inbox:
+    """Reads the replies to one order as they arrive, so that failures are known at once."""
+
+    def __init__(
+        self,
+        roster: Roster,
+        requests: Mapping[int, WorkRequest],
+        last: int,
+        known: set[MissingModel],
+    ) -> None:
+        self._roster = roster
+        self._known = known
+        self.requests = requests
+        self.replies: dict[int, Message] = {}
+        self.reports: dict[int, Reported] = {}
+        self.reasons: list[str] = []
+        self.num_bytes = 0
+        request = next(iter(requests.values()), None)  # all are about the same rounds
+        self.last = last
+        self.subject = _describe(request)
+        # Until a training returns the initial shapes, the segment may have to begin again.
+        self._holds_back = may_change_shapes(request)
+        self._held: list[Reported] = []
+        # A segment starts from the models of the round before it.
+        roster.start_exchange(request.first - 1 if isinstance(request, SegmentRequest) else last)
+
+    def shorten(self, last: int) -> None:
+        """Validate further replies against a segment that ends with round ``last``."""
+        self.last = last
+        self.requests = {node: replace(one, last=last) for node, one in self.requests.items()}
+
+    def add(self, reply: Message) -> None:
+        """Validate a reply, and pass its report or its failure on to the roster."""
+        node_id = reply.metadata.src_node_id
+        node = self._roster.node_of(node_id)
+        if node not in self.requests:
+            log(WARNING, "Ignored a reply from Flower node %d: it was asked nothing.", node_id)
+            return
+        self.replies[node] = reply
+        request = self.requests[node]
+        try:
+            if reply.has_error():
+                raise ModError(reason_of(reply.error))
+            self.num_bytes += content_bytes(reply.content)
+            reported = read_reply(request, reply.content)
+        except GossipError as error:
+            self._fail(node, str(error), evaluating=isinstance(request, EvaluationRequest))
+            return
+        self._held.append(reported)
+        if reported.report.returned is not None:
+            self._holds_back = False
+        if not self._holds_back:
+            self._accept_held()
+
+    def close(self) -> Signature:
+        """Return the new shapes that the nodes agree on; without any, all reports count."""
+        shapes = agreed_shapes({one.request.node: one.report for one in self._held})
+        if not shapes:
+            self._accept_held()
+        return shapes
+
+    def _accept_held(self) -> None:
+        for reported in self._held:
+            node = reported.request.node
+            self.reports[node] = reported
+            # A missing model is reported more than once: a holder's readers pass on which models
+            # it was missing, sometimes several segments later.
+            new = [one for one in dict.fromkeys(reported.missing) if one not in self._known]
+            self._known.update(new)
+            self._roster.add_report(node, new, reported.report.probed)
+            evaluating = isinstance(reported.request, EvaluationRequest)
+            self._add_failures(node, reported.report, evaluating)
+        self._held = []
+
+    def _add_failures(self, node: int, report: Report, evaluating: bool) -> None:
+        """Record the failures in a report. Its one traceback belongs to the gravest of them."""
+        if report.evaluation_failure:
+            traceback = "" if report.failure or report.failed_rounds else report.traceback
+            self._fail(node, report.evaluation_failure, traceback, evaluating=True)
+        traceback = "" if report.failure else report.traceback
+        for round, reason in report.failed_rounds.items():
+            reason = f"round {round}: {_one_line(reason)}"
+            self._roster.record_failure(node, why_unsupported(reason) or reason, traceback)
+            traceback = ""
+        if report.failure:
+            self._fail(node, report.failure, report.traceback, evaluating)
+
+    def _fail(self, node: int, reason: str, traceback: str = "", evaluating: bool = False) -> None:
+        """Record a failure; a node that only failed to evaluate stays live, as in FedAvg."""
+        reason = _one_line(reason)
+        self.reasons.append(reason)
+        if evaluating and lacks_evaluate(reason):
+            self._roster.mark_without_evaluation(node)
+            return  # logged once for all nodes, after the evaluation
+        reply = self.replies[node]
+        is_offline = reply.has_error() and reply.error.code in OFFLINE
+        reason = why_unsupported(reason) or reason
+        if evaluating and not is_offline:
+            self._roster.record_failure(node, f"evaluation: {reason}", traceback)
+        else:
+            self._roster.mark_absent(node, reason, traceback)
+
+
+def _describe(request: WorkRequest | None) -> str:
+    """Describe a request for the log."""
+    if not isinstance(request, SegmentRequest):
+        return f"evaluation after round {request.round if request else 0}"
+    if request.first == request.last:
+        return f"round {request.first}"
+    if request.first < request.last:
+        return f"rounds {request.first} to {request.last}"
+    if request.sketch or request.collect:
+        return f"models after round {request.last}"
+    return "peers"
+
+
+def _records_by_round(
+    reported: Reported, reply: Message, evaluating: bool
+) -> dict[int, RecordDict]:
+    """Return round -> what a node's function has returned; raises ``PlanError`` if invalid."""
+    report = reported.report
+    record = reply.content.get(EVALUATION_RECORD if evaluating else "metrics")
+    stacked = record if isinstance(record, MetricRecord) else MetricRecord()
+    if evaluating:
+        by_round = per_round(report.evaluated, stacked, report.odd_evaluations)
+        sent = reported.evaluate_records
+    else:
+        by_round = per_round(report.rounds, stacked, report.odd_metrics)
+        sent = reported.train_records
+    return {round: sent.get(round, metrics) for round, metrics in by_round.items()}
+
+
+def _one_line(reason: str) -> str:
+    """Return a reason that a node wrote as one printable line."""
+    return brief(" ".join(reason.split()), _MAX_REASON)

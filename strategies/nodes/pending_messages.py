@@ -1,0 +1,102 @@
+"""Sends Flower messages to the nodes, and polls for their replies."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+
+from flwr.app import Message
+from flwr.serverapp import Grid
+
+from ...server_free.flower_internals import announced_replies, unavailable
+
+_FAST_S, _SLOW_S = 0.02, 0.5
+"""Bounds of the polling interval, in seconds. It grows while no replies arrive."""
+
+_ONLINE_CHECK_S = 1.0
+"""Seconds between two requests to Flower for the nodes that are online."""
+
+_BROKEN_UPLOAD = "the upload of its reply to the SuperLink did not finish"
+
+
+@dataclass(slots=True)
+class PendingMessages:
+    """Messages without a reply, by message id.
+
+    A node that goes offline, or whose reply is lost in the upload, counts as having replied with an
+    error, so that the run does not wait for it. Up to release 1.42, Flower creates that reply; for
+    later releases, this class does.
+    """
+
+    grid: Grid
+    messages: dict[str, Message] = field(default_factory=dict)
+    _next_check: float = 0.0
+
+    @property
+    def node_ids(self) -> set[int]:
+        """The Flower node ids of the nodes that have not replied."""
+        return {message.metadata.dst_node_id for message in self.messages.values()}
+
+    def push(self, messages: Sequence[Message]) -> list[Message]:
+        """Send the messages and return those that Flower refused."""
+        accepted = set(self.grid.push_messages(messages)) if messages else set()
+        refused = []
+        for message in messages:
+            if message.metadata.message_id in accepted:
+                self.messages[message.metadata.message_id] = message
+            else:
+                refused.append(message)
+        return refused
+
+    def forget(self, node_id: int) -> None:
+        """Stop waiting for the replies of a node."""
+        pending = self.messages.items()
+        self.messages = {id: one for id, one in pending if one.metadata.dst_node_id != node_id}
+
+    def pull(self) -> list[Message]:
+        """Return the replies that arrived since the last call."""
+        replies = self._take(self.messages)
+        now = time.monotonic()
+        if self.messages and now >= self._next_check:
+            self._next_check = now + _ONLINE_CHECK_S
+            online = set(self.grid.get_node_ids())
+            offline = [i for i, m in self.messages.items() if m.metadata.dst_node_id not in online]
+            # A node may have replied just before it left: that reply counts, not the error.
+            replies += self._take(offline)
+            replies += [unavailable(self.messages.pop(i)) for i in offline if i in self.messages]
+        return replies
+
+    def poll(self, timeout_s: float) -> Iterator[list[Message]]:
+        """Yield the replies that arrived since the last poll, again and again until the deadline.
+
+        The caller leaves the loop earlier if it expects no more replies, and may push messages in
+        it.
+        """
+        deadline, pause = time.monotonic() + timeout_s, _FAST_S
+        while True:
+            # Read the clock before the replies. If this process was suspended past the deadline,
+            # the replies that arrived meanwhile still count.
+            now = time.monotonic()
+            replies = self.pull()
+            yield replies
+            if now >= deadline:
+                return
+            pause = _FAST_S if replies else min(_SLOW_S, pause * 1.3)
+            time.sleep(pause)
+
+    def _take(self, message_ids: Iterable[str]) -> list[Message]:
+        wanted = list(message_ids)
+        if not wanted:
+            return []
+        with announced_replies(self.grid) as announced:
+            pulled = list(self.grid.pull_messages(wanted))
+        replies = []
+        for reply in pulled:
+            message = self.messages.pop(reply.metadata.reply_to_message_id, None)
+            if message is not None and reply.has_error():
+                # Flower's own errors name the SuperLink as their sender, not the node.
+                reply = Message(reply.error, reply_to=message)
+            replies.append(reply)
+        lost = sorted(i for i in announced if i in self.messages)
+        return replies + [unavailable(self.messages.pop(i), _BROKEN_UPLOAD) for i in lost]

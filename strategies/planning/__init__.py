@@ -1,0 +1,1 @@
+"""Decides on the next order: its rounds, its nodes, their tasks, and the codec."""

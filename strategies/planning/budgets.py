@@ -1,0 +1,229 @@
+"""Privacy budgets at the ServerApp: its ledger, and when the budgets end a segment or a run.
+
+Each node counts for itself (``clients/privacy.py``), and only the rounds with noise. The ServerApp
+knows which rounds a node has trained, so it can tell whether a count covers all of them.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Collection, Iterable, Mapping, Set
+from dataclasses import dataclass, field
+from logging import INFO
+
+from msgspec.structs import replace
+
+from ...server_free.messages import (
+    LOCAL_DP,
+    MAX_TEXT,
+    OPACUS,
+    Mechanism,
+    PrivacySpent,
+)
+from ...server_free.plans import VACANT, Plan
+from ...server_free.support.logs import brief, log, node_list, warn_once
+from ..nodes.replies import Reported
+from ..results import GossipResult, rounds_left, without_budget
+from ..run.spec import RunSpec
+from ..settings import Settings
+
+QUORUM = 0.75
+"""The share of the nodes that must have a budget for a run to go on.
+
+A model forgets the data of nodes that no longer train. With this share, no other node gets more
+than 4/3 of an equal weight.
+"""
+
+_MECHANISMS: tuple[Mechanism, ...] = (LOCAL_DP, OPACUS)
+_NOTHING = PrivacySpent({}, {})
+
+
+Bounds = dict[int, PrivacySpent]
+"""Node -> the privacy that it has used up, in which each epsilon is an upper bound."""
+
+
+@dataclass(slots=True)
+class PrivacyLedger:
+    """Turns the nodes' own counts into upper bounds."""
+
+    settings: Settings
+    bounds: Bounds
+    """The current ones; a resumed run begins with those of its checkpoint."""
+    is_partial: bool
+    """True while further trainings of the same ``start`` are not counted: the other passes of a
+    search, or that of ``compare="cross-site"``. No epsilon is finite then."""
+    is_alone: bool
+    """True if the nodes train alone, so that there is no common model."""
+    logged: set[str]
+    """The warnings so far, without their numbers."""
+    counts: dict[int, PrivacySpent] = field(default_factory=dict)
+    """Node -> its newest count."""
+    gaps: dict[tuple[int, Mechanism], str] = field(default_factory=dict)
+    """Node and mechanism -> why its count leaves something out. This is never undone."""
+    silent: set[int] = field(default_factory=set)
+    """The nodes that were asked to train, and have not reported a count since."""
+    heard: set[int] = field(default_factory=set)
+    """The nodes that have reported a count since the run was started or resumed."""
+
+    def resume(self, num_nodes: int, live: Set[int], resumed: int) -> None:
+        """Enter what is known of the rounds up to ``resumed``, before the first segment."""
+        nodes, settings = range(num_nodes), self.settings
+        self.counts = dict(self.bounds)
+        self.silent = set(nodes) - live
+        if not self.counts and settings.max_epsilon is None:
+            text = "the checkpoint has no privacy count, so epsilon may leave out rounds 1 to"
+            self._add_gap(nodes, f"{text} {resumed}")
+        for node, count in self.counts.items():
+            if count.is_silent:
+                self.silent.add(node)
+            else:
+                unbounded = [name for name, value in count.epsilon.items() if value == math.inf]
+                self._add_gap([node], "the checkpoint has none", unbounded)
+
+    def add(self, asked: Set[int], replies: Mapping[int, Reported]) -> Bounds:
+        """Return the bounds after an order, in which the nodes ``asked`` were to train."""
+        had_none = without_budget(self.bounds)
+        self.silent |= asked - replies.keys()
+        if self.settings.max_epsilon is None:
+            # Until it has a count, a node does not store that a round lacked the noise of Opacus.
+            reason = "a report was lost before the first count. Set max_epsilon to rule out rounds"
+            self._add_gap(asked - replies.keys() - self.heard, f"{reason} without noise", [OPACUS])
+        for node in sorted(replies):
+            report = replies[node].report
+            count = report.privacy or _NOTHING
+            published = len(report.rounds) - report.unpublished
+            if published > 0:
+                lacking = [m for m in _MECHANISMS if count.epsilon.get(m, math.inf) == math.inf]
+                reason = "models were published without fresh noise that could be counted"
+                self._add_gap([node], reason, lacking)
+            if report.privacy is None:
+                continue
+            if count.rounds < self.counts.get(node, _NOTHING).rounds + published:
+                reason = "a peer has lost count of its privacy budget. Start it with --store DIR"
+                self._add_gap([node], reason)
+            for warning in count.warnings:
+                self._warn(f"node {node}", brief(warning, MAX_TEXT))
+            self.counts[node] = count
+            self.silent.discard(node)
+            self.heard.add(node)
+        self._enter()
+        if stopped := without_budget(self.bounds) - had_none:
+            text = (
+                "%s: no more training, since another round would exceed max_epsilon=%s. A common "
+                "model is trained only while %.0f %% of the nodes have a budget."
+            )
+            log(INFO, text, node_list(stopped), self.settings.max_epsilon, 100 * QUORUM)
+        self._warn_if_left_behind({node: one.report.rounds for node, one in replies.items()})
+        return dict(self.bounds)
+
+    def _warn_if_left_behind(self, trained: Mapping[int, list[int]]) -> None:
+        """Warn if others have ``trained`` in later rounds than a node without a budget."""
+        newest = max((rounds[-1] for rounds in trained.values() if rounds), default=0)
+        behind = [n for n in without_budget(self.bounds) if newest not in trained.get(n, ())]
+        if newest and behind and not self.is_alone:
+            text = (
+                "no privacy budget left while the others train on, so the common model gradually "
+                "forgets these data. More noise makes a budget last longer"
+            )
+            self._warn(node_list(behind), text)
+
+    def add_comparison(self, alone: GossipResult) -> Bounds:
+        """Return the bounds with the training ``alone``, if its models have left their nodes."""
+        if self.is_partial or alone.traffic.bytes_between_clients:
+            self.is_partial = False
+            self._enter()
+            for node, more in alone.privacy.items():
+                own = self.bounds.get(node, _NOTHING)
+                epsilon, delta = _sum(own.epsilon, more.epsilon), _sum(own.delta, more.delta)
+                self.bounds[node] = replace(own, epsilon=epsilon, delta=delta)
+        return dict(self.bounds)
+
+    def _add_gap(
+        self, nodes: Iterable[int], reason: str, mechanisms: Collection[Mechanism] = _MECHANISMS
+    ) -> None:
+        for node in nodes:
+            for mechanism in mechanisms:
+                self.gaps.setdefault((node, mechanism), reason)
+
+    def _enter(self) -> None:
+        """Compute the upper bounds, and warn of those that are infinite."""
+        if not self.counts:
+            return
+        used = [m for m in _MECHANISMS if any(m in one.epsilon for one in self.counts.values())]
+        if used and self.settings.rehearsal:
+            self._warn("The rehearsal", "its epsilon is not part of the real run's; add the two")
+        elif used and self.settings.compare == "cross-site":
+            text = "epsilon is infinite until it is over, and then only result.epsilon has it"
+            self._warn("The comparison hands out a second model of each node", text)
+        unbounded: dict[str, set[int]] = {}
+        for node in sorted(self.counts.keys() | self.silent | {node for node, _ in self.gaps}):
+            count = self.counts.get(node, _NOTHING)
+            epsilon = dict(count.epsilon)
+            gaps = {m: self.gaps[node, m] for m in used if (node, m) in self.gaps}
+            if node in self.silent:  # it keeps to the maximum, also if nobody hears of it
+                epsilon = dict.fromkeys(used, self.settings.max_epsilon or math.inf)
+                if used and self.settings.max_epsilon is None:
+                    reason = "models may have been published after the last report"
+                    unbounded.setdefault(f"{reason}. A new one may correct this", set()).add(node)
+            for reason in gaps.values():
+                unbounded.setdefault(reason, set()).add(node)
+            epsilon |= dict.fromkeys(used if self.is_partial else gaps, math.inf)
+            is_silent = node in self.silent and not gaps
+            self.bounds[node] = replace(count, epsilon=epsilon, warnings=(), is_silent=is_silent)
+        for reason, nodes in unbounded.items():
+            self._warn(node_list(nodes), f"no finite epsilon, since {reason}")
+
+    def _warn(self, who: str, text: str) -> None:
+        """Log a warning, unless there was one that differs only in its numbers."""
+        warn_once(self.logged, re.sub(r"[\d.]+", "", text), "%s: %s.", who, text)
+
+
+def _sum(one: dict[Mechanism, float], other: dict[Mechanism, float]) -> dict[Mechanism, float]:
+    return {name: one.get(name, 0.0) + other.get(name, 0.0) for name in one | other}
+
+
+def quorum_of(spec: RunSpec) -> float:
+    """Return the share of the nodes that need a budget; 0 if there is no common model."""
+    return QUORUM if spec.has_common_model else 0.0
+
+
+def lacks_quorum(live: Set[int], exhausted: Set[int], quorum: float = QUORUM) -> bool:
+    """Return whether too few nodes have a privacy budget for the run to go on."""
+    able = len(live - exhausted)
+    return bool(exhausted) and (not able or able < quorum * (able + len(exhausted)))
+
+
+def ends_run(live: Set[int], exhausted: Set[int], quorum: float) -> bool:
+    """Return whether the budgets end the run after this segment, and log why."""
+    if not lacks_quorum(live, exhausted, quorum):
+        return False
+    able = live - exhausted
+    who = f"Only {node_list(able)}" if able else "No node"
+    log(INFO, "%s could train another round within max_epsilon, so the run ends.", who)
+    return True
+
+
+def last_affordable(
+    plan: Plan, spent: Mapping[int, PrivacySpent], live: Set[int], rounds: range, quorum: float
+) -> int:
+    """Return the round of ``rounds`` after which the budgets are expected to end the segment.
+
+    That is when the quorum is lost, or when no active node has a budget. Until then, nodes without
+    one pass on the mixed models.
+    """
+    left = rounds_left(spent)
+    if not left:
+        return rounds[:2][-1]  # a short segment shows what a round costs
+    # Until a node has trained, the smallest budget of the others stands for its own.
+    left = dict.fromkeys(live, min(filter(None, left.values()), default=1)) | left
+    exhausted = {node for node in left if not left[node]}
+    for round in rounds:
+        training = [n for n in plan.active(round) if n != VACANT and left.get(n)]
+        if not training:
+            return max(rounds[0], round - 1)
+        left |= {node: left[node] - 1 for node in training}
+        exhausted |= {node for node in training if not left[node]}
+        if lacks_quorum(live, exhausted, quorum):
+            return round
+    return rounds[-1]

@@ -1,0 +1,107 @@
+"""The choice of a codec during a run, by the times that the nodes measure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from logging import INFO
+from statistics import median
+
+from ...server_free.algorithms.registry import keeps_noise
+from ...server_free.compression import choose_codec, coded_sizes
+from ...server_free.compression.codec import AUTO, CHOICE, EXACT_CHOICE, NONE
+from ...server_free.flower_internals import from_record
+from ...server_free.messages import Measured, Report
+from ...server_free.plans import Plan
+from ...server_free.support.logs import duration_text, log
+from ..run.initial import InitialModel
+from ..run.spec import RunSpec
+from ..settings import Settings
+
+
+class CodecChoice:
+    """The codec of a run, which changes only with "auto". With "none", it may recommend "auto".
+
+    ``chosen`` is first round -> codec, with the choices of the run that this one resumes. Without
+    real or simulated transfers, there is nothing to choose by.
+
+    Attributes
+    ----------
+    current : str
+        The codec of the next segment.
+    sizes : dict of str to int
+        Codec -> bytes of a model, without the arrays that did not travel in the latest round.
+    safe : tuple of str
+        The codecs that "auto" may choose, from the most exact one on.
+    """
+
+    def __init__(
+        self, spec: RunSpec, plan: Plan, chosen: Mapping[int, str], has_transfers: bool
+    ) -> None:
+        settings = spec.settings
+        self._is_auto = settings.codec == AUTO
+        self.current = NONE if self._is_auto else settings.codec
+        self._is_open = has_transfers and not settings.rehearsal and self.current == NONE
+        self.safe = _safe_codecs(settings, plan)
+        if chosen:
+            latest = chosen[max(chosen)]
+            place = (CHOICE if latest in CHOICE else EXACT_CHOICE).index(latest)
+            self.current = self.safe[min(place, len(self.safe) - 1)]
+        self._initial = spec.initial
+        self._omitted: set[str] = set()
+        self.sizes = _sizes(spec.initial, ())
+
+    def update_sizes(self, round: int, reports: Iterable[Report]) -> None:
+        """Leave out of the ``sizes`` the arrays that no node has sent in a segment's last round."""
+        lists = [set(one.omitted) for one in reports if round in one.rounds]
+        if lists and (omitted := set.intersection(*lists)) != self._omitted:
+            self._omitted, self.sizes = omitted, _sizes(self._initial, omitted)
+
+    def update(self, first: int, reported: Iterable[Measured]) -> dict[int, str]:
+        """Choose the codec of the rounds from ``first`` on, by the times of the segment before.
+
+        The slowest node decides, since the others wait for it. Its times include no such waiting.
+        Returns ``first`` -> the codec if that has changed.
+        """
+        times = [_usual_times(one) for one in reported if one.rounds_s and one.links]
+        if not self._is_open or not times:
+            return {}
+        training_s, transfer_s = max(times, key=sum)
+        sizes = {codec: self.sizes[codec] for codec in self.safe}
+        codec = choose_codec(self.current, sizes, training_s, transfer_s)
+        if codec == self.current:
+            return {}
+        if self._is_auto:
+            self.current = codec
+            outcome = f"from round {first} on, the codec is {codec}"
+        else:
+            self._is_open = False
+            outcome = f'codec="auto" would choose {codec}'
+        text = "The slowest node trains for %s, and a transfer takes %s: %s."
+        log(INFO, text, duration_text(training_s), duration_text(transfer_s), outcome)
+        return {first: codec} if self._is_auto else {}
+
+
+def _sizes(initial: InitialModel, omitted: Collection[str]) -> dict[str, int]:
+    """Return codec -> bytes of a model that leaves out these arrays."""
+    sent = {name: one for name, one in from_record(initial.shared).items() if name not in omitted}
+    return coded_sizes(sent, initial.roles, CHOICE + EXACT_CHOICE)
+
+
+def _safe_codecs(settings: Settings, plan: Plan) -> tuple[str, ...]:
+    """Return the codecs that "auto" may choose for a run, from the most exact one on."""
+    algorithm = settings.method
+    if keeps_noise(algorithm):
+        return CHOICE[:1]
+    # Momentum amplifies the noise of 8 bits, and corrections exist to remove smaller errors.
+    if algorithm.keeps_errors or algorithm.mixed:
+        return CHOICE[:2]
+    # A node that was idle lacks the last average, and would have to fetch it.
+    may_differ = plan.has_idle_nodes or settings.robust or settings.max_staleness
+    return EXACT_CHOICE if plan.is_complete and not may_differ else CHOICE
+
+
+def _usual_times(measured: Measured) -> tuple[float, float]:
+    """Return a node's usual seconds for the training of a round, and for a transfer."""
+    later_s = measured.rounds_s[1:] or measured.rounds_s  # the first round is slower: it loads data
+    counts, seconds = zip(*measured.links.values(), strict=True)
+    return median(later_s), sum(seconds) / sum(counts)

@@ -1,0 +1,242 @@
+"""Decides which nodes evaluate which models, and keeps the evaluations of idle nodes."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from logging import WARNING
+
+from flwr.app import MetricRecord, RecordDict
+
+from ...server_free.flower_internals import metrics_of
+from ...server_free.plans import VACANT, Plan
+from ...server_free.schedules import sample
+from ...server_free.support.logs import log
+from ..nodes.client_errors import NO_EVALUATE, lacks_evaluate
+from ..nodes.messenger import ByRound
+from ..nodes.roster import Roster
+from ..results import NodeEvaluation, rounds_left
+from ..run.order import Policy, Task
+from ..run.state import RunState
+from ..settings import Settings
+
+Newest = Mapping[int, NodeEvaluation]
+"""Node -> the evaluation of the model that it has now."""
+
+Changes = dict[int, NodeEvaluation | None]
+"""Changes of these; None deletes an entry."""
+
+
+@dataclass(frozen=True, slots=True)
+class Evaluators:
+    """Chooses the nodes that evaluate, among those that are live now."""
+
+    roster: Roster
+    settings: Settings
+
+    def sample(self, plan: Plan, round: int, slots: Sequence[int] = ()) -> dict[int, int]:
+        """Return the sample of :meth:`candidates` that evaluates after ``round``."""
+        holders = self.candidates(plan, round, slots)
+        return {node: holders[node] for node in self.sample_of(holders, round)}
+
+    def candidates(self, plan: Plan, round: int, slots: Sequence[int] = ()) -> dict[int, int]:
+        """Return node -> slot for the nodes that may be asked to evaluate after ``round``.
+
+        During a run, these are the nodes that train next, with the models that they start from.
+        After the last round, or to evaluate certain ``slots``, all live nodes can be sampled, and
+        node i evaluates the model of slot i mod k, counted within the k slots. If nobody holds that
+        slot, it is one of the others.
+        """
+        if round < plan.num_rounds and not slots:
+            return {node: slot for slot, node in enumerate(plan.active(round + 1))}
+        slots = slots or range(plan.num_slots)
+        active = plan.active(round)
+        held = [slot for slot in slots if active[slot] != VACANT] or slots
+        wanted = {node: slots[node % len(slots)] for node in self.roster.live}
+        return {
+            node: held[node % len(held)] if active[slot] == VACANT else slot
+            for node, slot in wanted.items()
+        }
+
+    def sample_of(self, candidates: Iterable[int], round: int) -> list[int]:
+        """Return ``fraction_evaluate`` of the candidates that can evaluate, at least one."""
+        nodes = sorted(set(candidates) & self.roster.live & self.roster.evaluating)
+        count = max(1, int(self.settings.fraction_evaluate * len(nodes) + 0.5)) if nodes else 0
+        chosen = sample(self.settings.seed, round, len(nodes), count, purpose="evaluation")
+        return [nodes[place] for place in sorted(chosen)]
+
+
+class Evaluations:
+    """Decides what each node measures within a segment.
+
+    Attributes
+    ----------
+    enabled : bool
+        False if the nodes do not evaluate, because of the settings or of the ClientApp.
+    idle : IdleNodes, optional
+        The evaluations of idle nodes, if the metrics include them.
+    """
+
+    def __init__(
+        self, evaluators: Evaluators, idle: IdleNodes | None, asks_for_sketches: bool
+    ) -> None:
+        self.evaluators = evaluators
+        self._asks_for_sketches = asks_for_sketches
+        is_wanted = evaluators.settings.fraction_evaluate > 0
+        self.enabled = is_wanted and bool(evaluators.roster.evaluating)
+        if is_wanted and not self.enabled:
+            text = "No node evaluates: the ClientApp has no evaluate function. %s"
+            log(WARNING, text, NO_EVALUATE)
+        self.idle = idle if self.enabled else None
+
+    def due(self, state: RunState, policy: Policy, first: int, last: int) -> list[int]:
+        """Return the rounds whose mixed models the nodes evaluate in rounds first..last."""
+        if policy.waits_for_metrics:
+            return []
+        return [
+            round
+            for round in range(max(1, first - 1), last)
+            if policy.evaluates(round, state.plan.num_rounds)
+            and round not in state.result.evaluate_metrics_clientapp
+        ]
+
+    def tasks(self, state: RunState, first: int, last: int, due: Iterable[int]) -> dict[int, Task]:
+        """Return node -> the rounds after which it measures the model that it trains next."""
+        plan, result = state.plan, state.result
+        evaluate_after: defaultdict[int, list[int]] = defaultdict(list)
+        sketch_after: defaultdict[int, list[int]] = defaultdict(list)
+        for round in due:
+            for node in self.evaluators.sample(plan, round) if self.enabled else ():
+                evaluate_after[node].append(round)
+            if self._asks_for_sketches and round not in result.consensus_distance:
+                for node in set(plan.active(round + 1)) - {VACANT}:
+                    sketch_after[node].append(round)
+        evaluate_idle: dict[int, list[int]] = {}
+        if self.idle and self.enabled:
+            evaluate_idle = self.idle.tasks(plan, first, last, rounds_left(result.privacy))
+        return {
+            node: Task(
+                evaluate_after=evaluate_after.get(node, []),
+                evaluate_idle=evaluate_idle.get(node, []),
+                sketch_after=sketch_after.get(node, []),
+            )
+            for node in {*evaluate_after, *evaluate_idle, *sketch_after}
+        }
+
+    def last_complete(self, state: RunState, policy: Policy) -> int:
+        """Return the last round with all metrics; an evaluation may come with the next segment."""
+        last = state.last
+        if state.is_over or policy.waits_for_metrics or not self.enabled:
+            return last
+        is_evaluated = last in state.result.evaluate_metrics_clientapp  # by an earlier run
+        is_pending = policy.evaluates(last, state.plan.num_rounds) and not is_evaluated
+        return max(0, last - 1) if is_pending else last
+
+    def idle_after(self, plan: Plan, round: int) -> Newest:
+        """Return idle node -> its evaluation. After the last round, no node has an older model."""
+        if self.idle is None or round >= plan.num_rounds:
+            return {}
+        return self.idle.snapshots.get(round, {})
+
+    def idle_records(self, plan: Plan, round: int) -> list[RecordDict]:
+        """Return the replies of the idle nodes; a checkpoint has only their metrics."""
+        sent = self.idle.records if self.idle else {}
+        return [
+            sent.get((node, one.round)) or RecordDict({"metrics": MetricRecord(one.metrics)})
+            for node, one in self.idle_after(plan, round).items()
+        ]
+
+    def add_failure(self, round: int, reasons: Sequence[str]) -> None:
+        """Warn that no node evaluated after ``round``, and ask no more if none of them can."""
+        self.enabled = bool(self.evaluators.roster.evaluating)
+        why = "no reply has metrics. Put a MetricRecord({...}) into what evaluate returns."
+        if reasons:
+            why = f"{reasons[0]}. {NO_EVALUATE}" if lacks_evaluate(reasons[0]) else reasons[0]
+        log(WARNING, "no node evaluated after round %d: %s", round, why)
+
+
+@dataclass(slots=True)
+class IdleNodes:
+    """Schedules the evaluations of nodes that become idle, and keeps their metrics.
+
+    A node's turn is a round in which it is active. An idle node still has the mixed model from
+    which it started its last turn. The plan tells in advance which turn is the last one before an
+    evaluation. The node evaluates its model in that turn, and the metrics count until it trains
+    again. So idle nodes need no messages and store no models.
+    """
+
+    evaluators: Evaluators
+    every: int
+    """The number of rounds between two evaluations."""
+    keeps_records: bool
+    """True if code of the user reads the replies, and not only their metrics."""
+    snapshots: dict[int, Newest] = field(default_factory=dict)
+    """Round -> the evaluations of the idle nodes, for the latest segment's evaluation rounds."""
+    records: dict[tuple[int, int], RecordDict] = field(default_factory=dict)
+    """Node and round -> the reply of such an evaluation."""
+    # Many short segments ask about the same evaluation, so the latest answer is cached.
+    _cached: tuple[object, Mapping[int, int]] = (None, {})
+
+    def tasks(
+        self, plan: Plan, first: int, last: int, rounds_left: Mapping[int, int]
+    ) -> dict[int, list[int]]:
+        """Return node -> the rounds of the models that it evaluates in rounds first..last.
+
+        ``rounds_left`` is node -> the number of rounds that its privacy budget still allows.
+        """
+        tasks: dict[int, list[int]] = {}
+        for round in plan.next_evaluations(first, last, self.every):
+            for node, turn in self._last_turns(plan, round).items():
+                if first <= turn <= last:
+                    tasks.setdefault(node, []).append(turn - 1)
+        # A node that uses up its budget will not have the later turns that the plan has for it.
+        for node in rounds_left.keys() & self.evaluators.roster.evaluating:
+            turns = [t for t in range(first, last + 1) if plan.slot(node, t) is not None]
+            if turns and len(turns) >= rounds_left[node]:
+                tasks.setdefault(node, []).append(turns[-1] - 1)
+        return tasks
+
+    def add_segment(self, plan: Plan, rounds: range, before: Newest, found: ByRound) -> Changes:
+        """Return what the evaluations ``found`` in these ``rounds`` change in those ``before``."""
+        newest = dict(before)
+        changes: Changes = {}
+        self.snapshots = {}
+        current = ((node, one.round) for node, one in newest.items()) if self.records else ()
+        self.records = {key: self.records[key] for key in current if key in self.records}
+        # The active nodes report the evaluation of the previous round with this segment.
+        self._take_snapshot(plan, rounds.start - 1, newest)
+        for turn in rounds:
+            # Without a new evaluation, a node is left out: its old one is of another model.
+            for node in plan.active(turn):
+                if node in newest and newest[node].round < turn - 1:
+                    del newest[node]
+                    changes[node] = None
+            added = self.add(turn - 1, found.get(turn - 1, {}))
+            newest.update(added)
+            changes.update(added)
+            self._take_snapshot(plan, turn, newest)
+        return changes
+
+    def add(self, round: int, contents: Mapping[int, RecordDict]) -> Newest:
+        """Return the evaluations in the nodes' replies about their models of ``round``."""
+        added = {}
+        for node, content in contents.items():
+            if metrics := metrics_of(content):
+                added[node] = NodeEvaluation(round, metrics)
+                if self.keeps_records:
+                    self.records[node, round] = content
+        return added
+
+    def _last_turns(self, plan: Plan, round: int) -> Mapping[int, int]:
+        key = (round, plan.live)
+        if self._cached[0] != key:
+            turns = plan.last_turns(round, self.every)
+            sampled = self.evaluators.sample_of(turns, round)
+            self._cached = key, {node: turns[node] for node in sampled}
+        return self._cached[1]
+
+    def _take_snapshot(self, plan: Plan, round: int, newest: Newest) -> None:
+        if round % self.every == 0:
+            idle = self.evaluators.roster.live - set(plan.active(round + 1))
+            self.snapshots[round] = {node: newest[node] for node in sorted(idle & newest.keys())}

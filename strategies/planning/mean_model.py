@@ -1,0 +1,85 @@
+"""Decides who computes and passes on the mean model; ``clients/exchange/mean.py`` does it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from ...server_free.plans import VACANT, Plan
+from ...server_free.topologies import num_parts
+from ..nodes.roster import Roster
+from ..run.order import Task
+from ..run.spec import RunSpec
+from ..settings import Settings
+
+_MAX_COLLECTED = 16
+"""Default of ``fetch_models`` with ``robust``, where the single models go to the server."""
+
+
+def is_shared(spec: RunSpec, plan: Plan) -> bool:
+    """Return whether all nodes get the mean model after the last round.
+
+    Nodes that exchange no models, as with the topology "alone", do not do so at the end either.
+    """
+    if not spec.has_common_model or not spec.settings.final_average:
+        return False
+    return num_parts(plan.topology, range(plan.num_slots)) == 1
+
+
+def held_slots(plan: Plan, round: int) -> list[int]:
+    """Return the slots that have a holder in ``round``."""
+    return [slot for slot, node in enumerate(plan.active(round)) if node != VACANT]
+
+
+def spread(slots: Iterable[int], settings: Settings, is_online: Callable[[int], bool]) -> list[int]:
+    """Return at most ``fetch_models`` of ``slots``, evenly spaced; if possible, online ones."""
+    held = list(slots)
+    held = list(filter(is_online, held)) or held
+    default = _MAX_COLLECTED if settings.robust else len(held)
+    wanted = min(len(held), settings.fetch_models or default)
+    return [held[place * len(held) // wanted] for place in range(wanted)]
+
+
+def by_fitness(nodes: Iterable[int], roster: Roster, leaving: set[int]) -> list[int]:
+    """Return the nodes sorted: first those that stay, and can connect with most others."""
+    lacking = roster.connections.num_unreachable()
+    return sorted(nodes, key=lambda node: (node in leaving, lacking[node], node))
+
+
+def mixing_tasks(
+    plan: Plan, round: int, serving: list[int], averager: int | None
+) -> dict[int, Task]:
+    """Return holder -> task: all mix again and report a sketch.
+
+    The node ``averager`` also returns the mean of the mixed models of the slots ``serving``. If
+    models may be false, the server gets the models themselves instead, since a single node could
+    lie about their mean.
+    """
+    is_robust, wanted = plan.robust > 0, set(serving)
+    return {
+        node: Task(
+            slot=slot,
+            sketch=True,
+            collect=is_robust and slot in wanted,
+            offer=not is_robust and slot in wanted,
+            average=serving if node == averager and not is_robust else [],
+        )
+        for slot, node in enumerate(plan.active(round))
+        if node != VACANT
+    }
+
+
+def mean_sources(
+    nodes: Iterable[int], holder: int, share: float, has_transfers: bool
+) -> dict[int, int]:
+    """Return node -> the node from which it gets the final model, which ``holder`` has computed.
+
+    If models really travel, the nodes form a binary tree, in which each passes on two whole models.
+    That is not needed if the holder sends less to all: it omits unchanged arrays, and sends only a
+    ``share`` of a model.
+    """
+    order = [holder, *(node for node in nodes if node != holder)]
+    is_tree = has_transfers and (len(order) - 1) * share > 2
+    return {
+        node: order[max(0, place - 1) // 2] if is_tree else holder
+        for place, node in enumerate(order)
+    }

@@ -1,0 +1,199 @@
+"""Gives the next order of a run, from its state and a policy."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from logging import WARNING
+
+from msgspec import structs
+
+from ...server_free.algorithms.overlap import Overlap, warn_if_unstable
+from ...server_free.plans import VACANT, Plan
+from ...server_free.support.logs import log, node_list
+from ...server_free.topologies import num_parts, resized
+from ..nodes.arrivals import Arrivals
+from ..nodes.retries import Retries
+from ..nodes.roster import Roster
+from ..run.order import EvaluationOrder, EvaluationTask, Policy, SegmentOrder, Task
+from ..run.spec import RunSpec
+from ..run.state import RunState
+from ..runtimes.base import Runtime
+from . import mean_model
+from .budgets import last_affordable, quorum_of
+from .evaluations import Evaluations
+from .scheduler import SegmentScheduler
+
+_NO_TASK = Task()
+
+
+@dataclass(frozen=True, slots=True)
+class Planner:
+    """Decides who works in which rounds. Its methods return plans and orders."""
+
+    roster: Roster
+    arrivals: Arrivals
+    runtime: Runtime
+    scheduler: SegmentScheduler
+    retries: Retries
+    evaluations: Evaluations
+
+    def next_plan(self, spec: RunSpec, state: RunState) -> Plan:
+        """Return the plan with the nodes that can train from the next round on.
+
+        These are the live ones that neither pause, nor lack a privacy budget, nor are offline.
+        """
+        plan, first = state.plan, state.last + 1
+        able = set(self.roster.live)
+        if quorum_of(spec):
+            able -= state.result.without_budget
+        # A node that trains alone keeps its slot, or it would evaluate another node's model.
+        if plan.topology.spec != "alone":
+            able = self.retries.without_paused(state.failing, able, first, plan.num_rounds)
+        online = set(self.runtime.online(plan, first, able))
+        new = plan.with_live(first, online)
+        # Simulated absences come and go, and need no warning.
+        if online == able and new.live != plan.live:
+            _warn_of_topology(new, first, online)
+        return new
+
+    def next_order(self, spec: RunSpec, state: RunState, policy: Policy) -> SegmentOrder:
+        """Return the order for the segment after the last round.
+
+        If the run continues only after an evaluation, the holders of the last round mix once more.
+        """
+        plan, first = state.plan, state.last + 1
+        last = self._last_round(spec, state, policy)
+        evaluated = self.evaluations.due(state, policy, first, last)
+        measuring = self.evaluations.tasks(state, first, last, evaluated)
+        nodes = self.runtime.working(first, _active(plan, first, last))
+        tasks = {node: measuring.get(node, _NO_TASK) for node in sorted(nodes)}
+        evaluators = {node for node, task in measuring.items() if task.evaluate_after}
+        if not tasks or (evaluators and evaluators.isdisjoint(tasks)):
+            evaluated = []  # all who were to evaluate are offline
+        pauses = policy.pauses_after(last, plan.num_rounds)
+        if pauses and spec.has_common_model and not self.runtime.sequential:
+            with_mean = policy.fetches_mean or last == plan.num_rounds
+            for node, task in self.mixing_tasks(spec, plan, last, with_mean).items():
+                tasks[node] = _with_measurements(task, tasks[node])
+        can_be_late = self.runtime.deployed and not plan.robust and spec.has_final_model
+        return SegmentOrder(
+            first=first,
+            last=last,
+            tasks=tasks,
+            evaluated=evaluated,
+            pauses=pauses,
+            signs_final_model=can_be_late and mean_model.is_shared(spec, plan),
+            expected_s=self.scheduler.expected_s(last - first + 1),
+        )
+
+    def mixing_tasks(
+        self, spec: RunSpec, plan: Plan, round: int, with_mean: bool
+    ) -> dict[int, Task]:
+        """Return the tasks in which the holders mix the models of ``round`` once more."""
+        serving = self.serving(spec, mean_model.held_slots(plan, round)) if with_mean else []
+        averager = None
+        if serving and not self.runtime.sequential:  # else it would wait for nodes that run later
+            active = plan.active(round)
+            averager = self.averagers([active[slot] for slot in serving])[0]
+        return mean_model.mixing_tasks(plan, round, serving, averager)
+
+    def serving(self, spec: RunSpec, slots: Sequence[int]) -> list[int]:
+        """Return those of ``slots`` whose models go into their mean."""
+        return mean_model.spread(slots, spec.settings, self.runtime.is_online)
+
+    def averagers(self, nodes: Sequence[int]) -> list[int]:
+        """Return the nodes in the order in which they are asked to compute a mean."""
+        return mean_model.by_fitness(nodes, self.roster, self.arrivals.leaving())
+
+    def mean_sources(
+        self, spec: RunSpec, state: RunState, nodes: Sequence[int], holder: int
+    ) -> dict[int, int]:
+        """Return node -> the node from which it gets the final model."""
+        share = state.sent_bytes(spec) / max(1, spec.model_bytes)
+        return mean_model.mean_sources(nodes, holder, share, self.runtime.deployed)
+
+    def evaluation_order(
+        self,
+        spec: RunSpec,
+        state: RunState,
+        evaluators: Mapping[int, int],
+        mean_holder: int | None,
+        strategy: str,
+    ) -> EvaluationOrder:
+        """Return the order for the ``evaluators``, node -> slot, after the last round so far.
+
+        At the end of the run, they evaluate the mean model of ``mean_holder`` if all are to get it.
+        Nodes that save final models then do so, under the name of the ``strategy``.
+        """
+        plan, round = state.plan, state.last
+        tasks = {node: EvaluationTask(slot=slot) for node, slot in evaluators.items()}
+        save_as = strategy if state.is_over and spec.has_final_model else ""
+        for node in self.roster.saving if save_as else ():
+            tasks.setdefault(node, EvaluationTask(slot=node % plan.num_slots, evaluate=False))
+        if mean_holder is None or not (state.is_over and mean_model.is_shared(spec, plan)):
+            return EvaluationOrder(round=round, tasks=tasks, save_as=save_as)
+        sources = self.mean_sources(spec, state, list(tasks), mean_holder)
+        for node, task in tasks.items():
+            holders = list(dict.fromkeys([sources[node], mean_holder]))
+            tasks[node] = structs.replace(task, holders=holders)
+        return EvaluationOrder(
+            round=round, tasks=tasks, digest=state.result.digest, is_signed=True, save_as=save_as
+        )
+
+    def _last_round(self, spec: RunSpec, state: RunState, policy: Policy) -> int:
+        plan, first = state.plan, state.last + 1
+        policy = replace(policy, length=self.runtime.segment_length(policy.length))
+        last = self.scheduler.last_round(first, policy, is_short=self.retries.wants_short_segment)
+        last = self.retries.last_round(plan, state.failing, first, last)
+        if spec.settings.max_epsilon is None:
+            return last
+        rounds = range(first, last + 1)
+        return last_affordable(
+            plan, state.result.privacy, self.roster.live, rounds, quorum_of(spec)
+        )
+
+
+def _active(plan: Plan, first: int, last: int) -> set[int]:
+    """Return the nodes that are active in any of these rounds."""
+    active = {VACANT}
+    for round in range(first, last + 1):
+        active.update(plan.active(round))
+        if len(active) > plan.num_nodes:
+            break
+    return active - {VACANT}
+
+
+def _with_measurements(task: Task, measuring: Task) -> Task:
+    return structs.replace(
+        task,
+        evaluate_after=measuring.evaluate_after,
+        evaluate_idle=measuring.evaluate_idle,
+        sketch_after=measuring.sketch_after,
+    )
+
+
+def _warn_of_topology(plan: Plan, first: int, live: set[int]) -> None:
+    """Warn if the topology over the ``live`` nodes is unstable, or falls apart.
+
+    It can only fall apart in a graph that exists for a fixed number of nodes.
+    """
+    held = mean_model.held_slots(plan, first)
+    if not held:
+        return
+    smaller = resized(plan.topology, len(held))
+    if isinstance(plan.algorithm, Overlap):
+        warn_if_unstable(smaller, plan.algorithm.beta, first)
+    if smaller or len(held) == plan.num_slots:
+        return
+    topology, _ = plan.topology_in(first)
+    parts = num_parts(topology, held)
+    if parts > num_parts(plan.topology, range(plan.num_slots)):
+        log(
+            WARNING,
+            "Without %s, the topology %s falls into %d parts that exchange no models. Bring a "
+            "node back, or use a topology that exists for any number of nodes, such as ring.",
+            node_list(set(range(plan.num_nodes)) - live),
+            plan.topology.spec,
+            parts,
+        )

@@ -1,0 +1,245 @@
+"""Writes the checkpoint of a run.
+
+A checkpoint folder holds the initial model, the newest mean model, and a journal in JSON lines; see
+:mod:`.journal`. In a simulation it also has the models of the nodes, in ``peer``.
+
+The training itself continues from the nodes' own models. In a deployment their peers keep these.
+
+A resume writes nothing until its settings and nodes are accepted. It then records its number. The
+checkpoint's round and its models stay until the first new segment is saved.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
+from logging import WARNING
+from pathlib import Path
+
+import msgspec
+from flwr.app import ArrayRecord
+
+from ...server_free.arrays.model_files import to_parts
+from ...server_free.arrays.serialization import encode
+from ...server_free.errors import CheckpointError, RunError
+from ...server_free.files import (
+    FolderInUse,
+    FolderLock,
+    Journal,
+    Record,
+    delete_unfinished,
+    private_folder,
+    write_whole,
+)
+from ...server_free.flower_internals import from_record
+from ...server_free.migrations.formats import CHECKPOINT
+from ...server_free.plans import Plan
+from ...server_free.runs.writer import RunFolder
+from ...server_free.support.logs import log
+from ...server_free.support.versions import plugin_version
+from ..nodes.joining import Member
+from ..run.order import SegmentOrder
+from ..run.outcome import Members, Outcome, SegmentEnd, merged
+from ..run.spec import RunSpec
+from ..settings import Settings
+from .journal import Entry, Resumption, RunHead, SavedSegment, run_identity
+from .saved_run import INITIAL, SavedRun, mean_file, read_run
+
+_JOURNAL = "run.jsonl"
+_WAIT_S = 10.0
+"""Seconds to wait for the lock of the folder, since processes of a killed run may still exit."""
+
+
+class Checkpoint:
+    """A folder that one run writes to; see :func:`open_checkpoint`.
+
+    Attributes
+    ----------
+    saved : SavedRun, optional
+        The earlier run in the folder.
+    round : int
+        The last round from which a run can be resumed.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.saved: SavedRun | None = None
+        self.round = 0
+        self._journal = Journal(folder / _JOURNAL)
+        self._upgraded: list[Record] = []  # the records, if the journal has an older format
+        self._unsaved: list[Outcome] = []
+        self._members = Members()  # as last written
+        self._plan: Plan | None = None  # likewise
+        if self._journal.records:
+            self.saved = read_run(folder, self._in_current_format(self._journal.records))
+            self.round = self.saved.state.last
+            self._members = self.saved.state.members
+
+    def begin(self, strategy: str, spec: RunSpec, plan: Plan, members: Sequence[Member]) -> None:
+        """Write the description of a new run, before its first round."""
+        head = RunHead(
+            version=plugin_version(),
+            training=spec.training,
+            run=run_identity(strategy, spec.settings, plan),
+            roster=tuple(member.join_reply for member in members),
+            plan=plan.to_json(),
+            whole_models=spec.whole_models,
+            as_server=spec.initial.as_server,
+        )
+        with self._required():
+            self._write_model(INITIAL, spec.initial.whole)
+            self._append(head)
+        self._plan = plan
+
+    def begin_resumed(self, saved: SavedRun) -> int:
+        """Return the number of the run that resumes ``saved``, once it is on disk.
+
+        Peers refuse a run if they know one with a higher number. So no number may be used twice,
+        even if a run dies before its first segment ends.
+        """
+        run_no = saved.run_no + 1
+        with self._required():
+            delete_unfinished(self.folder)
+            if self._upgraded:
+                self._journal.replace(self._upgraded)
+            self._append(Resumption(run_no))
+        return run_no
+
+    def add_order(self, order: SegmentOrder) -> None:
+        """Write the order of a segment."""
+        with suppress(OSError):  # the segment's outcome meets the same error, and reports it
+            self._append(order)
+
+    def add(self, outcome: Outcome) -> None:
+        """Keep an outcome, and write all of a segment in one line when it ends.
+
+        Changes of the members are written at once, before the segment in which the run may die. A
+        removed node would otherwise be back after a resume, and a new one could get another number
+        than that under which its peer counts its privacy budget.
+        """
+        self._unsaved.append(outcome)
+        if outcome.members:
+            with suppress(OSError):  # the end of the segment tries again, and reports it
+                self._write_members(outcome.members)
+        if outcome.end:
+            self._save(merged(self._unsaved), outcome.end)
+
+    def _save(self, outcome: Outcome, end: SegmentEnd) -> None:
+        """Write a segment; log an error, such as a full disk, and continue."""
+        last = self.round if outcome.last is None else outcome.last
+        plan = outcome.plan or self._plan
+        try:
+            self._write_members(outcome.members or self._members)
+            if not end.has_stored_models:
+                raise OSError(f"the nodes' models could not be saved in {self.folder}")
+            if outcome.served:
+                self._write_model(mean_file(outcome.served.round), outcome.served.arrays)
+            plan_json = plan.to_json() if plan and plan is not self._plan else ""
+            self._append(SavedSegment.of(last, outcome, plan_json))
+        except OSError as error:
+            text = "could not write the checkpoint after round %d, so it stays at round %d: %s"
+            log(WARNING, text, last, self.round, error)
+            self._unsaved = [replace(outcome, costs=())]  # the next segment writes these as well
+            return
+        self._unsaved = []
+        self.round = last
+        self._plan = plan
+        if outcome.served:  # only now that the journal names the new model can the old one go
+            self._delete_means_except(outcome.served.round)
+
+    def _delete_means_except(self, kept: int) -> None:
+        for path in self.folder.glob(mean_file("*")):
+            round = path.stem.partition("-")[2]
+            if round.isdecimal() and int(round) != kept:
+                path.unlink(missing_ok=True)
+
+    def _write_members(self, members: Members) -> None:
+        if members != self._members:
+            self._append(members)
+            self._members = members
+
+    def _append(self, line: RunHead | Entry) -> None:
+        self._journal.append(msgspec.to_builtins(line, str_keys=True))
+
+    def _write_model(self, name: str, arrays: ArrayRecord) -> None:
+        write_whole(self.folder / name, to_parts(encode(from_record(arrays)), {}), durable=True)
+
+    @contextmanager
+    def _required(self) -> Iterator[None]:
+        """Raise ``CheckpointError`` if a write fails that the run cannot do without."""
+        try:
+            yield
+        except OSError as error:
+            raise CheckpointError(
+                f"the checkpoint folder {str(self.folder)!r} cannot be written: {error.strerror}. "
+                "Free some space there."
+            ) from None
+
+    def _in_current_format(self, records: Sequence[Record]) -> list[Record]:
+        number, version = records[0].get("format"), records[0].get("version")
+        where = f"the checkpoint in {self.folder}"
+        current: list[Record] = CHECKPOINT.upgrade(list(records), number, where, version)
+        if number != CHECKPOINT.number:
+            current[0]["version"] = plugin_version()
+            self._upgraded = current
+        return current
+
+
+@contextmanager
+def open_checkpoint(
+    settings: Settings, run_folder: RunFolder | None
+) -> Iterator[Checkpoint | None]:
+    """Open the checkpoint folder of a new or a resumed run; yield None if there is none.
+
+    Raises
+    ------
+    RunError
+        If the checkpoint belongs into the run folder, and none is written.
+    CheckpointError
+        If the folder cannot be used, another run is writing to it, there is no run to resume, or
+        a new run would overwrite an earlier one.
+    """
+    field = "resume" if settings.resume else "checkpoint"
+    given = settings.resume or settings.checkpoint
+    if not given:
+        yield None
+        return
+    if isinstance(given, bool):
+        if run_folder is None:
+            raise RunError(
+                "checkpoint is True, which needs a run folder, but none is written; name a "
+                "folder for the checkpoint, or for the run."
+            )
+        given = run_folder.path / "checkpoints"
+    folder = Path(given).expanduser().absolute()
+    if settings.resume and not (folder / _JOURNAL).exists():
+        inner = folder / "checkpoints"
+        raise CheckpointError(
+            f"resume is {str(given)!r}, which has no checkpoint: there is no {folder / _JOURNAL}. "
+            "Give the checkpoint folder of the earlier run"
+            + (f", {inner}." if (inner / _JOURNAL).exists() else ".")
+        )
+    with ExitStack() as stack:
+        try:
+            stack.callback(FolderLock(private_folder(folder, field), _WAIT_S).release)
+        except FolderInUse as error:
+            raise CheckpointError(
+                f"{field} is {str(folder)!r}: {error}. Wait for that run to end, or give "
+                "another folder."
+            ) from None
+        except (ValueError, OSError) as error:
+            raise CheckpointError(f"{error}.") from None
+        checkpoint = Checkpoint(folder)
+        saved = checkpoint.saved
+        if settings.resume and saved is None:
+            raise CheckpointError(
+                f"resume is {str(folder)!r}, where a run ended before its first round: start a new "
+                "run."
+            )
+        if saved is not None and not settings.resume:
+            raise CheckpointError(
+                f"checkpoint is {str(folder)!r}, which has a run up to round {saved.state.last}. "
+                f"Continue it with resume={str(folder)!r}, or give another folder."
+            )
+        yield checkpoint

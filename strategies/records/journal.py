@@ -1,0 +1,183 @@
+"""The lines of a checkpoint's journal.
+
+The first line describes the run. Each segment adds its order before the nodes get it, and its
+outcome afterwards. Changes of the members have lines too, and so has each run that resumes the
+training.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Any
+
+import msgspec
+from flwr.app import ArrayRecord, MetricRecord
+
+from ...server_free.algorithms import name_of, options_of
+from ...server_free.arrays.layouts import Names
+from ...server_free.backoff import Backoff
+from ...server_free.messages import JoinReply, MissingModel, PrivacySpent, StaleModel
+from ...server_free.migrations.formats import CHECKPOINT
+from ...server_free.plans import Plan
+from ...server_free.runs.verdict import Verdict
+from ..results import METRICS, NodeEvaluation, TrafficTotal, storable
+from ..run.order import SegmentOrder
+from ..run.outcome import Members, Outcome, SegmentEnd, ServedModel
+from ..run.spec import Reshaped
+from ..settings import Settings
+
+
+class RunHead(msgspec.Struct):
+    """The description of a run, which is the first line of a checkpoint.
+
+    Attributes
+    ----------
+    training : str
+        The training id, under which the peers store the models.
+    run : dict of str to JSON
+        The settings that must not change: see :func:`run_identity`.
+    roster : tuple of JoinReply
+        The join replies of the nodes, by node number.
+    whole_models : bool
+        True if the training never exchanges models in parts.
+    as_server : bool
+        As in :class:`.InitialModel`. It decides the dtypes of the stored models.
+    """
+
+    version: str
+    training: str
+    run: dict[str, Any]
+    roster: tuple[JoinReply, ...]
+    plan: str
+    whole_models: bool = False
+    as_server: bool = False
+    format: int = CHECKPOINT.number
+
+
+class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segment"):
+    """The stored form of a segment's :class:`.Outcome`. Its mean model has a file of its own."""
+
+    last: int
+    plan: str = ""
+    """Left out if it has not changed, since it can be large."""
+    served_slots: tuple[int, ...] = ()
+    served_round: int = 0
+    digest: str = ""
+    traffic: TrafficTotal | None = None
+    missing_models: tuple[MissingModel, ...] = ()
+    failures: dict[int, list[str]] = {}
+    consensus_distance: dict[int, float] = {}
+    metrics: dict[str, dict[int, dict[str, Any]]] = {}
+    """Field of the result -> round -> metrics."""
+    clipped: dict[int, int] = {}
+    relayed: list[tuple[int, int, int]] = []
+    privacy: dict[int, PrivacySpent] = {}
+    stale_models: tuple[StaleModel, ...] = ()
+    codecs: dict[int, str] = {}
+    node_evaluations: dict[int, NodeEvaluation | None] = {}
+    first_trained: list[tuple[int, int]] = []
+    verdict: Verdict = Verdict()
+    absent: tuple[int, ...] = msgspec.field(default=(), name="lost")
+    failing: dict[int, Backoff] = {}
+    names: Names | None = None
+    reshaped: Reshaped | None = None
+
+    @staticmethod
+    def of(last: int, outcome: Outcome, plan: str) -> SavedSegment:
+        """Return the stored form of all outcomes of the segment that ends with round ``last``."""
+        failures: dict[int, list[str]] = {}
+        for node, reason in outcome.failures:
+            failures.setdefault(node, []).append(reason)
+        by_field = (outcome.train_metrics, outcome.evaluate_metrics, outcome.server_metrics)
+        served = outcome.served
+        return SavedSegment(
+            last=last,
+            plan=plan,
+            served_slots=served.slots if served else (),
+            served_round=served.round if served else 0,
+            digest=served.digest if served else "",
+            traffic=outcome.traffic,
+            missing_models=outcome.missing_models,
+            failures=failures,
+            consensus_distance=outcome.consensus_distance,
+            metrics={
+                name: {round: storable(one) for round, one in by_round.items()}
+                for name, by_round in zip(METRICS, by_field, strict=True)
+            },
+            clipped=outcome.clipped,
+            relayed=outcome.relayed_by_pair(),
+            privacy=outcome.privacy,
+            stale_models=outcome.stale_models,
+            codecs=outcome.codecs,
+            node_evaluations=outcome.node_evaluations,
+            first_trained=list(outcome.first_trained.items()),
+            verdict=outcome.verdict or Verdict(),
+            absent=outcome.end.absent if outcome.end else (),
+            failing=dict(outcome.failing or {}),
+            names=outcome.names,
+            reshaped=outcome.reshaped,
+        )
+
+    def outcome(self) -> Outcome:
+        """Return the outcome, without its plan and the arrays of its mean model."""
+        served = None
+        if self.served_round:
+            served = ServedModel(self.served_round, self.served_slots, self.digest, ArrayRecord())
+        train, evaluate, server = (
+            {round: MetricRecord(one) for round, one in self.metrics.get(name, {}).items()}
+            for name in METRICS
+        )
+        return Outcome(
+            last=self.last,
+            served=served,
+            traffic=self.traffic,
+            missing_models=self.missing_models,
+            failures=tuple((node, one) for node, own in self.failures.items() for one in own),
+            consensus_distance=self.consensus_distance,
+            train_metrics=train,
+            evaluate_metrics=evaluate,
+            server_metrics=server,
+            clipped=self.clipped,
+            relayed=tuple(self.relayed),
+            privacy=self.privacy,
+            stale_models=self.stale_models,
+            codecs=self.codecs,
+            node_evaluations=self.node_evaluations,
+            first_trained=dict(self.first_trained),
+            verdict=self.verdict,
+            end=SegmentEnd(self.absent),
+            failing=self.failing,
+            names=self.names,
+            reshaped=self.reshaped,
+        )
+
+
+class Resumption(msgspec.Struct, tag="resumption"):
+    """The start of a run that resumes the training; ``run_no`` is the number of runs before it."""
+
+    run_no: int
+
+
+Entry = SegmentOrder | SavedSegment | Resumption | Members
+"""A line after the first one."""
+
+
+def run_identity(strategy: str, settings: Settings, plan: Plan) -> dict[str, Any]:
+    """Return the settings that a resumed run must keep to get the same numbers."""
+    rows = plan.topology.payload
+    return {
+        "strategy": strategy,
+        "topology": plan.topology.spec,
+        "rows of the topology": hashlib.sha256(rows).hexdigest() if rows else "",
+        "num_active": plan.num_slots,
+        "algorithm": name_of(plan.algorithm),
+        "options of the algorithm": options_of(plan.algorithm),
+        "robust": plan.robust,
+        "weighting": settings.weighting,
+        "seed": settings.seed,
+        "max_epsilon": settings.max_epsilon,
+        "codec": settings.codec,
+        "max_staleness": settings.max_staleness,  # it decides whether models are sent in parts
+        "travelling": list(settings.travelling),
+        "private": list(settings.private),
+    }

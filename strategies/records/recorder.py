@@ -1,0 +1,330 @@
+"""Turns the outcomes of a run into the rows of its folder and its display."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import replace as with_fields
+from functools import partial
+from typing import Any
+
+import numpy as np
+from msgspec.structs import replace
+
+from ...server_free.flower_internals import from_record
+from ...server_free.messages import PrivacySpent
+from ...server_free.plans import Plan
+from ...server_free.runs.display import Show
+from ...server_free.runs.life_cycle import Ending, FinalModel, end_row
+from ...server_free.runs.pending import PendingSegment, write_pending
+from ...server_free.runs.rows import (
+    CrossSiteRow,
+    EvaluationRow,
+    Metrics,
+    MissingModelRow,
+    RoundRow,
+    Row,
+    SegmentRow,
+    ServerEvaluationRow,
+)
+from ...server_free.runs.verdict import Verdict
+from ...server_free.runs.writer import RunWriter
+from ..nodes.joining import Member
+from ..results import TrafficTotal, epsilon_by_mechanism, mostly_clipped, storable
+from ..run.order import SegmentOrder
+from ..run.outcome import Members, Outcome, SegmentEnd, ServedModel, SimulatedRound, merged
+
+MAX_MISSING_ROWS = 10_000
+"""Limit of the rows about missing models; the last row has the number of the others."""
+
+_EVERY_S = 0.5
+"""Minimum interval between two writes, in seconds. Shorter segments are written together."""
+
+_LONG_S = 10.0
+"""A segment that is expected to take this long is announced in the run folder."""
+
+
+class RunRecorder:
+    """Writes the rows of one run.
+
+    Parameters
+    ----------
+    plan : Plan
+        The plan at the start.
+    earlier : Outcome
+        The outcomes of the run that this one resumes, which has rows for them.
+    served : ServedModel, optional
+        The model that the folder gets if the run fetches no other.
+    writer : RunWriter, optional
+        That of the run folder.
+    sinks : sequence of callables
+        They get all rows too, except for the last one.
+    metrics_at_end : bool
+        Write the metrics only when the run ends.
+    """
+
+    def __init__(
+        self,
+        plan: Plan,
+        earlier: Outcome,
+        served: ServedModel | None,
+        writer: RunWriter | None,
+        sinks: Sequence[Show],
+        metrics_at_end: bool,
+    ) -> None:
+        self._writer = writer
+        self._sinks = sinks
+        self._metrics_at_end = metrics_at_end
+        self._began = time.monotonic()
+        self._totals = _Totals(plan, served)
+        self._totals.add(earlier)
+        self._num_missing = len(earlier.missing_models)
+        self._metrics: list[Outcome] = []  # those whose metrics have no rows yet
+        self._unwritten = [Outcome(relayed=earlier.relayed)]  # those in no segment's row yet
+        self._first = self._totals.last + 1  # the first round in no such row
+        self._marks = [(self._totals.last, 0.0)]  # last rounds of segments, with their seconds
+        self._written_s = -_EVERY_S
+        self._is_due = False  # if not, the segment is written together with the next one
+        self._is_announced = False
+        self._simulated = _SimulatedTimes()
+        self._simulated.add(earlier.simulated_rounds)
+
+    def add_order(self, order: SegmentOrder) -> None:
+        """Announce a long segment in the run folder."""
+        self._is_due = order.pauses or bool(order.evaluated)
+        if self._writer and order.expected_s >= _LONG_S:
+            pending = PendingSegment(order.first, order.last, time.time(), order.expected_s)
+            write_pending(self._writer.folder, pending)
+            self._is_announced = True
+
+    def add(self, outcome: Outcome) -> None:
+        """Take the outcome of a step, and write the rows that are complete with it."""
+        self._totals.add(outcome)
+        self._simulated.add(outcome.simulated_rounds)
+        self._unwritten.append(outcome)
+        has_means = outcome.train_metrics or outcome.evaluate_metrics or outcome.server_metrics
+        if has_means or outcome.node_metrics:
+            self._metrics.append(outcome)
+        if outcome.members:
+            self._add_newcomers(outcome.members)
+        if outcome.last is not None:
+            self._withdraw_announcement()
+        if outcome.is_trained:
+            self._write_rounds()
+        if outcome.end and (self._is_due or self._totals.last == self._totals.plan.num_rounds):
+            self._write_segment(outcome.end)
+
+    def ending(self, error: BaseException | None) -> Ending:
+        """Write the metrics that have no row yet, and return the last entries of the folder."""
+        self._withdraw_announcement()
+        totals, rest = self._totals, merged(self._unwritten)
+        rows = self._metric_rows()
+        rows += [
+            CrossSiteRow(owner, self._seconds(), one) for owner, one in rest.cross_site.items()
+        ]
+        self._emit([*rows, totals.devices] if totals.devices else rows)
+        row = end_row(
+            totals.last,
+            self._seconds(),
+            error,
+            missing_left_out=max(0, self._num_missing - MAX_MISSING_ROWS),
+            verdict=totals.verdict,
+            simulated_seconds=totals.simulated_seconds,
+        )
+        model = None
+        if (served := totals.served) and (served.round or error is None):
+            model = FinalModel(
+                arrays=partial(from_record, served.arrays),
+                round=served.round,
+                metrics=totals.evaluations.get(served.round),
+                digest=served.digest,
+                about={"slots": ",".join(map(str, served.slots))},
+            )
+        return Ending(row, model=model, plan_json=totals.plan.to_json())
+
+    def _seconds(self) -> float:
+        return round(time.monotonic() - self._began, 3)
+
+    def _withdraw_announcement(self) -> None:
+        if self._writer and self._is_announced:
+            write_pending(self._writer.folder, None)
+            self._is_announced = False
+
+    def _add_newcomers(self, members: Members) -> None:
+        """Write the configuration again if nodes have joined, before the first row about them."""
+        plan, writer = self._totals.plan, self._writer
+        if writer and plan.num_nodes > writer.config.num_nodes:
+            first = writer.config.nodes[: plan.num_nodes - len(members.newcomers)]
+            writer.configure(
+                num_nodes=plan.num_nodes,
+                num_slots=plan.num_slots,
+                plan_json=plan.to_json(),
+                nodes=(*first, *(Member(-1, reply).identity for reply in members.newcomers)),
+            )
+
+    def _write_rounds(self) -> None:
+        """Write the rounds of a segment, before its evaluation."""
+        now_s = self._seconds()
+        self._is_due = self._is_due or now_s - self._written_s >= _EVERY_S
+        if not self._is_due:
+            return
+        self._marks.append((self._totals.last, now_s))
+        if not self._metrics_at_end:
+            self._emit(self._metric_rows(with_evaluations=False))
+
+    def _write_segment(self, end: SegmentEnd) -> None:
+        """Write the end of a segment, after its evaluation: its metrics, failures and costs."""
+        outcome = merged(self._unwritten)
+        self._unwritten = []
+        rows = [] if self._metrics_at_end else self._metric_rows()
+        room = max(0, MAX_MISSING_ROWS - self._num_missing)
+        rows += map(MissingModelRow, outcome.missing_models[:room])
+        self._num_missing += len(outcome.missing_models)
+        self._emit([*rows, _segment_row(self._first, self._seconds(), end, outcome, self._totals)])
+        self._first = self._totals.last + 1
+        self._written_s = self._seconds()
+
+    def _metric_rows(self, with_evaluations: bool = True) -> list[Row]:
+        """Return the rows of the metrics that have none yet."""
+        new = merged(self._metrics)
+        self._metrics = []
+        rows: list[Row] = [RoundRow(*entry) for entry in self._timed(new.train_metrics)]
+        if not with_evaluations:
+            self._metrics = [with_fields(new, train_metrics={})]
+            return rows
+        for round, seconds, metrics in self._timed(new.evaluate_metrics):
+            nodes = dict(sorted(new.node_metrics.get(round, {}).items()))
+            rows.append(
+                EvaluationRow(round, seconds, metrics, nodes, new.idle_rounds.get(round, {}))
+            )
+        return rows + [ServerEvaluationRow(*entry) for entry in self._timed(new.server_metrics)]
+
+    def _timed(self, by_round: Mapping[int, object]) -> list[tuple[int, float, Metrics]]:
+        """Return each round with the seconds until its end, interpolated within its segment."""
+        if not by_round:
+            return []
+        rounds, seconds = zip(*self._marks, strict=True)
+        ends = np.interp(list(by_round), rounds, seconds).tolist()
+        entries = zip(by_round.items(), ends, strict=True)
+        return [(t, round(end_s, 3), storable(metrics)) for (t, metrics), end_s in entries]
+
+    def _emit(self, rows: list[Row]) -> None:
+        rows = self._simulated.timed(rows)
+        if self._writer:
+            self._writer.write(rows)
+        for sink in self._sinks:
+            sink(rows)
+
+
+class _Totals:
+    """The values since the start of a run that its rows repeat."""
+
+    def __init__(self, plan: Plan, served: ServedModel | None) -> None:
+        self.plan = plan
+        self.served = served
+        self.last = 0
+        self.traffic = TrafficTotal()
+        self.verdict = Verdict()
+        self.simulated_seconds: float | None = None
+        self.devices: Row | None = None
+        self.privacy: dict[int, PrivacySpent] = {}
+        self.clipped: dict[int, int] = {}
+        self.evaluations: dict[int, Any] = {}
+
+    def add(self, outcome: Outcome) -> None:
+        self.plan = outcome.plan or self.plan
+        self.served = outcome.served or self.served
+        self.traffic = outcome.traffic or self.traffic
+        self.devices = outcome.devices or self.devices
+        if outcome.last is not None:
+            self.last = outcome.last
+        if outcome.verdict is not None:
+            self.verdict = outcome.verdict
+        if outcome.simulated_seconds is not None:
+            self.simulated_seconds = outcome.simulated_seconds
+        self.privacy.update(outcome.privacy)
+        self.clipped.update(outcome.clipped)
+        self.evaluations.update(outcome.evaluate_metrics)
+
+
+def _segment_row(
+    first: int, seconds: float, end: SegmentEnd, outcome: Outcome, totals: _Totals
+) -> SegmentRow:
+    missing: dict[int, str] = {}
+    for node, reason in outcome.failures:
+        missing.setdefault(node, reason)
+    for one in outcome.missing_models:
+        missing.setdefault(one.holder, one.reason)
+    node_bytes: dict[int, tuple[int, int]] = {}
+    node_seconds: dict[int, float] = {}
+    for cost in outcome.costs:
+        fetched, published = node_bytes.get(cost.node, (0, 0))
+        node_bytes[cost.node] = fetched + cost.bytes_fetched, published + cost.bytes_published
+        if cost.seconds:
+            node_seconds[cost.node] = node_seconds.get(cost.node, 0.0) + cost.seconds
+    return SegmentRow(
+        first=first,
+        last=totals.last,
+        seconds=seconds,
+        live=end.num_live,
+        missing=dict(sorted(missing.items())),
+        returned=outcome.returned,
+        bytes_between_clients=totals.traffic.bytes_between_clients,
+        bytes_through_server=totals.traffic.bytes_through_server,
+        consensus_distances=outcome.consensus_distance,
+        node_bytes=dict(sorted(node_bytes.items())),
+        node_seconds={node: round(s, 4) for node, s in sorted(node_seconds.items())},
+        epsilon=epsilon_by_mechanism(totals.privacy),
+        outliers=mostly_clipped(totals.clipped, totals.plan, totals.last),
+        relayed=outcome.relayed_by_pair(),
+    )
+
+
+class _SimulatedTimes:
+    """Holds rows back until a simulated network has played their rounds."""
+
+    def __init__(self) -> None:
+        self._rounds: dict[int, SimulatedRound] = {}
+        self._counted = 0  # the nodes' bytes up to this round are in a segment's row
+        self._held: list[Row] = []
+
+    def add(self, rounds: Mapping[int, SimulatedRound]) -> None:
+        self._rounds.update(rounds)
+
+    def timed(self, rows: list[Row]) -> list[Row]:
+        """Return those of the rows so far whose simulated times are known, with these times."""
+        if not self._rounds:  # the run has no simulated network
+            return rows
+        self._held += rows
+        done: list[Row] = []
+        for row in self._held:
+            if isinstance(row, SegmentRow):
+                if row.last not in self._rounds:
+                    break
+                done.append(self._timed_segment(row))
+            elif isinstance(row, RoundRow | EvaluationRow | ServerEvaluationRow):
+                if row.round not in self._rounds:
+                    break
+                done.append(replace(row, simulated_seconds=self._rounds[row.round].seconds))
+            else:
+                done.append(row)
+        del self._held[: len(done)]
+        return done
+
+    def _timed_segment(self, row: SegmentRow) -> SegmentRow:
+        received: Counter[int] = Counter()
+        sent: Counter[int] = Counter()
+        for round in range(self._counted + 1, row.last + 1):
+            received.update(self._rounds[round].received)
+            sent.update(self._rounds[round].sent)
+            self._rounds[round] = with_fields(self._rounds[round], received={}, sent={})
+        self._counted = row.last
+        totals = self._rounds[row.last]
+        return replace(
+            row,
+            simulated_seconds=totals.seconds,
+            bytes_between_clients=totals.bytes_between_clients,
+            bytes_through_server=totals.bytes_through_server,
+            node_bytes={node: (received[node], sent[node]) for node in sorted(sent | received)},
+        )

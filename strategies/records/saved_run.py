@@ -1,0 +1,162 @@
+"""Reads a checkpoint, and finds the nodes of the run in it again."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from logging import INFO
+from pathlib import Path
+
+import msgspec
+from flwr.app import ArrayRecord
+from flwr.serverapp import Grid
+
+from ...server_free.arrays.model_files import read_model
+from ...server_free.arrays.models import Model, check_signature, signature
+from ...server_free.arrays.serialization import decode
+from ...server_free.errors import CheckpointError, ModelError, PeerError, WireError
+from ...server_free.files import Record
+from ...server_free.flower_internals import from_record, to_record
+from ...server_free.plans import Plan
+from ...server_free.support.logs import log
+from ..nodes.connections import Connections
+from ..nodes.joining import Member, reassemble
+from ..nodes.roster import Roster
+from ..results import GossipResult
+from ..run.order import SegmentOrder
+from ..run.outcome import Members, Outcome, merged
+from ..run.state import RunState
+from ..settings import Settings
+from .journal import Entry, Resumption, RunHead, SavedSegment, run_identity
+
+INITIAL = "initial.model"
+
+_WHAT_TO_DO = "Resume it with the same settings, or start a new run with another folder."
+
+
+def mean_file(round: int | str) -> str:
+    """Return the name of the file with the mean model of a round."""
+    return f"mean-{round}.model"
+
+
+@dataclass(frozen=True, slots=True)
+class SavedRun:
+    """The contents of the checkpoint in ``folder``."""
+
+    folder: Path
+    head: RunHead
+    initial: Model
+    outcome: Outcome
+    """The sum of all its outcomes."""
+    state: RunState
+    """The state after these, from which the resumed run goes on."""
+    run_no: int
+    """The number of the latest run of this training, counted from 0."""
+    unfinished: SegmentOrder | None
+    """The last order, if it has no outcome."""
+
+    def check(self, strategy: str, settings: Settings, plan: Plan, initial: ArrayRecord) -> None:
+        """Raise ``CheckpointError`` for the first field in which the new run differs."""
+        for name, value in run_identity(strategy, settings, plan).items():
+            if self.head.run.get(name) != value:
+                raise self._misfit(name, value, f"a run with {self.head.run.get(name)!r}")
+        if plan.num_rounds < self.state.last:
+            raise self._misfit(
+                "num_rounds", plan.num_rounds, f"a run that has completed {self.state.last}"
+            )
+        try:
+            check_signature(from_record(initial), signature(self.initial), "initial_arrays")
+        except ModelError as error:
+            raise CheckpointError(
+                f"the checkpoint in {self.folder} is from a run with another model: {error} "
+                f"{_WHAT_TO_DO}"
+            ) from None
+
+    def restore_roster(self, grid: Grid, settings: Settings) -> Roster:
+        """Wait for the nodes that were live when the checkpoint was written, and return the roster.
+
+        Nodes that do not come are marked absent. Raises ``RosterError`` if there is no node, and
+        ``CheckpointError`` if the ``num-partitions`` of a node has changed.
+        """
+        state = self.state
+        log(INFO, "Resuming after round %d of the run in %s", state.last, self.folder)
+        if order := self.unfinished:
+            text = "Rounds %d to %d were in progress when it ended, and are trained again."
+            log(INFO, text, order.first, order.last)
+        before, removed = self.head.roster + state.members.newcomers, set(state.members.removed)
+        live = state.plan.live_in(state.last + 1)
+        awaited = set(range(len(before)) if live is None else live) - removed
+        found = reassemble(grid, before, awaited, settings.join_timeout)
+        for node, member in found.items():
+            now, then = member.join_reply.num_partitions, before[node].num_partitions
+            if now != then:
+                name = f"num-partitions of {member.identity}"
+                raise self._misfit(name, now, f"a run with {then}, of {len(before)} nodes")
+        if state.last and before[0].peer and not any(m.join_reply.peer for m in found.values()):
+            raise CheckpointError(
+                f"the checkpoint in {self.folder} is from a deployment, whose peers have its "
+                "models, but no node has a gossip-peer in its node-config. Resume it on the same "
+                "machines, with their peers."
+            )
+        # An absent node gets the runtime of a connected one, since all nodes must have the same.
+        here = next(iter(found.values())).join_reply
+        runtime = {"host": here.host, "process": here.process, "simulated": here.simulated}
+        members = [
+            found.get(node) or Member(-1 - node, msgspec.structs.replace(reply, **runtime))
+            for node, reply in enumerate(before)
+        ]
+        failures = {node: list(reasons) for node, reasons in state.result.failures.items()}
+        roster = Roster(grid, members, Connections(settings.unreachable), failures)
+        roster.remove(removed)
+        for node in sorted(removed.intersection(state.plan.active(max(1, state.last)))):
+            roster.mark_absent(node, "it was removed, so its peer does not serve the resumed run")
+        for node in sorted(roster.live - found.keys()):
+            reason = f"not ready when the run was resumed after round {state.last}"
+            roster.mark_absent(node, reason)
+        return roster
+
+    def _misfit(self, field: str, given: object, stored: str) -> CheckpointError:
+        return CheckpointError(
+            f"{field} is {given!r}, the checkpoint in {self.folder} is from {stored}. {_WHAT_TO_DO}"
+        )
+
+
+def read_run(folder: Path, records: Sequence[Record]) -> SavedRun:
+    """Return the run whose journal has these records, in the current format."""
+    first, *others = records
+    head = msgspec.convert(first, RunHead, str_keys=True)
+    plan_json, run_no = head.plan, 0
+    unfinished = None
+    outcomes = []
+    for entry in msgspec.convert(others, list[Entry], str_keys=True):
+        if isinstance(entry, Resumption):
+            run_no = entry.run_no
+        elif isinstance(entry, SegmentOrder):
+            unfinished = entry
+        elif isinstance(entry, SavedSegment):
+            outcomes.append(entry.outcome())
+            plan_json = entry.plan or plan_json
+            unfinished = None
+        else:
+            outcomes.append(Outcome(members=entry))
+    outcome = merged(outcomes)
+
+    plan = Plan.from_json(plan_json)
+    # Nodes may have joined for a segment that has no outcome.
+    plan = plan.with_newcomers((outcome.members or Members()).joined[len(plan.joined) :])
+    initial = _read_model(folder / INITIAL)
+    if served := outcome.served:
+        arrays = to_record(_read_model(folder / mean_file(served.round)))
+        outcome = replace(outcome, served=replace(served, arrays=arrays))
+    state = RunState(plan, GossipResult(arrays=to_record(initial)))
+    state.apply(outcome)
+    return SavedRun(folder, head, initial, outcome, state, run_no, unfinished)
+
+
+def _read_model(path: Path) -> Model:
+    try:
+        return decode(read_model(path)[0])
+    except (OSError, WireError) as error:
+        raise CheckpointError(f"{path} cannot be read: {error}.") from error
+    except PeerError as error:
+        raise CheckpointError(str(error)) from error

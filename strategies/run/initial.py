@@ -1,0 +1,202 @@
+"""The initial model of a run, with its private layers apart from what the nodes exchange."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass
+from dataclasses import replace as with_fields
+from logging import INFO, WARNING
+
+import numpy as np
+from flwr.app import ArrayRecord
+from msgspec.structs import replace
+
+from ...server_free.algorithms import DSGD
+from ...server_free.algorithms.server_optimizers import ServerOptimizer
+from ...server_free.arrays.layouts import DROP, KEEP, ArrayLayout, widened
+from ...server_free.arrays.models import (
+    MIN_SHARED_BYTES,
+    Model,
+    Signature,
+    num_bytes,
+    same_bits,
+    signature,
+)
+from ...server_free.arrays.roles import (
+    Role,
+    Roles,
+    as_at_a_server,
+    checksum,
+    chosen_roles,
+    find_roles,
+    in_doubt,
+    matching,
+)
+from ...server_free.compression.codec import NONE
+from ...server_free.errors import ModelError, PlanError
+from ...server_free.flower_internals import from_record, to_record
+from ...server_free.support.logs import counted, listed, log
+from ..settings import Settings
+
+_FEW = 0.01
+
+
+@dataclass(frozen=True, slots=True)
+class InitialModel:
+    """The initial model.
+
+    Parameters
+    ----------
+    whole : ArrayRecord
+        All arrays, as they were given.
+    shared : ArrayRecord
+        The same with empty arrays in place of the private ones, which keeps their order. This is
+        the form in which nodes exchange their models.
+    private : ArrayRecord
+        The private arrays.
+    roles : Roles
+        The roles of the arrays.
+    layout : ArrayLayout
+        The layout before the first training.
+    as_server : bool
+        True if the run computes what Flower's strategy would, whatever the arrays' roles are. Its
+        integers and bools are floats in ``shared``, since their mean may have fractions.
+    """
+
+    whole: ArrayRecord
+    shared: ArrayRecord
+    private: ArrayRecord
+    roles: Roles
+    layout: ArrayLayout
+    as_server: bool
+
+    @staticmethod
+    def of(record: ArrayRecord, settings: Settings, replaces_server: bool = False) -> InitialModel:
+        """Split a model as the option ``private`` says, and find the roles of its arrays.
+
+        Raises ``PlanError`` for a pattern that matches no array, or if no other array is left, and
+        ``ModelError`` for NaN, or for an empty model in a run that needs the initial shapes.
+        """
+        model, patterns = from_record(record), settings.private
+        private = {name for pattern in patterns for name in matching("private", pattern, model)}
+        if private and len(private) == len(model):
+            raise PlanError(f"private is {list(patterns)!r}, which leaves no array to exchange.")
+        chosen = chosen_roles(model, settings.roles or {})
+        is_exact = settings.codec == NONE and not settings.robust
+        only_averages = type(settings.method) is DSGD
+        is_flowers = only_averages or isinstance(settings.method, ServerOptimizer)
+        as_server = replaces_server and is_exact and is_flowers
+        counters = {name for name, role in chosen.items() if role == Role.COUNTERS}
+        floats = _as_floats(model, without=private | counters) if as_server else {}
+        needs_shapes = not (is_exact and only_averages) or bool(private or chosen)
+        follows_shapes = not needs_shapes and settings.unreturned != KEEP
+        if not model and not follows_shapes:
+            raise ModelError(
+                "initial_arrays is empty, but a codec, an algorithm, robust and unreturned='keep' "
+                "need the shapes from the start. Give ArrayRecord(model.state_dict()), or with the "
+                "old API initial_parameters or a method get_parameters."
+            )
+        layout = ArrayLayout(
+            drops=settings.unreturned == DROP,
+            any_place=settings.unreturned == DROP and not needs_shapes,
+            follows_shapes=follows_shapes,
+            integers={
+                name: (model[name].dtype.name, checksum(one)) for name, one in floats.items()
+            },
+        )
+        model |= floats
+        roles = _roles(model, settings, as_server, private)
+        own = {name: array for name, array in model.items() if name in private}
+        empty = {name: np.empty(0, array.dtype) for name, array in own.items()}
+        shared = ArrayRecord({**record, **to_record(floats | empty)}) if floats or own else record
+        return InitialModel(record, shared, to_record(own), roles, layout, as_server)
+
+    def reshaped(self, shapes: Signature, settings: Settings) -> InitialModel:
+        """Return the initial model of a run whose first training has returned these arrays.
+
+        Zeros stand in for those that the given model lacks. They are never trained.
+        """
+        given = from_record(self.whole)
+        same = set(signature(given))
+        model = {s.name: given[s.name] if s in same else np.zeros(s.shape, s.dtype) for s in shapes}
+        new = InitialModel.of(to_record(model), settings, self.as_server)
+        layout = replace(new.layout, follows_shapes=False, has_stand_ins=True)
+        return with_fields(new, whole=self.whole, layout=layout)
+
+    @property
+    def fits_parts(self) -> bool:
+        """True if models can be averaged in parts, which are fixed slices of the floats.
+
+        A few integers are likely to be constants. In a round that changes them after all, the
+        nodes fetch all parts of each model.
+        """
+        model = from_record(self.shared)
+        integers = {name: model[name] for name in self.roles.averaged_integers(model)}
+        return not self.roles.growing and num_bytes(integers) <= _FEW * num_bytes(model)
+
+    def sent_bytes(self, model: Model) -> int:
+        """Return the size of a model between nodes, without its unchanged and tied arrays."""
+        initial, tied = from_record(self.shared), self.roles.handling(model).tied
+        return sum(
+            one.nbytes
+            for name, one in model.items()
+            if one.nbytes < MIN_SHARED_BYTES or not (name in tied or same_bits(one, initial[name]))
+        )
+
+    def log_roles(self, settings: Settings) -> None:
+        """State the roles that were found, and warn of arrays that may come to harm."""
+        found = self.roles.found
+        groups = {role: [name for name in found if found[name] == role] for role in Role}
+        groups[Role.OPTIMIZER] += [f"record {name}" for name in self.roles.travelling]
+        weights = groups.pop(Role.WEIGHTS)
+        others = (f"; {role}: {listed(names, 4)}" for role, names in groups.items() if names)
+        log(
+            INFO,
+            "Roles of the arrays: %s of weights%s",
+            counted(len(weights), "array"),
+            "".join(others),
+        )
+        is_plain = self.as_server or (settings.codec == NONE and type(settings.method) is DSGD)
+        if not is_plain and (unsure := self.roles.unprotected(from_record(self.shared))):
+            text = (
+                "These arrays count as weights, so the algorithm or codec may take them to zero or "
+                "below: %s. For a variance, write roles={%r: 'statistics'}; 'weights' ends this "
+                "warning."
+            )
+            log(WARNING, text, listed(unsure), unsure[0])
+        private = list(self.private)
+        if tied := next(self.roles.aliases(from_record(self.whole), private, private), None):
+            text = (
+                "The private array %r begins as a copy of %r. If the model ties them, the training "
+                "fails, so that it does not leave under that name: make both private."
+            )
+            log(WARNING, text, *tied)
+
+    def completed(self, model: Model) -> Model:
+        """Return a model that nodes have exchanged, with the initial private arrays."""
+        return {**model, **from_record(self.private)}
+
+
+def _as_floats(model: Model, without: Collection[str]) -> dict[str, np.ndarray]:
+    """Return the integer and bool arrays as floats, as far as these can hold their numbers."""
+    wide = {name: widened(array) for name, array in model.items() if name not in without}
+    return {name: array for name, array in wide.items() if array is not None}
+
+
+def _roles(model: Model, settings: Settings, as_server: bool, private: Collection[str]) -> Roles:
+    """Return the roles of a run, in which those arrays are watched whose guessed role matters."""
+    roles = find_roles(model, settings.roles or {}, settings.travelling)
+    chosen = chosen_roles(model, settings.roles or {})
+    if settings.robust:  # the server could not tell which of the models has the right lengths
+        roles = replace(roles, growing={})
+    if as_server and isinstance(settings.method, ServerOptimizer):
+        roles = as_at_a_server(model, roles, chosen)
+    doubted = in_doubt(model, roles, chosen)
+    has_steps = not as_server and type(settings.method) is not DSGD
+    watched = set()
+    for name, array in model.items():
+        if array.dtype.kind in "iu" and (name in doubted or roles.is_averaged(name, array)):
+            watched.add(name)
+        if array.dtype.kind in "fc" and name in doubted and has_steps:
+            watched.add(name)
+    return replace(roles, watched=frozenset(watched.difference(private)))

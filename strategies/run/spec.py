@@ -1,0 +1,100 @@
+"""The specification of a run: all that is decided before its first order."""
+
+from __future__ import annotations
+
+import secrets
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+
+import msgspec
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from flwr.app import ConfigRecord
+
+from ...server_free.arrays.models import Signature, signature
+from ...server_free.compression import Codec, coded_sizes
+from ...server_free.compression.codec import NONE
+from ...server_free.flower_internals import from_record
+from ...server_free.peers.own_keys import make_key
+from ..settings import Settings
+from .initial import InitialModel
+
+
+def new_training_id() -> str:
+    """Return an id under which the peers have no models yet."""
+    return secrets.token_hex(16)
+
+
+class Reshaped(msgspec.Struct, frozen=True):
+    """The training that took the place of the first one; see :mod:`..nodes.first_shapes`."""
+
+    training: str
+    shapes: Signature
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunSpec:
+    """The settings, the initial model, the ids and the keys of one run."""
+
+    settings: Settings
+    initial: InitialModel
+    train_config: ConfigRecord
+    evaluate_config: ConfigRecord
+    timeout_s: float
+    """Deadline for the replies. Clients wait a quarter of it for a neighbour that still trains."""
+
+    training: str
+    """The id under which the peers store the models. A resumed run keeps it."""
+    resumed: int = 0
+    """The last round of the earlier run that this one resumes; 0 for a new run."""
+    run_no: int = 0
+    """The number of earlier runs of this training."""
+    whole_models: bool = False
+    """True if the training never exchanges models in parts."""
+
+    has_common_model: bool = True
+    """False if the slots' models have nothing in common, so that their mean is of no use."""
+    wants_evaluate_records: bool = False
+    """True if code of the user reads the replies of the evaluate function."""
+    as_sent: bool = False
+    """As in :class:`.RunSetup`."""
+
+    key: bytes = field(default_factory=lambda: secrets.token_bytes(32), repr=False)
+    """The key from which clients make the tokens for models. It is new for every run."""
+    signing_key: Ed25519PrivateKey = field(default_factory=Ed25519PrivateKey.generate)
+    """Signs the final model."""
+    identity: tuple[bytes, bytes] = field(default_factory=make_key, repr=False)
+    """The key and the certificate with which the ServerApp calls peers."""
+
+    @cached_property
+    def signature(self) -> Signature:
+        """The names, shapes and dtypes of a model between nodes."""
+        return signature(from_record(self.initial.shared))
+
+    @cached_property
+    def model_bytes(self) -> int:
+        """The size of a whole model between nodes, without compression."""
+        return coded_sizes(from_record(self.initial.shared), self.initial.roles, [NONE])[NONE]
+
+    @property
+    def has_final_model(self) -> bool:
+        """True if the run ends with a common model that sites may want to keep."""
+        return self.has_common_model and not self.settings.rehearsal
+
+    @property
+    def allows_parts(self) -> bool:
+        """True if a deployment of this run would exchange large models in parts.
+
+        Nodes that do not wait for each other cannot share the work. Further records and the errors
+        of a codec come with whole models.
+        """
+        settings = self.settings
+        if settings.max_staleness or settings.travelling or Codec(settings.codec).feeds_back:
+            return False
+        return not self.whole_models
+
+    def reshaped(self, reshaped: Reshaped) -> RunSpec:
+        """Return the specification of the training that has the shapes of the first replies."""
+        initial = self.initial.reshaped(reshaped.shapes, self.settings)
+        return replace(
+            self, initial=initial, training=reshaped.training, whole_models=not initial.fits_parts
+        )

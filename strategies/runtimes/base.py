@@ -1,0 +1,150 @@
+"""The methods in which runtimes differ."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from ...server_free.messages import Measured, WorkRequest
+from ...server_free.options import Place
+from ...server_free.plans import Plan
+from ...server_free.simulation.network.networks import Network
+from ..nodes.messenger import Answers
+from ..planning.codec_choice import CodecChoice
+from ..results import TrafficTotal
+from ..run.order import Order, SegmentOrder
+from ..run.outcome import Outcome
+from ..run.spec import RunSpec
+from ..run.state import RunState
+
+START_S = 120.0
+"""Seconds that a client may take to start: it must receive the message and start a process."""
+
+
+@dataclass(frozen=True, slots=True)
+class PeerSetup:
+    """The part of a :class:`.RunSetup` that depends on the runtime."""
+
+    addresses: tuple[str, ...]
+    start_s: float
+    local: str = ""
+    in_parts: bool = False
+    max_staleness: int = 0
+    measures: bool = False
+    server_certificate: str = ""
+    """The one with which the ServerApp calls the peers."""
+
+
+class Runtime(ABC):
+    """The place where the nodes of a run work. By default, time and transfers are real."""
+
+    kind: str
+    """One of "deployment", "simulation", "in-process" and "sharded"."""
+    sequential = False
+    """True if clients may run one after another."""
+    deployed = False
+    """True if every node has a peer of its own, on a machine that may fail or be out of reach."""
+    network: Network | None = None
+    """The simulated network, if there is one."""
+
+    @property
+    def by_flower(self) -> bool:
+        """True if Flower runs the clients, and not a grid of this package."""
+        return self.kind in ("deployment", "simulation")
+
+    @property
+    def places(self) -> tuple[Place, ...]:
+        """The names of this runtime in the table of options."""
+        place = Place[self.kind.upper().replace("-", "_")]
+        has_few_workers = place is Place.IN_PROCESS and self.sequential
+        places = (place, Place.FEW_WORKERS) if has_few_workers else (place,)
+        return (*places, Place.CLOCK) if self.network else places
+
+    @abstractmethod
+    def begin(self, spec: RunSpec, plan: Plan) -> Outcome:
+        """Prepare the peers for a run."""
+
+    @abstractmethod
+    def begin_again(self, spec: RunSpec) -> None:
+        """Prepare them for the training that takes the place of the run's first one."""
+
+    # ----- the next order
+
+    def segment_length(self, wanted: int | None) -> int | None:
+        """Return the rounds of a segment; None leaves them to the scheduler.
+
+        Sequential clients get one round at a time: in a second one, a client would wait for
+        neighbours that start after it has ended.
+        """
+        return 1 if self.sequential else wanted
+
+    def online(self, plan: Plan, first: int, nodes: set[int]) -> Collection[int]:
+        """Return those of ``nodes`` that the plan can count on from round ``first`` on."""
+        return nodes
+
+    def working(self, first: int, active: set[int]) -> Collection[int]:
+        """Return those of the ``active`` nodes that get the order beginning with ``first``."""
+        return active
+
+    def is_online(self, slot: int) -> bool:
+        """Return whether a node takes part for ``slot`` in the exchange after the last round."""
+        return True
+
+    # ----- its messages
+
+    @abstractmethod
+    def peer_setup(self, spec: RunSpec) -> PeerSetup:
+        """Return how clients reach their peers and those of others."""
+
+    def request_fields(
+        self, spec: RunSpec, plan: Plan, order: Order, nodes: Sequence[int], started: set[int]
+    ) -> dict[int, dict[str, Any]]:
+        """Return node -> further fields of its request; the ``started`` nodes had one before."""
+        return {}
+
+    def shorten(self, spec: RunSpec, requests: Sequence[WorkRequest]) -> int | None:
+        """End the segment in progress soon if that is possible, and return its last round."""
+        return None
+
+    # ----- its outcome
+
+    def start_segment(self, order: SegmentOrder) -> Outcome:
+        """Return what is known of a segment before it is trained."""
+        return Outcome()
+
+    def add_answers(self, answers: Answers, before: TrafficTotal) -> TrafficTotal:
+        """Return the run's traffic after an order."""
+        reports = [one.report for one in answers.reports.values()]
+        return before + TrafficTotal(
+            sum(report.bytes_fetched for report in reports),
+            answers.bytes_through_server,
+            sum(report.bytes_relayed for report in reports),
+        )
+
+    def end_segment(self, plan: Plan, answers: Answers, codecs: CodecChoice) -> Outcome:
+        """Return the time and the traffic of a segment, if the answers do not tell them."""
+        return Outcome()
+
+    def measured(self, answers: Answers, codecs: CodecChoice) -> list[Measured]:
+        """Return the times by which the codec of the next segment is chosen."""
+        return [one.report.measured for one in answers.reports.values()]
+
+    def has_stored_models(self, timeout_s: float) -> bool:
+        """Return whether a resumed run would find the models since the last call."""
+        return True
+
+    # ----- the end of the run
+
+    def is_out_of_time(self) -> bool:
+        """Return whether the next round would exceed the grid's ``max_seconds``."""
+        return False
+
+    def has_no_arrivals(self) -> bool:
+        """Return whether a simulated network has delivered no model at all."""
+        return False
+
+    def finish(self, state: RunState, is_complete: bool) -> Outcome:
+        """Return the time and traffic after the last round, or after the one before an error."""
+        return Outcome()

@@ -1,0 +1,149 @@
+"""The runtime of real machines, in which every SuperNode has a peer of its own."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from logging import WARNING
+from typing import Any
+
+from ...server_free.errors import GossipError, PeerUnreachable, one_line
+from ...server_free.messages import SegmentRequest, WorkRequest
+from ...server_free.peers.types import MAX_HOLD_S
+from ...server_free.plans import Plan
+from ...server_free.reachability import targets
+from ...server_free.support.logs import log, node_list
+from ..nodes.connections import Pair
+from ..nodes.messenger import Answers
+from ..nodes.relays import Relays, open_relays
+from ..nodes.roster import Roster
+from ..results import TrafficTotal
+from ..run.order import Order, SegmentOrder
+from ..run.outcome import Outcome
+from ..run.spec import RunSpec
+from .base import START_S, PeerSetup, Runtime
+
+_NO_NODE = (1 << 31) - 1
+"""The ServerApp's number at a relay."""
+
+
+class Deployment(Runtime):
+    """Tells each node how to reach the peers of the others."""
+
+    kind = "deployment"
+    deployed = True
+
+    def __init__(self, roster: Roster) -> None:
+        self._roster = roster
+        self._relays: Relays | None = None
+        self._num_orders = 0  # of those with a SegmentRequest
+
+    def begin(self, spec: RunSpec, plan: Plan) -> Outcome:
+        """Check the relays; see :func:`.open_relays`."""
+        self._relays = open_relays(spec.settings.relay or (), self._roster)
+        return Outcome()
+
+    def begin_again(self, spec: RunSpec) -> None:
+        """Do nothing: each client registers a training with its own peer."""
+
+    def peer_setup(self, spec: RunSpec) -> PeerSetup:
+        """Return the addresses of all members' peers."""
+        return PeerSetup(
+            addresses=tuple(member.join_reply.peer for member in self._roster.members),
+            start_s=_start_s(spec),
+            in_parts=spec.allows_parts,
+            max_staleness=spec.settings.max_staleness,
+            measures=True,
+            server_certificate=spec.identity[1].decode(),
+        )
+
+    def request_fields(
+        self, spec: RunSpec, plan: Plan, order: Order, nodes: Sequence[int], started: set[int]
+    ) -> dict[int, dict[str, Any]]:
+        """Return for each node whom it probes, whom it cannot read, and its relays."""
+        roster = self._roster
+        if isinstance(order, SegmentOrder):
+            self._num_orders += 1
+        relaying = roster.connections.relays(roster.live)
+        starting = sorted(set(nodes) - started)
+        found = {}
+        for node in nodes:
+            fields = roster.connections.request_fields(node, relaying)
+            probe = self._to_probe(plan, order, node, node not in started, relaying)
+            if self._relays:
+                # A peer is not known to the relays before its node's first message.
+                probe = [other for other in probe if other in started or other in starting]
+                fields["relays"] = self._relays.access(
+                    spec.training, node, starting, _start_s(spec)
+                )
+            found[node] = fields | {"probe": probe}
+        return found
+
+    def add_answers(self, answers: Answers, before: TrafficTotal) -> TrafficTotal:
+        """Return the run's traffic, and note which pairs need a relay."""
+        if self._relays:
+            self._relays.add_reports({node: one.report for node, one in answers.reports.items()})
+        return super().add_answers(answers, before)
+
+    def shorten(self, spec: RunSpec, requests: Sequence[WorkRequest]) -> int | None:
+        """Ask the peers to end the segment soon, and return its last round."""
+        request = requests[0]
+        if not isinstance(request, SegmentRequest) or request.last <= request.first + 1:
+            return None
+        try:
+            return self._ask_to_stop(spec, request, {one.node for one in requests})
+        except (GossipError, OSError) as error:
+            text = "The run stops only at the end of the segment, after round %d: %s."
+            log(WARNING, text, request.last, one_line(error))
+            return None
+
+    def _to_probe(
+        self, plan: Plan, order: Order, node: int, is_new: bool, relaying: dict[Pair, int]
+    ) -> list[int]:
+        """Return the nodes whose peers ``node`` probes.
+
+        With its first message, these are all that it will need. Later they are new peers, and now
+        and then those that it could not reach.
+        """
+        roster = self._roster
+        new_peers = order.probed if isinstance(order, SegmentOrder) else frozenset()
+        if is_new or new_peers:
+            wanted = set(targets(plan, node, everyone=roster.connections.mode == "relay"))
+            wanted -= roster.removed
+            return sorted(wanted if is_new else wanted & new_peers)
+        # Less and less often, since a probe may take ten seconds.
+        is_power_of_two = self._num_orders.bit_count() == 1
+        if isinstance(order, SegmentOrder) and is_power_of_two:
+            return sorted(roster.connections.not_reached_by(node, relaying).keys() & roster.live)
+        return []
+
+    def _ask_to_stop(self, spec: RunSpec, request: SegmentRequest, asked: set[int]) -> int | None:
+        # Not at the top: runs in one process need no gRPC.
+        from ...server_free.peers.client.channels import Target
+        from ...server_free.peers.client.stop import SegmentStop
+        from ...server_free.peers.event_loop import LoopThread
+
+        roster = self._roster
+        replies = {node: roster.members[node].join_reply for node in sorted(roster.live & asked)}
+        if issued := [node for node, one in replies.items() if one.tls and not one.certificate]:
+            raise PeerUnreachable(
+                f"the ServerApp cannot call peers with issued certificates ({node_list(issued)})"
+            )
+        if not replies:
+            return None
+        peers = {node: Target(one.peer, one.certificate) for node, one in replies.items()}
+        closed = [node for node, one in replies.items() if one.closed]
+        tokens = self._relays.tokens if self._relays else {}
+        tickets = [token.ticket(relay, spec.training, _NO_NODE) for relay, token in tokens.items()]
+        hold_s = min(MAX_HOLD_S, spec.timeout_s / 8)  # well before a neighbour counts as late
+        stop = SegmentStop(
+            spec.training, request.segment, request.first, request.last, spec.identity, hold_s
+        )
+        loop = LoopThread.acquire()
+        try:
+            return loop.run(stop.run(peers, closed, tickets))
+        finally:
+            loop.release()
+
+
+def _start_s(spec: RunSpec) -> float:
+    return max(START_S, spec.settings.peer_timeout)

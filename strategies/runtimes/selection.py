@@ -1,0 +1,99 @@
+"""Finds out in which runtime the nodes of a run are, and opens it."""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
+from pathlib import Path
+from typing import Any
+
+from ...server_free.arrays.models import Model, num_bytes
+from ...server_free.errors import PlanError, RosterError
+from ...server_free.peers.client.auto import NO_PEER
+from ...server_free.plans import Plan
+from ...server_free.support.logs import size_text
+from ...server_free.support.platforms import check_peers_can_run, machine_bytes
+from ..nodes.joining import check_keys
+from ..nodes.roster import Roster
+from .base import Runtime
+from .deployment import Deployment
+from .shared_peer import SharedPeer, SimulatedNetwork
+from .simulated_time import ClockOptions
+
+
+@contextmanager
+def open_runtime(
+    roster: Roster, plan: Plan, initial: Model, store: Path | None, clock: ClockOptions
+) -> Iterator[Runtime]:
+    """Open the runtime in which the nodes run; a shared peer also keeps its models in ``store``.
+
+    Raises ``PlanError`` if a shared peer has too little memory for the models of the plan's slots.
+    """
+    grid, kind = roster.grid, _kind_of(roster)
+    if kind == "deployment":
+        check_keys({node: roster.members[node] for node in sorted(roster.live)})
+        yield Deployment(roster)
+        return
+    if kind != "sharded":  # one peer holds all models, so its limit is the machine's memory
+        _check_memory(plan.num_slots, initial, machine_bytes())
+    with _shared_peer(grid, kind, store) as host:
+        if kind == "sharded":
+            _check_memory(plan.num_slots, initial, host.max_bytes)
+        if network := getattr(grid, "network", None):
+            yield SimulatedNetwork(kind, host, network, clock)
+        else:
+            concurrent = kind == "in-process" and getattr(grid, "max_workers", 1) >= plan.num_nodes
+            yield SharedPeer(kind, not concurrent, host)
+
+
+def _kind_of(roster: Roster) -> str:
+    """Return the kind of the runtime; raise ``RosterError`` if the nodes fit none."""
+    if getattr(roster.grid, "shared_peer", None):
+        return "sharded"
+    replies = [member.join_reply for member in roster.members]
+    deployed = any(reply.peer for reply in replies)
+    here, process = socket.gethostname(), os.getpid()
+    in_process = all((reply.host, reply.process) == (here, process) for reply in replies)
+    for node, reply in enumerate(replies):
+        if not reply.peer and (deployed or not (in_process or reply.simulated)):
+            raise RosterError(f"node {node} ({roster.members[node].identity}) {NO_PEER}")
+        if not deployed and reply.host != here:
+            raise RosterError(
+                f"node {node} is simulated on machine {reply.host!r}, the ServerApp runs on "
+                f"{here!r}. Flower's simulation of this strategy must stay on one machine; on a "
+                "cluster, run the same app with: flwr-gossip simulate APP --nodes N --ray"
+            )
+    if deployed:
+        return "deployment"
+    return "in-process" if in_process else "simulation"
+
+
+def _shared_peer(grid: Any, kind: str, store: Path | None) -> AbstractContextManager[Any]:
+    peer: AbstractContextManager[Any]
+    # Imported here, since a deployment does not need them, and only a simulation needs gRPC.
+    if kind == "sharded":
+        peer = grid.shared_peer()
+    elif kind == "in-process":
+        from ...server_free.peers.in_process_peer import InProcessPeer
+        from ...server_free.peers.server.store import Store
+
+        peer = InProcessPeer(machine_bytes(), Store(store) if store else None)
+    else:
+        from ...server_free.peers.server.subprocess import PeerProcess
+
+        check_peers_can_run("Flower's simulation of this strategy")
+        peer = PeerProcess(max_bytes=machine_bytes(), store=store)
+    return peer
+
+
+def _check_memory(num_slots: int, initial: Model, max_bytes: int) -> None:
+    """Raise ``PlanError`` if a simulation has no memory for the models of two rounds."""
+    needed = 2 * num_slots * num_bytes(initial)
+    if needed > max_bytes:
+        raise PlanError(
+            f"the models of {num_slots:,} nodes take {size_text(needed)}, and there are only "
+            f"{size_text(max_bytes)} of memory: simulate fewer nodes, or use Teleportation with a "
+            "smaller num_active."
+        )

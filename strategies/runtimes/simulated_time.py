@@ -1,0 +1,489 @@
+"""Runs a strategy on the clock of a simulated network.
+
+The clients run one round per message, as in any simulation. A timeline is played ahead of them. It
+decides who trains and which models are missing or stale, and the requests pass that on. It has to
+estimate the costs of rounds that are not trained yet. If an estimate turns out wrong and no
+decision depends on time, a second timeline follows behind the training and gives the exact times.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from math import ceil, inf, nan
+
+import numpy as np
+from flwr.app import Message, MetricRecord
+
+from ...server_free import overlap_advice
+from ...server_free.arrays.models import num_bytes
+from ...server_free.arrays.weighting import EXAMPLES
+from ...server_free.compression import Codec, coded_bytes
+from ...server_free.compression.choco import WHOLE_EVERY
+from ...server_free.compression.codec import AUTO, NONE
+from ...server_free.errors import NoNodesLeft, PlanError
+from ...server_free.flower_internals import from_record
+from ...server_free.messages import Measured, Report
+from ...server_free.options import Place
+from ...server_free.peers.types import ModelId
+from ...server_free.plans import VACANT, Plan
+from ...server_free.runs.devices import DeviceStates
+from ...server_free.simulation.network.app_timeline import AppTimeline, Cost, Costs, Played
+from ...server_free.simulation.network.networks import Network
+from ...server_free.simulation.network.replay import replayed_advice
+from ...server_free.simulation.warm_up import WarmUp, call_of
+from ...server_free.support.logs import warn_once
+from ..nodes.messenger import Answers
+from ..planning.mean_model import held_slots, spread
+from ..planning.scheduler import SegmentScheduler
+from ..results import TrafficTotal
+from ..run.order import Policy
+from ..run.outcome import Outcome, SimulatedRound, merged
+from ..run.spec import RunSpec
+from ..run.state import RunState
+from .deliveries import Deliveries, is_online
+
+MAX_NEIGHBOURS = 256
+"""Limit of the models that a node mixes on average. The clock's work grows with their square."""
+
+
+@dataclass(frozen=True, slots=True)
+class ClockOptions:
+    """The properties of a run that matter only on a simulated network."""
+
+    by_round: bool
+    """True if code of the user configures each round, so that each costs a Flower message."""
+    is_recorded: bool
+    """True if the states of the devices are collected."""
+    max_seconds: float | None
+
+
+class DeploymentSegments:
+    """The segments that a deployment would have, from their simulated times.
+
+    If the network says nothing of the server and nobody asks for segments, the whole run is one.
+    ``ends`` is the first round of each segment -> its last one.
+    """
+
+    def __init__(self, spec: RunSpec, num_rounds: int, network: Network, by_round: bool) -> None:
+        self.ends: dict[int, int] = {}
+        self._scheduler = SegmentScheduler(num_rounds, spec.timeout_s)
+        self._policy = Policy(length=spec.settings.rounds_per_message, by_round=by_round)
+        self._message_s = network.message_s
+        self._has_server = bool(network.message_s or network.server_bytes_per_s)
+        self._began = (1, 0.0)
+
+    @property
+    def exist(self) -> bool:
+        """False if the whole run is one segment."""
+        return bool(self._has_server or self._policy.length or self._policy.by_round)
+
+    def last_round(self, first: int, now_s: float) -> int:
+        """Begin a segment, which cuts the one before it short, and return its last round."""
+        wall_s = now_s - self._began[1]
+        self._scheduler.record_duration(first - self._began[0], wall_s - self._message_s, wall_s)
+        self._began = first, now_s
+        while self.ends and (before := next(reversed(self.ends))) >= first:
+            del self.ends[before]
+        if self.ends:
+            self.ends[next(reversed(self.ends))] = first - 1
+        last = self._scheduler.last_round(first, self._policy)
+        if not self.exist:
+            last = self._scheduler.num_rounds
+        self.ends[first] = last
+        return last
+
+
+@dataclass(slots=True)
+class Totals:
+    """The time and the traffic of a run until the models of each round were mixed."""
+
+    by_round: list[SimulatedRound] = field(default_factory=lambda: [SimulatedRound(0.0, 0, 0)])
+    has_arrivals: bool = False
+    _server_bytes: int = 0  # for the round whose exchange is next
+    _num_taken: int = 0
+
+    def add(self, played: Played) -> None:
+        """Add the exchange before a round, unless another timeline has done so."""
+        step, server_bytes = played.step, self._server_bytes
+        self._server_bytes = played.server_bytes
+        if step.round - 1 == len(self.by_round):
+            before = self.by_round[-1]
+            totals = SimulatedRound(
+                # If nodes do not wait, the last one may begin a round later than others the next.
+                seconds=max(before.seconds, step.mixed_s),
+                bytes_between_clients=before.bytes_between_clients + step.bytes,
+                bytes_through_server=before.bytes_through_server + server_bytes,
+                received=step.received,
+                sent=step.sent,
+            )
+            self.by_round.append(totals)
+            self.has_arrivals |= bool(step.received)
+
+    def withdraw(self, round: int) -> None:
+        """Take back the exchange after a round, if it was added."""
+        del self.by_round[round:]
+        self._num_taken = min(self._num_taken, len(self.by_round))
+
+    def add_traffic(self, between: int, through: int) -> None:
+        """Add bytes to the latest round."""
+        latest = self.by_round[-1]
+        self.by_round[-1] = replace(
+            latest,
+            bytes_between_clients=latest.bytes_between_clients + between,
+            bytes_through_server=latest.bytes_through_server + through,
+        )
+        self._num_taken = min(self._num_taken, len(self.by_round) - 1)
+
+    def take(self) -> Outcome:
+        """Return the totals, with the rounds that are new or have changed since the last call."""
+        rounds = dict(enumerate(self.by_round[self._num_taken :], start=self._num_taken))
+        self._num_taken = len(self.by_round)
+        # The nodes' bytes of all rounds would fill the memory. Only the latest can be taken again.
+        for round in range(max(0, min(rounds, default=0) - 1), max(rounds, default=0)):
+            self.by_round[round] = replace(self.by_round[round], received={}, sent={})
+        latest = self.by_round[-1]
+        return Outcome(
+            simulated_rounds=rounds,
+            simulated_seconds=latest.seconds,
+            traffic=TrafficTotal(latest.bytes_between_clients, latest.bytes_through_server),
+        )
+
+
+class RunClock:
+    """The clock of one run; its methods are in the order in which a round calls them.
+
+    Attributes
+    ----------
+    deliveries : Deliveries, optional
+        The exchange after the latest round.
+    is_out_of_time : bool
+        Whether the next round would end after ``max_seconds``.
+    """
+
+    def __init__(
+        self,
+        network: Network,
+        spec: RunSpec,
+        plan: Plan,
+        places: Sequence[Place],
+        options: ClockOptions,
+    ) -> None:
+        _check_density(plan)
+        self.network = network
+        self.spec = spec
+        self.is_out_of_time = False
+        self.totals = Totals()
+        self.deliveries: Deliveries | None = None
+        self._plan = plan
+        self._places = places
+        self._options = options
+        self._allows_stale = spec.settings.max_staleness > 0
+        self._depends_on_time = network.availability is not None or self._allows_stale
+        self._round_costs = _RoundCosts(network, spec)
+        self._costs = Costs(plan.num_nodes, self._round_costs.guess())
+        self._segments = DeploymentSegments(spec, plan.num_rounds, network, options.by_round)
+        self._ahead: AppTimeline | None = None
+        self._behind: AppTimeline | None = None
+        self._behind_first = 0
+        self._played: dict[int, Played] = {}
+        self._ahead_s = [0.0]  # the time of each round on the timeline ahead
+        self._given: set[int] | None = None
+        self._trained = 0
+        self._warned: set[str] = set()
+        self._is_finished = False
+
+    def begin_again(self, spec: RunSpec) -> None:
+        """Go on with the model that the first training has returned."""
+        self.spec = spec
+
+    def live(self, plan: Plan, first: int, nodes: set[int]) -> Collection[int]:
+        """Return those of the ``nodes`` that are in the plan of round ``first``."""
+        if self._given != nodes:  # as in a deployment, a new segment begins
+            self._given = set(nodes)
+            self._plan = plan.with_live(first, nodes)
+            self._restart(first)
+        return self._play(first).step.plan.live_in(first) or nodes
+
+    def readers(self, round: int) -> dict[int, int]:
+        """Return slot -> node for the nodes that train in a round."""
+        active = enumerate(self._play(round).step.active)
+        return {slot: node for slot, node in active if node != VACANT}
+
+    def start_round(self, round: int) -> Outcome:
+        """Return the models that the nodes of a round do without."""
+        readers = self.readers(round)
+        if not readers:
+            text = (
+                "Nobody trains in round %d: its nodes are all offline. Such rounds count, and each "
+                "takes peer_timeout. If the network has server_bytes_per_s, a run waits for nodes "
+                "instead, unless they never stay online for a whole round."
+            )
+            warn_once(self._warned, "offline", text, round)
+        if self.deliveries is None:
+            return Outcome()
+        return self.deliveries.outcome(readers, self.spec.settings.weighting == EXAMPLES)
+
+    def add_round(self, plan: Plan, answers: Answers, sizes: Mapping[str, int]) -> Deliveries:
+        """Learn the costs of a round from its answers, and play the exchange after it.
+
+        ``sizes`` is codec -> the bytes of a model, without the arrays that do not travel.
+        """
+        round = answers.last
+        holders = plan.active(round)
+        ends_segment = round in self._segments.ends.values()
+        by_node = self._round_costs.reported(answers, sizes[NONE], ends_segment)
+        by_slot = {slot: by_node[node] for slot, node in enumerate(holders) if node in by_node}
+        asked = self._played[round].step.active
+        was_right = self._costs.add(round, holders, by_slot)
+        self._trained = round
+        if round == 1:
+            if not was_right:
+                self._restart(1).keep_first(plan)
+            self.totals.add(self._play(1))
+        elif not (was_right or self._behind or self._depends_on_time):
+            self._follow_behind()
+        before = self.deliveries.trained if self.deliveries else {}
+        trained = {
+            slot: ModelId(round, slot, node)
+            for slot, node in self.readers(round).items()
+            if node == asked[slot]
+        }
+        self._catch_up()
+        self._check_time(round, sizes[NONE])
+        played = self._end() if self.is_out_of_time else self._play(round + 1)
+        self.deliveries = Deliveries(
+            plan, played.step, before | trained, before, self._allows_stale
+        )
+        self._ahead_s.append(max(self._ahead_s[-1], played.step.mixed_s))
+        self._played.pop(round - 1, None)
+        if not self._behind:
+            self.totals.add(played)
+        return self.deliveries
+
+    def measured(self, model_bytes: int) -> list[Measured]:
+        """Return the times of the slowest node at the end of a segment, to choose a codec."""
+        round = self._trained
+        if round < 2 or (self._segments.exist and round not in self._segments.ends.values()):
+            return []
+        played = self._played[round]
+        transfer_s = played.s_per_byte * model_bytes
+        return [Measured(rounds_s=[played.training_s], links={0: (1, transfer_s)})]
+
+    def finish(self, state: RunState, is_complete: bool) -> Outcome:
+        """Add the last exchange, and the final model's way to the server if it ``is_complete``."""
+        deliveries, ahead, trained = self.deliveries, self._ahead, self._trained
+        if self._is_finished or deliveries is None or ahead is None:
+            return Outcome()
+        self._is_finished = True
+        if is_complete and trained < self._plan.num_rounds and not self._depends_on_time:
+            self.totals.withdraw(trained)  # should_stop or the user has ended the run
+            self._end()
+        self._catch_up(to_the_end=True)
+        seconds = self.totals.by_round[-1].seconds
+        missing, advice = Outcome(), ""
+        if is_complete:
+            served, holders = state.result.served_slots, deliveries.plan.active(trained)
+            slots = served or range(len(holders))
+            readers = {slot: holders[slot] for slot in slots if holders[slot] != VACANT}
+            missing = deliveries.outcome(readers, self.spec.settings.weighting == EXAMPLES)
+            sent = state.sent_bytes(self.spec)
+            back_s, between, through = ahead.way_back([holders[s] for s in served], trained, sent)
+            seconds += back_s
+            self.totals.add_traffic(between, through)  # the last row has the run's traffic
+            advice = self._advice([*(one.seconds for one in self.totals.by_round[1:-1]), seconds])
+        states = (self._behind or ahead).states
+        devices = states.row(seconds) if states and seconds else None
+        end = Outcome(simulated_seconds=seconds, devices=devices, advice=advice)
+        return merged([missing, self.totals.take(), end])
+
+    def _timeline(self, last_round: Callable[[int, float], int], replans: bool) -> AppTimeline:
+        new_timeline = _timeline_maker(self.spec)
+        timeline = new_timeline(self.network, self._plan, self._costs, last_round, replans=replans)
+        if self._options.is_recorded:
+            timeline.states = DeviceStates(self._plan.num_nodes, self.network.online)
+        return timeline
+
+    def _advice(self, times: list[float]) -> str:
+        """Return the advice to switch overlap on or off, if the run would be faster then."""
+        plan = replace(self._plan, num_rounds=self._trained)
+        other = overlap_advice.switched(plan, self.spec.settings.changed(), *self._places)
+        if not other:
+            return ""
+        length = ceil(self._trained / len(self._segments.ends))
+        new_timeline = partial(
+            _timeline_maker(self.spec),
+            costs=self._costs.typical(),
+            last_round=lambda first, _: first + length - 1,
+        )
+        return replayed_advice(plan, other, times, self.network, new_timeline)
+
+    def _restart(self, first: int) -> AppTimeline:
+        """Play the timeline ahead anew from round ``first`` on."""
+        if first == 1:
+            self._segments = DeploymentSegments(
+                self.spec, self._plan.num_rounds, self.network, self._options.by_round
+            )
+        earlier = self._ahead
+        self._ahead = self._timeline(self._segments.last_round, self._segments.exist)
+        self._played = {t: one for t, one in self._played.items() if t < first}
+        if earlier and first > 1:
+            self._ahead.begin_after(self._played[first - 1].step, earlier)
+        return self._ahead
+
+    def _play(self, round: int) -> Played:
+        while round not in self._played and self._ahead:
+            played = self._ahead.next()
+            self._played[played.step.round] = played
+        return self._played[round]
+
+    def _ending(self, round: int) -> Played:
+        """Return the exchange after a round, if that is the last one."""
+        step, ahead = self._play(round).step, self._ahead
+        if ahead is None or round == self._plan.num_rounds:
+            return self._play(round + 1)
+        if not self._allows_stale:
+            return ahead.ending(step)
+        played = self._play(round + 1)  # slow nodes have skipped the round, so older models count
+        return replace(played, step=ahead.collectable(played.step))
+
+    def _end(self) -> Played:
+        """Make the latest round the last one, and return the exchange after it."""
+        played = self._ending(self._trained)
+        self._plan = replace(self._plan, num_rounds=self._trained)
+        if not self._depends_on_time:
+            self._follow_behind()
+        return played
+
+    def _follow_behind(self) -> None:
+        def last_round(first: int, _: float) -> int:
+            self._behind_first = first
+            return self._segments.ends[first]
+
+        self._behind = self._timeline(last_round, replans=False)
+        if self._ahead:
+            self._ahead.states = None
+
+    def _catch_up(self, to_the_end: bool = False) -> None:
+        """Play the timeline behind as far as the costs are known, or else through all rounds."""
+        num_rounds = self._plan.num_rounds
+        # After the last round, only estimates can tell how a longer run would have gone on.
+        known = num_rounds + 2 if to_the_end else self._trained
+        while self._behind and len(self.totals.by_round) <= self._trained:
+            last = self._segments.ends.get(self._behind_first, 0)
+            last = last if last < num_rounds else num_rounds + 1
+            if (played := self._behind.next_without_estimates(known, self._plan, last)) is None:
+                return
+            self.totals.add(played)
+
+    def _check_time(self, round: int, sent_bytes: int) -> None:
+        """Find out if the next round fits; raise ``PlanError`` if not even the first one does."""
+        max_seconds = self._options.max_seconds or inf
+        if max_seconds == inf or self._ahead is None:
+            return
+        exact = len(self.totals.by_round) - 1
+        error_s = self.totals.by_round[exact].seconds - self._ahead_s[exact]
+        for checked in (1, 2) if round == 1 else (round + 1,):
+            if checked > self._plan.num_rounds:
+                return
+            try:
+                step = self._ending(checked).step
+            except NoNodesLeft:
+                if checked == 1:
+                    raise
+                self.is_out_of_time = True
+                return
+            holders = step.plan.active(checked)
+            online = partial(is_online, step, self._allows_stale)
+            served = spread(held_slots(step.plan, checked), self.spec.settings, online)
+            serving = [holders[slot] for slot in served]
+            back_s, _, _ = self._ahead.way_back(serving, checked, sent_bytes)
+            end_s = max(self._ahead_s[-1], step.mixed_s) + error_s + back_s
+            self.is_out_of_time = end_s > max_seconds
+            if self.is_out_of_time and checked == 1:
+                raise PlanError(
+                    f"max_seconds is {max_seconds!r}, but the first round takes {end_s:.4g} "
+                    f"simulated seconds, {back_s:.4g} of them to collect the final model; allowed "
+                    "is that time or more."
+                )
+
+
+class _RoundCosts:
+    """Turns the nodes' reports into the costs of their trainings and transfers."""
+
+    def __init__(self, network: Network, spec: RunSpec) -> None:
+        self._spec = spec
+        self._codec = Codec(NONE if spec.settings.codec == AUTO else spec.settings.codec)
+        self._initial = from_record(spec.initial.shared)
+        self._compute_per = network.compute_per
+        self._unit = Network(compute_per=network.compute_per)  # its times are the costs' amounts
+        self._warm_up = WarmUp()
+
+    def guess(self) -> Cost:
+        """Return the cost to expect before any training.
+
+        With no time for the first training, all nodes that can finish it are asked to.
+        """
+        coded = coded_bytes(self._initial, self._codec.quantizer, self._spec.initial.roles)
+        return Cost(float(self._compute_per == "call"), coded, 0, self._spec.model_bytes)
+
+    def reported(self, answers: Answers, mean_bytes: int, ends_segment: bool) -> dict[int, Cost]:
+        """Return node -> the cost of the round that it reports."""
+        round = answers.last
+        calls = {
+            node: call_of(answers.replies[node])._replace(seconds=one.report.call_s)
+            for node, one in answers.reports.items()
+            if one.report.call_s is not None and self._compute_per == "measured"
+        }
+        seconds = self._warm_up.discounted(calls)
+        # With one round per message, clients never send differences. In a deployment they do.
+        differs = self._codec.feeds_back and round % WHOLE_EVERY != 0 and not ends_segment
+        costs = {}
+        for node, reported in answers.reports.items():
+            report = reported.report
+            amount = self._amount(round, node, report, answers.replies[node], seconds.get(node, 0))
+            model_bytes, slot_bytes = report.published
+            if differs:
+                model_bytes = self._as_difference(model_bytes, set(report.omitted))
+            costs[node] = Cost(amount, model_bytes, slot_bytes, mean_bytes)
+        return costs
+
+    def _amount(
+        self, round: int, node: int, report: Report, reply: Message, call_s: float
+    ) -> float:
+        """Return the amount of a training, in the unit of the network's ``compute_per``."""
+        if report.call_s is None:
+            return 0.0
+        metrics = reply.content.metric_records.get("metrics", MetricRecord())
+        # A training that has failed reports no examples.
+        examples = metrics.get(self._spec.settings.weighted_by_key, nan) if report.rounds else 0
+        return float(self._unit.training_seconds(np.array([node]), round, examples, call_s).item())
+
+    def _as_difference(self, model_bytes: int, omitted: set[str]) -> int:
+        sent = {name: one for name, one in self._initial.items() if name not in omitted}
+        coded = coded_bytes(sent, self._codec.quantizer, self._spec.initial.roles)
+        return model_bytes * coded // max(1, num_bytes(sent))
+
+
+def _timeline_maker(spec: RunSpec) -> Callable[..., AppTimeline]:
+    return partial(
+        AppTimeline,
+        initial_bytes=spec.model_bytes,
+        whole_bytes=spec.model_bytes if spec.allows_parts else 0,
+        timeout_s=spec.settings.peer_timeout,
+        max_staleness=spec.settings.max_staleness,
+    )
+
+
+def _check_density(plan: Plan) -> None:
+    """Raise ``PlanError`` if the clock would take too long for the transfers of a round."""
+    left = MAX_NEIGHBOURS * plan.num_slots
+    for slot in range(plan.num_slots if plan.num_slots > MAX_NEIGHBOURS else 0):
+        left -= (count := len(plan.row(slot, 1)))
+        if left < 0:
+            raise PlanError(
+                f"in the topology {plan.topology.spec!r}, a node mixes {count:,} models; with a "
+                f"network, allowed are {MAX_NEIGHBOURS} on average, since each transfer is "
+                "simulated. Use a sparse topology such as 'base-graph:3', or fewer active nodes."
+            )
