@@ -29,6 +29,8 @@ Start = Callable[..., Any]
 _MISUSE = 2  # the exit code of argparse and click for wrong arguments
 # They keep one configuration in a process, so each script imports its own copy.
 _SINGLETONS = ("hydra", "hydra_plugins", "omegaconf")
+# Scripts wrap sys.stdout.buffer to change its encoding. A wrapper that is freed would close it.
+_streams: dict[int, Any] = {}
 
 
 class _Refused(BaseException):
@@ -45,7 +47,7 @@ def refusing() -> Iterator[None]:
 
 
 class Process:
-    """A script with its own modules, arguments, environment, directory and random generators.
+    """A script with its own modules, arguments, environment, directory, output and generators.
 
     The ``command`` has the form ``NAME=value script.py arguments <<< answers to input()``, with the
     script's path relative to the app. ``directory`` returns the script's working directory.
@@ -88,6 +90,8 @@ class Process:
         self._is_new = True
         self._attributes: dict[tuple[Any, str], Any] = {
             (sys, "argv"): [str(self._shown), *argv[1:]],
+            (sys, "stdout"): sys.stdout,
+            (sys, "stderr"): sys.stderr,
             (signal, "signal"): partial(_set_handler, signal.signal),
             **{(module, name): partial(start, name) for module, name in start_functions()},
             # set_start_method may be called only once in a process.
@@ -159,6 +163,10 @@ class Process:
 
     def _swap(self) -> None:
         """Exchange the interpreter's state with the stored one."""
+        for stream in (sys.stdout, sys.stderr):
+            _streams[id(stream)] = stream
+            with suppress(AttributeError, OSError, ValueError):  # a script may put anything there
+                stream.flush()
         for (owner, name), value in self._attributes.items():
             self._attributes[owner, name] = getattr(owner, name)
             setattr(owner, name, value)

@@ -1,5 +1,6 @@
 """Scripts give the same result as an app as they do on their own."""
 
+import io
 import os
 import socket
 import subprocess
@@ -146,3 +147,17 @@ def test_a_script_keeps_what_another_thread_sets_before_it_starts(tmp_path, monk
     with process.active():
         process.run()
     assert (tmp_path / "seen").exists()
+
+
+def test_scripts_that_wrap_the_standard_output_do_not_close_it(tmp_path, monkeypatch):
+    output = io.TextIOWrapper(io.BytesIO())
+    monkeypatch.setattr(sys, "stdout", output)
+    script = "import io, sys\nsys.stdout = io.TextIOWrapper(sys.stdout.buffer)\nprint('ran')"
+    write(tmp_path, {"main.py": script})
+    for _ in range(3):
+        folders = Folders(tmp_path, tmp_path, tmp_path)
+        process = Process(folders, "main.py", lambda _: tmp_path, print, {})
+        with process.active():
+            process.run()
+    assert sys.stdout is output
+    assert output.buffer.getvalue().split() == [b"ran"] * 3
