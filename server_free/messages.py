@@ -492,9 +492,6 @@ class MissingModel:
         The replacement: "the slot's own model" or "the other models", which then have more weight,
         "slot 3 of round 11 from node 5", "this node's model of round 9", "the untrained model of
         slot 3" or ``FROM_SCRATCH``.
-    untrained_slot : int, optional
-        The slot whose untrained model is the replacement, or None for any other one. It follows
-        from ``used``.
     """
 
     round: int
@@ -505,12 +502,13 @@ class MissingModel:
     kind: str
     reason: str
     used: str
-    untrained_slot: int | None = None
 
-    def __post_init__(self) -> None:
-        # The notes in stored models have only the text, as do older checkpoints and run folders.
+    @property
+    def untrained_slot(self) -> int | None:
+        """The slot whose untrained model is the replacement, or None for any other one."""
+        # Not a field: stored models, checkpoints and run folders have only the text.
         found = _UNTRAINED_MODEL.fullmatch(self.used)
-        object.__setattr__(self, "untrained_slot", int(found[1]) if found else None)
+        return int(found[1]) if found else None
 
     @staticmethod
     def dump(missing: list[MissingModel]) -> str:

@@ -81,8 +81,8 @@ class SavedRun:
         state = self.state
         log(INFO, "Resuming after round %d of the run in %s", state.last, self.folder)
         if order := self.unfinished:
-            text = "Rounds %d to %d were in progress when it ended, and are trained again."
-            log(INFO, text, order.first, order.last)
+            text = "It ended during the segment up to round %d, which is trained again."
+            log(INFO, text, order.last)
         before, removed = self.head.roster + state.members.newcomers, set(state.members.removed)
         live = state.plan.live_in(state.last + 1)
         awaited = set(range(len(before)) if live is None else live) - removed

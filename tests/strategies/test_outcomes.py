@@ -1,0 +1,133 @@
+"""A run is the sum of its outcomes, whether these come from the nodes or from a checkpoint."""
+
+import json
+from dataclasses import fields
+
+import msgspec
+import pytest
+from flwr.app import MetricRecord
+
+from common.apps import Crash, initial, play, quadratic_app
+from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
+from flwr_gossip.strategies.loop.training_run import TrainingRun
+from flwr_gossip.strategies.results import NodeEvaluation, TrafficTotal
+from flwr_gossip.strategies.run.order import (
+    EvaluationOrder,
+    EvaluationTask,
+    Order,
+    SegmentOrder,
+    Task,
+)
+from flwr_gossip.strategies.run.outcome import Outcome, merged
+from flwr_gossip.strategies.run.state import RunState
+
+pytestmark = pytest.mark.usefixtures("running_clock")
+
+NODES, ROUNDS = 5, 9
+
+
+def crash_once(node, round):
+    if (node, round) == (2, 4):
+        raise Crash
+
+
+def train(strategy, **start):
+    app = quadratic_app(before_train=crash_once)
+    evaluate_fn = lambda round, arrays: MetricRecord({"round": round})  # noqa: E731
+    start = {"evaluate_fn": evaluate_fn, "grid": {"max_workers": NODES}, **start}
+    return play(strategy, app, NODES, ROUNDS, initial("float64"), **start)
+
+
+def contents(result):
+    return {field.name: getattr(result, field.name) for field in fields(result)}
+
+
+def test_merging_appends_updates_and_replaces():
+    first = Outcome(last=1, failures=((0, "a"),), clipped={0: 1, 1: 1}, traffic=TrafficTotal(1))
+    second = Outcome(last=2, failures=((0, "b"),), clipped={1: 3})
+    assert merged([first, second]) == Outcome(
+        last=2, failures=((0, "a"), (0, "b")), clipped={0: 1, 1: 3}, traffic=TrafficTotal(1)
+    )
+
+
+def test_a_deleted_evaluation_stays_deleted_in_a_merged_outcome():
+    state = RunState(Gossip().plan(2, 2), GossipResult())
+    state.apply(Outcome(node_evaluations={0: NodeEvaluation(1, {}), 1: NodeEvaluation(1, {})}))
+    later = [
+        Outcome(node_evaluations={0: NodeEvaluation(2, {})}),
+        Outcome(node_evaluations={0: None}),
+    ]
+    state.apply(merged(later))
+    assert list(state.result.node_evaluations) == [1]
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda **options: Gossip("ring", evaluate_every=3, **options),
+        lambda **options: Teleportation(3, "ring", evaluate_every=3, **options),
+    ],
+)
+def test_outcomes_give_the_whole_result_live_merged_and_stored(make, tmp_path, monkeypatch):
+    outcomes, apply = [], TrainingRun.apply
+
+    def noting(run, outcome):
+        outcomes.append(outcome)
+        apply(run, outcome)
+
+    monkeypatch.setattr(TrainingRun, "apply", noting)
+    result = train(make(checkpoint=tmp_path))
+    assert result.failures and result.missing_models
+
+    replayed = RunState(result.plan, GossipResult())
+    replayed.apply(merged(outcomes))
+    assert contents(replayed.result) == contents(result)
+    stored = train(make(resume=tmp_path))  # it is complete, so nothing is trained
+    assert stored.plan.to_json() == result.plan.to_json()
+    assert contents(stored) | {"plan": None} == contents(result) | {"plan": None}
+
+
+@pytest.mark.parametrize(
+    "order",
+    [
+        SegmentOrder(
+            first=3, last=5, tasks={0: Task(), 2: Task(evaluate_after=[4])}, evaluated=[4]
+        ),
+        SegmentOrder.after(5, {1: Task(average=[0, 1], offer=True)}, probed={4}),
+        EvaluationOrder(round=5, tasks={1: EvaluationTask(slot=1, holders=[0])}, digest="ab"),
+    ],
+)
+def test_an_order_can_be_stored(order):
+    assert msgspec.json.decode(msgspec.json.encode(order), type=Order) == order
+
+
+def test_an_order_is_in_the_journal_before_any_node_has_it(tmp_path):
+    seen = set()
+
+    def look(node, round):
+        last_line = (tmp_path / "run.jsonl").read_text().splitlines()[-1]
+        order = json.loads(last_line.partition(" ")[2])
+        assert order["type"] == "order" and str(node) in order["tasks"]
+        seen.add((order["first"], order["last"]))
+
+    strategy = Gossip("ring", rounds_per_message=4, checkpoint=tmp_path)
+    app = quadratic_app(before_train=look)
+    result = play(strategy, app, NODES, ROUNDS, grid={"max_workers": NODES})
+    assert not result.failures
+    assert seen == {(1, 4), (5, 8), (9, 9)}
+
+
+def test_a_resumed_run_names_the_rounds_that_it_repeats(tmp_path, caplog):
+    caplog.set_level("INFO", "flwr")
+
+    def die(round, result):
+        if round == 5:
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        train(
+            Gossip("ring", rounds_per_message=3, evaluate_every=9, checkpoint=tmp_path),
+            on_round=die,
+        )
+    train(Gossip("ring", rounds_per_message=3, evaluate_every=9, resume=tmp_path))
+    assert "It ended during the segment up to round 6," in caplog.text
