@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from scipy import stats
 
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.simulation.network.availability import OnlineTrace, OnOff
+from flwr_gossip.server_free.simulation.network.availability import OnlineTrace, OnOff, _block
 
 RARE = 1e-3
 CHURN = OnOff(mean_on_s=30, mean_off_s=10)
@@ -80,6 +80,7 @@ def test_nothing_changes_before_the_moment_that_is_told(
 def test_memory_does_not_grow_with_the_time_asked_about() -> None:
     peaks = []
     for time_s in (0.0, 1e9):
+        _block.cache_clear()  # an earlier test may have drawn the events around one of the times
         tracemalloc.start()
         CHURN.online(np.array([5]), time_s, 0)
         peaks.append(tracemalloc.get_traced_memory()[1])
