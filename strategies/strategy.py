@@ -28,10 +28,10 @@ from ..server_free.plans import Plan
 from ..server_free.simulation.baselines.timing import paused_timing
 from ..server_free.support.logs import log
 from ..server_free.support.validation import check_int
-from .loop.arguments import OnRound, ShouldStop, StartArguments
 from .loop.contract import SegmentStrategy
 from .loop.evaluating import EvaluateFn, evaluate_at_server
 from .loop.segments import run_segments
+from .loop.start_arguments import OnRound, ShouldStop, StartArguments
 from .loop.startup import default_policy, open_run
 from .loop.stop_requests import stop_requests
 from .loop.training_run import TrainingRun

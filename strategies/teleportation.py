@@ -15,7 +15,7 @@ from ..server_free.schedules import Teleport
 from ..server_free.searches import Search
 from ..server_free.support.validation import as_int
 from ..server_free.topologies import Topology, from_spec, resized
-from .loop.arguments import StartArguments
+from .loop.start_arguments import StartArguments
 from .nodes.roster import Roster
 from .results import GossipResult
 from .search import TeleportationSearch

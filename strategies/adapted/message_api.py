@@ -22,8 +22,8 @@ from flwr.serverapp.strategy import FedProx, Result, Strategy
 
 from ...server_free.errors import PlanError
 from ...server_free.flower_internals import ErrorCode, content_of, metrics_of, record_with
-from ..loop.arguments import OnRound, ShouldStop
 from ..loop.evaluating import EvaluateFn
+from ..loop.start_arguments import OnRound, ShouldStop
 from ..results import METRICS
 from .driven_run import DrivenRun
 from .facade import Facade
@@ -124,6 +124,11 @@ class _Run:
     def __getattr__(self, name: str) -> Any:
         return getattr(self.grid, name)
 
+    def begin_round(self, round: int) -> bool:
+        """Note that Flower's loop begins a round, and return whether the strategy is to run."""
+        self.round = round
+        return self.rounds.has(round)
+
     def get_node_ids(self) -> list[int]:
         """Return the nodes of the run, also absent ones: Flower would wait for them forever."""
         return self.rounds.node_ids()
@@ -208,8 +213,7 @@ class _ForFlowersLoop(Strategy):
 
     def configure_train(self, server_round: int, *args: Any) -> list[Message]:
         """Return the strategy's train messages."""
-        self.run.round = server_round
-        if not self.run.rounds.has(server_round):
+        if not self.run.begin_round(server_round):
             return []
         return self._configure(self.strategy.configure_train, server_round, *args)
 

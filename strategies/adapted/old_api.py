@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
-from logging import WARNING
 from typing import Any
 
 from flwr.app import ArrayRecord, ConfigRecord, MetricRecord, RecordDict
@@ -12,7 +11,7 @@ from flwr.app import ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 from ...server_free.errors import GossipError, PlanError
 from ...server_free.flower_internals import after_fit, old, old_evaluation, running_server
 from ...server_free.messages import OLD_METRICS, OLD_RESULT
-from ...server_free.support.logs import log
+from ...server_free.support.logs import warn_once
 from ..results import GossipResult
 from .driven_run import DrivenRun, Replies
 from .facade import Facade
@@ -119,7 +118,7 @@ class _Run:
     grid: Any = None
     # Round and whether it is an evaluation -> the configs, which are asked for only once.
     _configs: dict[tuple[int, bool], dict[int, RecordDict]] = field(default_factory=dict)
-    _has_warned: bool = False
+    _warned: set[str] = field(default_factory=set)
 
     @property
     def strategy(self) -> Any:
@@ -189,13 +188,11 @@ class _Run:
 
     def warn_of_failures(self, round: int) -> None:
         """Say once that a round counts although the strategy would have discarded it."""
-        if not self._has_warned:
-            self._has_warned = True
-            text = (
-                "%s would discard round %d because of its failures, but the other nodes have "
-                "averaged their models already. Such rounds count, as with accept_failures=True."
-            )
-            log(WARNING, text, self.rounds.strategy.traits.name, round)
+        text = (
+            "%s would discard round %d because of its failures, but the other nodes have averaged "
+            "their models already. Such rounds count, as with accept_failures=True."
+        )
+        warn_once(self._warned, "failures", text, self.rounds.strategy.traits.name, round)
 
     @property
     def _has_own_manager(self) -> bool:

@@ -13,9 +13,9 @@ from typing import Any
 
 from ...server_free.plans import Plan
 from ...server_free.support.logs import log
-from ..loop.arguments import StartArguments
+from ..loop.start_arguments import StartArguments
 from ..run.order import Policy
-from ..runtimes.base import Runtime
+from ..runtimes.runtime import Runtime
 from ..settings import Settings
 from .traits import Traits
 

@@ -13,10 +13,10 @@ from ..nodes.messenger import Answers
 from ..nodes.roster import Roster
 from ..planning.budgets import PrivacyLedger
 from ..run.order import Order, SegmentOrder
-from ..run.outcome import NodeCost, Outcome
+from ..run.outcome import Outcome
 from ..run.spec import RunSpec
 from ..run.state import RunState
-from ..runtimes.base import Runtime
+from ..runtimes.runtime import Runtime
 from .observed_arrays import ObservedArrays
 
 
@@ -55,10 +55,7 @@ class Accounting:
                 for node, report in reports.items()
                 for holder, num_bytes in report.relayed.items()
             ),
-            costs=tuple(
-                NodeCost(node, one.bytes_fetched, one.bytes_published, one.seconds, one.measured)
-                for node, one in reports.items()
-            ),
+            reports=tuple(reports.items()),
         )
 
     def _new_names(

@@ -32,7 +32,7 @@ from ..nodes.messenger import Answers, Meanwhile, Messenger
 from ..nodes.roster import Roster
 from ..run.order import EvaluationOrder, Order, SegmentOrder, UserRecords
 from ..run.spec import RunSpec
-from ..runtimes.base import Runtime
+from ..runtimes.runtime import Runtime
 
 _LOOK_BACK = 70
 """Rounds of the plan before a segment that a client gets, to find its own last model."""

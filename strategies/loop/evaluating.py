@@ -33,9 +33,7 @@ class Evaluated:
 
 def evaluate_at_nodes(run: TrainingRun, order: EvaluationOrder, records: UserRecords) -> Evaluated:
     """Have an order for an evaluation carried out."""
-    if records.by_node is not None:
-        order = order.only(records.by_node)
-    answers = run.carry_out(order, records)
+    answers = run.carry_out(order.only(records.by_node), records)
     replies = dict(answers.replies)
     contents: dict[int, RecordDict] = {}
     metrics: dict[int, Metrics] = {}

@@ -14,8 +14,8 @@ from flwr.app import ArrayRecord, ConfigRecord, MessageType, RecordDict
 
 from ...server_free.support.logs import warn_once
 from ..run.order import EvaluationOrder, SegmentOrder, UserRecords
-from .arguments import StartArguments
 from .contract import SegmentStrategy, overrides
+from .start_arguments import StartArguments
 from .training_run import TrainingRun
 
 _PACKAGE = __name__.partition(".")[0] + ".strategies."

@@ -17,7 +17,6 @@ from ..planning.mean_model import held_slots, is_shared
 from ..records.provenance import Provenance
 from ..run.order import Policy, SegmentOrder, UserRecords
 from ..run.outcome import Outcome, SegmentEnd
-from .arguments import StartArguments
 from .contract import SegmentStrategy
 from .evaluating import (
     Evaluated,
@@ -29,6 +28,7 @@ from .evaluating import (
 from .fetching import holder_leaves, mix_again
 from .hooks import Hooks
 from .preparation import connect, readmit
+from .start_arguments import StartArguments
 from .training_run import TrainingRun, never
 
 Configure = Callable[[SegmentOrder], UserRecords]
@@ -118,8 +118,8 @@ class SegmentLoop:
         self.prepare()
         order = run.planner.next_order(run.spec, run.state, policy)
         records = configure(order)
-        if records.by_node is not None:
-            order = order.only(records.by_node)
+        order = order.only(records.by_node)
+        run.journal(order)
         answers, wall_s = run.train(order, records, self.is_stop_requested)
         self._count_failures(order, answers)
         self._adapt(order, answers, wall_s)

@@ -17,23 +17,23 @@ from ..nodes.retries import Retries
 from ..nodes.roster import Roster
 from ..planning.budgets import PrivacyLedger
 from ..planning.evaluations import Evaluations, Evaluators, IdleNodes
-from ..planning.planner import Planner
+from ..planning.planner import OrderPlanner
 from ..planning.scheduler import SegmentScheduler
 from ..records.provenance import reopened
 from ..records.recording import run_config
 from ..results import GossipResult, SearchResult
 from ..run.initial import InitialModel
 from ..run.order import Policy
-from ..run.outcome import Outcome, RunRecord, merged
+from ..run.outcome import Outcome, RunObserver, merged
 from ..run.spec import RunSpec, new_training_id
 from ..run.state import RunState
-from ..runtimes.base import Runtime
+from ..runtimes.runtime import Runtime
 from ..runtimes.selection import open_runtime
 from ..runtimes.simulated_time import ClockOptions
 from .accounting import Accounting, without_reason
-from .arguments import StartArguments
 from .carrier import MessageCarrier
 from .contract import SegmentStrategy, overrides
+from .start_arguments import StartArguments
 from .training_run import TrainingRun
 
 
@@ -51,7 +51,7 @@ class RunKind:
     asks_for_sketches: bool = True
     admits: bool | None = None
     """Replaces the option ``admit_new_nodes``."""
-    records: Sequence[RunRecord] = ()
+    records: Sequence[RunObserver] = ()
     """They get the outcomes too."""
 
 
@@ -187,7 +187,7 @@ def _planner(
     evaluations: Evaluations,
     kind: RunKind,
     folder: Path | None,
-) -> Planner:
+) -> OrderPlanner:
     settings = spec.settings
     admits = settings.admit_new_nodes if kind.admits is None else kind.admits
     relays = tuple(settings.relay or ()) if runtime.deployed else ()
@@ -195,7 +195,7 @@ def _planner(
         roster, admits and not settings.rehearsal, settings.peer_timeout, relays, folder
     )
     scheduler = SegmentScheduler(plan.num_rounds, spec.timeout_s, spec.resumed)
-    return Planner(roster, arrivals, runtime, scheduler, Retries(roster), evaluations)
+    return OrderPlanner(roster, arrivals, runtime, scheduler, Retries(roster), evaluations)
 
 
 def _ledger(

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from ...server_free.runs.reader import STOP
 from ...server_free.support.logs import log
-from ..runtimes.base import Runtime
+from ..runtimes.runtime import Runtime
 
 
 @contextmanager

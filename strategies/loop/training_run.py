@@ -16,10 +16,10 @@ from ...server_free.messages import WorkRequest
 from ...server_free.support.logs import counted, log
 from ..nodes.messenger import Answers, ByRound
 from ..planning.codec_choice import CodecChoice
-from ..planning.planner import Planner
+from ..planning.planner import OrderPlanner
 from ..records.checkpoint import Checkpoint
 from ..run.order import Order, SegmentOrder, Task, UserRecords
-from ..run.outcome import Outcome, RunRecord, ServedModel
+from ..run.outcome import Outcome, RunObserver, ServedModel
 from ..run.spec import Reshaped, RunSpec, new_training_id
 from ..run.state import RunState
 from .accounting import Accounting
@@ -39,10 +39,10 @@ class TrainingRun:
     spec: RunSpec
     """Replaced at most once: if the first training returns other shapes than the initial ones."""
     state: RunState
-    planner: Planner
+    planner: OrderPlanner
     carrier: MessageCarrier
     accounting: Accounting
-    records: Sequence[RunRecord]
+    records: Sequence[RunObserver]
     checkpoint: Checkpoint | None
     answers: Answers = field(default_factory=Answers)
     """Those to the latest order."""
@@ -65,12 +65,15 @@ class TrainingRun:
         for record in self.records:
             record.add(outcome)
 
+    def journal(self, order: SegmentOrder) -> None:
+        """Pass the order of a segment on to the records, before any node has it."""
+        for record in self.records:
+            record.add_order(order)
+
     def train(
         self, order: SegmentOrder, records: UserRecords, is_stop_requested: Callable[[], bool]
     ) -> tuple[Answers, float]:
-        """Journal a segment's order and carry it out; return the answers and their wall time."""
-        for record in self.records:
-            record.add_order(order)
+        """Carry out the order of a segment; return the answers and their wall time."""
         self.apply(self.runtime.start_segment(order))
         while True:
             self.collected = Collected()

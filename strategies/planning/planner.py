@@ -18,7 +18,7 @@ from ..nodes.roster import Roster
 from ..run.order import EvaluationOrder, EvaluationTask, Policy, SegmentOrder, Task
 from ..run.spec import RunSpec
 from ..run.state import RunState
-from ..runtimes.base import Runtime
+from ..runtimes.runtime import Runtime
 from . import mean_model
 from .budgets import last_affordable, quorum_of
 from .evaluations import Evaluations
@@ -28,7 +28,7 @@ _NO_TASK = Task()
 
 
 @dataclass(frozen=True, slots=True)
-class Planner:
+class OrderPlanner:
     """Decides who works in which rounds. Its methods return plans and orders."""
 
     roster: Roster

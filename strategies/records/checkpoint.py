@@ -140,7 +140,7 @@ class Checkpoint:
         except OSError as error:
             text = "could not write the checkpoint after round %d, so it stays at round %d: %s"
             log(WARNING, text, last, self.round, error)
-            self._unsaved = [replace(outcome, costs=())]  # the next segment writes these as well
+            self._unsaved = [replace(outcome, reports=())]  # the next segment writes these as well
             return
         self._unsaved = []
         self.round = last

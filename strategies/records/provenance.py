@@ -23,7 +23,7 @@ from ..results import GossipResult, SearchResult
 from ..run.outcome import Outcome
 from ..run.spec import RunSpec
 from ..run.state import RunState
-from ..runtimes.base import Runtime
+from ..runtimes.runtime import Runtime
 from ..settings import Settings
 
 _NOT_YET, _NO_EXAMPLES = -1, 0

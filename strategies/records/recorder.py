@@ -258,11 +258,11 @@ def _segment_row(
         missing.setdefault(one.holder, one.reason)
     node_bytes: dict[int, tuple[int, int]] = {}
     node_seconds: dict[int, float] = {}
-    for cost in outcome.costs:
-        fetched, published = node_bytes.get(cost.node, (0, 0))
-        node_bytes[cost.node] = fetched + cost.bytes_fetched, published + cost.bytes_published
-        if cost.seconds:
-            node_seconds[cost.node] = node_seconds.get(cost.node, 0.0) + cost.seconds
+    for node, report in outcome.reports:
+        fetched, published = node_bytes.get(node, (0, 0))
+        node_bytes[node] = fetched + report.bytes_fetched, published + report.bytes_published
+        if report.seconds:
+            node_seconds[node] = node_seconds.get(node, 0.0) + report.seconds
     return SegmentRow(
         first=first,
         last=totals.last,

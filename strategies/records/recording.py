@@ -25,7 +25,7 @@ from ...server_free.support.versions import plugin_version
 from ..nodes.roster import Roster
 from ..run.outcome import Outcome, ServedModel
 from ..run.spec import RunSpec
-from ..runtimes.base import Runtime
+from ..runtimes.runtime import Runtime
 from ..settings import Settings
 from .recorder import RunRecorder
 

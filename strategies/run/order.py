@@ -85,8 +85,13 @@ class SegmentOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         """True if the nodes train."""
         return self.first <= self.last
 
-    def only(self, nodes: Collection[int]) -> SegmentOrder:
-        """Return the order in which only ``nodes`` train. The others tell their readers so."""
+    def only(self, nodes: Collection[int] | None) -> SegmentOrder:
+        """Return the order in which only ``nodes`` train, unless that is None.
+
+        The others tell their readers that they have no model.
+        """
+        if nodes is None:
+            return self
         tasks = {
             node: task if node in nodes else replace(task, sits_out=True)
             for node, task in self.tasks.items()
@@ -122,8 +127,13 @@ class EvaluationOrder(
         tasks = {node: EvaluationTask(slot=slot) for node, slot in slots.items()}
         return EvaluationOrder(round=round, tasks=tasks)
 
-    def only(self, nodes: Collection[int]) -> EvaluationOrder:
-        """Return the order in which only ``nodes`` evaluate. The others still pass on and save."""
+    def only(self, nodes: Collection[int] | None) -> EvaluationOrder:
+        """Return the order in which only ``nodes`` evaluate, unless that is None.
+
+        The others still pass on and save the model.
+        """
+        if nodes is None:
+            return self
         tasks = {
             node: task if node in nodes else replace(task, evaluate=False)
             for node, task in self.tasks.items()

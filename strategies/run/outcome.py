@@ -9,14 +9,14 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, fields
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
 import msgspec
 from flwr.app import ArrayRecord, MetricRecord
 
 from ...server_free.arrays.layouts import Names
 from ...server_free.backoff import Backoff
-from ...server_free.messages import JoinReply, Measured, MissingModel, PrivacySpent, StaleModel
+from ...server_free.messages import JoinReply, MissingModel, PrivacySpent, Report, StaleModel
 from ...server_free.plans import Plan
 from ...server_free.reachability import Unreachable
 from ...server_free.runs.rows import DevicesRow, Metrics
@@ -44,16 +44,6 @@ class ServedModel:
     arrays: ArrayRecord
     sent_bytes: int | None = None
     """Its size between nodes; a checkpoint does not have that."""
-
-
-class NodeCost(NamedTuple):
-    """The traffic and the times that a node reports for one order."""
-
-    node: int
-    bytes_fetched: int
-    bytes_published: int
-    seconds: float
-    measured: Measured
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,7 +129,8 @@ class Outcome:
     traffic: TrafficTotal | None = None
     relayed: tuple[tuple[int, int, int], ...] = ()
     """Reader, holder and the further bytes."""
-    costs: tuple[NodeCost, ...] = ()
+    reports: tuple[tuple[int, Report], ...] = ()
+    """Each node with its validated report, for the figures that the result does not keep."""
 
     # A simulated network
     simulated_seconds: float | None = None
@@ -179,7 +170,7 @@ def merged(outcomes: Iterable[Outcome]) -> Outcome:
     return Outcome(**changes)
 
 
-class RunRecord(Protocol):
+class RunObserver(Protocol):
     """Follows a run, to store it or to show it."""
 
     def add_order(self, order: SegmentOrder) -> None:

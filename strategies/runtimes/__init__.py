@@ -1,4 +1,4 @@
-"""The runtimes in which nodes can run; each has the methods of :class:`.base.Runtime`.
+"""The runtimes in which nodes can run; each has the methods of :class:`.runtime.Runtime`.
 
 - "deployment": every SuperNode has its own peer.
 - "simulation": in Flower's simulation, one gRPC peer serves all virtual nodes. The ServerApp starts

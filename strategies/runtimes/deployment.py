@@ -20,7 +20,7 @@ from ..results import TrafficTotal
 from ..run.order import Order, SegmentOrder
 from ..run.outcome import Outcome
 from ..run.spec import RunSpec
-from .base import START_S, PeerSetup, Runtime
+from .runtime import START_S, PeerSetup, Runtime
 
 _NO_NODE = (1 << 31) - 1
 """The ServerApp's number at a relay."""

@@ -17,8 +17,8 @@ from ...server_free.support.logs import size_text
 from ...server_free.support.platforms import check_peers_can_run, machine_bytes
 from ..nodes.joining import check_keys
 from ..nodes.roster import Roster
-from .base import Runtime
 from .deployment import Deployment
+from .runtime import Runtime
 from .shared_peer import SharedPeer, SimulatedNetwork
 from .simulated_time import ClockOptions
 

@@ -17,7 +17,7 @@ from ..run.order import EvaluationOrder, Order, SegmentOrder
 from ..run.outcome import Outcome
 from ..run.spec import RunSpec
 from ..run.state import RunState
-from .base import START_S, PeerSetup, Runtime
+from .runtime import START_S, PeerSetup, Runtime
 from .simulated_time import ClockOptions, RunClock
 
 if TYPE_CHECKING:

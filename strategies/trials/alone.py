@@ -13,10 +13,10 @@ from ...server_free.runs.rows import Metrics
 from ...server_free.schedules import AllActive
 from ...server_free.support.logs import log
 from ...server_free.topologies import from_spec
-from ..loop.arguments import StartArguments
 from ..loop.contract import SegmentStrategy
 from ..loop.evaluating import evaluate_at_nodes
 from ..loop.segments import run_segments
+from ..loop.start_arguments import StartArguments
 from ..loop.startup import RunKind, default_policy, open_run
 from ..loop.stop_requests import stop_requests
 from ..loop.training_run import TrainingRun

@@ -32,10 +32,10 @@ from ...server_free.forecast import (
 from ...server_free.messages import Measured
 from ...server_free.plans import Plan
 from ...server_free.topologies import from_spec
-from ..loop.arguments import StartArguments
 from ..loop.contract import SegmentStrategy
 from ..loop.evaluating import evaluate_at_server
 from ..loop.segments import run_segments
+from ..loop.start_arguments import StartArguments
 from ..loop.startup import RunKind, default_policy, open_run
 from ..loop.training_run import TrainingRun
 from ..nodes.roster import Roster
@@ -95,8 +95,8 @@ class Measurements:
 
     def add(self, outcome: Outcome) -> None:
         """Keep the measurements of an outcome."""
-        for cost in outcome.costs:
-            self.by_node.setdefault(cost.node, []).append(cost.measured)
+        for node, report in outcome.reports:
+            self.by_node.setdefault(node, []).append(report.measured)
 
 
 @dataclass(slots=True)
