@@ -264,7 +264,7 @@ app = fl.server.ServerApp(strategy=Counting())
 @pytest.mark.parametrize(
     ("code", "has_note"),
     [
-        ("from flwr.common.gone.deeper import Record", True),
+        ("from flwr.common.gone.deeper import Record\nRecord()", True),
         ("import flwr.gone", True),
         ("from flwr.server.strategy.aggregate import weighted_loss_avg", False),
         ("try:\n    import flwr.gone\nexcept ImportError:\n    pass", False),

@@ -176,7 +176,7 @@ def test_hydra_gives_the_strategy_and_the_number_of_nodes(tmp_path):
 @pytest.mark.parametrize(
     ("code", "says"),
     [
-        ("from flwr.common import Gone", "has no Gone in flwr.common"),
+        ("from flwr.common import Gone\nGone()", "has no Gone in flwr.common"),
         ("fl.common.weights_to_bytes(w)", "has no weights_to_bytes in flwr.common"),
         ("fl.server.start_server('[::]:8080')", "Name all arguments"),
         ("c = {'num_rounds': 1}\nfl.server.start_server(config=c)", "ServerConfig(num_rounds"),
@@ -208,6 +208,8 @@ def test_code_for_an_earlier_flower_gets_a_note(tmp_path, code, says):
             "from flwr.common.constant import MessageType\nMessageType.TRAIN",
             "from flwr.common import MessageType\nMessageType.TRAIN",
         ),
+        ("from flwr.common import Gone, Scalar", "from flwr.common import Scalar"),
+        ("from flwr.gone import Gone", "pass"),
         ("def unused(w: fl.common.Weights): ...", "def unused(w: fl.common.NDArrays): ..."),
     ],
 )

@@ -90,7 +90,7 @@ def test_a_script_that_keeps_its_server_beside_a_converted_app_is_named(tmp_path
 @pytest.mark.parametrize(
     ("line", "fails"),
     [
-        ("from flwr.common import Reconnect", True),
+        ("from flwr.common import Reconnect; Reconnect()", True),
         ("fl.server.strategy.FedAvg(eval_fn=None)", False),
         ("fl.server.start_server(config={'num_rounds': 1})", False),
     ],

@@ -18,7 +18,7 @@ from .packaging.project_table import with_project_table
 from .source.modules import Module, Node
 from .source.project_code import Code
 
-_MOVED = "The installed Flower has this in another place, so the name is updated."
+_MOVED = "This name is updated for the installed Flower, or removed if it is gone and unused."
 _RENAMED = (
     "This argument of Flower 0.x is updated. Check the strategy's defaults too: fraction_fit and "
     "fraction_eval were 0.1, and are now 1."

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 import re
 import warnings
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from functools import cache
 from importlib import import_module
 from importlib.metadata import version
@@ -44,6 +44,7 @@ def removed(code: Code) -> Iterator[tuple[ast.AST, str]]:
         for name in _flowers_names(node, code):
             root = ast.unparse(node).partition(".")[0]  # its import may be mended
             is_mended = _new_name(name if node in mended else code.module[node].names.get(root, ""))
+            is_mended = is_mended or name in _unused(node, code)
             missing = "" if is_mended else _missing(name)
             if missing and not _is_optional(node, code):
                 yield node, f"Flower {version('flwr')} has {missing}. Update this code."
@@ -69,12 +70,16 @@ def moved(code: Code) -> Iterator[tuple[ast.ImportFrom | ast.Attribute, str]]:
     """Yield the uses of names that Flower now has elsewhere, each with its new text."""
     for node in code.module:  # even an unused function's annotations are evaluated
         names = _flowers_names(node, code)
-        if not any(map(_new_name, names)) or _is_optional(node, code):
+        unused = _unused(node, code)
+        if not (unused or any(map(_new_name, names))) or _is_optional(node, code):
             continue
         module = code.module[node]
         if isinstance(node, ast.ImportFrom):
             space = module.space_before(node)
-            yield node, (space if "\n" in space else "; ").join(_new_imports(node))
+            yield (
+                node,
+                (space if "\n" in space else "; ").join(_new_imports(node, unused)) or "pass",
+            )
         elif isinstance(node, ast.Attribute):
             root = ast.unparse(node).partition(".")[0]
             package = f"{module.names[root]}."
@@ -83,11 +88,29 @@ def moved(code: Code) -> Iterator[tuple[ast.ImportFrom | ast.Attribute, str]]:
                 yield node, f"{root}.{new.removeprefix(package)}"
 
 
-def _new_imports(node: ast.ImportFrom) -> list[str]:
-    """Return statements that bind the same names as an import, from their present modules."""
+def _unused(node: ast.AST, code: Code) -> list[str]:
+    """Return the full names that Flower no longer has, and that the project only imports."""
+    if not isinstance(node, ast.ImportFrom) or not _flowers_names(node, code):
+        return []
+    unused = []
+    for alias in node.names:
+        name = f"{node.module}.{alias.name}"
+        if alias.name != "*" and _missing(name) and not _new_name(name):
+            bound = alias.asname or alias.name
+            if not any(
+                bound in (getattr(one, "id", ""), getattr(one, "attr", "")) for one in code.module
+            ):
+                unused.append(name)
+    return unused
+
+
+def _new_imports(node: ast.ImportFrom, unused: Collection[str]) -> list[str]:
+    """Return statements that bind an import's used names, from their present modules."""
     by_module: dict[str, list[str]] = {}
     for alias in node.names:
         old = f"{node.module}.{alias.name}"
+        if old in unused:
+            continue
         home, _, name = (_new_name(old) or old).rpartition(".")
         bound = alias.asname or alias.name
         by_module.setdefault(home, []).append(name if name == bound else f"{name} as {bound}")
