@@ -43,8 +43,8 @@ def removed(code: Code) -> Iterator[tuple[ast.AST, str]]:
     for node in code.live:
         for name in _flowers_names(node, code):
             root = ast.unparse(node).partition(".")[0]  # its import may be mended
-            is_mended = _new_name(name if node in mended else code.module[node].names.get(root, ""))
-            is_mended = is_mended or name in _unused(node, code)
+            new_name = _new_name(name if node in mended else code.module[node].names.get(root, ""))
+            is_mended = bool(new_name) or name in _unused(node, code)
             missing = "" if is_mended else _missing(name)
             if missing and not _is_optional(node, code):
                 yield node, f"Flower {version('flwr')} has {missing}. Update this code."
