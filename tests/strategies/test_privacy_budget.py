@@ -281,7 +281,7 @@ def test_the_others_go_on(deployed: bool, tmp_path: Path) -> None:
     }
     calls = Calls()
     app = noisy(
-        reports(lambda node: OPACUS | {"dp-noise-multiplier": noise.get(node, 20.0)}), calls=calls
+        reports(lambda node: OPACUS | {"dp-noise-multiplier": noise.get(node, 2.0)}), calls=calls
     )
     strategy = Gossip("ring", max_epsilon=limit, rounds_per_message=5, evaluate_every=20)
     with ExitStack() as stack:
