@@ -37,11 +37,12 @@ from flwr_gossip.server_free.compression import (
     Codec,
     Compressor,
     Direct,
+    Encoded,
     Quantizer,
     compress,
+    compressor_for,
     get_quantizer,
 )
-from flwr_gossip.server_free.compression.choco import Choco
 from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.schedules import AllActive, Teleport
@@ -89,14 +90,10 @@ def plan_of(method: str, num_rounds: int) -> Plan:
 class Nearest(Direct):
     """Rounds to nearest instead of at random. No strategy does this; it shows the difference."""
 
-    def __init__(self, how: Quantizer | None) -> None:
-        super().__init__(how)
-        self._numbers = how
-
-    def encode(self, slot: int, round: int, h: Model, *, whole: bool) -> tuple[Model, Model]:
+    def encode(self, slot: int, round: int, h: Model, **_: object) -> Encoded:
         """Return the message, and the model as its readers see it."""
-        message = h if self._numbers is None else compress(h, self._numbers)
-        return message, self.decode(slot, round, message)
+        message = h if self.quantizer is None else compress(h, self.quantizer)
+        return Encoded(message, self.decode(slot, round, message))
 
 
 def coders_of(text: str, num_slots: int) -> list[Compressor]:
@@ -104,11 +101,8 @@ def coders_of(text: str, num_slots: int) -> list[Compressor]:
     codec = Codec(text.removesuffix(NEAREST))
     if text.endswith(NEAREST):
         return [Nearest(codec.quantizer) for _ in range(num_slots)]
-    if codec.feeds_back and codec.quantizer is not None:
-        zeros = {"w": np.zeros(DIMENSION, np.float32)}
-        how = codec.quantizer
-        return [Choco(how, lambda: zeros) for _ in range(num_slots)]
-    return [Direct(codec.quantizer, seed=1) for _ in range(num_slots)]
+    zeros = {"w": np.zeros(DIMENSION, np.float32)}
+    return [compressor_for(codec, 1, lambda: zeros) for _ in range(num_slots)]
 
 
 def run(method: str, text: str, rate: float, rounds: int, noise: float, seed: int = 0) -> Course:
@@ -130,10 +124,10 @@ def run(method: str, text: str, rate: float, rounds: int, noise: float, seed: in
         h: Matrix = z - np.float32(rate) * (z - targets + grains)
         seen = np.empty_like(h)
         for slot, coder in enumerate(coders):
-            message, model = coder.encode(slot, t, {"w": h[slot]}, whole=False)
+            message, model, _ = coder.encode(slot, t, {"w": h[slot]}, whole=False)
             seen[slot] = model["w"]
         z = (plan.topology.matrix(t) @ seen).astype(np.float32)
-        if isinstance(coders[0], Choco):
+        if coders[0].feeds_back:
             z += h - seen
         errors.append(float(np.square(z.astype(np.float64) - optimum).sum(axis=1).mean()))
     return Course(np.array(errors), num_bytes(message))

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from .averaging import HalfStep, Mean, Mixed, Published
+from .averaging import HalfStep, Mixed, Published
 from .exchange import Exchange
 from .frozen import frozen_arrays
+from .mean import Mean
 from .notes import Notes
 
 __all__ = ["Exchange", "HalfStep", "Mean", "Mixed", "Notes", "Published", "frozen_arrays"]

@@ -12,237 +12,231 @@ or if a training has changed integers that are averaged, it fetches all parts of
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
 from functools import partial
-
-import numpy as np
 
 from ...server_free.arrays import parts
 from ...server_free.arrays.mixing import mix
-from ...server_free.arrays.models import LazyModel, Model, metadata_of, with_metadata
+from ...server_free.arrays.models import LazyModel, Model
 from ...server_free.arrays.parts import Array
 from ...server_free.arrays.roles import Handling
-from ...server_free.compression import Codec
-from ...server_free.compression.encoding import rounded_names
-from ...server_free.messages import OTHER_MODELS, OWN_MODEL
-from ...server_free.peers.types import Kind, Missing, ModelId
-from ...server_free.plans import VACANT, in_turn
+from ...server_free.compression import Base, Compressor
+from ...server_free.messages import OTHER_MODELS, OWN_MODEL, ExchangeOptions
+from ...server_free.peers.client.connect import PeerClient
+from ...server_free.peers.types import Kind, Missing, ModelId, Traffic
+from ...server_free.plans import VACANT, Plan, in_turn
 from . import ties
-from .averaging import Averaging, Mixed, Publication
-from .fetcher import Fetcher, NotArrived
-
-ABSENT = "absent"
-"""Name of the metadata with the slots whose models are not in an average."""
-
-INTEGERS = "integers"
-"""Name of the metadata that marks a model with changed integers, which are in only one part."""
+from .averaging import Mixed, Sent
+from .fallback import NotArrived, missing_models, report_dead_nodes
+from .fetcher import Fetcher
+from .model_parts import ModelParts, average_id, in_models
+from .notes import Heard, Notes
+from .publisher import Outgoing, Publication, Publisher
+from .sums import Sum, new_mixture
+from .validator import Received
+from .whole_models import WholeModels
 
 
 @dataclass(frozen=True, slots=True)
 class _Reduced:
-    """The ``average`` of one part over the models that arrived; the others are ``absent``.
-
-    ``rounded`` are the names of the tensors that any of their holders has compressed, and ``tied``
-    those that all of them have tied. ``left_out`` are those that any of them has not sent.
-    ``has_integers`` is True if any has the mark ``INTEGERS``.
-    """
+    """The average of one part over the models that arrived."""
 
     average: Model
-    absent: NotArrived
+    missing: NotArrived
+    heard: Heard
+    base: Base | None
+    """That of the first update among them, to which the average is sent as an update too."""
     rounded: set[str]
+    """The arrays that any of their holders has compressed."""
     tied: ties.Ties
+    """The ties that all of them have."""
     left_out: set[str]
+    """The tied arrays that any of them has not sent."""
     has_integers: bool
+    """True if any of them has that note."""
 
 
-@dataclass(slots=True)
+@dataclass(frozen=True, slots=True)
 class AllReduce:
-    """An :class:`.Averaging` in parts, which falls back on ``whole`` if the parts disagree."""
+    """An :class:`.Averaging` in parts, for the groups that average exactly.
 
+    ``whole`` serves all other slots and the evaluations, and steps in if the parts disagree.
+    """
+
+    plan: Plan
+    link: PeerClient
+    parts: ModelParts
+    options: ExchangeOptions
+    compressor: Compressor
     fetcher: Fetcher
-    whole: Averaging
+    publisher: Publisher
+    whole: WholeModels
+    _averages: Counter[int] = field(default_factory=Counter)  # fetched ones, by holder
 
-    def encode(self, slot: int, round: int, h: Model) -> tuple[list[Publication], Model]:
-        """Return the parts of a half-step model, and the model that readers see."""
-        fetcher = self.fetcher
-        messages: list[Publication] = []
-        decoded_parts: dict[parts.Part, Model] = {}
-        is_rounded = False
-        handling = fetcher.options.roles.handling(h, fetcher.validator.frozen.arrays)
-        signature = fetcher.validator.signature
+    def publish(self, slot: int, round: int, h: Model, private: Model, notes: Notes) -> Sent:
+        """Publish each part of the model for the node that averages it."""
+        if not self.parts.group(slot, round):
+            return self.whole.publish(slot, round, h, private, notes)
+        return self.publisher.publish(slot, round, h, private, notes, self._encode)
+
+    def publish_failure(self, slot: int, round: int, untrained: Model, notes: Notes) -> None:
+        """Publish a notice in the place of each part."""
+        self.publisher.publish_failure(slot, round, untrained, notes)
+
+    def average(self, slot: int, round: int, trains: bool) -> Mixed:
+        """Return the average of the group; the next holders of its other slots must do the same."""
+        if not (trains and self.parts.group(slot, round)):
+            return self.whole.average(slot, round, trains)
+        reduced = self._published(slot, round, self._reduced(slot, round, slot))
+        report_dead_nodes(self.link, reduced.missing)
+        mixed = self._in_parts(slot, round, reduced)
+        heard = reduced.heard
+        del reduced  # whole models need the memory
+        if mixed is None:
+            mixed = self.whole.sum_of(slot, round, reader_slot=slot)
+            return replace(mixed, heard=heard | mixed.heard)
+        private = self.fetcher.private(slot, round, mixed.model)
+        return replace(mixed, model=dict(private) | mixed.model) if private else mixed
+
+    def counted(self, traffic: Traffic) -> Traffic:
+        """Return the traffic in which a holder's part and its average count as one model."""
+        return in_models(traffic, self._averages)
+
+    def _encode(
+        self, slot: int, round: int, h: Model, notes: Notes, bases: Mapping[int, Base]
+    ) -> Outgoing:
+        roles, signature = self.options.roles, self.parts.signature
+        node = self.link.context.node
+        handling = roles.handling(h, notes.frozen)
         tied = ties.notable(handling.tied, signature)
         left_out = ties.left_out(tied, signature)
-        handling = _for_parts(handling, left_out, Codec(fetcher.options.codec))
-        roles = fetcher.options.roles
+        handling = self.compressor.for_slices(handling, left_out)
         has_integers = not all(roles.is_unchanged(n, h[n]) for n in roles.averaged_integers(h))
-        for part_slot in fetcher.parts.group(slot, round):
-            part = fetcher.parts.part(round, part_slot, owner=slot)
+        publications = []
+        decoded: dict[parts.Part, Model] = {}
+        is_rounded = False
+        for part_slot in self.parts.group(slot, round):
+            part = self.parts.part(round, part_slot, owner=slot)
             content = {name: one for name, one in part.of(h).items() if name not in left_out}
-            number = part.number(slot, fetcher.plan.num_slots)
-            message, decoded = fetcher.validator.compressor.encode(
-                number, round, content, whole=True, handling=handling
+            number = part.number(slot, self.plan.num_slots)
+            encoded = self.compressor.encode(
+                number, round, content, whole=True, handling=handling, base=bases.get(part_slot)
             )
-            decoded_parts[part] = decoded
-            is_rounded |= decoded is not content
-            message = ties.attach(message, tied, signature)
-            if has_integers:
-                message = with_metadata(message, **{INTEGERS: "1"})
-            readers = {fetcher.plan.next_holder(part_slot, round)} - {fetcher.node, VACANT}
-            messages.append(
-                Publication(ModelId(round, part_slot, fetcher.node, Kind.PART), message, readers)
-            )
-        return messages, LazyModel(partial(_joined, decoded_parts, tied)) if is_rounded else h
+            decoded[part] = encoded.seen
+            is_rounded |= encoded.seen is not content
+            readers = {self.plan.next_holder(part_slot, round)} - {node, VACANT}
+            id = ModelId(round, part_slot, node, Kind.PART)
+            publications.append(Publication(id, encoded.message, readers))
+        seen = LazyModel(partial(_joined, decoded, tied)) if is_rounded else h
+        notes = replace(notes, tied=tied, has_integers=has_integers)
+        return Outgoing(publications, notes, seen, residual={})  # such codecs need whole models
 
-    def average(self, slot: int, round: int) -> Mixed:
-        """Return the average of the group; the next holders of its other slots must do the same."""
-        average = self._in_parts(slot, round)
-        if average is None:
-            return self.whole.average(slot, round)
-        if self.fetcher.plan.algorithm.own:
-            average = dict(self.fetcher.private(slot, round, average)) | average
-        return Mixed(average, round + 1)
-
-    def _in_parts(self, slot: int, round: int) -> dict[str, np.ndarray] | None:
+    def _in_parts(self, slot: int, round: int, reduced: _Reduced) -> Mixed | None:
         """Return the mixed model if the group can average in parts, else None."""
-        fetcher = self.fetcher
-        reduced = self._reduce(slot, round)
-        absent = reduced.absent
-        fetcher.report_dead_nodes(absent)
         if reduced.has_integers or not reduced.left_out <= reduced.tied.keys():
             return None  # the other nodes see the same notes, so they do not use its average either
-        average = self._gather(slot, round, reduced.average, absent)
+        average = self._gather(slot, round, reduced)
         if average is None:
             return None
         ties.restore(average, reduced.tied)
-        if not absent:
-            return average
-        if fetcher.examples.is_weighted:
-            fetcher.record_missing(absent, slot, OTHER_MODELS)
-            return average
-        # The average is over the other models. The weight of the missing ones goes to the own slot.
-        sources = fetcher.plan.row(slot, round)
-        (holder,) = (source.node for source in sources if source.slot == slot)
-        own = fetcher.fetch(ModelId(round, slot, holder))
-        if isinstance(own, Missing):
-            return None
-        fetcher.record_missing(absent, slot, OWN_MODEL)
-        share = len(absent) / len(sources)
-        return mix({0: own, 1: average}, {0: share, 1: 1.0 - share}, 0, fetcher.options.roles)
+        used = OTHER_MODELS
+        if reduced.missing and not self.options.weighted_by:
+            # The average is over the other models. The own slot gets the weight of missing ones.
+            sources = self.plan.row(slot, round)
+            (holder,) = (source.node for source in sources if source.slot == slot)
+            own = self.fetcher.fetch(ModelId(round, slot, holder))
+            if isinstance(own, Missing):
+                return None
+            share = len(reduced.missing) / len(sources)
+            weights = {0: share, 1: 1.0 - share}
+            average = mix({0: own.model, 1: average}, weights, 0, self.options.roles)
+            used = OWN_MODEL
+        missing = missing_models(reduced.missing, self.link.context.node, slot, used)
+        return Mixed(average, round + 1, missing=missing, heard=reduced.heard)
 
-    def _average_id(self, round: int, node: int) -> ModelId:
-        """Return the id of the average that ``node`` computes when it mixes ``round``.
+    def _published(self, slot: int, round: int, reduced: _Reduced) -> _Reduced:
+        """Publish the average of the part of ``slot`` for the whole group.
 
-        It counts as a model of the next round. The node may have joined after this one had ended,
-        and its peer would say that no more models of it will come.
+        Returns it as all nodes see it, with the own bool and integer tensors.
         """
-        return ModelId(round + 1, 0, node, Kind.AVERAGE)
-
-    def _reduce(self, slot: int, round: int) -> _Reduced:
-        """Average the part of ``slot`` for the whole group, and publish the result.
-
-        Returns the average as all nodes see it, with the own bool and integer tensors.
-        """
-        fetcher = self.fetcher
-        reduced = self._reduced(slot, round, slot)
-        average, rounded = reduced.average, reduced.rounded
+        node = self.link.context.node
         left_out = {name: one for name, one in reduced.tied.items() if name in reduced.left_out}
-        floats = {n: a for n, a in average.items() if a.dtype.kind in "fc" and n not in left_out}
-        # An algorithm with state would keep this error, which the other nodes cannot know.
-        exact = frozenset(
-            floats if fetcher.plan.algorithm.keeps_errors else floats.keys() - rounded
-        )
-        handling = Handling(exact, fragile=fetcher.handling(floats).fragile)
-        message, seen = fetcher.validator.compressor.encode(
-            slot, round, floats, whole=True, handling=handling
-        )
-        message = ties.attach(message, left_out, fetcher.validator.signature)
-        readers = {
-            fetcher.plan.next_holder(other, round) for other in fetcher.parts.group(slot, round)
+        floats = {
+            name: array
+            for name, array in reduced.average.items()
+            if array.dtype.kind in "fc" and name not in left_out
         }
-        others = readers - {fetcher.node, VACANT}
-        fetcher.link.publish(
-            self._average_id(round, fetcher.node),
-            with_metadata(message, **{ABSENT: _slots(reduced.absent)}),
-            others,
+        exact = frozenset(floats)
+        # An algorithm with state would keep this error, which the other nodes cannot know.
+        if not self.plan.algorithm.keeps_errors:
+            exact -= reduced.rounded
+        fragile = self.compressor.handling(floats, self.options.roles).fragile
+        handling = Handling(exact, fragile=fragile)
+        encoded = self.compressor.encode(
+            slot, round, floats, whole=True, handling=handling, base=reduced.base
         )
-        return replace(reduced, average={**average, **seen})
+        notes = Notes(tied=left_out, missing_slots=_slots(reduced.missing))
+        message = notes.attached_to(encoded.message, self.parts.signature)
+        readers = {self.plan.next_holder(other, round) for other in self.parts.group(slot, round)}
+        self.link.publish(average_id(round, node), message, readers - {node, VACANT})
+        return replace(reduced, average={**reduced.average, **encoded.seen})
 
-    def _gather(
-        self, slot: int, round: int, own: Model, absent: NotArrived
-    ) -> dict[str, Array] | None:
+    def _gather(self, slot: int, round: int, own: _Reduced) -> dict[str, Array] | None:
         """Return the whole average, from the ``own`` part and those that the others publish.
 
-        ``own`` and ``absent`` are the result of :meth:`_reduce`. Returns None if the slot's own
-        model is absent, or if other models are absent in other parts.
+        Returns None if the slot's own model is missing, or if other models are in other parts.
         """
-        fetcher = self.fetcher
-        if any(source.slot == slot for source, _ in absent):
+        missing_slots = _slots(own.missing)
+        if slot in missing_slots:
             return None
-        average = parts.empty(fetcher.validator.signature)
-        fetcher.parts.part(round, slot, owner=slot).write(own, average)
-        left = [
-            one.slot for one in in_turn(fetcher.plan.row(slot, round), slot) if one.slot != slot
-        ]
-        holders = {other: fetcher.plan.next_holder(other, round) for other in left}
-        ids = {s: self._average_id(round, node) for s, node in holders.items() if node != VACANT}
-        answers = fetcher.link.fetch_each(list(ids.values()), fetcher.timeouts)
-        for (other, id), answer in zip(ids.items(), answers, strict=True):
-            part = fetcher.parts.accept(replace(id, round=round), answer, other)
-            if isinstance(part, Missing) or isinstance(answer, Missing):
-                continue
-            if metadata_of(answer).get(ABSENT) != _slots(absent):
-                continue  # it was averaged from other models
-            fetcher.parts.part(round, other).write(part, average)
-            fetcher.parts.surplus[id.node] += 1
-            left.remove(other)
+        average = parts.empty(self.parts.signature)
+        self.parts.part(round, slot, owner=slot).write(own.average, average)
+        left = [one.slot for one in in_turn(self.plan.row(slot, round), slot) if one.slot != slot]
+        holders = {other: self.plan.next_holder(other, round) for other in left}
+        holders = {other: node for other, node in holders.items() if node != VACANT}
+        answers = self.fetcher.fetch_averages(holders, round)
+        for other, answer in zip(holders, answers, strict=True):
+            # Otherwise it was averaged from other models.
+            if isinstance(answer, Received) and answer.notes.missing_slots == missing_slots:
+                self.parts.part(round, other).write(answer.model, average)
+                self._averages[answer.id.node] += 1
+                left.remove(other)
         for other in left:
             reduced = self._reduced(slot, round, other)
-            if _slots(reduced.absent) != _slots(absent):
+            if _slots(reduced.missing) != missing_slots:
                 return None
-            fetcher.parts.part(round, other).write(reduced.average, average)
+            self.parts.part(round, other).write(reduced.average, average)
         return average
 
     def _reduced(self, slot: int, round: int, part_slot: int) -> _Reduced:
         """Fetch one part of all models that ``slot`` mixes, and average it."""
-        fetcher = self.fetcher
-        sources, absent = in_turn(fetcher.plan.row(slot, round), part_slot), NotArrived()
-        wanted = [ModelId(round, part_slot, source.node, Kind.PART) for source in sources]
-        own = fetcher.latest.parts if fetcher.latest else {}
-        remote = fetcher.link.fetch_each([id for id in wanted if id not in own], fetcher.timeouts)
-        answers = (own[id] if id in own else next(remote) for id in wanted)
-        # Without an own slot, the others share the weight of the absent models.
-        mixture = fetcher.examples.mixture(VACANT, is_exact=True, in_parts=True)
+        sources = in_turn(self.plan.row(slot, round), part_slot)
+        # Without an own slot, the others share the weight of the missing models.
+        terms = Sum(new_mixture(self.options, VACANT, is_exact=True, in_parts=True))
+        base = None
         rounded: set[str] = set()
-        has_integers = False
-        signature, notes = fetcher.validator.signature, list[ties.Ties]()
+        notes: list[Notes] = []
         counters: dict[str, Array] = {}  # they come with the own part, also if it has no weight
-        for source, answer in zip(sources, answers, strict=True):
-            id = ModelId(round, source.slot, source.node)
-            part = fetcher.parts.accept(id, answer, part_slot, owner=source.slot)
-            if isinstance(part, Missing):
-                absent.append((source, part))
-            else:
-                mixture.add(source.slot, part, source.weight)
-                if not isinstance(answer, Missing):
-                    rounded |= rounded_names(answer)
-                    has_integers |= INTEGERS in metadata_of(answer)
-                    notes.append(ties.noted(answer, signature))
-                counters |= {name: one for name, one in part.items() if one.dtype.kind in "biu"}
-        tied = ties.common(notes, signature)
-        left_out = {name for note in notes for name in ties.left_out(note, signature)}
-        return _Reduced(counters | mixture.finish(), absent, rounded, tied, left_out, has_integers)
-
-
-def _for_parts(handling: Handling, left_out: set[str], codec: Codec) -> Handling:
-    """Return what the codec must observe for the slices of a model."""
-    # Tied arrays are cut in different places, so they cannot be rounded alike.
-    pairs = [
-        one for one in handling.tied.items() if not codec.sends_updates or one[0] not in left_out
-    ]
-    exact = handling.exact.union(*pairs)
-    if codec.sends_updates:  # an update of zeros keeps the bits of a frozen array
-        return Handling(exact, handling.unchanged, handling.fragile)
-    return Handling(exact | handling.unchanged, fragile=handling.fragile)
+        answers = self.fetcher.fetch_parts(sources, round, part_slot)
+        for source, part in zip(sources, answers, strict=True):
+            if terms.add(source, part) and isinstance(part, Received):
+                base = base or part.base
+                rounded |= part.rounded
+                notes.append(part.notes)
+                counters |= {n: one for n, one in part.model.items() if one.dtype.kind in "biu"}
+        signature = self.parts.signature
+        return _Reduced(
+            average=counters | terms.finish(),
+            missing=terms.missing,
+            heard=terms.heard,
+            base=base,
+            rounded=rounded,
+            tied=ties.common([one.tied for one in notes], signature),
+            left_out={name for one in notes for name in ties.left_out(one.tied, signature)},
+            has_integers=any(one.has_integers for one in notes),
+        )
 
 
 def _joined(contents: dict[parts.Part, Model], tied: ties.Ties) -> Model:
@@ -254,6 +248,5 @@ def _joined(contents: dict[parts.Part, Model], tied: ties.Ties) -> Model:
     return model
 
 
-def _slots(absent: NotArrived) -> str:
-    """Return the slots of the absent models as text, to compare them."""
-    return ",".join(str(slot) for slot in sorted(source.slot for source, _ in absent))
+def _slots(missing: NotArrived) -> tuple[int, ...]:
+    return tuple(sorted(source.slot for source, _ in missing))

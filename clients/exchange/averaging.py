@@ -1,8 +1,8 @@
-"""The interface of the ways in which nodes average their models."""
+"""The interface of the ways in which nodes average their models, and the values that they pass."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
@@ -11,49 +11,46 @@ import numpy as np
 from ...server_free.arrays.layouts import Names
 from ...server_free.arrays.models import Model
 from ...server_free.messages import Findings, MissingModel, StaleModel
-from ...server_free.peers.types import ModelId
-from .notes import NO_NOTES, Notes
-
-
-class Publication(NamedTuple):
-    """A model or a part of one, and the nodes for which the peer keeps it."""
-
-    id: ModelId
-    message: Model
-    readers: Collection[int]
+from ...server_free.peers.types import Traffic
+from .fetcher import Latest
+from .notes import NO_NOTES, NOTHING_HEARD, Heard, Notes
 
 
 @dataclass(frozen=True, slots=True)
 class Mixed:
-    """The result of mixing the models of a round for one slot.
-
-    Attributes
-    ----------
-    model : dict of str to ndarray
-        The mixed model z, with the arrays that travel beside it. The dict belongs to the caller,
-        who may clear it to free the arrays.
-    next_round : int
-        The round to train. A node that has fallen behind joins the round of its neighbours.
-    clipped : sequence of int
-        The nodes whose models were clipped by more than half of their distance.
-    stale : sequence of StaleModel
-        The models of other rounds that were used.
-    missing : sequence of MissingModel
-        The models that did not arrive.
-    is_average : bool
-        False if none did, so that ``model`` is a replacement.
-    """
+    """The result of mixing the models of a round for one slot. Only ``model`` has arrays."""
 
     model: dict[str, np.ndarray]
+    """The mixed model z, with the arrays that travel beside it.
+
+    The dict belongs to the caller, who may clear it to free the arrays.
+    """
     next_round: int
+    """The round to train. A node that has fallen behind joins the round of its neighbours."""
     clipped: Sequence[int] = ()
+    """The nodes whose models were clipped by more than half of their distance."""
     stale: Sequence[StaleModel] = ()
+    """The models of other rounds that were used."""
     missing: Sequence[MissingModel] = ()
+    """The models that did not arrive."""
     is_average: bool = True
-    trained_by: frozenset[int] = frozenset()
-    names: Names | None = None
+    """False if none did, so that ``model`` is a replacement."""
+    heard: Heard = NOTHING_HEARD
+    """The notes of the models that were read."""
     findings: Findings = frozenset()
+    """Those of a server optimizer's step."""
     notes: Notes = NO_NOTES
+    """The notes of ``model`` itself, for the next publication of the slot."""
+
+    @property
+    def trained_by(self) -> frozenset[int]:
+        """The nodes whose trained models were read."""
+        return self.heard.trained_by
+
+    @property
+    def names(self) -> Names | None:
+        """The ``ArrayLayout.names`` that most of these have; None without any."""
+        return self.heard.names
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,18 +81,37 @@ class Published:
     """The arrays that the message has left out; known only in the last round of a segment."""
 
 
-class Mean(NamedTuple):
-    """The mean of the mixed models of some slots."""
+class Sent(NamedTuple):
+    """A publication, and what the node keeps of it until it has mixed the round."""
 
-    model: Model
-    slots: list[int]
+    published: Published
+    latest: Latest
 
 
 class Averaging(Protocol):
-    """A form in which half-step models are published, and the way to average them."""
+    """A form in which half-step models are published, and the way to average them.
 
-    def encode(self, slot: int, round: int, h: Model) -> tuple[list[Publication], Model]:
-        """Return what to publish of the half-step model ``h``, and the model that readers see."""
+    Nothing of a slot's training reaches a peer except through :meth:`publish` and
+    :meth:`publish_failure`, and no half-step model is read except in :meth:`average`. So each way
+    decides by itself what others get to see, and what happens if models are missing.
+    """
 
-    def average(self, slot: int, round: int) -> Mixed:
-        """Return the mixed model of ``slot``, from the half-step models of ``round``."""
+    def publish(self, slot: int, round: int, h: Model, private: Model, notes: Notes) -> Sent:
+        """Publish the half-step model ``h``; only the slot's next holder may get ``private``."""
+
+    def publish_failure(self, slot: int, round: int, untrained: Model, notes: Notes) -> None:
+        """Tell the readers that the slot has no model of ``round``, so that they do not wait.
+
+        ``untrained`` is the model with which the training began, and ``notes`` are those of it,
+        with the failure.
+        """
+
+    def average(self, slot: int, round: int, trains: bool) -> Mixed:
+        """Return the mixed model of ``slot``, from the half-step models of ``round``.
+
+        If this node ``trains`` the slot next, the next holders of all slots mix this round now, so
+        they can share the work. Otherwise it mixes for an evaluation, perhaps as the only one.
+        """
+
+    def counted(self, traffic: Traffic) -> Traffic:
+        """Return the traffic of a link as that of a node which fetches the models of the plan."""

@@ -4,63 +4,72 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
-from ...server_free.arrays import models
 from ...server_free.arrays.layouts import ArrayLayout
-from ...server_free.arrays.models import Model, content_digest
+from ...server_free.arrays.models import Model, Signature, content_digest, with_metadata
 from ...server_free.errors import PeerError
-from ...server_free.peers.types import Kind, Missing, ModelId, final_id
-from ...server_free.plans import VACANT, Source
-from ...server_free.support.logs import brief
-from .fetcher import Fetcher
-from .frozen import only_rounded
-from .whole_models import Shapes, add_model
+from ...server_free.messages import ExchangeOptions
+from ...server_free.peers.client.connect import PeerClient
+from ...server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId, final_id
+from ...server_free.plans import VACANT, Plan, Source
+from ...server_free.support.logs import RateLimitedLog, brief
+from .fetcher import Fetcher, free_memory
+from .frozen import frozen_in, only_rounded
+from .notes import Notes
+from .sums import Sum, new_mixture
+from .validator import Received
+
+
+class Mean(NamedTuple):
+    """The mean of the mixed models of some slots."""
+
+    model: Model
+    slots: list[int]
 
 
 @dataclass(frozen=True, slots=True)
 class MeanExchange:
     """A node's share in computing the mean model, and in passing it on."""
 
+    plan: Plan
+    link: PeerClient
+    timeouts: FetchTimeouts
+    signature: Signature
+    options: ExchangeOptions
     fetcher: Fetcher
+    log: RateLimitedLog
 
-    def offer(self, slot: int, round: int, model: Model, kind: Kind = Kind.MIXED) -> None:
-        """Store the mixed model of ``slot``, or the mean, for other nodes."""
-        fetcher = self.fetcher
-        self._free_memory()
-        if kind == Kind.MIXED:
-            model = fetcher.validator.frozen.attach(fetcher.examples.attach(model, slot), slot)
-        fetcher.link.publish(ModelId(round, slot, fetcher.node, kind), model, (), keep=True)
+    def offer(self, slot: int, round: int, model: Model, notes: Notes) -> None:
+        """Store the mixed model of ``slot`` for the node that computes the mean."""
+        notes = Notes(examples=notes.examples, frozen=notes.frozen)
+        self._store(slot, round, Kind.MIXED, notes.attached_to(model, self.signature))
 
-    def compute(self, slots: Sequence[int], round: int, offer: bool) -> tuple[Model, list[int]]:
-        """Return the mean of the mixed models that the holders of ``slots`` offer.
+    def compute(self, slots: Sequence[int], round: int, offer: bool) -> Mean:
+        """Return the mean of those mixed models of ``slots`` that arrive.
 
-        Also returns the slots whose models arrived. Bool and integer tensors are those of the
-        lowest one. With ``offer``, the mean is stored for other nodes.
+        Bool and integer tensors are those of the lowest one. With ``offer``, the mean is stored for
+        other nodes.
         """
-        self._free_memory()
-        active = self.fetcher.plan.active(round)
-        mixture, averaged = self.fetcher.examples.mixture(VACANT, is_exact=True), list[int]()
-        expected = Shapes()
+        free_memory(self.link, self.signature)
+        active = self.plan.active(round)
+        terms = Sum(new_mixture(self.options, VACANT, is_exact=True))
+        averaged = []
         frozen: Model = {}
         wanted = [ModelId(round, slot, active[slot], Kind.MIXED) for slot in slots]
         answers = self.fetcher.fetch_each(wanted)
         for slot in slots:
             source = Source(slot, active[slot], 1.0 / len(slots))
             answer = next(answers)
-            if add_model(mixture, source, round, answer, expected) is None:
+            if terms.add(source, answer) and isinstance(answer, Received):
                 averaged.append(slot)
-                frozen = frozen or self.fetcher.validator.frozen.of(slot, answer)
+                frozen = frozen or frozen_in(answer)
             del answer  # before the next model is received
-        mean = mixture.finish()
+        mean = terms.finish()
         mean |= only_rounded(frozen, mean)
         if offer and mean:
-            self.offer(0, round, mean, Kind.MEAN)
-        return mean, averaged
-
-    def _free_memory(self) -> None:
-        """Free what the rounds have left, since the own peer is about to hold the most models."""
-        self.fetcher.latest = None  # the own peer has it too
-        self.fetcher.free_memory()
+            self._store(0, round, Kind.MEAN, mean)
+        return Mean(mean, averaged)
 
     def fetch(
         self, holders: Sequence[int], round: int, digest: str, layout: ArrayLayout
@@ -75,17 +84,17 @@ class MeanExchange:
             if node == holders[-1]:
                 id = ModelId(round, 0, node, Kind.MEAN)
                 mean = self.fetcher.fetch(id)
-                answer = mean if isinstance(mean, Missing) else layout.arranged(mean)
+                answer = mean if isinstance(mean, Missing) else layout.arranged(mean.model)
             else:  # it is arranged already, so only its digest can validate it
                 id = final_id(node)
-                (answer,) = self.fetcher.link.fetch([id], self.fetcher.timeouts)
+                (answer,) = self.link.fetch([id], self.timeouts)
             if not isinstance(answer, Missing) and content_digest(answer) != digest:
                 answer = Missing(id, "refused", "its digest is not the one that the ServerApp has")
             if isinstance(answer, Missing):
                 reason = brief(answer.reason, 300)
-                self.fetcher.log.warning(f"gossip: no mean model from node {node}: {reason}")
+                self.log.warning(f"gossip: no mean model from node {node}: {reason}")
                 continue
-            return layout.by_initial_names(answer, self.fetcher.validator.signature)
+            return layout.by_initial_names(answer, self.signature)
         return None
 
     def offer_final(self, model: Model, about: Mapping[str, str]) -> None:
@@ -95,7 +104,12 @@ class MeanExchange:
         replaces that of the node from which the model came.
         """
         try:
-            offered = models.with_metadata(dict(model), **about)
-            self.fetcher.link.publish(final_id(self.fetcher.node), offered, ())
+            offered = with_metadata(dict(model), **about)
+            self.link.publish(final_id(self.link.context.node), offered, ())
         except PeerError as error:  # this node has the model, and others may get it elsewhere
-            self.fetcher.log.warning(f"gossip: the final model is not passed on: {error}")
+            self.log.warning(f"gossip: the final model is not passed on: {error}")
+
+    def _store(self, slot: int, round: int, kind: Kind, message: Model) -> None:
+        free_memory(self.link, self.signature)  # the own peer is about to hold the most models
+        id = ModelId(round, slot, self.link.context.node, kind)
+        self.link.publish(id, message, (), keep=True)

@@ -6,8 +6,8 @@ Peers store the metadata with the models, so its keys and texts must stay as the
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 
 import msgspec
@@ -63,7 +63,7 @@ class Notes:
     """In a part: the ties of the whole model; see :mod:`.ties`."""
     has_integers: bool = False
     """In a part: whether the training has changed integers, which are in only one part."""
-    left_out: tuple[int, ...] | None = None
+    missing_slots: tuple[int, ...] | None = None
     """In the average of a part: the slots whose models are not in it, sorted; None if unknown."""
 
     def attached_to(self, message: Model, signature: Signature) -> Model:
@@ -92,8 +92,8 @@ class Notes:
             texts[TIED] = ",".join(f"{places[a]}={places[b]}" for a, b in self.tied.items())
         if self.has_integers:
             texts[INTEGERS] = "1"
-        if self.left_out is not None:
-            texts[ABSENT] = ",".join(map(str, self.left_out))
+        if self.missing_slots is not None:
+            texts[ABSENT] = ",".join(map(str, self.missing_slots))
         return with_metadata(message, **texts) if texts else message
 
     @staticmethod
@@ -110,14 +110,14 @@ class Notes:
             examples=_examples(texts[EXAMPLES]) if EXAMPLES in texts else None,
             is_trained=UNTRAINED not in texts,
             failure=brief(texts[FAILED], MAX_REASON) if FAILED in texts else None,
-            round=_whole_number(texts[ROUND]) or 0 if ROUND in texts else None,
+            round=(_whole_number(texts[ROUND]) or 0) if ROUND in texts else None,
             names=_names(texts[NAMES], signature) if NAMES in texts else (),
             frozen=frozenset(spec.name for spec, mark in marks if mark == "1"),
             start=texts[START][:64] if START in texts else None,
             missing=_missing(texts[MISSING], holder) if MISSING in texts else (),
             tied=_ties(texts[TIED], signature) if TIED in texts else {},
             has_integers=INTEGERS in texts,
-            left_out=_slots(texts[ABSENT]) if ABSENT in texts else None,
+            missing_slots=_slots(texts[ABSENT]) if ABSENT in texts else None,
         )
 
 
@@ -157,6 +157,24 @@ class Heard:
     def missing(self) -> tuple[MissingModel, ...]:
         """The models that the holders have missed."""
         return tuple(one for notes in self.notes.values() for one in notes.missing)
+
+    def without_missing(self) -> Heard:
+        """Return the notes without the models that the holders have missed."""
+        if not self.missing:
+            return self
+        return Heard({id: replace(notes, missing=()) for id, notes in self.notes.items()})
+
+    def has_examples(self, without: Collection[int]) -> bool:
+        """Return whether a model has a weight, other than those of the slots ``without``."""
+        return any(notes.examples for slot, notes in self.by_slot.items() if slot not in without)
+
+    def starts(self, round: int) -> dict[int, str]:
+        """Return node -> ``Notes.start`` of its model of ``round``."""
+        return {
+            id.node: notes.start
+            for id, notes in self.notes.items()
+            if id.round == round and notes.start is not None
+        }
 
 
 NOTHING_HEARD = Heard()

@@ -28,14 +28,14 @@ from ...server_free.arrays.models import (
     signature_bytes,
     with_metadata,
 )
-from ...server_free.arrays.roles import Array
+from ...server_free.arrays.roles import Array, Roles
 from ...server_free.arrays.serialization import encoded_bytes
 from ...server_free.errors import PeerError, WireError
 from ...server_free.peers.client.connect import PeerClient
 from ...server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId
 from ...server_free.support.logs import brief
 from ..records import plain
-from .validator import ModelValidator
+from .model_parts import ModelParts
 
 OMITTED = "omitted"
 """Name of the metadata that lists the arrays which a message leaves out."""
@@ -61,21 +61,22 @@ class _Omitted(msgspec.Struct, array_like=True, omit_defaults=True, forbid_unkno
 class OmittingLink:
     """A :class:`.PeerClient` that publishes and fetches short messages over another one.
 
-    ``initial`` returns the initial arrays. ``slices`` returns those that a message has of the
-    arrays, if it is a part of a model.
+    ``initial`` returns the initial arrays.
     """
 
     def __init__(
         self,
         link: PeerClient,
-        validator: ModelValidator,
+        parts: ModelParts,
+        roles: Roles,
         algorithm: Algorithm,
         initial: Callable[[], Model],
-        slices: Callable[[ModelId], Mapping[str, slice]],
     ) -> None:
-        self._link, self._load, self._slices = link, initial, slices
-        self._roles = validator.roles
-        self._specs = {spec.name: spec for spec in validator.signature}
+        self._link = link
+        self._load = initial
+        self._slices = parts.slices
+        self._roles = roles
+        self._specs = {spec.name: spec for spec in parts.signature}
         records = ["", *(record + SEPARATOR for record in (*algorithm.mixed, *algorithm.own))]
         self._names = [record + name for record in records for name in self._specs]
         self._numbers = {name: number for number, name in enumerate(self._names)}

@@ -10,17 +10,21 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 
 import numpy as np
 
 from ...server_free.algorithms.server_optimizers import START, ServerOptimizer
-from ...server_free.arrays.models import Model, content_digest, with_metadata
+from ...server_free.arrays.models import Model, content_digest
+from ...server_free.arrays.roles import Roles
+from ...server_free.messages import Arrived, Finding, Findings, MissingModel
 from ...server_free.peers.types import Missing, ModelId
-from ...server_free.plans import in_turn
+from ...server_free.plans import Plan, in_turn
 from ..records import join, split
 from .averaging import Mixed
-from .fetcher import Fetcher, initial_arrays
+from .fallback import missing_models
+from .fetcher import Fetcher
+from .notes import Notes
 
 _REACH = 3
 """Rounds to go back if all holders of a round are gone, and the state with them."""
@@ -29,57 +33,54 @@ Moments = dict[str, Model]
 """The state of the optimizer: a model for each name in ``Algorithm.own``."""
 
 
-@dataclass(slots=True)
+@dataclass(frozen=True, slots=True)
 class ServerStep:
-    """Takes the steps of one node during one message.
+    """Takes the steps of one ``node``; ``initial`` returns the initial arrays."""
 
-    ``digest`` is that of its latest training. ``made_negative`` collects the presumed variances
-    that a step has taken below zero, as Flower's does.
-    """
-
-    fetcher: Fetcher
     optimizer: ServerOptimizer
-    digest: str = ""
-    made_negative: set[str] = field(default_factory=set)
-
-    def attach(self, message: Model) -> Model:
-        """Return a message with the digest of the model from which the training began."""
-        return with_metadata(message, **{START: self.digest})
+    plan: Plan
+    node: int
+    roles: Roles
+    fetcher: Fetcher
+    initial: Callable[[], Model]
+    arrived: Arrived | None = None
 
     def after(self, slot: int, round: int, average: Callable[[int], Mixed], trains: bool) -> Mixed:
         """Return the model and the state after ``round``; ``average`` mixes a round's models."""
-        fetcher, roles = self.fetcher, self.fetcher.options.roles
+        missing: list[MissingModel] = []
         for used in range(round, max(0, round - _REACH), -1):
-            fetcher.validator.starts.clear()
             mixed = average(used)
+            missing += mixed.missing
             main, _ = split(mixed.model, ())
-            weights = {name: one for name, one in main.items() if roles.is_trained(name, one)}
+            weights = {name: one for name, one in main.items() if self.roles.is_trained(name, one)}
             state = self._state(slot, used, mixed, weights)
-            if not (state or mixed.is_average) and fetcher.arrived:
-                state = self._own_state(slot, mixed, weights, fetcher.arrived.fallback)
+            if not (state or mixed.is_average) and self.arrived:
+                state = self._own_state(slot, mixed, weights, self.arrived.fallback)
             if state or mixed.is_average:
                 break
+        findings: Findings = frozenset()
         if not state:
-            for source in in_turn(fetcher.plan.row(slot, round), slot)[:1]:
-                id = ModelId(round, source.slot, source.node)
-                lost = Missing(id, "gone", "no node has delivered the server optimizer's state")
-                fetcher.record_missing([(source, lost)], slot, "no step, and moments of zero")
+            missing += self._lost_state(slot, round)
             state = self._new_state(weights)
-        elif mixed.is_average and self._has_examples(used):
-            state = self._stepped(used, weights, state)
-        if trains:
-            self.digest = content_digest(state[START])
-        model = mixed.model | join(state[START], state)
-        return replace(mixed, model=model, next_round=round + 1)
+        elif mixed.is_average and mixed.heard.has_examples(without=_missing_slots(mixed)):
+            state, findings = self._stepped(used, weights, state)
+        return replace(
+            mixed,
+            model=mixed.model | join(state[START], state),
+            next_round=round + 1,
+            missing=missing,
+            findings=findings,
+            notes=Notes(start=content_digest(state[START]) if trains else None),
+        )
 
-    def _absent(self, round: int) -> set[int]:
-        """Return the slots whose models of ``round`` are not in this node's average."""
-        here = (self.fetcher.node, round)
-        return {one.slot for one in self.fetcher.missing if (one.reader, one.round) == here}
-
-    def _has_examples(self, round: int) -> bool:
-        examples = self.fetcher.examples.by_slot
-        return any(examples[slot] for slot in examples.keys() - self._absent(round))
+    def _lost_state(self, slot: int, round: int) -> list[MissingModel]:
+        """Return the entry by which the ServerApp learns that the moments begin anew."""
+        reason = "no node has delivered the server optimizer's state"
+        lost = [
+            (source, Missing(ModelId(round, source.slot, source.node), "gone", reason))
+            for source in in_turn(self.plan.row(slot, round), slot)[:1]
+        ]
+        return missing_models(lost, self.node, slot, "no step, and moments of zero")
 
     def _new_state(self, weights: Model) -> Moments:
         zeros: Model = {name: np.zeros_like(one) for name, one in weights.items()}
@@ -87,23 +88,21 @@ class ServerStep:
 
     def _state(self, slot: int, round: int, mixed: Mixed, weights: Model) -> Moments:
         """Return the state with which most nodes began ``round``; empty if nobody delivers any."""
-        fetcher, names = self.fetcher, self.optimizer.own
         if round == 1:
-            initial = initial_arrays(fetcher.link, fetcher.timeouts)
+            initial = self.initial()
             return self._new_state({name: initial[name] for name in weights})
-        starts = {node: one for (t, node), one in fetcher.validator.starts.items() if t == round}
-        if fetcher.latest and fetcher.latest.id.round == round:
-            starts[fetcher.node] = self.digest
+        starts = mixed.heard.starts(round)
         votes = Counter(starts[node] for node in sorted(starts))
         common = max(votes, key=votes.__getitem__, default=None)
-        absent = self._absent(round)
-        row = in_turn(fetcher.plan.row(slot, round), slot)
-        holders = [one for one in row if one.node in starts or one.slot not in absent]
+        missing = _missing_slots(mixed)
+        row = in_turn(self.plan.row(slot, round), slot)
+        holders = [one for one in row if one.node in starts or one.slot not in missing]
         holders.sort(
-            key=lambda one: (starts.get(one.node, common) != common, one.node != fetcher.node)
+            key=lambda one: (starts.get(one.node, common) != common, one.node != self.node)
         )
+        names = self.optimizer.own
         for holder in holders:
-            _, state = split(fetcher.kept_by(holder.slot, round, mixed.model), names)
+            _, state = split(self.fetcher.kept_by(holder.slot, round, mixed.model), names)
             if all(state.get(name, {}).keys() == weights.keys() for name in names):
                 return state
         return {}
@@ -117,10 +116,14 @@ class ServerStep:
         private = self.fetcher.kept_by(slot, latest[0], mixed.model, holder=latest[1])
         return split(private, self.optimizer.own)[1]
 
-    def _stepped(self, round: int, weights: Model, state: Moments) -> Moments:
-        """Return the state after the step towards the averaged ``weights``."""
-        roles, keys = self.fetcher.options.roles, self.optimizer.own
+    def _stepped(self, round: int, weights: Model, state: Moments) -> tuple[Moments, Findings]:
+        """Return the state after the step towards the averaged ``weights``.
+
+        The findings are the presumed variances that it has taken below zero, as Flower's does.
+        """
+        roles, keys = self.roles, self.optimizer.own
         after = {key: dict(state[key]) for key in keys}
+        findings: set[tuple[Finding, str]] = set()
         for name, mean in weights.items():
             if roles.is_unchanged(name, mean) and roles.is_unchanged(name, state[START][name]):
                 continue  # a constant
@@ -129,5 +132,9 @@ class ServerStep:
             for key, array in zip(keys, self.optimizer.step(round, *given), strict=True):
                 after[key][name] = np.asarray(array, mean.dtype)
             if roles.is_positive(name, mean) and after[START][name].min(initial=0) < 0:
-                self.made_negative.add(name)
-        return dict(after)
+                findings.add(("made negative", name))
+        return dict(after), frozenset(findings)
+
+
+def _missing_slots(mixed: Mixed) -> set[int]:
+    return {one.slot for one in mixed.missing}

@@ -8,38 +8,41 @@ own slot, such as its counters. They still report the traffic that real nodes wo
 from __future__ import annotations
 
 from collections.abc import Hashable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 
 from ...server_free.arrays.mixing import Mixture
 from ...server_free.arrays.models import Model
-from ...server_free.compression import Codec
-from ...server_free.messages import FOR_ALL_NODES
-from ...server_free.peers.types import FAILED, Missing, ModelId, Traffic
-from ...server_free.plans import VACANT, Source
-from .averaging import Mixed
-from .fetcher import Fetcher, NotArrived
+from ...server_free.compression import Compressor
+from ...server_free.messages import FOR_ALL_NODES, ExchangeOptions
+from ...server_free.peers.client.connect import PeerClient
+from ...server_free.peers.types import FAILED, FetchTimeouts, Missing, ModelId, Traffic
+from ...server_free.plans import VACANT, Plan, Source
+from .averaging import Mixed, Sent
+from .fallback import Fallback, NotArrived, missing_models, report_dead_nodes
+from .fetcher import Fetcher
+from .notes import Heard, Notes
 from .omissions import sent_bytes
-from .whole_models import Shapes, WholeModels, add_model
+from .sums import Sum, new_mixture
+from .validator import Received
+from .whole_models import WholeModels
 
 MIN_SLOTS = 9
 """Fewer nodes gain little, so they add in the same order as in a deployment."""
 
 
-@dataclass(slots=True)
+@dataclass(frozen=True, slots=True)
 class _Mean:
-    """The mean of a round; ``model`` is empty if the result depends on the reader.
+    """The mean of a round."""
 
-    ``absent`` is by slot. ``sizes`` has the bytes that each node sends to a reader. ``examples``,
-    ``starts`` and ``trained_by`` are what a reader learns from the metadata of the models.
-    """
-
-    model: Model = field(default_factory=dict)
-    absent: dict[int, Missing] = field(default_factory=dict)
-    sizes: dict[int, int] = field(default_factory=dict)
-    examples: dict[int, float] = field(default_factory=dict)
-    starts: dict[tuple[int, int], str] = field(default_factory=dict)
-    trained_by: frozenset[int] = frozenset()
-    all_failed: bool = False
+    model: Model
+    """Empty if the result depends on the reader."""
+    missing: dict[int, Missing]
+    """By slot."""
+    sizes: dict[int, int]
+    """The bytes that each node sends to a reader."""
+    heard: Heard
+    """Without the models that the holders have missed, which only the first reader reports."""
+    all_failed: bool
 
 
 _latest: dict[Hashable, _Mean] = {}
@@ -48,88 +51,115 @@ _latest: dict[Hashable, _Mean] = {}
 
 @dataclass(slots=True)
 class SharedMean:
-    """Mixes for one simulated node, which is spared ``num_bytes`` in that many ``fetches``."""
+    """An :class:`.Averaging` for one simulated node, which leaves all other sums to ``whole``."""
 
+    plan: Plan
+    link: PeerClient
+    timeouts: FetchTimeouts
+    options: ExchangeOptions
+    compressor: Compressor
     fetcher: Fetcher
+    fallback: Fallback
     whole: WholeModels
-    num_bytes: int = 0
-    fetches: int = 0
+    _spared_bytes: int = 0
+    _spared_fetches: int = 0
 
-    def serves(self, slot: int, round: int) -> bool:
-        """Return whether all nodes compute the same mean of ``round``."""
-        fetcher, context = self.fetcher, self.fetcher.link.context
-        # Within a segment, such a codec sends differences, and each reader must decode them all.
-        has_state = fetcher.validator.compressor.feeds_back and context.first < context.last
-        if has_state or fetcher.arrived or fetcher.plan.robust or not fetcher.examples.is_weighted:
-            return False
-        return fetcher.plan.is_complete and len(fetcher.plan.row(slot, round)) >= MIN_SLOTS
+    def publish(self, slot: int, round: int, h: Model, private: Model, notes: Notes) -> Sent:
+        """Publish the whole model."""
+        return self.whole.publish(slot, round, h, private, notes)
 
-    def with_spared(self, traffic: Traffic) -> Traffic:
-        """Return the traffic of a node that fetches all models itself."""
-        num_bytes = traffic.bytes_fetched + self.num_bytes
-        return replace(traffic, bytes_fetched=num_bytes, fetches=traffic.fetches + self.fetches)
+    def publish_failure(self, slot: int, round: int, untrained: Model, notes: Notes) -> None:
+        """Publish a notice in its place."""
+        self.whole.publish_failure(slot, round, untrained, notes)
 
-    def average(self, slot: int, round: int) -> Mixed:
+    def average(self, slot: int, round: int, trains: bool) -> Mixed:
         """Return what :meth:`.WholeModels.average` does, except for rounding."""
-        fetcher = self.fetcher
-        active = fetcher.plan.active(round)
-        key = (fetcher.link.context.key, fetcher.link.context.training, round, active)
-        if (mean := _latest.get(key)) is None:
+        summed = self.whole.summed_slot(slot, round)
+        if not self._serves(summed, round):
+            return self.whole.sum_of(summed, round, reader_slot=slot)
+        context, active = self.link.context, self.plan.active(round)
+        key = (context.key, context.training, round, active)
+        mean = _latest.get(key)
+        if mean is None:
             _latest.clear()
-            mean = _latest[key] = self._compute(slot, round)
-        id = ModelId(round, slot, active[slot])
+            mean, missing, heard = self._compute(summed, round)
+            _latest[key] = mean
+        else:
+            missing, heard = [], mean.heard
+        id = ModelId(round, summed, active[summed])
         if not (mean.model or (mean.all_failed and id.node != VACANT)):
-            return self.whole.average(slot, round)
-        own: Model | Missing = mean.absent.get(slot, {})
-        if id.node != VACANT and (not isinstance(own, Missing) or own.kind == FAILED):
-            # From the peer in any case, which then knows that this node is done with older rounds.
-            own = fetcher.accept(id, fetcher.link.fetch([id], fetcher.timeouts)[0])
-        counted = [mean.sizes[node] for node in {fetcher.node, id.node} if node in mean.sizes]
-        self.num_bytes += sum(mean.sizes.values()) - sum(counted)
-        self.fetches += len(mean.sizes) - len(counted)
-        fetcher.examples.by_slot |= mean.examples
-        fetcher.validator.starts |= mean.starts
-        fetcher.validator.trained_by |= mean.trained_by
+            return self.whole.sum_of(summed, round, reader_slot=slot)
+        own = self._own(id, mean)
         if mean.all_failed:
             # Each reader reports only its own slot, also if it mixes for another one.
-            reader = slot if fetcher.reader_slot is None else fetcher.reader_slot
-            slots = [one for one in dict.fromkeys([slot, reader]) if one in mean.absent]
-            absent = [(Source(s, active[s], 0.0), mean.absent[s]) for s in slots]
-            return Mixed(self.whole.replacement(slot, round, absent), round + 1, is_average=False)
-        mixture = Mixture(slot, own_gets_rest=False, roles=fetcher.options.roles)
-        if not isinstance(own, Missing):
-            mixture.add(slot, own, 0.0)
+            slots = [one for one in dict.fromkeys([summed, slot]) if one in mean.missing]
+            failed = [(Source(one, active[one], 0.0), mean.missing[one]) for one in slots]
+            return self.fallback.replacement(summed, round, slot, failed, heard)
+        mixture = Mixture(summed, own_gets_rest=False, roles=self.options.roles)
+        if own is not None:
+            mixture.add(summed, own.model, 0.0)
         mixture.add(VACANT, mean.model, 1.0)
-        return Mixed(self.whole.completed(mixture.finish(), slot, round, own), round + 1)
+        return Mixed(
+            self.whole.completed(mixture.finish(), summed, round, own),
+            next_round=round + 1,
+            missing=missing_models(missing, context.node, slot, FOR_ALL_NODES),
+            heard=heard,
+        )
 
-    def _compute(self, slot: int, round: int) -> _Mean:
-        """Fetch and add all models, and report the missing ones on behalf of all readers."""
-        fetcher, mean = self.fetcher, _Mean()
-        sources, before = fetcher.plan.row(slot, round), fetcher.link.traffic
-        expected, absent = Shapes(), NotArrived()
-        is_base = Codec(fetcher.options.codec).sends_updates
-        mixture = fetcher.examples.mixture(VACANT, is_exact=True, in_parts=is_base)
+    def counted(self, traffic: Traffic) -> Traffic:
+        """Return the traffic of a node that fetches all models itself."""
+        return replace(
+            traffic,
+            bytes_fetched=traffic.bytes_fetched + self._spared_bytes,
+            fetches=traffic.fetches + self._spared_fetches,
+        )
+
+    def _serves(self, slot: int, round: int) -> bool:
+        """Return whether all nodes compute the same mean of ``round``."""
+        context = self.link.context
+        # Within a segment, such a codec sends differences, and each reader must decode them all.
+        has_state = self.compressor.feeds_back and context.first < context.last
+        if has_state or self.plan.robust or not self.options.weighted_by:
+            return False
+        return self.plan.is_complete and len(self.plan.row(slot, round)) >= MIN_SLOTS
+
+    def _own(self, id: ModelId, mean: _Mean) -> Received | None:
+        """Fetch the model of the own slot, and count those that this node is spared."""
+        own: Received | Missing | None = mean.missing.get(id.slot)
+        if id.node != VACANT and (not isinstance(own, Missing) or own.kind == FAILED):
+            # From the peer in any case, which then knows that this node is done with older rounds.
+            own = self.fetcher.accept(id, self.link.fetch([id], self.timeouts)[0])
+        not_spared = {self.link.context.node, id.node} & mean.sizes.keys()
+        self._spared_bytes += sum(mean.sizes.values()) - sum(mean.sizes[n] for n in not_spared)
+        self._spared_fetches += len(mean.sizes) - len(not_spared)
+        return own if isinstance(own, Received) else None
+
+    def _compute(self, slot: int, round: int) -> tuple[_Mean, NotArrived, Heard]:
+        """Fetch and add all models; also return what this node reports on behalf of all readers."""
+        sources, before = self.plan.row(slot, round), self.link.traffic
+        adds_alike = self.compressor.needs_same_sums
+        terms = Sum(new_mixture(self.options, VACANT, is_exact=True, in_parts=adds_alike))
+        sizes = {}
         wanted = [ModelId(round, source.slot, source.node) for source in sources]
-        answers = fetcher.link.fetch_each(wanted, fetcher.timeouts)
+        answers = self.link.fetch_each(wanted, self.timeouts)
         for source, id, answer in zip(sources, wanted, answers, strict=True):
             if not isinstance(answer, Missing):
-                mean.sizes[id.node] = sent_bytes(answer)
-            term = replace(source, weight=1.0 / len(sources))
-            if problem := add_model(mixture, term, round, fetcher.accept(id, answer), expected):
-                absent.append((source, problem))
-        # This node is counted like all others, in average().
-        self.num_bytes -= fetcher.link.traffic.bytes_fetched - before.bytes_fetched
-        self.fetches -= fetcher.link.traffic.fetches - before.fetches
-        fetcher.report_dead_nodes(absent)
-        mean.absent = {source.slot: why for source, why in absent}
-        mean.examples = dict(fetcher.examples.by_slot)
-        mean.starts = dict(fetcher.validator.starts)
-        mean.trained_by = frozenset(fetcher.validator.trained_by)
-        kinds = [why.kind for _, why in absent]
-        mean.all_failed = kinds.count(FAILED) == len(sources)
-        has_examples = any(q for s, q in mean.examples.items() if s not in mean.absent)
+                sizes[id.node] = sent_bytes(answer)
+            terms.add(replace(source, weight=1.0 / len(sources)), self.fetcher.accept(id, answer))
+        # This node is counted like all others, in _own().
+        self._spared_bytes -= self.link.traffic.bytes_fetched - before.bytes_fetched
+        self._spared_fetches -= self.link.traffic.fetches - before.fetches
+        report_dead_nodes(self.link, terms.missing)
+        heard = terms.heard
+        missing = {source.slot: why for source, why in terms.missing}
+        kinds = [why.kind for why in missing.values()]
         # A reader prefers its own model if none has examples, or if the shapes of records differ.
-        if has_examples and "refused" not in kinds:
-            mean.model = mixture.finish()
-            fetcher.record_missing(absent, slot, FOR_ALL_NODES)
-        return mean
+        is_common = heard.has_examples(without=missing) and "refused" not in kinds
+        mean = _Mean(
+            model=terms.finish() if is_common else {},
+            missing=missing,
+            sizes=sizes,
+            heard=heard.without_missing(),
+            all_failed=kinds.count(FAILED) == len(sources),
+        )
+        return mean, terms.missing, heard

@@ -15,14 +15,9 @@ import numpy as np
 from ...server_free.arrays.models import (
     Model,
     Signature,
-    metadata_of,
     signature_bytes,
-    with_metadata,
 )
 from ...server_free.arrays.parts import MIN_PART_BYTES, Array
-
-TIED = "tied"
-"""Name of the metadata with the arrays of a model that are equal, as pairs of their places."""
 
 MOST_TIES = 256  # keeps the metadata small; further ties hold only up to rounding
 
@@ -30,28 +25,10 @@ Ties = Mapping[str, str]
 """Name -> the first array with the same bits."""
 
 
-def attach(message: Model, ties: Ties, signature: Signature) -> Model:
-    """Return a message with a note of the ties."""
-    places = {spec.name: place for place, spec in enumerate(signature)}
-    pairs = (f"{places[name]}={places[first]}" for name, first in ties.items())
-    return with_metadata(message, **{TIED: ",".join(pairs)}) if ties else message
-
-
 def notable(ties: Ties, signature: Signature) -> Ties:
     """Return the ties for which a note has room."""
     names = {spec.name for spec in signature}
     return dict(islice((pair for pair in ties.items() if pair[0] in names), MOST_TIES))
-
-
-def noted(message: Model, signature: Signature) -> Ties:
-    """Return the ties that a message names, without those of arrays that cannot be equal."""
-    note = metadata_of(message).get(TIED, "")
-    specs = {str(place): spec for place, spec in enumerate(signature)} if note else {}
-    named = (one.partition("=") for one in note.split(",", MOST_TIES))
-    pairs = ((specs.get(a), specs.get(b)) for a, _, b in named)
-    return {
-        a.name: b.name for a, b in pairs if a and b and (a.shape, a.dtype) == (b.shape, b.dtype)
-    }
 
 
 def left_out(ties: Ties, signature: Signature) -> set[str]:

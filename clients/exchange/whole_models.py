@@ -12,145 +12,166 @@ still does all its work, and in the end the others wait for it. Here it skips ro
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 
-from ...server_free.arrays.mixing import Mixture, RobustMixture
-from ...server_free.arrays.models import Model, with_metadata
-from ...server_free.arrays.weighting import WeightedMixture
-from ...server_free.compression import Codec
-from ...server_free.compression.choco import with_residual
-from ...server_free.compression.codec import NONE
-from ...server_free.messages import OTHER_MODELS, OWN_MODEL, UNTRAINED_MODEL, StaleModel
-from ...server_free.peers.types import FAILED, Missing, ModelId
-from ...server_free.plans import Source, in_turn
-from ..records import shown
-from .averaging import Mixed, Publication
-from .fetcher import ROUND, Fetcher, NotArrived, OwnModel
-from .frozen import only_rounded
+from ...server_free.arrays.mixing import RobustMixture
+from ...server_free.arrays.models import Model, Signature
+from ...server_free.compression import Base, Compressor
+from ...server_free.messages import OTHER_MODELS, OWN_MODEL, ExchangeOptions, StaleModel
+from ...server_free.peers.client.connect import PeerClient
+from ...server_free.peers.types import ModelId, Traffic
+from ...server_free.plans import Plan, Source, in_turn
+from .averaging import Mixed, Sent
+from .fallback import Fallback, missing_models, report_dead_nodes
+from .fetcher import Fetcher, OwnModel, free_memory, is_large
+from .frozen import frozen_in, only_rounded
+from .notes import Notes
+from .publisher import Outgoing, Publication, Publisher
+from .sums import AnyMixture, Sum, new_mixture
+from .validator import Received
 
-AnyMixture = Mixture | RobustMixture | WeightedMixture
-Shapes = dict[str, tuple[tuple[int, ...], np.dtype[np.generic]]]
 
-
-@dataclass(slots=True)
+@dataclass(frozen=True, slots=True)
 class WholeModels:
     """An :class:`.Averaging` in which each node fetches the models of all its neighbours.
 
     ``began`` is the monotonic time at which the message arrived.
     """
 
+    plan: Plan
+    link: PeerClient
+    signature: Signature
+    options: ExchangeOptions
+    compressor: Compressor
     fetcher: Fetcher
+    publisher: Publisher
+    fallback: Fallback
     began: float = field(default_factory=time.monotonic)
 
-    def encode(self, slot: int, round: int, h: Model) -> tuple[list[Publication], Model]:
-        """Return the compressed model, and the model that readers see."""
-        fetcher = self.fetcher
-        last = round == fetcher.link.context.last
-        message, seen = fetcher.validator.compressor.encode(
-            slot, round, h, whole=last, handling=fetcher.handling(h)
-        )
-        readers = fetcher.plan.readers(fetcher.node, round)
-        if fetcher.allows_stale:
-            message = with_metadata(message, **{ROUND: str(round)})
-            # Do not keep each model for a slow node, which will skip most of them.
-            readers = readers if last else ()
-        return [Publication(ModelId(round, slot, fetcher.node), message, readers)], seen
+    def publish(self, slot: int, round: int, h: Model, private: Model, notes: Notes) -> Sent:
+        """Publish the model as one message."""
+        return self.publisher.publish(slot, round, h, private, notes, self._encode)
 
-    def average(self, slot: int, round: int) -> Mixed:
-        """Return the sum of the models that arrive, or the fallback if none does.
+    def publish_failure(self, slot: int, round: int, untrained: Model, notes: Notes) -> None:
+        """Publish a notice in its place."""
+        self.publisher.publish_failure(slot, round, untrained, notes)
+
+    def average(self, slot: int, round: int, trains: bool) -> Mixed:
+        """Return the sum of the models that arrive, or a replacement if none does."""
+        return self.sum_of(self.summed_slot(slot, round), round, reader_slot=slot)
+
+    def counted(self, traffic: Traffic) -> Traffic:
+        """Return the traffic as it is."""
+        return traffic
+
+    def summed_slot(self, slot: int, round: int) -> int:
+        """Return the slot whose sum is the mixed model of ``slot``."""
+        if self.plan.algorithm.steps_after_mixing:
+            # All nodes compute the sum of the first slot, so that they get the same bits.
+            row = self.plan.row(slot, round)
+            return row[0].slot if row else slot
+        return slot
+
+    def sum_of(self, slot: int, round: int, reader_slot: int) -> Mixed:
+        """Return the sum over the row of ``slot``; reports name ``reader_slot`` as its reader."""
+        plan, node = self.plan, self.link.context.node
+        # As in parts, an array then keeps its bits if it has the same ones in all models.
+        adds_alike = self.compressor.needs_same_sums
+        sources = plan.row(slot, round) if adds_alike else in_turn(plan.row(slot, round), slot)
+        is_exact = bool(self.options.weighted_by and plan.group(slot, round, least=1))
+        mixture: AnyMixture = new_mixture(self.options, slot, is_exact, in_parts=adds_alike)
+        if plan.robust:
+            mixture = RobustMixture(slot, plan.robust, self.options.roles)
+        terms, own, rounds = self._added(mixture, sources, round)
+        next_round = self._next_round(round, rounds.values())
+        report_dead_nodes(self.link, terms.missing)
+        if len(terms.missing) == len(sources):
+            return self.fallback.replacement(slot, round, reader_slot, terms.missing, terms.heard)
+        has_own = not is_exact and all(source.slot != slot for source, _ in terms.missing)
+        used = OWN_MODEL if has_own else OTHER_MODELS
+        return Mixed(
+            self.completed(terms.finish(), slot, round, own),
+            next_round,
+            clipped=_clipped(mixture, sources),
+            stale=[StaleModel(node, round, *one, next_round) for one in sorted(rounds.items())],
+            missing=missing_models(terms.missing, node, reader_slot, used),
+            heard=terms.heard,
+        )
+
+    def completed(
+        self, mixed: dict[str, np.ndarray], slot: int, round: int, own: Received | None
+    ) -> dict[str, np.ndarray]:
+        """Return a sum with what only ``slot`` has: private and frozen arrays, a codec's errors."""
+        if own is None or not own.model:
+            return mixed
+        private = self.fetcher.private(slot, round, mixed)
+        mixed = self.compressor.corrected(mixed, private, own.model, self.options.roles)
+        mixed = dict(private) | mixed
+        # Sums that differ in the last bits of a frozen array would do so for ever.
+        if not self.compressor.needs_same_sums:
+            mixed |= only_rounded(frozen_in(own), mixed)
+        return mixed
+
+    def _encode(
+        self, slot: int, round: int, h: Model, notes: Notes, bases: Mapping[int, Base]
+    ) -> Outgoing:
+        node = self.link.context.node
+        is_last = round == self.link.context.last
+        handling = self.compressor.handling(h, self.options.roles, notes.frozen)
+        encoded = self.compressor.encode(
+            slot, round, h, whole=is_last, handling=handling, base=bases.get(slot)
+        )
+        readers = self.plan.readers(node, round)
+        if self.options.max_staleness:
+            notes = replace(notes, round=round)
+            # Do not keep each model for a slow node, which will skip most of them.
+            readers = readers if is_last else ()
+        publication = Publication(ModelId(round, slot, node), encoded.message, readers)
+        return Outgoing([publication], notes, encoded.seen, encoded.residual)
+
+    def _added(
+        self, mixture: AnyMixture, sources: Sequence[Source], round: int
+    ) -> tuple[Sum, Received | None, dict[int, int]]:
+        """Fetch and add the models; also return the own one, and the rounds of stale ones by slot.
 
         Only models of the last round of a segment are never stale. The segment ends when all nodes
         have trained that round, so there is nothing to gain.
         """
-        fetcher = self.fetcher
-        plan = fetcher.plan
-        sources = plan.row(slot, round)
-        # The base of the next updates must have the same bits at all nodes, so they add alike.
-        # As in parts, an array keeps its bits if it has the same ones in all models.
-        if not (is_base := Codec(fetcher.options.codec).sends_updates):
-            sources = in_turn(sources, slot)
+        oldest = 0
+        if self.options.max_staleness and round < self.link.context.last:
+            oldest = max(1, round - self.options.max_staleness)
         wanted = [ModelId(round, source.slot, source.node) for source in sources]
-        rounds: dict[int, int] = {}  # slot -> round of its model, if it is another one
-        may_be_stale = fetcher.allows_stale and round < fetcher.link.context.last
-        answers = fetcher.fetch_each(wanted, rounds=rounds if may_be_stale else None)
-        own: Model | Missing = {}
-        expected = Shapes()
-        absent = NotArrived()
-        is_exact = fetcher.examples.is_weighted and bool(plan.group(slot, round, least=1))
-        mixture: AnyMixture = fetcher.examples.mixture(slot, is_exact, in_parts=is_base)
-        if plan.robust:
-            mixture = RobustMixture(slot, plan.robust, fetcher.options.roles)
+        answers = self.fetcher.fetch_each(wanted, oldest=oldest)
+        terms = Sum(mixture)
+        own = None
+        rounds = {}
         for source in sources:
             answer = next(answers)
-            if source.slot == slot:
-                if self._can_free(source, is_exact) and not isinstance(answer, Missing):
-                    answer = fetcher.own_model(ModelId(round, slot, source.node), answer)
+            if source.slot == mixture.own and isinstance(answer, Received):
+                if self._can_free(answer, mixture):
+                    answer = self.fetcher.freeable(answer)
                 own = answer
-            problem = add_model(mixture, source, round, answer, expected)
+            counts = terms.add(source, answer)
+            if isinstance(answer, Received):
+                used = answer.notes.round or round
+                if counts and oldest and used != round:
+                    rounds[source.slot] = used
+                if isinstance(answer.model, OwnModel):
+                    answer.model.free()
+                    free_memory(self.link, self.signature)
             # Before the next one arrives: models may be large. Only robust mixing keeps them all.
-            if isinstance(answer, OwnModel):
-                answer.free()
-                fetcher.free_memory()
             del answer
-            if problem is not None:
-                absent.append((source, problem))
-                rounds.pop(source.slot, None)
-        next_round = self._next_round(round, rounds.values())
-        stale = [
-            StaleModel(fetcher.node, round, *one, next_round) for one in sorted(rounds.items())
-        ]
-        fetcher.report_dead_nodes(absent)
-        if len(absent) == len(sources):
-            return Mixed(self.replacement(slot, round, absent), next_round, is_average=False)
-        has_own = not is_exact and all(source.slot != slot for source, _ in absent)
-        fetcher.record_missing(absent, slot, OWN_MODEL if has_own else OTHER_MODELS)
-        mixed = self.completed(mixture.finish(), slot, round, own)
-        return Mixed(mixed, next_round, _clipped(mixture, sources), stale)
+        return terms, own, rounds
 
-    def _can_free(self, own: Source, is_exact: bool) -> bool:
+    def _can_free(self, own: Received, mixture: AnyMixture) -> bool:
         """Return whether to free the own model after its turn: only missing models need it then."""
-        fetcher = self.fetcher
-        if not fetcher.has_large_models or own.node != fetcher.node:
+        if mixture.needs_own or own.notes.frozen or own.id.node != self.link.context.node:
             return False
-        gets_rest = fetcher.examples.is_weighted and not is_exact
-        has_frozen = fetcher.validator.frozen.by_slot.get(own.slot)
-        is_needed = gets_rest or has_frozen or fetcher.plan.robust
-        may_differ = fetcher.options.codec != NONE or fetcher.allows_stale or fetcher.arrived
-        return not (is_needed or may_differ)
-
-    def replacement(self, slot: int, round: int, absent: NotArrived) -> dict[str, np.ndarray]:
-        """Return the model from which ``slot`` continues if all models are ``absent``."""
-        fetcher = self.fetcher
-        # If every training has failed, the model stays as it was, as with FedAvg. The own slot
-        # comes first; a node that has just returned needs the model of another one.
-        for failed in (one.slot for one, why in absent if why.kind == FAILED):
-            if (untrained := fetcher.untrained(failed, round)) is not None:
-                others = [(one, why) for one, why in absent if one.slot != failed]
-                used = UNTRAINED_MODEL.format(slot=failed)
-                fetcher.record_missing(others or absent, slot, used)
-                return dict(untrained)
-        model, used = fetcher.fallback(slot, round)
-        fetcher.record_missing(absent, slot, used)
-        return dict(model)
-
-    def completed(
-        self, mixed: dict[str, np.ndarray], slot: int, round: int, own: Model | Missing
-    ) -> dict[str, np.ndarray]:
-        """Return a sum with what only ``slot`` has: private and frozen arrays, a codec's errors."""
-        fetcher, plan = self.fetcher, self.fetcher.plan
-        feeds_back = fetcher.validator.compressor.feeds_back
-        if own and not isinstance(own, Missing) and (feeds_back or plan.algorithm.own):
-            private = fetcher.private(slot, round, mixed)
-            if feeds_back:
-                mixed = with_residual(mixed, private, own, fetcher.options.roles)
-            mixed = dict(private) | mixed
-        # Bases that differ in the last bits of a frozen array would do so for ever.
-        if not Codec(fetcher.options.codec).sends_updates:
-            mixed |= only_rounded(fetcher.validator.frozen.of(slot, own), mixed)
-        return mixed
+        comes_back_alike = self.compressor.is_exact and not self.options.max_staleness
+        return comes_back_alike and is_large(self.signature)
 
     def _next_round(self, round: int, others: Collection[int]) -> int:
         """Return the round to train after ``round``, for which models of ``others`` were used.
@@ -160,7 +181,7 @@ class WholeModels:
         otherwise do so each time that they have waited for it. They would then be too far ahead of
         it, and wait again.
         """
-        link = self.fetcher.link
+        link = self.link
         if not others or link.traffic.waited_s > (time.monotonic() - self.began) / 2:
             return round + 1
         return min(max(round, *others) + 1, link.context.last)
@@ -172,36 +193,3 @@ def _clipped(mixture: AnyMixture, sources: Sequence[Source]) -> list[int]:
     far = [source.node for source in sources if mixture.kept.get(source.slot, 1.0) < 0.5]
     # If all are far, there were too few neighbours to tell who differs from the others.
     return far if len(far) < len(mixture.kept) else []
-
-
-def add_model(
-    mixture: AnyMixture,
-    source: Source,
-    round: int,
-    answer: Model | Missing,
-    expected: Shapes,
-) -> Missing | None:
-    """Add a model to the mixture, or return why it is left out.
-
-    The model itself was validated on arrival. The records that travel with it have no signature
-    to compare with, so their arrays must have the ``expected`` shapes and dtypes: those of the
-    own slot's model or, if that is missing, of the first model added.
-    """
-    if isinstance(answer, Missing):
-        return answer
-    found = {
-        name: (array.shape, array.dtype)
-        for name, array in answer.items()
-        if not mixture.roles.is_placeholder(name, array)
-    }
-    for name, (shape, dtype) in found.items():
-        others = expected.get(name, (shape, dtype))
-        if others != (shape, dtype):
-            reason = (
-                f"node {source.node} sent {shown(name)!r} of shape {shape} and dtype {dtype}, "
-                f"others have {others[0]} and {others[1]}"
-            )
-            return Missing(ModelId(round, source.slot, source.node), "refused", reason)
-    expected.update(found)
-    mixture.add(source.slot, answer, source.weight)
-    return None

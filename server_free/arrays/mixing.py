@@ -86,8 +86,13 @@ class Mixture:
     _sums: dict[str, _Sum] = field(default_factory=dict)
     _placeholders: dict[str, Array] = field(default_factory=dict)
 
-    def add(self, slot: int, model: Model, weight: float) -> None:
-        """Add the model of ``slot``."""
+    @property
+    def needs_own(self) -> bool:
+        """False: :meth:`finish` reads the arrays of the own model only if others are missing."""
+        return False
+
+    def add(self, slot: int, model: Model, weight: float, examples: float = 0.0) -> None:
+        """Add the model of ``slot``; only a :class:`.WeightedMixture` counts its ``examples``."""
         if slot == self.own:
             self._own_model = model
         for name, array in model.items():
@@ -232,8 +237,13 @@ class RobustMixture:
     _models: dict[int, Model] = field(default_factory=dict)
     _weights: dict[int, float] = field(default_factory=dict)
 
-    def add(self, slot: int, model: Model, weight: float) -> None:
-        """Add the model of ``slot``."""
+    @property
+    def needs_own(self) -> bool:
+        """True: all distances are measured from the own model."""
+        return True
+
+    def add(self, slot: int, model: Model, weight: float, examples: float = 0.0) -> None:
+        """Add the model of ``slot``, whatever its ``examples`` are."""
         self._models[slot], self._weights[slot] = model, weight
 
     def finish(self) -> dict[str, Array]:

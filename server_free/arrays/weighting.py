@@ -15,7 +15,7 @@ missing, or has q = 0, takes the mean of its neighbours weighted by W[s, r] q_r.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from logging import WARNING
 from typing import Any
@@ -55,12 +55,10 @@ def examples_in(metrics: Mapping[str, Any], key: str) -> float:
 class WeightedMixture:
     """A :class:`.Mixture` by the rules above.
 
-    Unless it ``is_exact``, the model of the slot ``own`` must be added first. ``examples`` returns
-    q of a slot whose model has arrived.
+    Unless it ``is_exact``, the model of the slot ``own`` must be added first.
     """
 
     own: int
-    examples: Callable[[int], float]
     is_exact: bool
     roles: Roles = BY_NAME
     in_parts: bool = False
@@ -75,9 +73,14 @@ class WeightedMixture:
         )
         self._untrained = Mixture(self.own, roles=self.roles, in_parts=self.in_parts)
 
-    def add(self, slot: int, model: Model, weight: float) -> None:
-        """Add the model of ``slot``, which has this ``weight`` in W."""
-        mixture, q = self._mixture, self.examples(slot)
+    @property
+    def needs_own(self) -> bool:
+        """True unless it is exact: the own model gets the weight that smaller neighbours lack."""
+        return not self.is_exact
+
+    def add(self, slot: int, model: Model, weight: float, examples: float) -> None:
+        """Add the model of ``slot``, which has this ``weight`` in W and q = ``examples``."""
+        mixture, q = self._mixture, examples
         if slot == self.own:
             self._has_own = True
             mixture.own_gets_rest = q > 0 and not self.is_exact

@@ -20,71 +20,85 @@ copies that the other readers already have, so the results do not depend on when
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import ClassVar
 
 import numpy as np
 
 from ..arrays.models import Model, same_bits
 from ..arrays.roles import ALL_WEIGHTS, BY_NAME, Handling, Roles
+from .compressor import Base, Compressor, Encoded
 from .encoding import NoBase, compress, decompress, is_compressed
 from .half import Array
-from .quantizers import Quantizer
 
 WHOLE_EVERY = 64
 """Rounds between whole copies. As float32, these add 6 % to the traffic of block-int8."""
 
 
-class Choco:
-    """A :class:`.Compressor` that keeps the public copies of one node and of those it reads.
+@dataclass
+class Choco(Compressor):
+    """Keeps the public copies of one node and of those it reads.
 
-    The quantizer Q rounds to nearest. ``initial`` returns the initial arrays, which are the copy of
-    every slot before round 1.
+    The quantizer Q rounds to nearest. The initial arrays are the copy of every slot before round 1.
     """
 
-    feeds_back = True
+    feeds_back: ClassVar[bool] = True
 
-    def __init__(self, quantizer: Quantizer, initial: Callable[[], Model]) -> None:
-        self._quantizer, self._initial = quantizer, initial
-        self._start: Model | None = None
-        self._held: dict[int, tuple[int, Model]] = {}  # slot -> round and copy
+    _start: Model | None = field(default=None, init=False)
+    _held: dict[int, tuple[int, Model]] = field(default_factory=dict, init=False)
+    """Slot -> the round of its latest copy, and that copy."""
 
     def encode(
-        self, slot: int, round: int, h: Model, *, whole: bool, handling: Handling = ALL_WEIGHTS
-    ) -> tuple[Model, Model]:
-        """Return the message for the model ``h`` and the new public copy.
+        self,
+        slot: int,
+        round: int,
+        h: Model,
+        *,
+        whole: bool,
+        handling: Handling = ALL_WEIGHTS,
+        base: Base | None = None,
+    ) -> Encoded:
+        """Return the difference to the previous public copy, or the new copy if ``whole``.
 
-        The message is the compressed difference to the previous copy, or the new copy if ``whole``.
+        The residual is ``h`` itself, from which :meth:`corrected` subtracts the copy.
         """
-        base = self._before(slot, round)
-        if base is None:  # no previous copy, so start again with the exact model
+        old = self._before(slot, round)
+        if old is None or self.quantizer is None:  # start again with the exact model
             self._held[slot] = (round, h)
-            return h, h
-        message = compress(h, self._quantizer, base=base, handling=handling)
-        copy = decompress(message, base)
+            return Encoded(h, h, residual=h)
+        difference = compress(h, self.quantizer, base=old, handling=handling)
+        copy = decompress(difference, old)
         self._held[slot] = (round, copy)
-        return (copy if whole or round % WHOLE_EVERY == 0 else message), copy
+        message = copy if whole or round % WHOLE_EVERY == 0 else difference
+        return Encoded(message, copy, residual=h)
 
-    def decode(self, slot: int, round: int, message: Model) -> Model:
+    def decode(self, slot: int, round: int, message: Model, base: Base | None = None) -> Model:
         """Return the public copy of ``slot`` after ``round``.
 
         Raises ``NoBase`` for a difference if the copy of the previous round is missing.
         """
         if is_compressed(message):
-            base = self._before(slot, round)
-            if base is None:
+            old = self._before(slot, round)
+            if old is None:
                 raise NoBase(
                     f"received a difference for slot {slot} in round {round}, but its model of "
                     f"round {round - 1} is missing; waiting for the next whole one"
                 )
-            message = decompress(message, base)
+            message = decompress(message, old)
         if round >= self._held.get(slot, (0, message))[0]:
             self._held[slot] = (round, message)
         return message
 
+    def corrected(
+        self, mixed: dict[str, Array], residual: Model, seen: Model, roles: Roles
+    ) -> dict[str, Array]:
+        """Add what the slot's public copy lacks of its model."""
+        return with_residual(mixed, residual, seen, roles)
+
     def _before(self, slot: int, round: int) -> Model | None:
         """Return the public copy of the previous round, or None if it is missing."""
         if round == 1:
-            self._start = self._initial() if self._start is None else self._start
+            self._start = self.initial() if self._start is None else self._start
             return self._start
         held = self._held.get(slot)
         return held[1] if held is not None and held[0] == round - 1 else None

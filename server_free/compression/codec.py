@@ -1,32 +1,44 @@
 """The ``codec`` argument of the strategies: names such as ``bf16``, and the choice for ``auto``.
 
-The number formats themselves are in :mod:`.quantizers`, where new ones are added.
+Each codec is a :class:`.Compressor` with a number format of :mod:`.quantizers`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
 from ..arrays.models import Model
 from ..arrays.roles import BY_NAME, Roles
 from ..compat.members import OldCodec
 from ..errors import PlanError
+from .choco import Choco
+from .compressor import Compressor
+from .direct import Direct
 from .encoding import coded_bytes
 from .quantizers import FOR_MODELS, TAPERED_INT4, TAPERED_INT8, Quantizer
+from .updates import Updates
 
 NONE, AUTO = "none", "auto"
 FEEDBACK, ACCEPTED = "choco:", ":lossy"
 UPDATES = {"update:int8": TAPERED_INT8, "update:int4": TAPERED_INT4}
 """The codecs that send updates, with their quantizers."""
 
-CODECS = (
-    NONE,
-    *(f"{name}{ACCEPTED}" if one.has_error_floor else name for name, one in FOR_MODELS.items()),
-    *(f"{FEEDBACK}{name}" for name in FOR_MODELS),
-    *UPDATES,
-    AUTO,
-)
+
+def _accepted(name: str) -> str:
+    return name + ACCEPTED if FOR_MODELS[name].has_error_floor else name
+
+
+_CODECS: dict[str, tuple[type[Compressor], Quantizer | None]] = {
+    NONE: (Direct, None),
+    **{_accepted(name): (Direct, one) for name, one in FOR_MODELS.items()},
+    **{FEEDBACK + name: (Choco, one) for name, one in FOR_MODELS.items()},
+    **{name: (Updates, one) for name, one in UPDATES.items()},
+    AUTO: (Direct, None),
+}
+"""The kind of compressor and the quantizer for each value of the argument."""
+
+CODECS = tuple(_CODECS)
 """All allowed values of the argument."""
 
 CHOICE = (NONE, "bf16", f"block-int8{ACCEPTED}")
@@ -81,20 +93,23 @@ class Codec(OldCodec):
     @property
     def feeds_back(self) -> bool:
         """True if differences with error feedback are sent; see :mod:`.choco`."""
-        return self.text.startswith(FEEDBACK)
+        return _CODECS[self.text][0].feeds_back
 
     @property
     def sends_updates(self) -> bool:
         """True if only the change that a training has made is sent."""
-        return self.text in UPDATES
+        return _CODECS[self.text][0].needs_base
 
     @property
     def quantizer(self) -> Quantizer | None:
         """The quantizer, or None without compression."""
-        if self.text in (NONE, AUTO):
-            return None
-        name = self.text.removeprefix(FEEDBACK).removesuffix(ACCEPTED)
-        return UPDATES[name] if self.sends_updates else FOR_MODELS[name]
+        return _CODECS[self.text][1]
+
+
+def compressor_for(codec: Codec, seed: int, initial: Callable[[], Model]) -> Compressor:
+    """Return a new compressor of this codec, for one node during one message."""
+    kind, quantizer = _CODECS[codec.text]
+    return kind(quantizer, seed, initial)
 
 
 def coded_sizes(

@@ -15,15 +15,14 @@ import math
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from functools import lru_cache, partial
-from typing import Any, Protocol
+from functools import lru_cache
+from typing import Any
 
 import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
 from ..arrays.models import (
-    LazyModel,
     Model,
     ReadOnlyModel,
     TensorSpec,
@@ -367,59 +366,6 @@ def _entry(stated: _Stated) -> _Entry:
     return _Entry(quantizer, label.startswith("+"), np.dtype(dtype), shape, mask_bytes)
 
 
-class Compressor(Protocol):
-    """Compresses the models that a node publishes, and decompresses those that it fetches.
-
-    An instance is used for one segment or evaluation only. If ``feeds_back``, the next holder of a
-    slot needs the model before its compression, to which the error is added back.
-    """
-
-    feeds_back: bool
-
-    def encode(
-        self, slot: int, round: int, h: Model, *, whole: bool, handling: Handling = ALL_WEIGHTS
-    ) -> tuple[Model, Model]:
-        """Return the message for the model ``h`` of ``slot``, and the model that readers will see.
-
-        If ``whole``, the message must not depend on earlier ones.
-        """
-
-    def decode(self, slot: int, round: int, message: Model) -> Model:
-        """Return the model in a message; raises ``WireError`` if it is invalid."""
-
-
 def coding_words(seed: int, round: int, slot: int) -> Words:
     """Return the random words with which the model of a slot is rounded."""
     return random_words(seed, round, f"coding {slot}")
-
-
-class Direct:
-    """Sends each model independently of earlier ones: unchanged, or with stochastic rounding.
-
-    The random bits are a function of (seed, round, slot), so that a run is reproducible.
-    """
-
-    feeds_back = False
-
-    def __init__(self, quantizer: Quantizer | None = None, seed: int = 0) -> None:
-        self._quantizer, self._seed = quantizer, seed
-
-    def encode(
-        self, slot: int, round: int, h: Model, *, whole: bool, handling: Handling = ALL_WEIGHTS
-    ) -> tuple[Model, Model]:
-        """Return the compressed model, and the model that readers will see."""
-        if self._quantizer is None:
-            return h, h
-        bits = coding_words(self._seed, round, slot)
-        message = compress(h, self._quantizer, bits, handling=handling)
-        return message, LazyModel(partial(decompress, message))
-
-    def decode(self, slot: int, round: int, message: Model) -> Model:
-        """Return the decompressed model, which is cached for all readers of the same message."""
-        if not is_compressed(message):
-            return message
-        if not isinstance(message, ReadOnlyModel):
-            return decompress(message)
-        if message.decoded is None:
-            message.decoded = decompress(message)
-        return message.decoded

@@ -233,9 +233,9 @@ def test_a_part_without_floats_must_be_empty(codec: str) -> None:
     """Of a model with integers only, each part is empty, and so is its signature."""
     whole = models.signature({"n": np.zeros(9, np.int8)})
     coder = Direct(Codec(codec).quantizer)
-    message, _ = coder.encode(1, 1, {"w": np.ones(9, np.float32)}, whole=True)
+    message = coder.encode(1, 1, {"w": np.ones(9, np.float32)}, whole=True).message
     part = parts.Part(whole, count=3, place=1).signature()
-    answer = ModelValidator(whole, coder).accept(ModelId(1, 1, 1), message, [], part)
+    answer = ModelValidator(whole, coder).accept(ModelId(1, 1, 1), message, part)
     assert isinstance(answer, Missing)
     assert answer.kind == "refused"
 

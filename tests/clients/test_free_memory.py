@@ -86,9 +86,10 @@ def test_the_own_model_is_freed_before_the_next_one_arrives(topology, fault, mon
 
 
 def test_an_exact_average_by_examples_does_not_read_the_own_model_again():
-    mixture = WeightedMixture(0, {0: 1.0, 1: 3.0}.__getitem__, is_exact=True)
+    mixture = WeightedMixture(0, is_exact=True)
     own = fetcher.OwnModel({"w": np.array([4.0])}, lambda: pytest.fail("it was fetched"))
-    mixture.add(0, own, 0.5)
+    assert not mixture.needs_own
+    mixture.add(0, own, 0.5, examples=1.0)
     own.free()
-    mixture.add(1, {"w": np.array([8.0])}, 0.5)
+    mixture.add(1, {"w": np.array([8.0])}, 0.5, examples=3.0)
     np.testing.assert_allclose(mixture.finish()["w"], 7.0)

@@ -66,10 +66,10 @@ def test_a_model_that_is_not_finite_is_refused_by_every_reader(value: float) -> 
 
 def test_a_model_that_was_good_for_another_training_is_refused() -> None:
     link = Link(SMALL)
-    assert fetched(link, SMALL) is link.model
+    assert fetched(link, SMALL).model is link.model
     with pytest.raises(ModelError, match=r"this model has 'w' of shape \(3,\)"):
-        exchange(link, LARGE)._fetcher.validator.check(link.model, "this model")
-    assert fetched(link, SMALL) is link.model
+        exchange(link, LARGE).check(link.model, "this model")
+    assert fetched(link, SMALL).model is link.model
 
 
 def test_a_peer_that_lost_the_initial_arrays_is_told_what_would_have_kept_them() -> None:
@@ -86,7 +86,7 @@ def test_a_coded_model_of_another_signature_is_refused_before_it_is_decoded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     link = Link(compress({"w": np.ones(1000, np.float32)}, get_quantizer("bf16")))
-    assert np.array_equal(fetched(link, {"w": np.ones(1000, np.float32)})["w"], np.ones(1000))
+    assert np.array_equal(fetched(link, {"w": np.ones(1000, np.float32)}).model["w"], np.ones(1000))
 
     def decode_nothing(*args: Any) -> Any:
         raise AssertionError("it was decoded")
@@ -108,11 +108,10 @@ def test_a_coded_model_that_lies_is_damaged() -> None:
 @pytest.mark.parametrize("stated", ["1", "9", "-3", "x", "9" * 99])
 def test_a_model_of_a_round_that_was_not_asked_for_is_refused(stated: str) -> None:
     link = Link(models.with_metadata(SMALL, round=stated))
-    reader, rounds = exchange(link, SMALL, max_staleness=2)._fetcher, dict[int, int]()
-    [answer] = reader.fetch_each([ModelId(round=4, slot=1, node=1)], FetchTimeouts(), rounds)
-    assert isinstance(answer, Missing)
-    assert (answer.kind, "allowed are 2 to 8" in answer.reason) == ("refused", True)
-    assert not rounds
+    mixed = exchange(link, SMALL, max_staleness=2).mix(0, 4)
+    assert [(one.slot, one.kind) for one in mixed.missing] == [(0, "refused"), (1, "refused")]
+    assert all("allowed are 2 to 8" in one.reason for one in mixed.missing)
+    assert not mixed.stale
 
 
 def test_good_models_are_mixed_for_every_reader() -> None:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from flwr_gossip.clients.exchange.validator import MISSING as NAME
-from flwr_gossip.clients.exchange.validator import noted_missing, with_note
-from flwr_gossip.server_free.arrays.models import with_metadata
+from flwr_gossip.clients.exchange.notes import MISSING as NAME
+from flwr_gossip.clients.exchange.notes import Notes
+from flwr_gossip.server_free.arrays.models import Model, with_metadata
 from flwr_gossip.server_free.errors import WireError
 from flwr_gossip.server_free.messages import MissingModel
 
@@ -22,6 +22,14 @@ MISSING = MissingModel(
     reason="node 2 is away",
     used="own model",
 )
+
+
+def with_note(model: Model, missing: list[MissingModel]) -> Model:
+    return Notes(missing=tuple(missing)).attached_to(model, ())
+
+
+def noted_missing(model: Model, holder: int) -> list[MissingModel]:
+    return list(Notes.of(model, holder, ()).missing)
 
 
 def test_a_note_can_be_read_and_leaves_the_arrays_as_they_were() -> None:

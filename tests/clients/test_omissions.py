@@ -304,7 +304,7 @@ def test_a_changed_array_with_the_initial_checksum_travels(pair: Pair) -> None:
     changed.reshape(-1).view(np.uint8)[400:405] ^= np.frombuffer(b"\x41\x06\x71\xdb\x01", np.uint8)
     assert zlib.crc32(changed.data) == zlib.crc32(MODEL["first.weight"].data)
     sender, reader = pair.exchanges
-    assert sender.validator.roles.is_unchanged("first.weight", changed)
+    assert roles.find_roles(MODEL, {}).is_unchanged("first.weight", changed)
     model = {**MODEL, "first.weight": changed}
     assert sender.publish(0, 1, HalfStep(model)).sizes[0] == changed.nbytes
     (found,) = reader.link.fetch([ModelId(1, 0, 0)], reader.timeouts)

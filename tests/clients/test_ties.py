@@ -1,5 +1,7 @@
 """Tied arrays in averages in parts: they travel once, and give the models of FedAvg."""
 
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
 from flwr.app import Message, MetricRecord, RecordDict
@@ -8,13 +10,12 @@ from flwr.serverapp.strategy import FedAvg
 
 from common.apps import over_grpc, peers, play
 from flwr_gossip.clients import gossip_mod
-from flwr_gossip.clients.exchange import ties
-from flwr_gossip.clients.exchange.examples import Examples
+from flwr_gossip.clients.exchange import Exchange, Notes
 from flwr_gossip.clients.exchange.model_parts import ModelParts
-from flwr_gossip.clients.exchange.validator import ModelValidator
 from flwr_gossip.server_free.arrays.models import num_bytes, signature, with_metadata
 from flwr_gossip.server_free.arrays.roles import find_roles
 from flwr_gossip.server_free.flower_internals import from_record, to_record
+from flwr_gossip.server_free.messages import ExchangeOptions
 from flwr_gossip.server_free.peers.types import ModelId
 from flwr_gossip.strategies import Gossip
 
@@ -92,7 +93,7 @@ def test_an_array_that_one_node_unties_is_averaged_and_the_others_stay_tied(
 @pytest.mark.parametrize("note", ["", "x", "2=9", "2=-1", "3=0", "=" * 1000, "," * 1000])
 def test_a_note_ties_only_arrays_of_the_model_that_can_be_equal(note):
     specs = signature({**TIED, "bias": WEIGHT[0]})
-    assert ties.noted(with_metadata({}, tied=f"2=0,{note}"), specs) == {
+    assert Notes.of(with_metadata({}, tied=f"2=0,{note}"), 0, specs).tied == {
         "head.weight": "embedding.weight"
     }
 
@@ -100,8 +101,11 @@ def test_a_note_ties_only_arrays_of_the_model_that_can_be_equal(note):
 def test_a_note_cannot_bring_the_infinities_of_a_mask_into_the_weights():
     model = {"mask": np.full_like(WEIGHT, -np.inf), **UNTIED}
     specs, roles = signature(model), find_roles(model, {})
-    validator, plan = ModelValidator(specs, roles=roles), gossip().plan(NODES, ROUNDS)
-    in_parts = ModelParts(plan, 0, validator, Examples(False, roles), [], num_bytes(model))
+    plan, options = gossip().plan(NODES, ROUNDS), ExchangeOptions(roles=roles, in_parts=True)
+    in_parts, notes = ModelParts(plan, specs, num_bytes(model)), Notes(tied={"body.weight": "mask"})
     sent = (in_parts.part(1, slot, owner=1).of(model) for slot in range(NODES))
-    answers = (ties.attach(one, {"body.weight": "mask"}, specs) for one in sent)
-    np.testing.assert_equal(in_parts.join(ModelId(1, 1, 1), answers), model)
+    answers = (notes.attached_to(one, specs) for one in sent)
+    link = SimpleNamespace(context=SimpleNamespace(node=0), fetch_each=lambda *_: answers)
+    received = Exchange(plan, link, specs, options)._fetcher.fetch(ModelId(1, 1, 1))
+    assert received.notes == notes
+    np.testing.assert_equal(received.model, model)

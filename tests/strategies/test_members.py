@@ -300,9 +300,9 @@ def test_the_mean_does_not_wait_for_a_site_that_was_just_removed(tmp_path):
 def test_a_newcomer_without_any_model_does_not_train_the_initial_arrays(monkeypatch):
     accept = Fetcher.accept
 
-    def lose(self, id, answer, rounds=None):
+    def lose(self, id, answer, oldest=0):
         is_lost = self.node == 2 and id.round == 4
-        return Missing(id, "damaged", "lost") if is_lost else accept(self, id, answer, rounds)
+        return Missing(id, "damaged", "lost") if is_lost else accept(self, id, answer, oldest)
 
     monkeypatch.setattr(Fetcher, "accept", lose)
     with sites(3, {2: 2}) as grid:

@@ -16,7 +16,8 @@ from safetensors.numpy import load_file
 
 from common.apps import over_grpc, peers
 from flwr_gossip.clients import gossip_mod
-from flwr_gossip.clients.exchange.validator import NAMES, ModelValidator
+from flwr_gossip.clients.exchange.notes import NAMES
+from flwr_gossip.clients.exchange.validator import ModelValidator
 from flwr_gossip.server_free.arrays.models import content_digest, signature, with_metadata
 from flwr_gossip.server_free.errors import NoNodesLeft
 from flwr_gossip.server_free.flower_internals import from_record, to_record
@@ -213,7 +214,7 @@ def test_a_node_with_other_arrays_is_named(caplog):
 @pytest.mark.parametrize("note", ["[", '[["a", "no"]]', '[["a", "head.w"], ["a", "body.w"]]'])
 def test_a_model_with_invalid_names_is_missing(note):
     model = with_metadata(LAYERS, **{NAMES: note})
-    answer = ModelValidator(signature(LAYERS)).accept(ModelId(1, 0, 0), model, [])
+    answer = ModelValidator(signature(LAYERS)).accept(ModelId(1, 0, 0), model)
     assert answer.kind == "damaged" and "note of names" in answer.reason
 
 

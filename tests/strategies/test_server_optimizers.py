@@ -200,9 +200,9 @@ def test_only_nodes_that_lack_the_state_fetch_it(project, fraction, monkeypatch)
 def test_nodes_agree_again_after_a_model_was_lost_on_one_link(project, monkeypatch):
     accept = Fetcher.accept
 
-    def losing(self, id, answer, rounds=None):
+    def losing(self, id, answer, oldest=0):
         is_lost = (self.node, id.node, id.round) == (0, 1, 3)
-        return accept(self, id, Missing(id, "damaged", "a bad line") if is_lost else answer, rounds)
+        return accept(self, id, Missing(id, "damaged", "a bad line") if is_lost else answer, oldest)
 
     monkeypatch.setattr(Fetcher, "accept", losing)
     result = project.start(serverless(make("FedAdagrad")))

@@ -82,10 +82,10 @@ def cut_links(monkeypatch: pytest.MonkeyPatch, is_cut: Callable[[int, ModelId], 
     """Let the models of other nodes go missing for which ``is_cut(reader, id)`` is true."""
     accept = Fetcher.accept
 
-    def accept_some(self: Fetcher, id: ModelId, answer: Any, rounds: Any = None) -> Any:
+    def accept_some(self: Fetcher, id: ModelId, answer: Any, oldest: int = 0) -> Any:
         if id.node != self.node and is_cut(self.node, id):
             answer = Missing(id, "damaged", "the link is cut")
-        return accept(self, id, answer, rounds)
+        return accept(self, id, answer, oldest)
 
     monkeypatch.setattr(Fetcher, "accept", accept_some)
 

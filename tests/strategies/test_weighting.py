@@ -13,7 +13,7 @@ from flwr.serverapp.strategy import FedAvg
 from common.apps import local_update, over_grpc, peers, play, quadratic_app
 from common.reference import by_examples
 from flwr_gossip.clients import gossip_mod
-from flwr_gossip.clients.exchange.examples import Examples
+from flwr_gossip.clients.exchange.validator import ModelValidator
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.arrays.models import with_metadata
 from flwr_gossip.server_free.arrays.weighting import SizeCheck, WeightedMixture
@@ -95,17 +95,17 @@ def test_mixing_keeps_the_weighted_mean(spec):
     w = topologies.from_spec(spec, len(SIZES)).matrix(1)
     mixed = []
     for slot, row in enumerate(w):
-        mixture = WeightedMixture(slot, SIZES.__getitem__, np.allclose(w[row > 0], row))
+        mixture = WeightedMixture(slot, np.allclose(w[row > 0], row))
         for other in sorted({slot, *np.flatnonzero(row)}, key=lambda other: other != slot):
-            mixture.add(other, {"w": models[other]}, row[other])
+            mixture.add(other, {"w": models[other]}, row[other], SIZES[other])
         mixed.append(mixture.finish()["w"])
     np.testing.assert_allclose(SIZES @ np.array(mixed), SIZES @ models)
 
 
 def test_large_weights_do_not_overflow_and_counters_stay():
-    mixture = WeightedMixture(0, [1.0, 1e15].__getitem__, is_exact=True)
-    for slot in (0, 1):
-        mixture.add(slot, {"w": np.float32([-3e38]), "steps": np.array([slot])}, 0.5)
+    mixture = WeightedMixture(0, is_exact=True)
+    for slot, examples in enumerate([1.0, 1e15]):
+        mixture.add(slot, {"w": np.float32([-3e38]), "steps": np.array([slot])}, 0.5, examples)
     assert {name: one.item() for name, one in mixture.finish().items()} == {
         "w": pytest.approx(-3e38, rel=1e-6),
         "steps": 0,
@@ -215,7 +215,8 @@ def test_a_missing_number_of_examples_is_named():
 
 @pytest.mark.parametrize("claim", ["", "nan", "inf", "-1", "1e16", "many", "9" * 999])
 def test_a_claim_that_cannot_be_costs_only_that_model(claim):
-    answer = Examples(True).read(ModelId(1, 2, 2), with_metadata({}, examples=claim))
+    validator = ModelValidator((), is_weighted=True)
+    answer = validator.accept(ModelId(1, 2, 2), with_metadata({}, examples=claim))
     assert isinstance(answer, Missing) and answer.kind == "refused"
 
 

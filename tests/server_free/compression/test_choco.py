@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 from flwr_gossip.server_free.arrays.mixing import mix
+from flwr_gossip.server_free.arrays.roles import BY_NAME
 from flwr_gossip.server_free.compression import Compressor, Direct, NoBase, get_quantizer
 from flwr_gossip.server_free.compression.choco import Choco, with_residual
 from flwr_gossip.server_free.topologies import Topology, from_spec
@@ -23,11 +24,9 @@ def gossip(
         mixed = []
         for s, coder in enumerate(coders):
             row = {s: 0.0} | topology.weights(s, t)
-            seen = {r: coder.decode(r, t, written[r][0]) for r in row if r != s}
-            seen[s] = written[s][1]
-            z = mix(seen, row, own=s)
-            if isinstance(coder, Choco):
-                z = with_residual(z, {"w": h[s]}, seen[s])
+            seen = {r: coder.decode(r, t, written[r].message) for r in row if r != s}
+            seen[s] = written[s].seen
+            z = coder.corrected(mix(seen, row, own=s), written[s].residual, seen[s], BY_NAME)
             mixed.append(z["w"])
         h = np.stack(mixed)
     return h
@@ -35,7 +34,7 @@ def gossip(
 
 def choco(name: str, count: int, dtype: str = "float64") -> list[Compressor]:
     zeros = {"w": np.zeros(SIZE, dtype)}
-    return [Choco(get_quantizer(name), lambda: zeros) for _ in range(count)]
+    return [Choco(get_quantizer(name), initial=lambda: zeros) for _ in range(count)]
 
 
 @pytest.mark.parametrize(
@@ -86,34 +85,34 @@ def test_a_large_ring_agrees_as_fast_as_with_exact_models() -> None:
 
 def test_a_difference_needs_the_previous_copy() -> None:
     zeros = {"w": np.zeros(SIZE)}
-    writer, reader = (Choco(get_quantizer("bf16"), lambda: zeros) for _ in range(2))
+    writer, reader = (Choco(get_quantizer("bf16"), initial=lambda: zeros) for _ in range(2))
     models = [{"w": np.random.default_rng(t).normal(size=SIZE)} for t in range(5)]
-    one, copy = writer.encode(3, 1, models[1], whole=False)
+    one, copy, _ = writer.encode(3, 1, models[1], whole=False)
     np.testing.assert_array_equal(reader.decode(3, 1, one)["w"], copy["w"])
     writer.encode(3, 2, models[2], whole=False)  # lost on the way
-    three, _ = writer.encode(3, 3, models[3], whole=False)
+    three, _, _ = writer.encode(3, 3, models[3], whole=False)
     with pytest.raises(NoBase, match=r"slot 3 in round 3, but its model of round 2 is missing"):
         reader.decode(3, 3, three)
-    four, copy = writer.encode(3, 4, models[4], whole=True)
+    four, copy, _ = writer.encode(3, 4, models[4], whole=True)
     np.testing.assert_array_equal(reader.decode(3, 4, four)["w"], copy["w"])
 
 
 def test_a_whole_copy_equals_the_result_of_the_differences() -> None:
     zeros = {"w": np.zeros(SIZE)}
-    whole, pieces = (Choco(get_quantizer("tapered-int8"), lambda: zeros) for _ in range(2))
+    whole, pieces = (Choco(get_quantizer("tapered-int8"), initial=lambda: zeros) for _ in range(2))
     for t in range(1, 6):
         model = {"w": np.random.default_rng(t).normal(size=SIZE)}
-        sent, copy = whole.encode(0, t, model, whole=True)
-        _, other = pieces.encode(0, t, model, whole=False)
+        sent, copy, _ = whole.encode(0, t, model, whole=True)
+        _, other, _ = pieces.encode(0, t, model, whole=False)
         assert sent is copy
         np.testing.assert_array_equal(copy["w"], other["w"])
         assert not np.array_equal(copy["w"], model["w"])
 
 
 def test_a_slot_without_a_copy_starts_again_with_its_exact_model() -> None:
-    copies = Choco(get_quantizer("tapered-int8"), lambda: {"w": np.zeros(SIZE)})
+    copies = Choco(get_quantizer("tapered-int8"), initial=lambda: {"w": np.zeros(SIZE)})
     model = {"w": np.random.default_rng(0).normal(size=SIZE)}
-    assert copies.encode(0, 5, model, whole=False) == (model, model)
+    assert copies.encode(0, 5, model, whole=False) == (model, model, model)
 
 
 def test_integers_are_those_of_the_own_model() -> None:

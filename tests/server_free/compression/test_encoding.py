@@ -99,7 +99,7 @@ def test_too_large_numbers_are_refused() -> None:
 
 def test_plain_models_pass_through() -> None:
     model = {"w": np.ones(3)}
-    assert Direct().encode(0, 1, model, whole=False) == (model, model)
+    assert Direct().encode(0, 1, model, whole=False) == (model, model, {})
     assert Direct().decode(0, 1, model) is model
 
 
@@ -200,6 +200,6 @@ def test_many_models_at_once_are_rounded_like_single_ones(name: str, dtype: str)
     together = {key: as_decoded(key, rows, quantizer, streams) for key, rows in tensors.items()}
     for slot in range(3):
         model = {key: rows[slot] for key, rows in tensors.items()}
-        _, seen = Direct(quantizer, 5).encode(slot, 2, model, whole=True)
+        seen = Direct(quantizer, 5).encode(slot, 2, model, whole=True).seen
         for key, rows in together.items():
             np.testing.assert_array_equal(rows[slot], seen[key])

@@ -90,10 +90,10 @@ def test_missing_models_at_clients(
     plan, accept, calls = make().plan(NODES, ROUNDS), Fetcher.accept, Calls()
     missing = dropped(plan)
 
-    def damaging(self: Fetcher, id: ModelId, answer: Any, rounds: Any) -> Any:
+    def damaging(self: Fetcher, id: ModelId, answer: Any, oldest: int) -> Any:
         if (plan.slot(self.node, min(id.round + 1, ROUNDS)), id.round, id.slot) in missing:
             answer = Missing(id, "damaged", "its checksum is wrong")
-        return accept(self, id, answer, rounds)
+        return accept(self, id, answer, oldest)
 
     monkeypatch.setattr(Fetcher, "accept", damaging)
     with ExitStack() as stack:

@@ -1,0 +1,173 @@
+"""The bases of updates: the models from which trainings began.
+
+Each update names its base by a digest, and the base stays in the sender's peer. A reader whose own
+base has another digest fetches that one. So a message means the same model to all readers, and only
+the traffic depends on what they have.
+
+A model in parts has a base for each part. The average of a part is sent as an update too.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from dataclasses import dataclass, field, replace
+from itertools import islice
+
+import numpy as np
+from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
+
+from ...server_free.arrays.models import Model, content_digest
+from ...server_free.arrays.roles import Roles
+from ...server_free.compression import Base, NoBase
+from ...server_free.errors import WireError
+from ...server_free.peers.client.connect import PeerClient
+from ...server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId, Traffic
+from ...server_free.plans import VACANT, Plan
+from ...server_free.support.logs import brief
+from .fetcher import without_waiting
+from .model_parts import ModelParts, in_models
+from .omissions import sent_bytes
+
+_NAME = re.compile(r"([0-9]{1,9}),([0-9]{1,9}),([0-9a-f]{64})")
+"""The name of a base: its slot, its node and its digest."""
+
+_SPARE_HOLDERS = 2
+"""Other nodes that are asked for a base if the sender of the update does not deliver it."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Stored:
+    """The weights to which an update is added, and the id under which a peer has them."""
+
+    id: ModelId
+    arrays: Model
+    digest: str
+
+    @property
+    def base(self) -> Base:
+        return Base(f"{self.id.slot},{self.id.node},{self.digest}", self.arrays)
+
+
+@dataclass(slots=True)
+class Bases:
+    """Publishes a node's own bases, and finds those that other nodes name.
+
+    It finds them whatever the codec is, since "auto" may have changed that after an update was
+    published. ``bytes_fetched`` counts the bases that have come from other nodes.
+    """
+
+    plan: Plan
+    link: PeerClient
+    timeouts: FetchTimeouts
+    parts: ModelParts
+    roles: Roles
+    bytes_fetched: int = 0
+    _transfers: Counter[int] = field(default_factory=Counter)  # by holder
+    _start: Model | None = None
+    _own: dict[ModelId, _Stored | None] = field(default_factory=dict)  # None if the peer lacks it
+    _fetched: dict[int, _Stored] = field(default_factory=dict)  # the latest one for each part
+
+    def begin(self, start: Model | None) -> None:
+        """Free the bases of the round before; keep the ``start`` of a training that needs one."""
+        self._start = None if start is None else dict(start)
+        self._own.clear()
+        self._fetched.clear()
+
+    def publish(self, slot: int, round: int, h: Model) -> dict[int, Base]:
+        """Store the base of ``h`` in the own peer. It must be there before the update is.
+
+        Returns it by the slot of each message: that of the model, or those of its parts.
+        """
+        if self._start is None:
+            return {}
+        roles, context = self.roles, self.link.context
+        weights = {
+            name: self._start[name]
+            for name in (spec.name for spec in self.parts.signature)
+            if roles.is_trained(name, h[name]) and not roles.is_unchanged(name, h[name])
+            if h[name].shape == self._start[name].shape
+        }
+        group = self.parts.group(slot, round)
+        pieces = {} if group else {slot: weights}
+        for part_slot in group:
+            slices = self.parts.part(round, part_slot).slices()
+            pieces[part_slot] = {
+                n: weights[n].reshape(-1)[cut] for n, cut in slices if n in weights
+            }
+        readers = self.plan.readers(context.node, round)
+        bases = {}
+        for part_slot, arrays in pieces.items():
+            id = ModelId(round, part_slot, context.node, Kind.BASE)
+            self.link.publish(id, arrays, readers, keep=round == context.last)
+            stored = _Stored(id, arrays, _digest(arrays))
+            self._own[id] = stored
+            bases[part_slot] = stored.base
+        return bases
+
+    def named(self, name: str, round: int) -> Base:
+        """Return the base that an update of ``round`` names; raises ``NoBase`` if it is missing."""
+        active = self.plan.active(round)
+        if found := _NAME.fullmatch(name):
+            slot, node = int(found[1]), int(found[2])
+            if slot < len(active) and active[slot] != VACANT and node in active:
+                return self._find(ModelId(round, slot, node, Kind.BASE), found[3]).base
+        raise WireError(f"its base is {brief(name)!r}, which no node of round {round} can have")
+
+    def counted(self, traffic: Traffic) -> Traffic:
+        """Return the traffic in which a base does not count as a further model."""
+        return in_models(traffic, self._transfers)
+
+    def _find(self, id: ModelId, digest: str) -> _Stored:
+        """Return the base with this digest, which is fetched only if this node lacks it."""
+        reader = self.link.context.node
+        own_id = self._counterpart(id, reader)
+        part = id.slot if self.parts.group(id.slot, id.round) else 0
+        if own_id and own_id not in self._own:  # after the end of a segment, only the peer has it
+            self._own[own_id] = self._fetch(own_id, waits=False)
+        for known in (own_id and self._own[own_id], self._fetched.get(part)):
+            if known and known.digest == digest:
+                return replace(known, id=id)
+        # The sender may have gone down since it delivered the update.
+        others = (n for n in self.plan.active(id.round) if n not in (id.node, reader, VACANT))
+        for node in (id.node, *islice(others, _SPARE_HOLDERS)):
+            wanted = self._counterpart(id, node)
+            base = self._fetch(wanted, waits=node == id.node) if wanted else None
+            if base and base.digest == digest:
+                self.roles.check_values(base.arrays, str(base.id))
+                self._fetched[part] = base
+                return base
+        raise NoBase(f"it is an update, and node {id.node} has not delivered the model before it")
+
+    def _counterpart(self, id: ModelId, node: int) -> ModelId | None:
+        """Return the id that the base ``id`` would have at ``node``; None if that was idle."""
+        if (slot := self.plan.slot(node, id.round)) is None:
+            return None
+        is_part = self.parts.group(id.slot, id.round)
+        return replace(id, node=node, slot=id.slot if is_part else slot)
+
+    def _fetch(self, id: ModelId, waits: bool) -> _Stored | None:
+        """Return a base, or None. Only a node that has published an update is sure to have one."""
+        timeouts = self.timeouts if waits else without_waiting(self.timeouts)
+        arrays = self.link.fetch([id], timeouts)[0]
+        if isinstance(arrays, Missing):
+            return None
+        if id.node != self.link.context.node:
+            self._transfers[id.node] += 1
+            self.bytes_fetched += sent_bytes(arrays)
+        return _Stored(id, arrays, _digest(arrays))
+
+
+def _digest(arrays: Model) -> str:
+    """Return a digest of a base, from a 128-bit checksum of each array.
+
+    That is GMAC with a public key, which takes a tenth of the time of SHA-256. It could be forged,
+    but a node that wants to falsify the average needs only its own update for that.
+    """
+    checksums = {}
+    for name, array in arrays.items():
+        mac = Cipher(algorithms.AES(bytes(16)), modes.GCM(bytes(12))).encryptor()
+        mac.authenticate_additional_data(np.ascontiguousarray(array).reshape(-1).view("u1").data)
+        mac.finalize()
+        checksums[repr((name, array.shape, array.dtype.name))] = np.frombuffer(mac.tag, np.uint8)
+    return content_digest(checksums)

@@ -1,0 +1,149 @@
+"""Models that do not arrive: who is told of them, and what replaces a whole row of them.
+
+If all models of a sum are missing, these are tried in turn: the model with which a failed training
+began, the slot's latest model that can still be fetched, the node's own last model, and the initial
+arrays.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from ...server_free.arrays.models import Model
+from ...server_free.errors import PeerError
+from ...server_free.messages import (
+    EARLIER_MODEL,
+    FROM_SCRATCH,
+    UNTRAINED_MODEL,
+    Arrived,
+    MissingModel,
+)
+from ...server_free.peers.client.connect import PeerClient
+from ...server_free.peers.types import FAILED, FetchTimeouts, Missing, ModelId
+from ...server_free.plans import Plan, Source
+from .averaging import Mixed
+from .fetcher import Fetcher, initial_arrays, without_waiting
+from .notes import NOTHING_HEARD, Heard
+from .validator import Received, heard_in
+
+_SLOT_REACH = 4
+"""Rounds to search backwards for a slot's latest model; peers keep at least the last two."""
+
+_OWN_REACH = 64
+"""Rounds to search backwards for the node's own last model."""
+
+_NODE_IS_DOWN = frozenset({"unreachable", "silent", "not-started", "late", "gone"})
+"""Values of ``Missing.kind`` that concern the whole node, and not just a single model."""
+
+NotArrived = list[tuple[Source, Missing]]
+
+
+def report_dead_nodes(link: PeerClient, missing: NotArrived) -> None:
+    """Report dead nodes to the own peer, so that other nodes need not wait for them too."""
+    dead = {
+        source.node: answer.reason
+        for source, answer in missing
+        if answer.kind in _NODE_IS_DOWN and source.node != link.context.node
+    }
+    new = {node: reason for node, reason in dead.items() if node not in link.known_missing}
+    if new:
+        link.report_missing(new)
+
+
+def missing_models(
+    missing: NotArrived, reader: int, reader_slot: int, used: str
+) -> list[MissingModel]:
+    """Return the entries for a report; ``used`` is what has replaced the models."""
+    return [
+        MissingModel(
+            round=answer.id.round,
+            slot=source.slot,
+            holder=source.node,
+            reader=reader,
+            reader_slot=reader_slot,
+            kind=answer.kind,
+            reason=answer.reason,
+            used=used,
+        )
+        for source, answer in missing
+    ]
+
+
+@dataclass(frozen=True, slots=True)
+class Fallback:
+    """Finds a replacement for a mixed model without any source.
+
+    On a simulated network, only the ServerApp knows in which rounds a slot was trained. It names
+    the latest one in ``arrived``.
+    """
+
+    plan: Plan
+    link: PeerClient
+    timeouts: FetchTimeouts
+    fetcher: Fetcher
+    arrived: Arrived | None = None
+
+    def replacement(
+        self, slot: int, round: int, reader_slot: int, missing: NotArrived, heard: Heard
+    ) -> Mixed:
+        """Return the model from which ``reader_slot`` continues if the row of ``slot`` is missing.
+
+        ``heard`` has the notes that have come instead of the models.
+        """
+        # If every training has failed, the model stays as it was, as with FedAvg. The own slot
+        # comes first; a node that has just returned needs the model of another one.
+        for failed in (source.slot for source, why in missing if why.kind == FAILED):
+            untrained = self.fetcher.untrained(failed, round)
+            if untrained is not None:
+                model, found = untrained.model, heard_in(untrained)
+                used = UNTRAINED_MODEL.format(slot=failed)
+                missing = [(one, why) for one, why in missing if one.slot != failed] or missing
+                break
+        else:
+            model, used, found = self._earlier(reader_slot if self.arrived else slot, round)
+        return Mixed(
+            dict(model),
+            next_round=round + 1,
+            missing=missing_models(missing, self.link.context.node, reader_slot, used),
+            is_average=False,
+            heard=heard | found,
+        )
+
+    def _earlier(self, slot: int, round: int) -> tuple[Model, str, Heard]:
+        """Return a model of an earlier round, its description, and the notes read on the way."""
+        heard, node = NOTHING_HEARD, self.link.context.node
+        holders = self.plan.holders_before(slot, round, _SLOT_REACH)
+        if self.arrived:
+            if self.arrived.fallback is None:
+                return initial_arrays(self.link, self.timeouts), FROM_SCRATCH, heard
+            holders = (self.arrived.fallback,)
+        for earlier, holder in holders:
+            id = ModelId(earlier, slot, holder)
+            answer = self.fetcher.fetch(id, without_waiting(self.timeouts))
+            heard |= heard_in(answer)
+            if isinstance(answer, Received):
+                used = EARLIER_MODEL.format(slot=slot, round=earlier, node=holder)
+                return answer.model, used, heard
+        own: Received | Missing | None = self.fetcher.latest
+        if own is None:
+            own = self._own_last_model(round)
+            heard |= heard_in(own) if own else NOTHING_HEARD
+        if isinstance(own, Received):
+            return own.model, f"this node's model of round {own.id.round}", heard
+        if node >= self.plan.num_nodes - len(self.plan.joined):
+            # Its readers would mix an untrained model into theirs.
+            raise PeerError(
+                f"node {node} has joined the run late and got no model of round {round} to "
+                "start from. Check that its peer can reach those of the other nodes."
+            )
+        return initial_arrays(self.link, self.timeouts), FROM_SCRATCH, heard
+
+    def _own_last_model(self, round: int) -> Received | Missing | None:
+        """Ask the own peer for this node's last model; if that is gone, so are the older ones."""
+        node = self.link.context.node
+        for earlier in range(round, max(0, round - _OWN_REACH), -1):
+            slot = self.plan.slot(node, earlier)
+            if slot is not None:
+                id = ModelId(earlier, slot, node)
+                return self.fetcher.fetch(id, without_waiting(self.timeouts))
+        return None

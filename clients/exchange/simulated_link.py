@@ -1,0 +1,53 @@
+"""Withholds the models that a simulated network has not delivered, or hands out older ones."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from typing import Any
+
+from ...server_free.arrays.models import Model, metadata_of
+from ...server_free.messages import Arrived
+from ...server_free.peers.client.connect import PeerClient
+from ...server_free.peers.types import FAILED, INITIAL, FetchTimeouts, Kind, Missing, ModelId
+from .validator import not_trained
+
+WITHHELD = "the simulated network has not delivered it"
+"""The reason why such a model is missing."""
+
+
+class SimulatedLink:
+    """A :class:`.PeerClient` that fetches over another one, but only what has ``arrived``."""
+
+    def __init__(self, link: PeerClient, arrived: Arrived) -> None:
+        self._link = link
+        self._arrived = arrived
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._link, name)
+
+    def fetch(self, wants: Sequence[ModelId], timeouts: FetchTimeouts) -> list[Model | Missing]:
+        """Return the answers in the order of ``wants``."""
+        return [self._answer(id, timeouts) for id in wants]
+
+    def fetch_each(
+        self, wants: Sequence[ModelId], timeouts: FetchTimeouts, oldest: int = 0
+    ) -> Iterator[Model | Missing]:
+        """Yield the answers. The network has decided about stale models, so ``oldest`` does not."""
+        return (self._answer(id, timeouts) for id in wants)
+
+    def _answer(self, id: ModelId, timeouts: FetchTimeouts) -> Model | Missing:
+        arrived = self._arrived
+        is_decided = id.kind == Kind.HALF_STEP and id.round == arrived.round and id != INITIAL
+        if is_decided and id.slot in arrived.missing:
+            return Missing(id, "known", WITHHELD)
+        if is_decided and id.slot in arrived.older:
+            return self._older(replace(id, round=arrived.older[id.slot]), timeouts)
+        return self._link.fetch([id], timeouts)[0]
+
+    def _older(self, id: ModelId, timeouts: FetchTimeouts) -> Model | Missing:
+        (answer,) = self._link.fetch([id], timeouts)
+        if isinstance(answer, Missing) or FAILED not in metadata_of(answer):
+            return answer
+        # The reader would report this failure for the round that it has asked for.
+        return Missing(id, FAILED, not_trained(id.node, metadata_of(answer)[FAILED]))

@@ -1,0 +1,77 @@
+"""The sum of the answers of a fetch, of which some may be missing or unfit."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+import numpy as np
+
+from ...server_free.arrays.mixing import Array, Mixture, RobustMixture
+from ...server_free.arrays.weighting import WeightedMixture
+from ...server_free.messages import ExchangeOptions
+from ...server_free.peers.types import Missing, ModelId
+from ...server_free.plans import Source
+from ..records import shown
+from .fallback import NotArrived
+from .notes import Heard, Notes
+from .validator import Received, Unusable
+
+AnyMixture = Mixture | RobustMixture | WeightedMixture
+
+
+def new_mixture(
+    options: ExchangeOptions, own: int, is_exact: bool, in_parts: bool = False
+) -> Mixture | WeightedMixture:
+    """Return an empty mixture with the run's weighting; ``is_exact`` if a group averages so."""
+    if options.weighted_by:
+        return WeightedMixture(own, is_exact, options.roles, in_parts)
+    return Mixture(own, roles=options.roles, in_parts=in_parts)
+
+
+@dataclass(slots=True)
+class Sum:
+    """Adds answers to a mixture one by one, and lists those that are ``missing``."""
+
+    mixture: AnyMixture
+    missing: NotArrived = field(default_factory=list)
+    _notes: dict[ModelId, Notes] = field(default_factory=dict)
+    _expected: dict[str, tuple[tuple[int, ...], np.dtype[np.generic]]] = field(default_factory=dict)
+
+    @property
+    def heard(self) -> Heard:
+        """The notes of all answers."""
+        return Heard(self._notes)
+
+    def add(self, source: Source, answer: Received | Missing) -> bool:
+        """Add the answer of a source, and return whether its model counts.
+
+        The model itself was validated on arrival. The records that travel with it have no signature
+        to compare with, so their arrays must have the shapes and dtypes of the first model added,
+        which is usually that of the own slot.
+        """
+        if isinstance(answer, Received | Unusable):
+            self._notes[answer.id] = answer.notes
+        if isinstance(answer, Missing):
+            self.missing.append((source, answer))
+            return False
+        found = {
+            name: (array.shape, array.dtype)
+            for name, array in answer.model.items()
+            if not self.mixture.roles.is_placeholder(name, array)
+        }
+        for name, (shape, dtype) in found.items():
+            others = self._expected.get(name, (shape, dtype))
+            if others != (shape, dtype):
+                reason = (
+                    f"node {source.node} sent {shown(name)!r} of shape {shape} and dtype {dtype}, "
+                    f"others have {others[0]} and {others[1]}"
+                )
+                self.missing.append((source, Missing(answer.id, "refused", reason)))
+                return False
+        self._expected.update(found)
+        self.mixture.add(source.slot, answer.model, source.weight, answer.notes.examples or 0.0)
+        return True
+
+    def finish(self) -> dict[str, Array]:
+        """Return the mixed model; can be called only once."""
+        return self.mixture.finish()

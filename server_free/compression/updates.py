@@ -1,0 +1,58 @@
+"""The codecs ``update:...``: a node sends only what its training has changed.
+
+The message for the half-step model h is Q(h - z), where the base z is the model from which the
+training began, and Q rounds at random. After an exact average, all nodes have the same z, so it
+seldom has to travel; see ``clients/exchange/bases.py``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import replace
+from functools import partial
+from typing import ClassVar
+
+from ..arrays.models import LazyModel, Model, same_bits, with_metadata
+from ..arrays.roles import ALL_WEIGHTS, Handling
+from .compressor import BASE, Base, Compressor, Encoded
+from .encoding import coding_words, compress, decompress
+
+
+class Updates(Compressor):
+    """Sends the difference of each model to its base."""
+
+    needs_base: ClassVar[bool] = True
+    needs_same_sums: ClassVar[bool] = True  # the sum is the next base
+
+    def encode(
+        self,
+        slot: int,
+        round: int,
+        h: Model,
+        *,
+        whole: bool,
+        handling: Handling = ALL_WEIGHTS,
+        base: Base | None = None,
+    ) -> Encoded:
+        """Return the update. Arrays without a base are exact."""
+        # The average of parts that were published with another codec has no base.
+        if base is None or self.quantizer is None:
+            return Encoded(h, h)
+        old = base.arrays
+        exact = (h.keys() - old.keys()) | handling.exact
+        for name, first in handling.tied.items():
+            # One update keeps them equal only if they were equal before.
+            if name in exact or first in exact or not same_bits(old[name], old[first]):
+                exact |= {first, *(n for n, other in handling.tied.items() if other == first)}
+        if exact >= h.keys():
+            return Encoded(h, h)  # so that no reader fetches the base in vain
+        bits = coding_words(self.seed, round, slot)
+        message = compress(h, self.quantizer, bits, old, replace(handling, exact=frozenset(exact)))
+        seen = LazyModel(partial(decompress, message, old))
+        return Encoded(with_metadata(message, **{BASE: base.name}), seen)
+
+    def for_slices(self, handling: Handling, left_out: Collection[str]) -> Handling:
+        """Round the first of tied arrays too, if the others are copied from it."""
+        sent = (pair for pair in handling.tied.items() if pair[0] not in left_out)
+        # An update of zeros keeps the bits of a frozen array.
+        return Handling(handling.exact.union(*sent), handling.unchanged, handling.fragile)
