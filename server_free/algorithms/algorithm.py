@@ -121,6 +121,10 @@ class Algorithm(ABC):
             )
         return topology
 
+    def warn_if_unstable(self, topology: Topology, round: int) -> None:
+        """Warn if the models may diverge on the topology of the live nodes from ``round`` on."""
+        return
+
     def reweighted(self, topology: Topology) -> Topology:
         """Return the same graph with the weights to use while all slots have a holder.
 

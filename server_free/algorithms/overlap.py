@@ -74,6 +74,12 @@ class Overlap(Momentum):
             raise PlanError(f"overlap is True, but {_instability(topology, self.beta)}")
         return topology
 
+    def warn_if_unstable(self, topology: Topology, round: int) -> None:
+        """Warn if the rule is not stable on this topology."""
+        if not self.works_with(topology):
+            text = "overlap is True, and %d nodes train from round %d on; %s"
+            log(WARNING, text, topology.num_nodes, round, _instability(topology, self.beta))
+
     def init(self, model: Vector) -> State:
         """Return the state that trains from this model, without momentum."""
         own = super().init(model).own if self.beta else {}
@@ -136,13 +142,6 @@ def is_partly_pruned(s: Any, z: Any) -> bool:
     if s.dtype.kind != "f" or not is_zero.any():
         return False
     return bool((is_zero & np.signbit(s) & (z != 0)).any())
-
-
-def warn_if_unstable(topology: Topology | None, beta: float, round: int) -> None:
-    """Warn if the topology for the nodes that are there from ``round`` on is not stable."""
-    if topology is not None and not is_stable(topology, beta):
-        text = "overlap is True, and %d nodes train from round %d on; %s"
-        log(WARNING, text, topology.num_nodes, round, _instability(topology, beta))
 
 
 def _instability(topology: Topology, beta: float) -> str:

@@ -8,7 +8,6 @@ from logging import WARNING
 
 from msgspec import structs
 
-from ...server_free.algorithms.overlap import Overlap, warn_if_unstable
 from ...server_free.plans import VACANT, Plan
 from ...server_free.support.logs import log, node_list
 from ...server_free.topologies import num_parts, resized
@@ -182,8 +181,8 @@ def _warn_of_topology(plan: Plan, first: int, live: set[int]) -> None:
     if not held:
         return
     smaller = resized(plan.topology, len(held))
-    if isinstance(plan.algorithm, Overlap):
-        warn_if_unstable(smaller, plan.algorithm.beta, first)
+    if smaller is not None:
+        plan.algorithm.warn_if_unstable(smaller, first)
     if smaller or len(held) == plan.num_slots:
         return
     topology, _ = plan.topology_in(first)
