@@ -115,9 +115,9 @@ class SegmentLoop:
         """Train the next segment, and return the evaluations that were part of it."""
         run = self.run
         self.policy = policy
-        self.prepare()
+        self.prepare()  # nodes return, join and leave
         order = run.planner.next_order(run.spec, run.state, policy)
-        records = configure(order)
+        records = configure(order)  # what the user's code writes for each node
         order = order.only(records.by_node)
         run.journal(order)
         answers, wall_s = run.train(order, records, self.is_stop_requested)

@@ -62,7 +62,7 @@ class TrainingRun:
     def apply(self, outcome: Outcome) -> None:
         """Apply an outcome to the state, and pass it on to the records."""
         self.state.apply(outcome)
-        for record in self.records:
+        for record in self.records:  # the log, the run folder, the checkpoint
             record.add(outcome)
 
     def journal(self, order: SegmentOrder) -> None:

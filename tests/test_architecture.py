@@ -1,0 +1,42 @@
+"""The pages for contributors show the code as it is."""
+
+import re
+
+import pytest
+
+from code_blocks import blocks_of
+from source_tree import ROOT, source_files
+
+PAGE = ROOT / "docs" / "architecture.md"
+EXCERPTS = [block for block in blocks_of(PAGE) if block.why_not.startswith("an excerpt of ")]
+
+
+def statements(code):
+    """Return the lines of some code, without indentation and comments."""
+    lines = (line.partition("  # ")[0].strip() for line in code.splitlines())
+    return [line for line in lines if line]
+
+
+def test_both_loops_are_shown():
+    files = {block.why_not.split()[-1] for block in EXCERPTS}
+    assert {"strategies/loop/segments.py", "clients/rounds.py"} <= files
+
+
+@pytest.mark.parametrize("block", EXCERPTS, ids=lambda block: block.why_not.split()[-1])
+def test_an_excerpt_is_in_its_file(block):
+    source = "\n".join(statements((ROOT / block.why_not.split()[-1]).read_text()))
+    pieces = "\n".join(statements(block.code)).split("\n...\n")
+    assert re.search(".*".join(map(re.escape, pieces)), source, re.DOTALL)
+
+
+@pytest.mark.parametrize("page", [PAGE, ROOT / "CONTRIBUTING.md"], ids=lambda page: page.name)
+def test_the_files_that_a_page_names_exist(page):
+    named = re.findall(r"`((?:strategies|clients|server_free|tests)/[\w/.]*)`", page.read_text())
+    assert named
+    assert [path for path in named if not (ROOT / path).exists()] == []
+
+
+def test_the_tree_has_every_folder():
+    tree = next(block.code for block in blocks_of(PAGE) if block.code.startswith("strategies/"))
+    folders = {path.split("/")[1] for path in source_files() if path.count("/") > 1}
+    assert {name for name in folders - {"flwr_gossip"} if f"{name}/" not in tree} == set()
