@@ -43,7 +43,7 @@ from ..run.order import SegmentOrder
 from ..run.outcome import Members, Outcome, SegmentEnd, merged
 from ..run.spec import RunSpec
 from ..settings import Settings
-from .journal import Entry, Resumption, RunHead, SavedSegment, run_identity
+from .journal import Entry, Resumption, RunHead, SavedOrder, SavedSegment, run_identity
 from .saved_run import INITIAL, SavedRun, mean_file, read_run
 
 _JOURNAL = "run.jsonl"
@@ -109,7 +109,7 @@ class Checkpoint:
     def add_order(self, order: SegmentOrder) -> None:
         """Write the order of a segment."""
         with suppress(OSError):  # the segment's outcome meets the same error, and reports it
-            self._append(order)
+            self._append(SavedOrder.of(order))
 
     def add(self, outcome: Outcome) -> None:
         """Keep an outcome, and write all of a segment in one line when it ends.

@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 from flwr.app import ArrayRecord, MetricRecord
+from msgspec.structs import replace
 
 from ...server_free.algorithms import name_of, options_of
 from ...server_free.arrays.layouts import Names
@@ -21,7 +22,7 @@ from ...server_free.migrations.formats import CHECKPOINT
 from ...server_free.plans import Plan
 from ...server_free.runs.verdict import Verdict
 from ..results import METRICS, NodeEvaluation, TrafficTotal, storable
-from ..run.order import SegmentOrder
+from ..run.order import SegmentOrder, Task
 from ..run.outcome import Members, Outcome, SegmentEnd, ServedModel
 from ..run.spec import Reshaped
 from ..settings import Settings
@@ -52,6 +53,31 @@ class RunHead(msgspec.Struct):
     whole_models: bool = False
     as_server: bool = False
     format: int = CHECKPOINT.number
+
+
+class SavedOrder(msgspec.Struct, tag="order"):
+    """The stored form of a :class:`.SegmentOrder`, which stays short for thousands of nodes."""
+
+    rounds: SegmentOrder
+    """The order without its tasks."""
+    tasks: list[tuple[int, int, Task]]
+    """The first and the last of consecutive nodes, and the task that they all have."""
+
+    @staticmethod
+    def of(order: SegmentOrder) -> SavedOrder:
+        """Return the stored form of an order."""
+        tasks: list[tuple[int, int, Task]] = []
+        for node, task in sorted(order.tasks.items()):
+            if tasks and tasks[-1][1:] == (node - 1, task):
+                tasks[-1] = (tasks[-1][0], node, task)
+            else:
+                tasks.append((node, node, task))
+        return SavedOrder(replace(order, tasks={}), tasks)
+
+    def order(self) -> SegmentOrder:
+        """Return the order."""
+        tasks = {node: task for first, last, task in self.tasks for node in range(first, last + 1)}
+        return replace(self.rounds, tasks=tasks)
 
 
 class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segment"):
@@ -158,7 +184,7 @@ class Resumption(msgspec.Struct, tag="resumption"):
     run_no: int
 
 
-Entry = SegmentOrder | SavedSegment | Resumption | Members
+Entry = SavedOrder | SavedSegment | Resumption | Members
 """A line after the first one."""
 
 

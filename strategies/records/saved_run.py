@@ -27,7 +27,7 @@ from ..run.order import SegmentOrder
 from ..run.outcome import Members, Outcome, merged
 from ..run.state import RunState
 from ..settings import Settings
-from .journal import Entry, Resumption, RunHead, SavedSegment, run_identity
+from .journal import Entry, Resumption, RunHead, SavedOrder, SavedSegment, run_identity
 
 INITIAL = "initial.model"
 
@@ -131,7 +131,7 @@ def read_run(folder: Path, records: Sequence[Record]) -> SavedRun:
     for entry in msgspec.convert(others, list[Entry], str_keys=True):
         if isinstance(entry, Resumption):
             run_no = entry.run_no
-        elif isinstance(entry, SegmentOrder):
+        elif isinstance(entry, SavedOrder):
             unfinished = entry
         elif isinstance(entry, SavedSegment):
             outcomes.append(entry.outcome())
@@ -150,7 +150,8 @@ def read_run(folder: Path, records: Sequence[Record]) -> SavedRun:
         outcome = replace(outcome, served=replace(served, arrays=arrays))
     state = RunState(plan, GossipResult(arrays=to_record(initial)))
     state.apply(outcome)
-    return SavedRun(folder, head, initial, outcome, state, run_no, unfinished)
+    order = unfinished.order() if unfinished else None
+    return SavedRun(folder, head, initial, outcome, state, run_no, order)
 
 
 def _read_model(path: Path) -> Model:

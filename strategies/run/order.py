@@ -53,7 +53,7 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     sits_out: bool = False
 
 
-class SegmentOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, tag="order"):
+class SegmentOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, tag="segment"):
     """Tells nodes to train in the rounds ``first`` to ``last``, and to do their tasks.
 
     If last < first, they only register the run with their peers, probe the peers of others, and do

@@ -1,6 +1,5 @@
 """A run is the sum of its outcomes, whether these come from the nodes or from a checkpoint."""
 
-import json
 from dataclasses import fields
 
 import msgspec
@@ -10,6 +9,7 @@ from flwr.app import MetricRecord
 from common.apps import Crash, initial, play, quadratic_app
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
 from flwr_gossip.strategies.loop.training_run import TrainingRun
+from flwr_gossip.strategies.records.journal import SavedOrder
 from flwr_gossip.strategies.results import NodeEvaluation, TrafficTotal
 from flwr_gossip.strategies.run.order import (
     EvaluationOrder,
@@ -101,14 +101,22 @@ def test_an_order_can_be_stored(order):
     assert msgspec.json.decode(msgspec.json.encode(order), type=Order) == order
 
 
+def test_the_stored_order_of_many_nodes_is_short():
+    tasks = {node: Task(sits_out=node == 70) for node in range(10_000) if node != 500}
+    order = SegmentOrder(first=1, last=1, tasks=tasks)
+    stored = msgspec.json.encode(SavedOrder.of(order))
+    assert len(stored) < 200
+    assert msgspec.json.decode(stored, type=SavedOrder).order() == order
+
+
 def test_an_order_is_in_the_journal_before_any_node_has_it(tmp_path):
     seen = set()
 
     def look(node, round):
         last_line = (tmp_path / "run.jsonl").read_text().splitlines()[-1]
-        order = json.loads(last_line.partition(" ")[2])
-        assert order["type"] == "order" and str(node) in order["tasks"]
-        seen.add((order["first"], order["last"]))
+        order = msgspec.json.decode(last_line.partition(" ")[2], type=SavedOrder).order()
+        assert node in order.tasks
+        seen.add((order.first, order.last))
 
     strategy = Gossip("ring", rounds_per_message=4, checkpoint=tmp_path)
     app = quadratic_app(before_train=look)
