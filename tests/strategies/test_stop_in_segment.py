@@ -33,7 +33,7 @@ from flwr_gossip.server_free.peers.tunnel.tickets import TOKEN_VARIABLE
 from flwr_gossip.server_free.peers.types import Kind, RunContext
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
-from flwr_gossip.strategies.loop import training_run as run
+from flwr_gossip.strategies.runtimes.deployment import Deployment
 
 pytestmark = pytest.mark.usefixtures("patient_probes", "running_clock")
 ROUNDS, STOP_IN = 24, 5
@@ -44,15 +44,15 @@ class StoppedRun:
 
     def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.folder, self.calls, self.has_asked = folder, Calls(), Event()
-        shorten = run.shorten_segment
+        shorten = Deployment.shorten
 
-        def shorten_and_tell(*arguments: Any) -> int:
+        def shorten_and_tell(*arguments: Any) -> int | None:
             try:
                 return shorten(*arguments)
             finally:
                 self.has_asked.set()
 
-        monkeypatch.setattr(run, "shorten_segment", shorten_and_tell)
+        monkeypatch.setattr(Deployment, "shorten", shorten_and_tell)
 
     def before_train(self, node: int, round: int) -> None:
         if round == STOP_IN:
