@@ -17,6 +17,7 @@ from contextlib import closing
 from http.client import HTTPConnection
 from importlib import import_module
 from inspect import Parameter, Signature
+from itertools import pairwise
 from pathlib import Path
 from threading import Thread
 from typing import Any
@@ -107,8 +108,10 @@ def members(cls: type) -> set[str]:
         if base.__module__.startswith(PACKAGE):
             names |= {*vars(base), *inspect.get_annotations(base)}
             if inspect.isfunction(init := vars(base).get("__init__")):
-                steps = dis.get_instructions(init)
-                names |= {step.argval for step in steps if step.opname == "STORE_ATTR"}
+                # In self.a.b = ..., an attribute is loaded last, and b is not one of this class.
+                steps = pairwise(dis.get_instructions(init))
+                stored = (step for before, step in steps if before.opname != "LOAD_ATTR")
+                names |= {step.argval for step in stored if step.opname == "STORE_ATTR"}
     special = {"__call__", "__enter__", "__getitem__", "__iter__", "__len__", "__add__"}
     return {name for name in names if not name.startswith("_") or name in special}
 
