@@ -85,6 +85,25 @@ def test_the_server_gets_the_arguments_that_go_with_the_clients(tmp_path):
     assert config_of(plan(tmp_path, files))["server-command"] == "server.py --data b.csv"
 
 
+def test_a_server_command_that_the_script_rejects_is_not_dropped_in_silence(tmp_path):
+    files = {
+        "server.py": f'{SERVER}p.add_argument("--rounds", default=9)',
+        "run.sh": loop("for i in 0 1").replace("server.py", "server.py -r 3"),
+    }
+    conversion = plan(tmp_path, files)
+    assert config_of(conversion)["server-command"] == "server.py"
+    assert "does not seem to take the arguments in run.sh:1" in str(conversion.notes)
+
+
+@pytest.mark.parametrize(
+    ("code", "prefix"),
+    [("TOTAL = 2", ""), ("expandvars('data/${TOTAL}')", "TOTAL=2 "), ("env('TOTAL')", "TOTAL=2 ")],
+)
+def test_a_variable_of_the_shell_counts_only_if_the_code_may_read_it(tmp_path, code, prefix):
+    files = {"client.py": OPTIONS + code, "run.sh": "export TOTAL=2\n" + loop("for i in 0 1")}
+    assert config_of(plan(tmp_path, files))["client-command"] == prefix + FROM_0
+
+
 BOTH = """
 import sys, flwr as fl
 {}
@@ -131,6 +150,7 @@ def loop(head, arguments="--id $i"):
         (loop("for i in 0 1 2"), FROM_0, 3),
         (loop("for i in `seq 4`", '-i "${i}"'), FROM_1, 4),
         (loop("N=${1:-5}\nfor i in $(seq 0 $((N - 1)))", "--id=$i > log$i 2>&1"), FROM_0, 5),
+        (loop("N=3\nfor i in `seq 0 $(expr $N - 1)`"), FROM_0, 3),
         (loop("for i in {1..3}", "\\\n --id $(( i - 1 )) | tee log"), FROM_0, 3),
         (loop("N=3\nfor (( i = 1; i <= $N; i++ ))"), FROM_1, 3),
         (loop("for i in $(seq 1 $1)"), FROM_1, 2),

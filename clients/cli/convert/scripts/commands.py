@@ -122,7 +122,9 @@ def command_of(launch: Launch, script: Script) -> Command | None:
         return None
     variables = {one.name: one for one in script.inputs if one.is_environment}
     for name, value in launch.call.environment:
-        may_be_read = script.may_read_more or name in script.text or "hydra" in script.text
+        # A Python variable of the same name does not read the environment.
+        is_named = re.search(rf"""(["']|\$\{{?){re.escape(name)}\b""", script.text)
+        may_be_read = script.may_read_more or is_named or "hydra" in script.text
         if may_be_read and not FOR_THE_MACHINE.fullmatch(name) and not _SECRET.fullmatch(name):
             arguments.append(Argument(variables.get(name, Input(name, f"{name}=")), value))
     checked = [replace(one, value=UNKNOWN) if _is_blank(one) else one for one in arguments]

@@ -83,8 +83,13 @@ def single_command(script: Script, launches: Sequence[Launch], flag: str) -> Dec
         blanks = as_flags(flag, [plain])
         question = f"The script needs {', '.join(plain.unknown)}. Fill in {blanks}."
         return Decision((plain,), question=question + (listed and f" The project shows:{listed}"))
-    note = f"{runner} runs `{plain}`, with its defaults. The project also shows:{listed}"
-    return Decision((plain,), note if listed else "")
+    note = f"{runner} runs `{plain}`, with its defaults."
+    if listed:
+        return Decision((plain,), f"{note} The project also shows:{listed}")
+    if launches:
+        rejected = f"The script does not seem to take the arguments in {launches[0].place}."
+        return Decision((plain,), f"{note} {rejected} {flag} gives it others.")
+    return Decision((plain,))
 
 
 def client_commands(

@@ -280,6 +280,8 @@ class Shell:
                 return " ".join(_sequence(first, "1", last))
             case ("seq", first, step, last):
                 return " ".join(_sequence(first, step, last))
+            case ("expr", *terms):
+                return self._arithmetic(" ".join(terms))
             case ("pwd", *_):
                 return str(calls[-1].directory)
             case ("dirname", *_, path) if UNKNOWN not in path:
