@@ -72,9 +72,7 @@ class StartCall:
         if len(in_order) > len(names) or given.keys() & by_name.keys():
             raise PlanError(f"{name} got too many arguments by position; write their names.")
         for key in by_name:
-            if key not in (*names, *_BY_NAME[name]):
-                advice = "Add them in serverless_app.py" if key == "mods" else "Remove it"
-                raise PlanError(f"{name} got {key}, which Flower does not take there. {advice}.")
+            check_argument(name, key)
         given.update(by_name)
         call = StartCall(name, {key: value for key, value in given.items() if value is not None})
         call._check()
@@ -191,6 +189,13 @@ class StartCall:
             raise PlanError(f"actor_kwargs has {unknown[0]}, allowed is only on_actor_init_fn.")
         if "server" in given or "strategy" in given:
             _check_strategy(self.strategy)
+
+
+def check_argument(function: str, key: str) -> None:
+    """Raise ``PlanError`` if no Flower has an argument of this name in a ``start_*`` function."""
+    if key not in (*_IN_ORDER[function], *_BY_NAME[function]):
+        advice = "Add them in serverless_app.py" if key == "mods" else "Remove it"
+        raise PlanError(f"{function} got {key}, which Flower does not take there. {advice}.")
 
 
 def _check_strategy(strategy: Any) -> None:

@@ -245,6 +245,36 @@ fl.simulation.start_simulation(
     assert "value 3.0" in run_app_in_process(tmp_path, 2, "")
 
 
+def test_the_results_of_a_client_of_flower_0_are_completed(tmp_path):
+    script = """
+import flwr as fl, numpy as np
+from flwr.common import EvaluateRes, ParametersRes, parameters_to_weights, weights_to_parameters
+class Client(fl.client.Client):
+    def get_parameters(self):
+        return ParametersRes(parameters=weights_to_parameters([np.ones(1)]))
+    def fit(self, ins):
+        trained = [parameters_to_weights(ins.parameters)[0] + 1]
+        return fl.common.FitRes(num_examples=1, parameters=fl.common.weights_to_parameters(trained))
+    def evaluate(self, ins):
+        loss = float(parameters_to_weights(ins.parameters)[0][0])
+        return EvaluateRes(loss=loss, num_examples=1, metrics={"kept": 1})
+history = fl.simulation.start_simulation(client_fn=lambda _: Client(), num_clients=2, num_rounds=2)
+print("last", history.losses_distributed[-1])
+"""
+    conversion = plan_conversion(write(tmp_path, {"main.py": script}))
+    assert not conversion.outdated
+    conversion.apply()
+    assert not plan_conversion(tmp_path).changes
+    assert "last (2, 3.0)" in run_app_in_process(tmp_path, 2, "")
+
+
+def test_an_argument_that_the_run_would_refuse_is_named_beforehand(tmp_path):
+    script = "import flwr as fl\nfl.simulation.start_simulation(num_clients=2,\n dashboard=True)"
+    conversion = plan_conversion(write(tmp_path, {"main.py": script}))
+    assert conversion.outdated == ["main.py:3"]
+    assert "got dashboard, which Flower does not take there" in str(conversion.notes)
+
+
 def test_an_app_inside_a_function_needs_no_components(tmp_path):
     script = f"{FLOWER}def main():\n    run(fl.server.ServerApp(), fl.client.ClientApp(f))\nmain()"
     write(tmp_path, {"pyproject.toml": "[tool.flwr.app]\nrounds = 3", "main.py": script})

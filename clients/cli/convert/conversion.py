@@ -12,13 +12,14 @@ from pathlib import Path
 
 from ....server_free.errors import PlanError
 from ....server_free.files import read_text, write_whole
-from .old_flower import moved, renamed_keywords
+from .old_flower import missing_fields, moved, renamed_keywords
 from .packaging.dependency import VENDORED, conflicts, local_source, raised_limits, with_dependency
 from .packaging.project_table import with_project_table
 from .source.modules import Module, Node
 from .source.project_code import Code
 
 _MOVED = "This name is updated for the installed Flower, or removed if it is gone and unused."
+_COMPLETED = "This result gets the fields that Flower has required since 1.0."
 _RENAMED = (
     "This argument of Flower 0.x is updated. Check the strategy's defaults too: fraction_fit and "
     "fraction_eval were 0.1, and are now 1."
@@ -72,6 +73,11 @@ class Conversion:
             module = code.module[place]
             module.replace(*module.span(place), text)
             self.notes[advice].append(self.place(module, place))
+        for call, arguments in missing_fields(code):
+            module = code.module[call]
+            module.add_argument(call, arguments)
+            module.add_import("import flwr.common", call)
+            self.notes[_COMPLETED].append(self.place(module, call))
         for module in dict.fromkeys(code.module.values()):
             text = module.edited()
             if text != module.text:

@@ -12,7 +12,7 @@ from itertools import islice
 from ....server_free.strategy_source import INSTEAD, base_advice, objections
 from ....server_free.unsupported import why_unsupported
 from .conversion import Conversion
-from .old_flower import old_calls, removed
+from .old_flower import old_calls, refused_arguments, removed
 from .source.configured_code import ConfiguredCode
 from .source.modules import Module, is_flower
 from .source.project_code import Code, Value
@@ -61,7 +61,7 @@ def judge(
     for directory in dict.fromkeys([conversion.folder, modules[0].path.parent]):
         if is_flower(directory / "flwr"):
             conversion.obstacles[_OWN_FLOWER].append(conversion.name(directory / "flwr"))
-    for node, advice in removed(code):
+    for node, advice in [*removed(code), *refused_arguments(code)]:
         conversion.notes[advice].append(place(node))
         conversion.outdated.append(place(node))
     for node, advice in old_calls(code):

@@ -11,6 +11,8 @@ from importlib import import_module
 from importlib.metadata import version
 from importlib.util import find_spec
 
+from ....server_free.errors import PlanError
+from ...scripts.calls import check_argument
 from .source.project_code import Code
 
 _STARTS = r"flwr\.(\w+\.)+start_(server|client|numpy_client|simulation)"
@@ -23,8 +25,16 @@ _NEW_KEYWORDS = {
 _EVALUATE = "lambda server_round, parameters, config, evaluate={}: evaluate(parameters)"
 _NEW_NAMES = {
     "Weights": "NDArrays",
+    "ParametersRes": "GetParametersRes",
     "weights_to_parameters": "ndarrays_to_parameters",
     "parameters_to_weights": "parameters_to_ndarrays",
+}
+_OK = 'flwr.common.Status(flwr.common.Code.OK, "")'
+# The fields of a client's results that Flower 0.x did not require, with the values that it implied.
+_NEW_FIELDS = {
+    "ParametersRes": {"status": _OK},
+    "FitRes": {"status": _OK, "metrics": "{}"},
+    "EvaluateRes": {"status": _OK, "metrics": "{}"},
 }
 # The public modules that may have taken over a name from below a package. Strategies come first,
 # since flwr.serverapp has other ones of the same names.
@@ -48,6 +58,33 @@ def removed(code: Code) -> Iterator[tuple[ast.AST, str]]:
             missing = "" if is_mended else _missing(name)
             if missing and not _is_optional(node, code):
                 yield node, f"Flower {version('flwr')} has {missing}. Update this code."
+
+
+def refused_arguments(code: Code) -> Iterator[tuple[ast.AST, str]]:
+    """Yield the arguments of the ``start_*`` functions that a converted script would refuse."""
+    for call in code.calls(_STARTS):
+        function = code.module[call].full_name(call.func)
+        if not re.fullmatch(_STARTS, function):  # another name for it, such as a partial
+            continue
+        for item in call.keywords:
+            try:
+                if item.arg:
+                    check_argument(function.rpartition(".")[2], item.arg)
+            except PlanError as error:
+                yield item, str(error)
+
+
+def missing_fields(code: Code) -> Iterator[tuple[ast.Call, str]]:
+    """Yield the clients' results in the form of Flower 0.x, each with the arguments to add."""
+    for call in (node for node in code.live if isinstance(node, ast.Call)):
+        package, _, name = code.module[call].full_name(call.func).rpartition(".")
+        given = [item.arg for item in call.keywords]
+        is_readable = not call.args and None not in given
+        if package.startswith("flwr.") and is_readable and "status" not in given:
+            fields = _NEW_FIELDS.get(name, {})
+            added = [f"{key}={value}" for key, value in fields.items() if key not in given]
+            if added:
+                yield call, ", ".join(added)
 
 
 def renamed_keywords(code: Code) -> Iterator[tuple[ast.keyword, str]]:
