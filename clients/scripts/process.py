@@ -219,14 +219,22 @@ def _libraries(folders: Folders) -> set[str]:
 
 
 def _project_modules(folders: Folders) -> Iterator[str]:
-    for name in set(sys.modules) - _libraries(folders):
+    libraries = _libraries(folders)
+    for name in set(sys.modules) - libraries:
         found = getattr(sys.modules.get(name), "__dict__", {})  # a lazy module would load itself
-        file = Path(found.get("__file__") or next(iter(found.get("__path__", ())), ""))
-        is_project = file.is_absolute() and is_own(folders.source_path(file), folders.app)
-        if is_project or name.partition(".")[0] in ("__main__", *_SINGLETONS):
+        file = str(found.get("__file__") or next(iter(found.get("__path__", ())), ""))
+        if _is_of_project(file, folders) or name.partition(".")[0] in ("__main__", *_SINGLETONS):
             yield name
         else:
-            _libraries(folders).add(name)
+            libraries.add(name)
+
+
+def _is_of_project(file: str, folders: Folders) -> bool:
+    # A shortcut for the thousands of modules of libraries, since pathlib is slow.
+    if folders.app.name not in file and folders.shown.name not in file:
+        return False
+    path = Path(file)
+    return path.is_absolute() and is_own(folders.source_path(path), folders.app)
 
 
 @contextmanager
