@@ -18,6 +18,7 @@ import tarfile
 import tempfile
 from contextlib import ExitStack, chdir, contextmanager, suppress
 from dataclasses import astuple
+from functools import cache
 from pathlib import Path
 from typing import get_args
 
@@ -267,17 +268,22 @@ def write_archive(path):
                     archive.addfile(member, content)
 
 
+@cache
+def _files(version):
+    """Return path -> content of the samples of a version."""
+    with tarfile.open(STORED / f"{version}.tar.xz") as archive:
+        return {member.name: archive.extractfile(member).read() for member in archive}
+
+
 def unpack(version, folder, only=""):
     """Write the samples of a version whose paths begin with ``only``; return the right results."""
-    with tarfile.open(STORED / f"{version}.tar.xz") as archive:
-        for member in archive:
-            if member.name == "expected.json":
-                expected = json.load(archive.extractfile(member))
-            elif member.name.startswith(only):
-                for parent in reversed(Path(member.name).parents):
-                    (folder / parent).mkdir(0o700, exist_ok=True)
-                (folder / member.name).write_bytes(archive.extractfile(member).read())
-    return expected
+    files = _files(version)
+    names = [name for name in files if name.startswith(only) and name != "expected.json"]
+    for parent in sorted({parent for name in names for parent in Path(name).parents}):
+        (folder / parent).mkdir(0o700, exist_ok=True)
+    for name in names:
+        (folder / name).write_bytes(files[name])
+    return json.loads(files["expected.json"])
 
 
 def recorded():
