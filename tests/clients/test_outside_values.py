@@ -1,6 +1,7 @@
 """``convert`` names the node config and the environment that a project's code expects."""
 
 import shlex
+import sys
 
 import pytest
 from typer.testing import CliRunner
@@ -57,7 +58,7 @@ def make(folder, read, files, name="sites"):
 
 @pytest.mark.parametrize(("readme", "mean"), [("", 3.5), (SITES, 5.5)])
 def test_the_printed_command_gives_the_nodes_their_config(tmp_path, monkeypatch, readme, mean):
-    monkeypatch.syspath_prepend(tmp_path)  # so that the path is restored
+    monkeypatch.setattr(sys, "path", list(sys.path))  # so that the path is restored
     make(tmp_path, 'context.node_config["client_id"]', {"README.md": readme}, f"sites{len(readme)}")
     output = CliRunner().invoke(app, ["convert", str(tmp_path), "--apply"]).output
     assert "reads client_id from the node config" in output

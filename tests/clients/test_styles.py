@@ -177,7 +177,7 @@ def sgd_step(net: Net, node: int, optimizer: torch.optim.Optimizer | None = None
     loss = nn.functional.cross_entropy(net(x), y)
     loss.backward()
     optimizer.step()
-    return float(loss)
+    return loss.item()
 
 
 def torch_app(*mods: Mod) -> ClientApp:

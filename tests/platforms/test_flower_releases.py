@@ -46,6 +46,7 @@ def test_a_sharded_grid_returns_all_replies_by_default(monkeypatch: pytest.Monke
     grid = object.__new__(sharded.ShardedGrid)
     grid._replies = {arrived.metadata.reply_to_message_id: arrived}
     grid._calls = {"reference": (None, messages[1:])}
+    grid._name = shard._name
     grid._only_worker = shard._only_worker
     monkeypatch.setattr(sharded.ray, "wait", lambda calls, **options: (calls, []))
     monkeypatch.setattr(sharded.ray, "get", lambda reference: [later])

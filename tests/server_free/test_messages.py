@@ -60,6 +60,7 @@ RUN = RunSetup(
 )
 NESTED: dict[str, Any] = {
     "RunSetup": RUN,
+    "Signature": RUN.signature,
     "dict[int, str]": {1: "text"},
     "dict[int, dict[str, Any]]": {1: {"rate": 0.5, "note": b"\x00", "name": "a"}},
     "dict[Count, Count]": {1: 300},
