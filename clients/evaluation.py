@@ -16,11 +16,11 @@ from ..server_free.runs.saved_models import ModelInfo, save_model
 from ..server_free.support.logs import log
 from .instructions import user_config
 from .outcomes import Metrics, Usage
-from .records import users_records
 from .reports import evaluation_report
 from .session import Session, open_session
-from .user_code import UserCode
-from .user_errors import fault_of
+from .user.records import users_records
+from .user.user_code import UserCode
+from .user.user_errors import fault_of
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,7 @@ from ..server_free.messages import (
     Request,
     SegmentRequest,
 )
-from .records import record_of, records_of, users_records
+from .user.records import record_of, records_of, users_records
 
 
 @dataclass(frozen=True, slots=True)

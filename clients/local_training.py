@@ -16,17 +16,17 @@ from ..server_free.arrays.models import Model
 from ..server_free.arrays.weighting import examples_in
 from ..server_free.flower_internals import from_record
 from ..server_free.messages import Findings
-from .adapters import views_of
 from .exchange import HalfStep, frozen_arrays
-from .first_reply import NO_START, keep_reply, take_reply
 from .instructions import Instructions
 from .noise import NoisyTraining, TrainReply
 from .outcomes import Fault, TrainingOutcome
 from .privacy import PrivacyBudget
-from .records import join
-from .trained import OtherShapes
-from .user_code import UserCode
-from .user_errors import fault_of
+from .user.adapters import views_of
+from .user.first_reply import NO_START, keep_reply, take_reply
+from .user.records import join
+from .user.trained import OtherShapes
+from .user.user_code import UserCode
+from .user.user_errors import fault_of
 
 
 class Trained(NamedTuple):

@@ -40,13 +40,13 @@ from ..server_free.peers.types import WIRE_VERSION
 from ..server_free.support.logs import log
 from ..server_free.support.versions import mixed_versions
 from ..server_free.unsupported import why_unsupported
-from .adapters import adapter_for
 from .evaluation import run_evaluation
-from .private_layers import PrivateLayers
-from .records import record_of, records_of
 from .segment import run_segment
 from .session import configured_peer
-from .user_code import UserCode
+from .user.adapters import adapter_for
+from .user.private_layers import PrivateLayers
+from .user.records import record_of, records_of
+from .user.user_code import UserCode
 
 
 def _log_if_other_strategy(msg: Message) -> None:

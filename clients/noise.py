@@ -36,8 +36,8 @@ from ..server_free.flower_internals import (
     with_mods,
 )
 from ..server_free.messages import RunSetup
-from .adapters import checked_reply
-from .records import records_of
+from .user.adapters import checked_reply
+from .user.records import records_of
 
 _SEEDS_BY_HAND = 2**32
 """Seeds that people choose are below this number; PyTorch's own have 64 random bits."""

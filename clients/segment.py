@@ -27,13 +27,13 @@ from .local_training import LocalTrainer
 from .noise import NoisyTraining
 from .outcomes import Fault, LastMixing, Progress, RoundOutcome, Usage, Work
 from .privacy import PrivacyBudget
-from .records import state_key
 from .reports import report_of
 from .rounds import run_round
 from .session import Session, open_session
 from .steps import Participant
-from .user_code import UserCode
-from .user_errors import fault_of
+from .user.records import state_key
+from .user.user_code import UserCode
+from .user.user_errors import fault_of
 
 
 def run_segment(request: SegmentRequest, code: UserCode, msg: Message) -> Message:

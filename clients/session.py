@@ -32,7 +32,7 @@ from ..server_free.reachability import Probed
 from ..server_free.support.logs import log
 from .exchange import Exchange, Mixed, Notes
 from .outcomes import Usage
-from .records import record_of, split
+from .user.records import record_of, split
 
 PADDING_BYTES = 1 << 20
 """Allowance for what a serialized model has between its arrays, which are aligned to 8 bytes."""

@@ -11,12 +11,12 @@ from ..server_free.arrays.layouts import ArrayLayout
 from ..server_free.arrays.models import Model
 from ..server_free.messages import OTHER_SHAPES, SITS_OUT, Findings
 from .exchange import HalfStep, Mixed
-from .first_reply import NO_START, awaits_shapes, is_stand_in
 from .instructions import Instructions
 from .local_training import LocalTrainer, Start, half_step
 from .outcomes import EvaluationOutcome, Progress, TrainingOutcome
 from .session import Session
-from .user_code import UserCode
+from .user.first_reply import NO_START, awaits_shapes, is_stand_in
+from .user.user_code import UserCode
 
 
 @dataclass(frozen=True, slots=True)

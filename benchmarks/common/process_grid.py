@@ -30,7 +30,7 @@ from flwr.proto.message_pb2 import Message as ProtoMessage
 
 from common.bad_lines import Line, Network
 from common.workers import rss_bytes
-from flwr_gossip.clients.records import records_of
+from flwr_gossip.clients.user.records import records_of
 from flwr_gossip.server_free.files import TemporaryFolder
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.simulation import InProcessGrid

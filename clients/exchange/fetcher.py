@@ -18,7 +18,7 @@ from ...server_free.peers.types import INITIAL, FetchTimeouts, Kind, Missing, Mo
 from ...server_free.plans import Plan, Source
 from ...server_free.support.logs import RateLimitedLog, brief
 from ...server_free.support.platforms import keep_free_memory, return_free_memory
-from ..records import MIN_COLLECTED_BYTES, join, plain, split
+from ..user.records import MIN_COLLECTED_BYTES, join, plain, split
 from . import ties
 from .model_parts import ModelParts, average_id, in_models
 from .notes import ROUND, Notes

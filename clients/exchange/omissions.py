@@ -34,7 +34,7 @@ from ...server_free.errors import PeerError, WireError
 from ...server_free.peers.client.connect import PeerClient
 from ...server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId
 from ...server_free.support.logs import brief
-from ..records import plain
+from ..user.records import plain
 from .model_parts import ModelParts
 
 OMITTED = "omitted"

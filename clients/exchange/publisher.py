@@ -15,7 +15,7 @@ from ...server_free.arrays.roles import Roles
 from ...server_free.compression import Base
 from ...server_free.peers.types import Kind, ModelId
 from ...server_free.plans import VACANT, Plan
-from ..records import join, split
+from ..user.records import join, split
 from .averaging import Published, Sent
 from .bases import Bases
 from .fetcher import Latest

@@ -20,7 +20,7 @@ from ...server_free.arrays.roles import Roles
 from ...server_free.messages import Arrived, Finding, Findings, MissingModel
 from ...server_free.peers.types import Missing, ModelId
 from ...server_free.plans import Plan, in_turn
-from ..records import join, split
+from ..user.records import join, split
 from .averaging import Mixed
 from .fallback import missing_models
 from .fetcher import Fetcher

@@ -11,7 +11,7 @@ from ...server_free.arrays.weighting import WeightedMixture
 from ...server_free.messages import ExchangeOptions
 from ...server_free.peers.types import Missing, ModelId
 from ...server_free.plans import Source
-from ..records import shown
+from ..user.records import shown
 from .fallback import NotArrived
 from .notes import Heard, Notes
 from .validator import Received, Unusable

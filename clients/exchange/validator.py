@@ -22,7 +22,7 @@ from ...server_free.compression.encoding import rounded_names
 from ...server_free.errors import ModelError, WireError
 from ...server_free.peers.types import FAILED, Kind, Missing, ModelId
 from ...server_free.support.logs import brief
-from ..records import split, travels_alone
+from ..user.records import split, travels_alone
 from . import ties
 from .notes import NOTHING_HEARD, Heard, Notes
 

@@ -3,7 +3,7 @@
 FedAvg accepts any arrays on which the replies agree. Here, peers and clients need the shapes before
 a model travels. So nodes whose first training returns other ones keep that reply and report its
 shapes. The first segment then begins again as a new training, without a second call of their train
-functions; see :mod:`flwr_gossip.clients.first_reply`.
+functions; see :mod:`flwr_gossip.clients.user.first_reply`.
 """
 
 from __future__ import annotations

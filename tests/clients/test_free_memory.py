@@ -11,7 +11,7 @@ import pytest
 from common.workers import anonymous_bytes
 from flwr_gossip.clients.exchange import Exchange, HalfStep, fetcher
 from flwr_gossip.clients.exchange.validator import ModelValidator
-from flwr_gossip.clients.records import MIN_COLLECTED_BYTES
+from flwr_gossip.clients.user.records import MIN_COLLECTED_BYTES
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.arrays import models
 from flwr_gossip.server_free.arrays.weighting import WeightedMixture

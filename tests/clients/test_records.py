@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 from flwr.app import Array, ArrayRecord, RecordDict
 
-from flwr_gossip.clients import records
-from flwr_gossip.clients.records import join, shown, split
+from flwr_gossip.clients.user import records
+from flwr_gossip.clients.user.records import join, shown, split
 from flwr_gossip.server_free.flower_internals import from_record, to_record
 
 RNG = np.random.default_rng(0)

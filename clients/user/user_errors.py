@@ -11,11 +11,11 @@ from traceback import walk_tb
 
 from flwr.app import ConfigRecord, RecordDict
 
-from ..server_free.errors import GossipError, ModelError
-from ..server_free.messages import RunSetup
-from ..server_free.support.logs import log
-from ..server_free.support.tracebacks import last_frame, short_traceback, with_place
-from .outcomes import Fault
+from ...server_free.errors import GossipError, ModelError
+from ...server_free.messages import RunSetup
+from ...server_free.support.logs import log
+from ...server_free.support.tracebacks import last_frame, short_traceback, with_place
+from ..outcomes import Fault
 
 
 def fault_of(error: Exception, function: str, content: RecordDict, run: RunSetup) -> Fault:

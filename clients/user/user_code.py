@@ -11,12 +11,12 @@ from typing import Any
 
 from flwr.app import ConfigRecord, Context, Message, MessageType, Metadata, RecordDict
 
-from ..server_free.arrays.layouts import ArrayLayout
-from ..server_free.arrays.models import Model
-from ..server_free.flower_internals import ClientAppCallable, message_with
-from ..server_free.messages import RunSetup
+from ...server_free.arrays.layouts import ArrayLayout
+from ...server_free.arrays.models import Model
+from ...server_free.flower_internals import ClientAppCallable, message_with
+from ...server_free.messages import RunSetup
+from ..outcomes import EvaluationOutcome, Fault
 from .adapters import Adapter, checked_reply
-from .outcomes import EvaluationOutcome, Fault
 from .private_layers import PrivateLayers
 from .records import free_content
 from .user_errors import fault_of

@@ -15,8 +15,8 @@ from typing import TypeVar
 import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 
-from ..server_free.arrays.models import SEPARATOR, Model
-from ..server_free.messages import RECORD, PlainRecords
+from ...server_free.arrays.models import SEPARATOR, Model
+from ...server_free.messages import RECORD, PlainRecords
 
 R = TypeVar("R", ArrayRecord, ConfigRecord, MetricRecord)
 

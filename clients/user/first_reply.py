@@ -11,12 +11,12 @@ from typing import Any
 
 from flwr.app import ConfigRecord, RecordDict
 
-from ..server_free.arrays.layouts import ArrayLayout
-from ..server_free.arrays.models import Model, same_bits
-from ..server_free.messages import FIRST_REPLY_RECORD, OTHER_SHAPES
-from .exchange import Exchange, Mixed
-from .noise import Noise, TrainReply
-from .outcomes import Progress
+from ...server_free.arrays.layouts import ArrayLayout
+from ...server_free.arrays.models import Model, same_bits
+from ...server_free.messages import FIRST_REPLY_RECORD, OTHER_SHAPES
+from ..exchange import Exchange, Mixed
+from ..noise import Noise, TrainReply
+from ..outcomes import Progress
 from .records import record_of
 
 NO_START = "no model has arrived, and the initial arrays have other shapes than the trained ones."

@@ -14,12 +14,12 @@ from typing import Any, ClassVar, NamedTuple
 import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 
-from ..server_free.arrays.layouts import ArrayLayout, Names
-from ..server_free.arrays.models import Model
-from ..server_free.errors import ModError
-from ..server_free.flower_internals import Placement, from_record, metrics_of, to_record
-from ..server_free.messages import OLD_METRICS, OLD_RESULT, PlainRecords, RunSetup
-from .outcomes import Metrics
+from ...server_free.arrays.layouts import ArrayLayout, Names
+from ...server_free.arrays.models import Model
+from ...server_free.errors import ModError
+from ...server_free.flower_internals import Placement, from_record, metrics_of, to_record
+from ...server_free.messages import OLD_METRICS, OLD_RESULT, PlainRecords, RunSetup
+from ..outcomes import Metrics
 from .records import plain_records, record_of, records_of
 from .trained import completed, fits_in_order
 
