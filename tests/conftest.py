@@ -42,6 +42,8 @@ LONGEST_FIRST = (
     "strategies/test_rehearsal.py",
     "server_free/peers/test_peer_clients.py",
     "server_free/peers/test_grpc.py",
+    "test_options.py",
+    "test_imports.py",
     "test_docs.py",
     "test_readme.py",
 )
@@ -152,6 +154,16 @@ def _no_package_index() -> Iterator[None]:
     unknown = resolution.Resolution(None, "this test has no package index.")
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(resolution, "resolve", lambda text, with_us=True: unknown)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _package_zipped_once() -> Iterator[None]:
+    """Let all calls of ``convert`` share the copy of this package, which costs most of a call."""
+    from flwr_gossip.clients.cli.convert.packaging import dependency
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(dependency, "_archive", cache(dependency._archive))
         yield
 
 

@@ -150,6 +150,7 @@ def test_a_large_graph_is_written_once(tmp_path: Path) -> None:
     assert result.plan.topology.payload == graph.payload
 
 
+@pytest.mark.slow
 def test_one_death_after_another(tmp_path: Path) -> None:
     strategy, resumed = gossip(checkpoint=tmp_path), gossip(resume=tmp_path)
     for number, dies in enumerate((3, 9, 9, 12)):
@@ -263,6 +264,7 @@ def test_an_older_run_that_is_still_alive_does_no_harm(tmp_path: Path) -> None:
     check_same(result, run(single(fraction_evaluate=0.0)))
 
 
+@pytest.mark.slow
 def test_nodes_that_do_not_come_back_are_absent(tmp_path: Path) -> None:
     """The nodes have names. Only two of them and their peers are still running."""
     folder, stores = tmp_path / "run", [tmp_path / str(node) for node in range(3)]
@@ -321,6 +323,15 @@ def test_a_finished_run_may_go_on_for_more_rounds(tmp_path: Path) -> None:
     check_same(resumed, run(gossip(final_average=False)))
 
 
+@pytest.fixture(scope="module")
+def interrupted(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Return the checkpoint of a run that died after round 9."""
+    folder = tmp_path_factory.mktemp("interrupted")
+    with pytest.raises(Death):
+        run(gossip(checkpoint=folder), dies=9)
+    return folder
+
+
 @pytest.mark.parametrize(
     ("changed", "says"),
     [
@@ -336,10 +347,9 @@ def test_a_finished_run_may_go_on_for_more_rounds(tmp_path: Path) -> None:
     ids=lambda value: next(iter(value)) if isinstance(value, dict) else "",
 )
 def test_a_changed_setting_is_refused_and_named(
-    changed: dict[str, Any], says: str, tmp_path: Path
+    changed: dict[str, Any], says: str, interrupted: Path, tmp_path: Path
 ) -> None:
-    with pytest.raises(Death):
-        run(gossip(checkpoint=tmp_path), dies=9)
+    shutil.copytree(interrupted, tmp_path, dirs_exist_ok=True)
     before = (tmp_path / "run.jsonl").read_bytes()
     options = {"strategy": gossip(), **changed}
     options["strategy"].settings = Gossip(

@@ -7,12 +7,9 @@ on a ring train a small network on scikit-learn's digits for 3 simulated seconds
 
 from __future__ import annotations
 
-import datasets
 import numpy as np
 import pytest
 import torch
-from flwr_datasets.partitioner import DirichletPartitioner, IidPartitioner, Partitioner
-from sklearn.datasets import load_digits
 from torch import nn
 from torch.nn.functional import cross_entropy
 
@@ -29,7 +26,15 @@ NETWORK = Network(
 )
 
 
-def trained(partitioner: Partitioner, seed: int) -> SimulationResult:
+def trained(alpha: float | None, seed: int) -> SimulationResult:
+    # Imported here, since they take a second in each process that only collects this file.
+    import datasets
+    from flwr_datasets.partitioner import DirichletPartitioner, IidPartitioner, Partitioner
+    from sklearn.datasets import load_digits
+
+    partitioner: Partitioner = IidPartitioner(N)
+    if alpha is not None:
+        partitioner = DirichletPartitioner(N, "label", alpha, min_partition_size=1, seed=seed)
     digits = load_digits()
     images, labels = (digits.data / 16).astype(np.float32), digits.target
     order = np.random.default_rng(seed).permutation(len(labels))
@@ -66,10 +71,7 @@ def test_the_published_counts_and_accuracies(
 ) -> None:
     accuracies = []
     for seed in range(3):
-        partitioner: Partitioner = IidPartitioner(N)
-        if alpha is not None:
-            partitioner = DirichletPartitioner(N, "label", alpha, min_partition_size=1, seed=seed)
-        result = trained(partitioner, seed)
+        result = trained(alpha, seed)
         assert len(result.history) == 267
         assert sum(usage.rounds for usage in result.nodes.values()) == 2_136
         # The published traffic, 41.8 MB, is that of one exchange more.

@@ -292,9 +292,8 @@ def our_requirements() -> tuple[list[str], dict[str, list[str]]]:
     return required, extras
 
 
-def _setup_script() -> str:
-    """Return a setup.py that installs the files of this package, which it contains."""
-    installed = distribution(NAME)
+def _archive() -> bytes:
+    """Return the files of this package as a zip file."""
     root = Path(str(resources.files("flwr_gossip")))
     # In a checkout the subpackages are symbolic links, which rglob does not enter.
     found = {path for entry in root.iterdir() for path in (entry, *entry.rglob("*"))}
@@ -305,10 +304,16 @@ def _setup_script() -> str:
         ):
             undated = zipfile.ZipInfo(path.relative_to(root.parent).as_posix())
             archive.writestr(undated, path.read_bytes(), zipfile.ZIP_DEFLATED)
+    return content.getvalue()
+
+
+def _setup_script() -> str:
+    """Return a setup.py that installs the files of this package, which it contains."""
+    installed = distribution(NAME)
     required, extras = our_requirements()
     return _SETUP.format(
         version=_version_of_copy(),
-        archive=base64.encodebytes(content.getvalue()).decode(),
+        archive=base64.encodebytes(_archive()).decode(),
         required=required,
         extras=extras,
         scripts=[f"{point.name} = {point.value}" for point in installed.entry_points],
