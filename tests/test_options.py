@@ -222,6 +222,7 @@ def test_no_cell_of_the_page_has_two_results_for_a_value() -> None:
 
 
 CHEAP = [name for name in RUNTIMES if name not in ("Flower's simulation", "sharded")]
+MARKS = {"deployment": pytest.mark.slow, "threads": pytest.mark.slow}
 
 
 @pytest.mark.parametrize("runtime", CHEAP)
@@ -237,7 +238,7 @@ def test_defaults_cause_no_warning(
 @pytest.mark.parametrize(
     ("runtime", "name", "value"),
     [
-        pytest.param(runtime, name, value, id=f"{runtime}-{name}")
+        pytest.param(runtime, name, value, id=f"{runtime}-{name}", marks=MARKS.get(runtime, ()))
         for runtime in CHEAP
         for name, value in CASES
         # Real peers cost the most, so they get only the options for which the peers matter.

@@ -240,7 +240,7 @@ def test_a_child_that_dies_of_a_signal(start: Start) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_signals_are_handed_on(start: Start, number: signal.Signals) -> None:
     process, local, pid = start_fake(start, "polite")
     assert line(process) == "waiting\n"

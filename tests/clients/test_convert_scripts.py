@@ -24,6 +24,7 @@ def config_of(folder, *flags):
 @pytest.mark.parametrize(
     ("files", "wanted"), [(PAIR, by_hand()), ({"main.py": SIMULATION}, SIMULATED)]
 )
+@pytest.mark.slow_but_first
 def test_the_converted_project_runs_and_keeps_its_result(tmp_path, capsys, files, wanted):
     inner = write(tmp_path / "code" / "fl", files)
     assert convert_app(tmp_path, check=False, apply=True) == 0

@@ -70,6 +70,7 @@ def plan(folder, files, child="threading.Thread"):
 
 @pytest.mark.parametrize("child", ["threading.Thread", "multiprocessing.Process"])
 @pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.slow_but_first
 def test_each_node_runs_one_child_of_the_same_split(tmp_path, layout, child):
     conversion = plan(tmp_path, LAYOUTS[layout], child)
     assert (dict(conversion.obstacles), conversion.num_nodes) == ({}, 3)

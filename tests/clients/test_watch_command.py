@@ -145,6 +145,7 @@ def test_a_terminal_shows_a_table(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("is_first", [True, False])
+@pytest.mark.slow_but_first
 def test_without_a_folder_the_next_run_is_awaited(is_first: bool, tmp_path: Path) -> None:
     if not is_first:
         write_sample(tmp_path / "old")

@@ -40,8 +40,16 @@ pytestmark = pytest.mark.usefixtures("patient_probes")
 
 VERSIONS = recorded()
 FIRST = next(iter(VERSIONS))
+
+
+def checkpoint(version, name):
+    """Return a case. Quick are all of the oldest version, and the default one of each."""
+    is_quick = version == FIRST or name == "default"
+    return pytest.param(version, name, marks=() if is_quick else pytest.mark.slow)
+
+
 CHECKPOINTS = [
-    (version, name)
+    checkpoint(version, name)
     for version, about in VERSIONS.items()
     for name in about["scenarios"].split()
     if name != "noise"

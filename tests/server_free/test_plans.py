@@ -357,6 +357,7 @@ def parts(plan: Plan) -> list[Any]:
 
 
 @given(seed=st.integers(0, 99), rounds=st.lists(st.integers(1, 400), max_size=20))
+@pytest.mark.slow
 def test_cached_results_do_not_change_later_ones(seed: int, rounds: list[int]) -> None:
     asked = teleporting(9, 4, num_rounds=400, seed=seed).with_live(200, range(5))
     for round in (*range(1, 300), *rounds):

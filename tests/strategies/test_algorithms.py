@@ -137,7 +137,7 @@ def test_with_less_precision(
 
 
 @each_case
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_over_grpc_in_segments(
     make: Callable[..., Decentralized], formula: Callable[..., Any], peers: list[PeerHost]
 ) -> None:

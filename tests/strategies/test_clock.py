@@ -285,6 +285,7 @@ def nights(*intervals: tuple[float, float], **options: Any) -> Network:
         (nights((0, 5.55), (200, np.inf)), 200),  # in the last exchange
     ],
 )
+@pytest.mark.slow_but_first
 def test_a_run_waits_while_all_nodes_are_offline(
     active: int | None, network: Network, least_s: float
 ) -> None:

@@ -128,7 +128,7 @@ def test_a_long_segment_sends_whole_copies_now_and_then() -> None:
     ],
     ids=lambda strategy: f"{type(strategy).__name__}-{strategy.settings.codec}",
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_over_grpc_the_numbers_are_the_same(strategy: Decentralized) -> None:
     with peers(5) as hosts:
         result, calls = run(strategy, 5, grid=over_grpc(hosts))

@@ -41,7 +41,7 @@ pytestmark = pytest.mark.usefixtures("running_clock")
 NODES = 4
 
 
-@pytest.fixture(params=["sequential", "threads", "peers"])
+@pytest.fixture(params=["sequential", "threads", pytest.param("peers", marks=pytest.mark.slow)])
 def grid(request: pytest.FixtureRequest) -> Iterator[dict[str, Any]]:
     with peers(NODES if request.param == "peers" else 0) as hosts:
         workers = 1 if request.param == "sequential" else NODES
@@ -115,6 +115,7 @@ def towards_own_axis(z: Vector, node: int, round: int) -> Vector:
 @pytest.mark.parametrize(
     ("workers", "error"), [(1, RuntimeError), (6, RuntimeError), (1, Crash)], ids=str
 )
+@pytest.mark.slow_but_first
 def test_the_others_count_alike_if_a_node_keeps_failing(
     workers: int, error: type[BaseException]
 ) -> None:
@@ -177,6 +178,7 @@ def resumed_runs() -> Iterator[Any]:
 
 
 @pytest.mark.parametrize(("strategy", "error", "rounds", "saved"), list(resumed_runs()))
+@pytest.mark.slow_but_first
 def test_a_resumed_run_treats_failed_nodes_like_an_unbroken_one(
     strategy: Any, error: type[BaseException], rounds: Sequence[int], saved: int, tmp_path: Path
 ) -> None:
@@ -195,6 +197,7 @@ def test_a_resumed_run_treats_failed_nodes_like_an_unbroken_one(
     np.testing.assert_array_equal(to_vector(result.arrays), to_vector(expected.arrays))
 
 
+@pytest.mark.slow
 def test_the_traffic_of_a_round_does_not_grow() -> None:
     app = quadratic_app(before_train=raising(lambda node, round: node == 1 and round >= 3))
     short, long = (
@@ -292,6 +295,7 @@ def test_the_final_model_is_weighted_if_the_last_rounds_fail(grid: dict[str, Any
 
 
 @pytest.mark.parametrize("algorithm", [GradientTracking(), ExactDiffusion(keep=1.0)], ids=str)
+@pytest.mark.slow_but_first
 def test_an_exception_does_not_bias_the_corrections(algorithm: Any) -> None:
     def update(z: Vector, node: int, round: int) -> Vector:
         return z - 0.3 * (z - np.eye(z.size)[node])

@@ -174,7 +174,7 @@ def test_a_slow_node_is_waited_for(running_clock: RunningClock) -> None:
 
 
 @pytest.mark.parametrize("topology", ["ring", "one-peer-exponential"])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_nobody_waits_for_a_node_that_is_at_most_so_many_rounds_behind(
     topology: str, running_clock: RunningClock
 ) -> None:

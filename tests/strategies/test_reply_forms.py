@@ -30,7 +30,9 @@ from flwr_gossip.strategies import Gossip, serverless
 NODES = 4
 QUIET = {"fraction_evaluate": 0.0}
 LAYERS = {"head.w": np.zeros(3), "body.w": np.ones(3), "body.b": np.full(2, -1.0)}
-RUNTIMES = pytest.mark.parametrize("deployed", [False, True], ids=["simulated", "peers"])
+RUNTIMES = pytest.mark.parametrize(
+    "deployed", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["simulated", "peers"]
+)
 
 
 def app_of(update):

@@ -226,6 +226,7 @@ def test_robust_mixing_measures_models_with_infinities() -> None:
 
 
 @pytest.mark.parametrize("algorithm", ["momentum", "exact-diffusion", "gradient-tracking"])
+@pytest.mark.slow
 def test_rounding_errors_do_not_add_up_in_an_algorithm(algorithm: str) -> None:
     optima = normal(256) + 0.5 * normal(NODES, 256, seed=1)
 

@@ -84,7 +84,7 @@ def test_the_times_are_those_of_the_run_folder(
 
 
 @pytest.mark.parametrize("num_active", [2, 4])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_log_and_report_say_that_idle_nodes_count(
     num_active: int, log: pytest.LogCaptureFixture, tmp_path: Path
 ) -> None:

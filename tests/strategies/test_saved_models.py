@@ -79,11 +79,11 @@ def saved(folder: Path) -> dict[int, tuple[Path, ModelInfo]]:
 @pytest.mark.parametrize(
     ("strategy", "nodes", "dtype"),
     [
+        (Gossip("ring", fraction_evaluate=0.0), 5, "float16"),
         (Gossip("ring"), 16, "float64"),
         (Teleportation(8, fraction_evaluate=0.1, peer_timeout=60.0), 64, "float32"),
-        (Gossip("ring", fraction_evaluate=0.0), 5, "float16"),
     ],
-    ids=["all evaluate", "some evaluate", "none evaluates"],
+    ids=["none evaluates", "all evaluate", "some evaluate"],
 )
 @pytest.mark.slow_but_first
 def test_all_sites_save_the_same_model(
@@ -105,6 +105,7 @@ def test_all_sites_save_the_same_model(
     assert evaluated == round(strategy.settings.fraction_evaluate * nodes)
 
 
+@pytest.mark.slow
 def test_a_dead_node_does_not_keep_it_from_others(tmp_path: Path) -> None:
     def stop(hosts: Sequence[PeerHost], node: int, round: int) -> None:
         if (node, round) == (2, 4):
@@ -226,6 +227,7 @@ def test_a_site_saves_its_own_private_layers(tmp_path: Path) -> None:
         assert not np.allclose(first["b"], other["b"])
 
 
+@pytest.mark.slow
 def test_an_app_needs_no_evaluate_function(tmp_path: Path) -> None:
     app = ClientApp(mods=[gossip_mod])
     app.train()(lambda msg, ctxt: quadratic_app(mods=[])(msg, ctxt))

@@ -114,6 +114,7 @@ def test_without_a_final_average_single_slots_are_ranked() -> None:
 
 
 @pytest.mark.parametrize("weighting", ["equal", "examples"])
+@pytest.mark.slow_but_first
 def test_the_model_that_was_ranked_is_returned_by_real_peers(
     weighting: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -203,6 +204,7 @@ def test_a_candidate_that_nobody_can_evaluate_is_not_chosen() -> None:
     assert result.num_active == 2
 
 
+@pytest.mark.slow
 def test_traffic_is_that_of_all_passes() -> None:
     result = run(TeleportationSearch())
     assert result.traffic.bytes_between_clients > 0

@@ -137,7 +137,9 @@ def test_a_fraction_is_fedavg_over_the_sampled_nodes(make, over_peers):
     assert found == pytest.approx(losses)
 
 
-@pytest.mark.parametrize("over_peers", [False, True], ids=["simulated", "peers"])
+@pytest.mark.parametrize(
+    "over_peers", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["simulated", "peers"]
+)
 def test_nodes_that_the_project_selects_are_the_ones_that_train(over_peers):
     class Selecting(FedAvg):
         def _construct_messages(self, record, node_ids, message_type):
@@ -383,6 +385,7 @@ def test_the_advice_for_a_median_works():
     assert result.served_round == 2
 
 
+@pytest.mark.slow
 def test_the_report_has_the_nodes_beside_the_evaluation_at_the_server(tmp_path):
     def loss(round, arrays):
         return MetricRecord({"loss": 1.0})

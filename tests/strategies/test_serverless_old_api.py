@@ -66,6 +66,7 @@ def assert_same(ours, theirs):
     ],
     ids=["avg", "prox", "tolerant", "saving"],
 )
+@pytest.mark.slow_but_first
 def test_model_history_and_configs_are_those_of_the_strategy(make, over_peers):
     failures = frozenset({(1, 2), (0, 5)})
     theirs, ours = Project(failures=failures), Project(failures=failures, over_peers=over_peers)

@@ -118,6 +118,7 @@ def test_all_nodes_get_the_mean_if_the_server_has_already_evaluated_it(workers: 
 
 
 @pytest.mark.parametrize("strategy", [Gossip("ring"), Teleportation(2)], ids=["gossip", "tele"])
+@pytest.mark.slow_but_first
 def test_a_run_that_is_not_stopped_has_the_same_numbers(strategy: Decentralized) -> None:
     """With should_stop, nodes evaluate at once and not as they train."""
     results = [

@@ -115,6 +115,7 @@ def test_it_can_be_refused_before_anything_is_trained(hosts: list[PeerHost]) -> 
     ],
     ids=lambda strategy: strategy.describe(),
 )
+@pytest.mark.slow_but_first
 def test_a_relay_loses_nothing(strategy: Decentralized, hosts: list[PeerHost]) -> None:
     result = deployed(strategy, hosts, Calls(), ROUNDS)
     relays = {(one.reader, one.holder): one.relay for one in result.unreachable}
@@ -125,6 +126,7 @@ def test_a_relay_loses_nothing(strategy: Decentralized, hosts: list[PeerHost]) -
     assert 0 < result.traffic.bytes_relayed < result.traffic.bytes_between_clients
 
 
+@pytest.mark.slow
 def test_a_node_that_nobody_reaches_has_no_relay(caplog: pytest.LogCaptureFixture) -> None:
     nobody = f"127.0.0.1:{free_port()}"
     strategy = Gossip("ring", fraction_evaluate=0.0, peer_timeout=1.0, unreachable="relay")

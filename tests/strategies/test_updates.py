@@ -353,6 +353,7 @@ def test_a_resumed_run_gives_the_same_bits(tmp_path, over_peers):
 SLOW_LINKS = Network(compute_s=1.0, upload_bytes_per_s=500)
 
 
+@pytest.mark.slow
 def test_the_clock_counts_updates_and_the_bases_after_a_loss():
     def on_clock(network):
         return run(Gossip(codec=INT4, **QUIET), rounds=12, network=network)[0]
@@ -364,6 +365,7 @@ def test_the_clock_counts_updates_and_the_bases_after_a_loss():
     assert traffic(lossy) > 4 * traffic(coded)
 
 
+@pytest.mark.slow
 def test_nodes_that_come_and_go_miss_no_base():
     network = Network(compute_s=1.0, availability=OnOff(4, 4), loss_probability=0.2)
     result, _ = run(Gossip(codec=INT4, **QUIET), rounds=20, network=network)

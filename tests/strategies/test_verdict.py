@@ -114,6 +114,7 @@ def test_a_run_without_any_exchange_is_an_error(options: dict[str, Any], tmp_pat
 
 
 @pytest.mark.usefixtures("patient_probes", "running_clock")
+@pytest.mark.slow
 def test_the_log_the_result_and_the_report_name_a_closed_site(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -247,6 +248,7 @@ def test_a_resumed_run_remembers_who_has_trained(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("segment", [3, 20])
+@pytest.mark.slow_but_first
 def test_the_verdict_counts_the_rounds_in_which_sites_trained_apart(
     segment: int, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -59,7 +59,13 @@ def final(result):
 
 
 @pytest.mark.parametrize(
-    ("runtime", "size"), [("sequential", 5), ("threads", 5), ("peers", 5), ("peers", LARGE)]
+    ("runtime", "size"),
+    [
+        ("sequential", 5),
+        ("threads", 5),
+        ("peers", 5),
+        pytest.param("peers", LARGE, marks=pytest.mark.slow),
+    ],
 )
 @pytest.mark.parametrize("fails", [(), ((0, ROUNDS),)], ids=["whole", "a failure at the end"])
 def test_the_complete_graph_is_fedavg(runtime, size, fails):
@@ -74,10 +80,10 @@ def test_the_complete_graph_is_fedavg(runtime, size, fails):
     ("make", "runtime", "size"),
     [
         (lambda: Gossip("ring", **WEIGHTED), "sequential", 5),
-        (lambda: Gossip("chain", **WEIGHTED), "peers", 5),
+        pytest.param(lambda: Gossip("chain", **WEIGHTED), "peers", 5, marks=pytest.mark.slow),
         (lambda: Gossip("base-graph:1", **WEIGHTED), "threads", 5),
         (lambda: Teleportation(3, **WEIGHTED), "sequential", 5),
-        (lambda: Teleportation(4, **WEIGHTED), "peers", LARGE),
+        pytest.param(lambda: Teleportation(4, **WEIGHTED), "peers", LARGE, marks=pytest.mark.slow),
     ],
     ids=["ring", "chain", "pairs", "teleportation", "teleportation in parts"],
 )

@@ -65,6 +65,7 @@ def test_lossy_models_without_feedback_do_not_agree_on_the_mean() -> None:
 
 
 @pytest.mark.parametrize("dtype", ["float16", "float32"])
+@pytest.mark.slow_but_first
 def test_models_keep_their_dtype_and_their_mean(dtype: str) -> None:
     start = np.random.default_rng(0).normal(size=(6, SIZE)).astype(dtype)
     end = gossip(from_spec("ring", num_nodes=6), choco("tapered-int8", 6, dtype), start, 150)

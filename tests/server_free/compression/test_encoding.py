@@ -178,6 +178,7 @@ entries = st.none() | st.tuples(
     raw=st.binary(max_size=24),
     dtype=st.sampled_from(["uint8", "<u2", "<f2"]),
 )
+@pytest.mark.slow
 def test_random_descriptions_raise_wire_errors_only(text: Any, raw: bytes, dtype: str) -> None:
     array = np.frombuffer(raw[: len(raw) // 2 * 2], dtype)
     try:

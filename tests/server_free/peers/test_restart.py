@@ -173,6 +173,7 @@ def test_a_restarted_peer_serves_its_models_before_any_client_connects(make_peer
     np.testing.assert_array_equal(answer["w"], model["w"])
 
 
+@pytest.mark.slow
 def test_without_a_store_the_client_registers_and_publishes_again(make_peer: MakePeer) -> None:
     peer = make_peer(with_store=False)
     addresses = ("127.0.0.1:1", peer.address)

@@ -419,6 +419,7 @@ async def test_a_reader_that_stops_holds_up_its_sender_and_nobody_else(tmp_path:
             assert await who_answers(gateway, 0) == 0
 
 
+@pytest.mark.slow
 def test_malformed_messages_are_refused_and_leave_nothing_behind(tmp_path: Path) -> None:
     report = asyncio.run(fuzz_relay.fuzz(200, 1, tmp_path))
     assert report.problems == []

@@ -161,7 +161,7 @@ def test_momentum_that_travels_is_sent_to_the_next_holder() -> None:
 
 
 @pytest.mark.parametrize("evaluate_nodes", [False, True])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_report_says_if_idle_nodes_count(evaluate_nodes: bool, tmp_path: Path) -> None:
     test, folder = (np.zeros((1, 1)), TARGETS[:1]), tmp_path / "run"
     result = run(Teleportation(2), test_data=test, evaluate_nodes=evaluate_nodes, folder=folder)

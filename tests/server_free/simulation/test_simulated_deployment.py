@@ -58,7 +58,7 @@ INT8 = "block-int8:lossy"
     ],
     ids=lambda strategy: strategy.describe(),
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_averages_in_parts_and_momentum_with_a_codec(
     strategy: Decentralized, monkeypatch: pytest.MonkeyPatch
 ) -> None:

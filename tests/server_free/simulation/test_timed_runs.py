@@ -249,6 +249,7 @@ def test_a_server_with_threads_of_its_own_is_timed_and_warned(caplog):
     assert caplog.text.count("in threads of its own") == 1
 
 
+@pytest.mark.slow
 def test_threads_do_not_change_the_times():
     network = Network.mobile(availability=OnOff(30, 20), loss_probability=0.1, message_s=4)
     first, second = (old_fedavg(network, 30) for _ in range(2))
