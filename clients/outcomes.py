@@ -111,6 +111,15 @@ class RoundOutcome:
     findings: Findings
 
 
+class RoundFailed(Exception):
+    """An ``error`` has ended a round before its publication; ``outcome`` is what still counts."""
+
+    def __init__(self, error: Exception, outcome: RoundOutcome) -> None:
+        super().__init__(error)
+        self.error = error
+        self.outcome = outcome
+
+
 @dataclass(frozen=True, slots=True)
 class LastMixing:
     """The outcome of the mixing after the last round, and of computing the mean model."""

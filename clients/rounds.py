@@ -10,7 +10,7 @@ from .instructions import Instructions
 from .outcomes import Progress, RoundOutcome
 from .overlapping import own_start, train_while_mixing
 from .session import Session
-from .steps import NoModel, Participant, evaluation_of, train_mixed
+from .steps import NoModel, Participant, evaluation_of, still_reporting, train_mixed
 
 
 def run_round(
@@ -19,7 +19,8 @@ def run_round(
     """Compute the mixed model z, train h = train(z), and publish the half-step model h.
 
     ``before`` is the progress after this node's previous round. A failure of the user's code is
-    part of the outcome. Raises ``SegmentEnded`` if the round is no longer due.
+    part of the outcome. Raises ``SegmentEnded`` if the round is no longer due, and ``RoundFailed``
+    with what was done before if the privacy count or the publication fails.
     """
     session = node.session
     own = own_start(session, slot, round, before)
@@ -31,7 +32,8 @@ def run_round(
     else:
         mixed, ready_at, h, step = train_while_mixing(node, told, slot, round, own, before)
     after = before.after(mixed.next_round, step.training, session.plan, session.run.signature)
-    published = _publish(session, slot, h, mixed, after)
+    with still_reporting(step, mixed.next_round, before):
+        published = _publish(session, slot, h, mixed, after)
     seconds = time.monotonic() - ready_at
     del h, own  # a postponed evaluation needs the memory
     return RoundOutcome(

@@ -25,7 +25,7 @@ from ..server_free.support.versions import plugin_version
 from .instructions import Instructions
 from .local_training import LocalTrainer
 from .noise import NoisyTraining
-from .outcomes import Fault, LastMixing, Progress, RoundOutcome, Usage, Work
+from .outcomes import Fault, LastMixing, Progress, RoundFailed, RoundOutcome, Usage, Work
 from .privacy import PrivacyBudget
 from .reports import report_of
 from .rounds import run_round
@@ -93,6 +93,10 @@ def _work(node: Participant, told: Instructions) -> tuple[Work, dict[str, np.nda
         last_mixing, collected = _mix_last_round(session, request)
     except SegmentEnded:
         pass
+    except RoundFailed as failed:
+        rounds.append(failed.outcome)
+        fault = _fault(failed.error, place, node.code)
+        session.abort(failed.error)
     except Exception as error:
         fault = _fault(error, place, node.code)
         session.abort(error)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
@@ -10,10 +11,11 @@ from ..server_free.algorithms import State
 from ..server_free.arrays.layouts import ArrayLayout
 from ..server_free.arrays.models import Model
 from ..server_free.messages import OTHER_SHAPES, SITS_OUT, Findings
+from ..server_free.peers.types import SegmentEnded
 from .exchange import HalfStep, Mixed
 from .instructions import Instructions
 from .local_training import LocalTrainer, Start, half_step
-from .outcomes import EvaluationOutcome, Progress, TrainingOutcome
+from .outcomes import EvaluationOutcome, Progress, RoundFailed, RoundOutcome, TrainingOutcome
 from .session import Session
 from .user.first_reply import NO_START, awaits_shapes, is_stand_in
 from .user.user_code import UserCode
@@ -60,6 +62,33 @@ class LocalStep:
     findings: Findings = frozenset()
 
 
+@contextmanager
+def still_reporting(step: LocalStep, round: int, before: Progress) -> Iterator[None]:
+    """Turn an error into ``RoundFailed``, so that the report has the ``step`` that came before it.
+
+    Its observation belongs to the previous round, which this node has completed. Of its training,
+    only a failure counts: a model that was not published must reveal nothing.
+    """
+    try:
+        yield
+    except SegmentEnded:
+        raise
+    except Exception as error:
+        outcome = RoundOutcome(
+            round=round,
+            progress=before,
+            training=step.training if step.training.fault else TrainingOutcome(),
+            seconds=0.0,
+            published=None,
+            sketches=step.observation.sketches,
+            evaluation=step.observation.evaluation,
+            clipped=(),
+            stale=(),
+            findings=step.observation.findings,
+        )
+        raise RoundFailed(error, outcome) from error
+
+
 def train_mixed(
     node: Participant, told: Instructions, slot: int, round: int, mixed: Mixed, before: Progress
 ) -> tuple[HalfStep | NoModel, LocalStep]:
@@ -75,16 +104,17 @@ def train_mixed(
     start, kept, observation = _start_of(node, told, slot, round, mixed, before.layout)
     # If no neighbour trains either, a pause helps nobody, and all might pause at once.
     others_train = bool(mixed.trained_by - {told.request.node})
-    if others_train and before.backoff.pauses_in(start.round):
-        trained, training = None, TrainingOutcome()
-    else:
-        trained, training = node.trainer.train(told, start)
-    reason = _why_no_model(told, start, training)
-    if reason and not session.passes_on:
-        return NoModel(reason, start.unchanged), LocalStep(training, observation)
-    trained = trained or start.untrained()
-    del start  # the algorithm needs the memory
-    h, findings = half_step(session.algorithm, trained, kept, training)
+    with still_reporting(LocalStep(observation=observation), start.round, before):
+        if others_train and before.backoff.pauses_in(start.round):
+            trained, training = None, TrainingOutcome()
+        else:
+            trained, training = node.trainer.train(told, start)
+        reason = _why_no_model(told, start, training)
+        if reason and not session.passes_on:
+            return NoModel(reason, start.unchanged), LocalStep(training, observation)
+        trained = trained or start.untrained()
+        del start  # the algorithm needs the memory
+        h, findings = half_step(session.algorithm, trained, kept, training)
     return h, LocalStep(training, observation, findings)
 
 

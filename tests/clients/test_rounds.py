@@ -10,7 +10,10 @@ from flwr.app import ArrayRecord
 from common.apps import play, quadratic_app
 from flwr_gossip.clients import reports, segment
 from flwr_gossip.clients.outcomes import Usage, Work
+from flwr_gossip.clients.privacy import PrivacyBudget
+from flwr_gossip.server_free.errors import MailboxFull
 from flwr_gossip.server_free.messages import RECORD, Report, read
+from flwr_gossip.server_free.peers.in_process_peer import InProcessPeerClient
 from flwr_gossip.strategies import Gossip, Teleportation
 
 NODES, ROUNDS = 3, 4
@@ -96,3 +99,46 @@ def test_each_call_has_a_message_of_its_own_which_is_emptied_afterwards():
     run(Gossip, "ring", app=quadratic_app(train_mods=[meddle]))
     assert len({id(msg) for msg, _ in messages}) == NODES * ROUNDS
     assert {(len(msg.content), group) for msg, group in messages} == {(0, "")}
+
+
+def full_peer(monkeypatch):
+    """Let node 0 fail to publish in round 2."""
+    publish = InProcessPeerClient.publish
+
+    def failing(link, id, *arguments, **options):
+        if (id.node, id.round) == (0, 2):
+            raise MailboxFull("no room")
+        publish(link, id, *arguments, **options)
+
+    monkeypatch.setattr(InProcessPeerClient, "publish", failing)
+
+
+def lost_count(monkeypatch):
+    """Let node 0 fail to count its privacy in round 2."""
+    charged = []
+
+    def failing(budget, metrics, noise):
+        charged.append(budget.link.context.node)
+        if (budget.link.context.node, charged.count(0)) == (0, 2):
+            raise MailboxFull("no room")
+        return True
+
+    monkeypatch.setattr(PrivacyBudget, "charge", failing)
+
+
+@pytest.mark.parametrize("break_round", [full_peer, lost_count])
+def test_a_round_that_ends_the_segment_still_reports_on_the_one_before(break_round, monkeypatch):
+    right = run(Gossip, "ring", app=quadratic_app())
+    break_round(monkeypatch)
+    found = run(Gossip, "ring", app=quadratic_app())
+    assert found.failures == {0: ["round 2: no room"]}
+    assert found.evaluate_metrics_clientapp[1] == right.evaluate_metrics_clientapp[1]
+    assert found.consensus_distance[1] == right.consensus_distance[1]
+    assert found.train_metrics_clientapp[2] != right.train_metrics_clientapp[2]
+
+
+def test_a_failed_publication_does_not_hide_the_failure_of_the_training(monkeypatch):
+    full_peer(monkeypatch)
+    training, publication = run(Gossip, "ring").failures[0]
+    assert "no data" in training
+    assert publication == "round 2: no room"
