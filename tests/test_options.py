@@ -222,7 +222,7 @@ def test_no_cell_of_the_page_has_two_results_for_a_value() -> None:
 
 
 CHEAP = [name for name in RUNTIMES if name not in ("Flower's simulation", "sharded")]
-MARKS = {"deployment": pytest.mark.slow, "threads": pytest.mark.slow}
+MARKS = dict.fromkeys(["deployment", "threads", "grid with a network"], pytest.mark.slow)
 
 
 @pytest.mark.parametrize("runtime", CHEAP)

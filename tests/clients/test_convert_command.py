@@ -211,6 +211,7 @@ def test_the_strategy_is_wrapped_where_it_is_used(code: str, tmp_path: Path) -> 
         "ServerAppComponents(Server(client_manager=SimpleClientManager()), config)",
     ],
 )
+@pytest.mark.slow_but_first
 def test_a_converted_server_fn_trains_without_a_server(
     returned: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

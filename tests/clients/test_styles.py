@@ -232,6 +232,7 @@ def torch_reference(plan: Plan, rounds: int) -> list[dict[str, np.ndarray]]:
     return mixed
 
 
+@pytest.mark.slow
 def test_torch_state_dict_with_batch_norm() -> None:
     strategy = Gossip("ring", evaluate_every=1)
     arrays = ArrayRecord(seeded_net().state_dict())

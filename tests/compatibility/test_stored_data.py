@@ -100,6 +100,7 @@ def test_an_upgraded_checkpoint_can_be_resumed_again(version, name, tmp_path):
     check_result(resume(tmp_path, name), right)
 
 
+@pytest.mark.slow
 def test_a_peer_lists_the_trainings_in_its_store(tmp_path):
     unpack(FIRST, tmp_path, "deployed-ring/store-0")
     (folder,) = tmp_path.glob("*/store-0/*")
@@ -178,6 +179,7 @@ def test_the_default_topology_is_that_of_the_checkpoint(tmp_path, caplog):
 
 @counts_privacy
 @pytest.mark.parametrize("version", having("privacy count"))
+@pytest.mark.slow_but_first
 def test_privacy_is_counted_on(version, tmp_path, caplog):
     right = unpack(version, tmp_path, "noise")["results"]["noise"]
     # The two rounds before the death have released models too.

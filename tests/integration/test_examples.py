@@ -169,7 +169,7 @@ def assert_flower_takes(options: list[str]) -> None:
 
 
 @pytest.mark.parametrize("command", ["peer", "supernode"])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_help_lists_the_options_of_the_readme(command: str) -> None:
     run = subprocess.run(
         [program_path("flwr-gossip"), command, "--help"],

@@ -293,6 +293,7 @@ def test_skipping_is_that_of_the_plain_slow_version(n: int, p: float, seed: int)
 
 
 @pytest.mark.parametrize("longest", [1, 2, 1 << 16])
+@pytest.mark.slow_but_first
 def test_every_edge_is_equally_likely_however_long_the_gaps(
     longest: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

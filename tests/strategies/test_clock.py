@@ -143,6 +143,7 @@ class Steering(FedAvg):
         (lambda: serverless(Steering()), 10),
     ],
 )
+@pytest.mark.slow_but_first
 def test_a_message_is_paid_once_per_segment(make: Any, messages: int) -> None:
     result = run(make(), Network(compute_s=10.0, message_s=1.0), 3, 10)
     assert result.simulated_seconds == pytest.approx(100 + 1 + messages)  # 1 to meet the nodes

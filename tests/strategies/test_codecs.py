@@ -151,7 +151,7 @@ class SlowTransfers(InProcessGrid):
 
 
 @pytest.mark.parametrize("strategy", [Gossip, Teleportation])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_codec_follows_the_speed_of_the_network(
     strategy: type[Decentralized], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -115,7 +115,7 @@ def towards_own_axis(z: Vector, node: int, round: int) -> Vector:
 @pytest.mark.parametrize(
     ("workers", "error"), [(1, RuntimeError), (6, RuntimeError), (1, Crash)], ids=str
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_others_count_alike_if_a_node_keeps_failing(
     workers: int, error: type[BaseException]
 ) -> None:
@@ -219,6 +219,7 @@ def test_a_node_that_returns_after_a_round_without_models_does_not_start_anew() 
 
 @pytest.mark.parametrize("in_parts", [False, True])
 @pytest.mark.parametrize("algorithm", ["d-sgd", "gradient-tracking"])
+@pytest.mark.slow_but_first
 def test_no_node_pauses_if_all_have_failed(
     algorithm: str, in_parts: bool, grid: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -113,10 +113,12 @@ def configs(mixin: type, base: type, grid: dict[str, Any], start: Any = (), **op
 @pytest.mark.parametrize(
     "mixin", [Stepwise, EditsMessages, WritesMessages, FollowsMetrics, CountsEvaluations]
 )
+@pytest.mark.slow_but_first
 def test_each_round_gets_the_configs_of_fedavg(mixin: type, grid: dict[str, Any]) -> None:
     assert configs(mixin, Gossip, grid, evaluate_every=1) == configs(mixin, FedAvg, {})
 
 
+@pytest.mark.slow
 def test_a_schedule_is_followed_by_real_peers_at_a_stated_cost(
     caplog: pytest.LogCaptureFixture,
 ) -> None:

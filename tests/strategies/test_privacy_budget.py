@@ -270,7 +270,7 @@ def test_the_run_ends_when_all_have_used_it_up(
 
 
 @pytest.mark.parametrize("deployed", [False, True], ids=["one by one", "deployed"])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_others_go_on(deployed: bool, tmp_path: Path) -> None:
     """Node 1 uses less noise, and stops after 4 rounds; three quarters of the nodes are left."""
     rounds, noise = {1: 4}, {1: 0.8}

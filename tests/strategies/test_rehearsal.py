@@ -129,6 +129,7 @@ class ByRound(Gossip):
         (ByRound, {}),
     ],
 )
+@pytest.mark.slow_but_first
 def test_the_start_of_a_process_is_not_charged_to_every_evaluation(
     kind: type[Gossip], options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:

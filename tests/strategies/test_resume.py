@@ -161,7 +161,7 @@ def test_one_death_after_another(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("make", [gossip, coded, with_momentum, single])
 @pytest.mark.parametrize("restarted", [False, True], ids=["peers stay", "peers restart"])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_with_a_peer_a_node(make: Make, restarted: bool, tmp_path: Path) -> None:
     unbroken = run(make())
     folder, stores = tmp_path / "run", [tmp_path / str(node) for node in range(NODES)]

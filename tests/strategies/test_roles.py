@@ -194,6 +194,7 @@ def train_the_bag(model: Arrays, node: int, round: int) -> Arrays:
     ids=str,
 )
 @pytest.mark.filterwarnings("error::RuntimeWarning")
+@pytest.mark.slow_but_first
 def test_each_role_is_respected(options: dict[str, Any], deployed: bool) -> None:
     kind = Teleportation if "num_active" in options else Gossip
     found = final(

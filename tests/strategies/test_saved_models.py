@@ -131,6 +131,7 @@ def test_a_node_that_comes_back_during_the_last_rounds_gets_it(tmp_path: Path) -
     assert saved(tmp_path)[2][1].digest == result.digest
 
 
+@pytest.mark.slow
 def test_a_node_that_is_away_at_the_end_gets_it_from_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -203,6 +204,7 @@ def test_a_node_cannot_pass_on_another_model(
     assert "no mean model from node 1: its digest is not" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_full_disk_is_a_warning(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -97,6 +97,7 @@ def test_the_message_api_trains_evaluates_and_ends_as_with_a_server(name):
 
 
 @pytest.mark.parametrize("name", SETTINGS)
+@pytest.mark.slow_but_first
 def test_the_old_api_ends_as_with_a_server(name):
     def run(wrap):
         initial = ndarrays_to_parameters(INITIAL)

@@ -396,6 +396,7 @@ def test_the_report_has_the_nodes_beside_the_evaluation_at_the_server(tmp_path):
     assert "only a mean is known" not in page
 
 
+@pytest.mark.slow
 def test_the_report_calls_losses_that_differ_by_rounding_the_same(tmp_path):
     for name, value in (("one", 9.434354279224559), ("other", 9.434354279224548)):
         strategy = serverless(FedAvg(fraction_evaluate=0.0), folder=tmp_path / name)

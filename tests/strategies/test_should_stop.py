@@ -53,6 +53,7 @@ print("The script goes on.", signal.getsignal(signal.SIGINT) is signal.default_i
 @pytest.mark.parametrize(
     "strategy", [lambda **o: Gossip("ring", **o), lambda **o: Teleportation(3, **o)]
 )
+@pytest.mark.slow_but_first
 def test_the_result_is_that_of_the_rounds_that_were_done(
     strategy: type[Decentralized], workers: int, evaluate_every: int, tmp_path: Path
 ) -> None:

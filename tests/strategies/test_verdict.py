@@ -156,6 +156,7 @@ def test_nodes_that_are_cut_off(
 
 
 @pytest.mark.parametrize("seed", range(12))
+@pytest.mark.slow_but_first
 def test_with_random_cuts_the_nodes_left_out_are_those_without_a_mark(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -191,6 +192,7 @@ def test_a_model_that_a_failing_node_only_passes_on_is_not_its_training(
 
 @pytest.mark.parametrize("nodes", [2, NODES])
 @pytest.mark.parametrize("topology", ["ring", "star", "complete"])
+@pytest.mark.slow_but_first
 def test_a_node_that_fails_from_the_start(topology: str, nodes: int) -> None:
     result = run(Gossip(topology), rounds=8, nodes=nodes, failing=[0])
     assert result.verdict.left_out == without_mark(result) == (0,)
@@ -248,7 +250,7 @@ def test_a_resumed_run_remembers_who_has_trained(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("segment", [3, 20])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_verdict_counts_the_rounds_in_which_sites_trained_apart(
     segment: int, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -318,6 +320,7 @@ def test_the_verdict_stays_short_with_thousands_of_nodes() -> None:
     )
 
 
+@pytest.mark.slow
 def test_agreement_is_claimed_only_for_models_that_were_compared(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -160,6 +160,7 @@ def test_random_bytes_raise_wire_errors_only(
 
 @settings(max_examples=200)
 @given(model=models, seed=st.integers(0, 2**32))
+@pytest.mark.slow
 def test_one_flipped_bit_never_passes(model: Model, seed: int) -> None:
     encoded = encode(model, 16)
     if not encoded.chunks:

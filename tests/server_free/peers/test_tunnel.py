@@ -248,6 +248,7 @@ async def test_a_quiet_connection_takes_calls_until_there_is_another(
 
 
 @in_loop
+@pytest.mark.slow
 async def test_pairs_are_spread_over_relays_and_fall_over(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

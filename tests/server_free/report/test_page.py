@@ -115,7 +115,7 @@ def test_a_run_that_is_named_twice_is_an_error(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("nodes", "most"), [(1000, 200_000), (10_000, 200_000)])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_large_run_makes_a_small_page(tmp_path: Path, nodes: int, most: int) -> None:
     config = sample_config(nodes=nodes, rounds=12, active=50)
     readings = read_all([write_sample(tmp_path / "run", config)])

@@ -69,6 +69,7 @@ STRATEGIES = [
 
 @pytest.mark.parametrize("strategy", STRATEGIES, ids=lambda strategy: strategy.describe())
 @pytest.mark.parametrize("replan_every", [None, 3])
+@pytest.mark.slow_but_first
 def test_losses_are_those_of_the_reference(
     strategy: Decentralized, replan_every: int | None
 ) -> None:

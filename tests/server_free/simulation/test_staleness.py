@@ -157,6 +157,7 @@ def test_on_a_bad_network_and_with_momentum(topology: str, seed: int) -> None:
 
 
 @pytest.mark.parametrize("topology", TOPOLOGIES)
+@pytest.mark.slow_but_first
 def test_with_equally_fast_nodes_nothing_changes(topology: str) -> None:
     network = Network(compute_s=0.3)
     waiting = run(Gossip(topology), 20, network=network)

@@ -73,6 +73,7 @@ def test_full_batches_give_the_reference(plan: Plan, make_problem: MakeProblem) 
 
 @pytest.mark.parametrize("options", OPTIMIZERS.values(), ids=OPTIMIZERS)
 @pytest.mark.parametrize("plan", list(PLANS.values())[-4:], ids=list(PLANS)[-4:])
+@pytest.mark.slow_but_first
 def test_optimizers_are_those_of_torch(
     plan: Plan, options: dict[str, Any], make_problem: MakeProblem
 ) -> None:
@@ -218,7 +219,7 @@ CNN = [
 
 @pytest.mark.parametrize("layers", [MLP, CNN], ids=["mlp", "cnn"])
 @pytest.mark.parametrize("strategy", [Gossip("ring"), Teleportation(21)], ids=["all", "some"])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_results_are_bit_for_bit_the_same_whatever_the_chunks(layers: Any, strategy: Any) -> None:
     draw = np.random.default_rng(0)
     inputs, targets = draw.normal(size=(300, 9)), draw.integers(0, 5, 300)
