@@ -164,7 +164,8 @@ class PrivacyBudget:
                 f"LocalDpMod cannot add noise to {brief(', '.join(noise.withheld))}, so training "
                 "does not change them. Make them floats, or name them in private=[...]"
             )
-        if opacus and noise.drew_seeded:
+        # A kept first reply may be counted in a process that has not imported PyTorch.
+        if opacus and noise.drew_seeded and "torch" in sys.modules:
             sys.modules["torch"].seed()  # the next round gets fresh noise, or shows a new seed
         if opacus and noise.is_predictable:
             if self.max_epsilon is not None:

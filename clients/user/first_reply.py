@@ -2,7 +2,8 @@
 
 No peer would accept such a model, so the node only reports its shapes. If all nodes report the
 same, the ServerApp sends the first segment again, now with these shapes. The kept reply then takes
-the place of a second call, so the user's function runs once in each round, as with FedAvg.
+the place of a second call, so the user's function runs once in each round, as with FedAvg. Only a
+node that had no examples, or whose training failed, has no such reply and is called again.
 """
 
 from __future__ import annotations
@@ -66,7 +67,13 @@ def is_stand_in(exchange: Exchange, mixed: Mixed, layout: ArrayLayout) -> bool:
     """Return whether the mixed model is the one that only stands in for the initial arrays."""
     if not layout.has_stand_ins:
         return False
-    return mixed.next_round == 1 or (not mixed.is_average and _is_initial(exchange, mixed.model))
+    if mixed.next_round == 1:
+        return True
+    # Nodes without examples pass their start on, so an average of their models is no better.
+    has_weight = any(notes.examples != 0 for notes in mixed.heard.by_slot.values())
+    if mixed.is_average and has_weight:
+        return False
+    return _is_initial(exchange, mixed.model)
 
 
 def _is_initial(exchange: Exchange, model: Model) -> bool:

@@ -1,5 +1,6 @@
 """A run takes its shapes from the first training, with FedAvg's numbers and calls."""
 
+import sys
 from collections import Counter
 
 import numpy as np
@@ -12,11 +13,12 @@ from flwr.server import strategy as old
 from flwr.serverapp import ServerApp
 from flwr.serverapp.strategy import FedAdam, FedAvg
 
-from flwr_gossip.clients import gossip_mod
+from flwr_gossip.clients import gossip_mod, noise, privacy
 from flwr_gossip.server_free.arrays.layouts import check_shapes
 from flwr_gossip.server_free.arrays.models import TensorSpec
 from flwr_gossip.server_free.errors import ModelError, NoNodesLeft
 from flwr_gossip.server_free.flower_internals import from_record, to_record
+from flwr_gossip.server_free.messages import OPACUS
 from flwr_gossip.server_free.simulation import InProcessGrid, Network
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
 
@@ -115,6 +117,34 @@ def test_the_zeros_that_stand_in_are_never_trained():
         result = Gossip("alone", **QUIET).start(grid, to_record(INITIALS["other shapes"]), 2)
     assert list(result.failures) == [1]
     assert "no model has arrived" in result.failures[1][-1]
+
+
+def test_nodes_without_examples_do_not_pass_the_zeros_on_for_training():
+    given_to_one = []
+
+    def update(given, node, round, state):
+        if node == 1 and round > 1:
+            given_to_one.append(given["coef"])
+        return fitting(given, node, round, state)
+
+    app = app_of(update, lambda node, round: {"num-examples": int(node == 3 or round > 1)})
+    with grid_of(app) as grid:
+        strategy = Gossip("ring", weighting="examples", **QUIET)
+        result = strategy.start(grid, to_record(INITIALS["other shapes"]), 3)
+    assert [one.any() for one in given_to_one] == [True]
+    assert "round 2: no model has arrived" in result.failures[1][0]
+
+
+@RUNTIMES
+def test_a_kept_reply_is_counted_once_also_in_a_process_without_torch(deployed, monkeypatch):
+    monkeypatch.setattr(privacy, "total_epsilon", lambda _, rounds: float(sum(rounds.values())))
+    monkeypatch.setattr(noise, "_seeds", lambda *_: (True, False))
+    monkeypatch.delitem(sys.modules, "torch", raising=False)
+    metrics = {"dp-noise-multiplier": 1.0, "dp-sample-rate": 0.5, "dp-steps": 2}
+    with grid_of(app_of(fitting, lambda *_: metrics), deployed) as grid:
+        result = Gossip(**QUIET).start(grid, ArrayRecord(), 2)
+    assert result.failures == {}
+    assert [one.epsilon for one in result.privacy.values()] == [{OPACUS: 2.0}] * NODES
 
 
 @RUNTIMES

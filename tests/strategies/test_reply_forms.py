@@ -35,15 +35,15 @@ RUNTIMES = pytest.mark.parametrize(
 )
 
 
-def app_of(update):
-    """Return an app that trains with ``update(model, node, round, state)``."""
+def app_of(update, more=lambda node, round: {}):
+    """Return an app that trains with ``update(model, node, round, state)``; ``more`` metrics."""
     app = ClientApp(mods=[gossip_mod])
 
     @app.train()
     def train(msg, context):
         node, round = context.node_config["partition-id"], msg.content["config"]["server-round"]
         trained = update(from_record(msg.content["arrays"]), node, round, context.state)
-        metrics = MetricRecord({"num-examples": 1 + node})
+        metrics = MetricRecord({"num-examples": 1 + node} | more(node, round))
         return Message(RecordDict({"arrays": to_record(trained), "metrics": metrics}), reply_to=msg)
 
     return app
