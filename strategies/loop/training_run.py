@@ -13,6 +13,7 @@ from msgspec import structs
 from ...server_free.arrays.layouts import ArrayLayout
 from ...server_free.arrays.models import Signature
 from ...server_free.messages import WorkRequest
+from ...server_free.plans import Plan
 from ...server_free.support.logs import counted, log
 from ..nodes.messenger import Answers, ByRound
 from ..planning.codec_choice import CodecChoice
@@ -80,7 +81,7 @@ class TrainingRun:
             sent = time.monotonic()
             answers = self.carry_out(order, records, is_stop_requested)
             if not answers.shapes:
-                return answers, time.monotonic() - sent
+                return _with_turns(answers, order, self.state.plan), time.monotonic() - sent
             self._begin_again(answers.shapes)
 
     def request(self, tasks: Mapping[int, Task], probed: Collection[int] = ()) -> Answers:
@@ -105,11 +106,6 @@ class TrainingRun:
         saved = self.checkpoint.round if self.checkpoint else -1
         briefing = Briefing(self.spec, self.state.plan, self.layout, self.codecs.current, saved)
         answers = self.carrier.carry_out(order, records, briefing, meanwhile)
-        if isinstance(order, SegmentOrder) and answers.last < order.last:
-            # Nodes whose turns were all later have not been asked to train after all.
-            rounds = range(order.first, answers.last + 1)
-            active = {node for round in rounds for node in self.state.plan.active(round)}
-            answers = replace(answers, asked=tuple(n for n in answers.asked if n in active))
         self.answers = answers
         self.collected = self.collected.after(order, answers)
         outcome = self.accounting.outcome(self.spec, self.state, order, answers)
@@ -145,3 +141,15 @@ class TrainingRun:
     def _new_codecs(self) -> CodecChoice:
         has_transfers = self.runtime.deployed or self.runtime.network is not None
         return CodecChoice(self.spec, self.state.plan, self.state.result.codecs, has_transfers)
+
+
+def _with_turns(answers: Answers, order: SegmentOrder, plan: Plan) -> Answers:
+    """Return the answers without the asked nodes whose turns a stop has cut off.
+
+    The privacy ledger still counts them: a node that has missed a stop may have trained later.
+    """
+    if answers.last == order.last:
+        return answers
+    rounds = range(order.first, answers.last + 1)
+    active = {node for round in rounds for node in plan.active(round)}
+    return replace(answers, asked=tuple(node for node in answers.asked if node in active))
