@@ -103,6 +103,7 @@ class TrainingRun:
             has_asked_to_stop = True
             return self.runtime.shorten(self.spec, requests)
 
+        self.answers = Answers()  # the models in the earlier ones would stay in memory meanwhile
         saved = self.checkpoint.round if self.checkpoint else -1
         briefing = Briefing(self.spec, self.state.plan, self.layout, self.codecs.current, saved)
         answers = self.carrier.carry_out(order, records, briefing, meanwhile)

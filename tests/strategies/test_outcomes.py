@@ -1,5 +1,7 @@
 """A run is the sum of its outcomes, whether these come from the nodes or from a checkpoint."""
 
+import gc
+import weakref
 from dataclasses import fields
 
 import msgspec
@@ -9,6 +11,7 @@ from flwr.app import MetricRecord
 from common.apps import Crash, initial, play, quadratic_app
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
 from flwr_gossip.strategies.loop.training_run import TrainingRun
+from flwr_gossip.strategies.nodes import messenger
 from flwr_gossip.strategies.records.journal import SavedOrder
 from flwr_gossip.strategies.results import NodeEvaluation, TrafficTotal
 from flwr_gossip.strategies.run.order import (
@@ -139,3 +142,23 @@ def test_a_resumed_run_names_the_rounds_that_it_repeats(tmp_path, caplog):
         )
     train(Gossip("ring", rounds_per_message=3, evaluate_every=9, resume=tmp_path))
     assert "It ended during the segment up to round 6," in caplog.text
+
+
+def test_fetched_models_are_released_before_the_next_segment(monkeypatch):
+    fetched, held, read_reply = [], [], messenger.read_reply
+
+    def noting(request, content):
+        reported = read_reply(request, content)
+        if reported.model:
+            fetched.append(weakref.ref(reported.model["w"]))
+        return reported
+
+    def look(node, round):
+        if (node, round) == (0, 2):
+            gc.collect()
+            held.extend(one() is not None for one in fetched)
+
+    monkeypatch.setattr(messenger, "read_reply", noting)
+    strategy = Gossip("complete", robust=1, evaluate_every=1)
+    play(strategy, quadratic_app(before_train=look), NODES, 2, evaluate_fn=lambda *_: None)
+    assert held == [False] * NODES
