@@ -43,7 +43,7 @@ from .records.run_log import RunLog
 from .results import GossipResult
 from .run.initial import InitialModel
 from .settings import Options, Settings, check_arguments
-from .trials.alone import train_alone
+from .trials.alone import compare
 from .trials.rehearsal import rehearse
 
 
@@ -254,10 +254,7 @@ class Decentralized(SegmentStrategy):
     def _compare(self, run: TrainingRun, arguments: StartArguments) -> None:
         """Let each node train alone after the run, if the option ``compare`` asks for it."""
         if self.settings.compare != "none" and run.evaluations.enabled:
-            try:
-                run.state.apply(train_alone(run, arguments))
-            except GossipError as error:  # the app still gets the model that it has trained
-                log(WARNING, "The nodes could not be compared: %s", error)
+            run.state.apply(compare(run, arguments))
 
     def _evaluate_every(self, num_rounds: int) -> int:
         return self.settings.evaluate_every or max(1, math.ceil(num_rounds / 10))

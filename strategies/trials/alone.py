@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import closing
 from dataclasses import replace
-from logging import INFO
+from logging import INFO, WARNING
 
 from ...server_free.errors import GossipError
 from ...server_free.plans import VACANT, Plan
@@ -22,6 +22,7 @@ from ..loop.stop_requests import stop_requests
 from ..loop.training_run import TrainingRun
 from ..records.recording import Recording
 from ..records.run_log import RunLog
+from ..results import GossipResult
 from ..run.order import EvaluationOrder, UserRecords
 from ..run.outcome import Outcome
 from ..settings import without_exchange
@@ -46,11 +47,32 @@ class Alone(SegmentStrategy):
         return "all nodes active, topology: alone"
 
 
-def train_alone(together: TrainingRun, arguments: StartArguments) -> Outcome:
-    """Train all nodes alone after the run ``together``, and return what this adds to its result.
+def compare(together: TrainingRun, arguments: StartArguments) -> Outcome:
+    """Train all nodes alone after the run ``together``, and return what this adds to its result."""
+    try:
+        alone = _train_alone(together, arguments)
+    except GossipError as error:  # the app still gets the model that it has trained
+        log(WARNING, "The nodes could not be compared: %s", error)
+        return Outcome(failures=_later_failures(together))
+    return Outcome(
+        alone=alone,
+        privacy=together.accounting.ledger.add_comparison(alone),
+        failures=_later_failures(together),
+    )
 
-    The new run gets a folder inside that of the other.
-    """
+
+def _later_failures(run: TrainingRun) -> tuple[tuple[int, str], ...]:
+    """Return the failures that the roster has got since the end of ``run``."""
+    known = run.state.result.failures
+    return tuple(
+        (node, reason)
+        for node, reasons in run.roster.failures.items()
+        for reason in reasons[len(known.get(node, ())) :]
+    )
+
+
+def _train_alone(together: TrainingRun, arguments: StartArguments) -> GossipResult:
+    """Return the result of the new run, which gets a folder inside that of the other."""
     settings = together.spec.settings
     written = arguments.recording.written
     folder = written[0] / ALONE if written else ""
@@ -85,12 +107,7 @@ def train_alone(together: TrainingRun, arguments: StartArguments) -> Outcome:
             raise GossipError(f"their training was stopped after round {run.state.last}.")
         if settings.compare == "cross-site":
             run.apply(Outcome(cross_site=_evaluate_across_sites(run)))
-    alone = run.state.result
-    return Outcome(
-        alone=alone,
-        privacy=together.accounting.ledger.add_comparison(alone),
-        failures=tuple((node, one) for node, own in alone.failures.items() for one in own),
-    )
+    return run.state.result
 
 
 def _evaluate_across_sites(run: TrainingRun) -> dict[int, dict[int, Metrics]]:

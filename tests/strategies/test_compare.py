@@ -139,6 +139,18 @@ def test_a_comparison_that_fails_does_not_lose_the_model(caplog: pytest.LogCaptu
     result = play(strategy, quadratic_app(calls, before_train=fail), NODES, ROUNDS)
     assert result.served_round == ROUNDS and result.alone is None
     assert "The nodes could not be compared: no node is left" in caplog.text
+    assert sorted(result.failures) == list(range(NODES))
+
+
+def test_the_result_has_the_failures_of_both_trainings() -> None:
+    def fail(node: int, round: int) -> None:
+        if (node, round) == (1, 2):
+            raise RuntimeError("out of memory")
+
+    strategy = Gossip("ring", compare="alone", folder="")
+    result = play(strategy, quadratic_app(before_train=fail), 3, 3)
+    (failure,) = result.alone.failures[1]
+    assert result.failures == {1: [failure, failure]}
 
 
 def test_a_comparison_needs_all_nodes_and_a_round() -> None:
