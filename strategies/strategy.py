@@ -167,7 +167,7 @@ class Decentralized(SegmentStrategy):
             settings = replace(settings, folder="", tensorboard=False, checkpoint=None)
         places = [Place.EVALUATE_FN] if evaluate_fn else []
         places += [] if evaluating else [Place.UNEVALUATED]
-        recording = Recording(type(self).__name__, settings, self.metrics_at_end)
+        recording = Recording(type(self).__name__, settings)
         try:
             with (
                 paused_timing(grid),

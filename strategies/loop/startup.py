@@ -108,8 +108,14 @@ def open_run(
         log(INFO, "%d nodes, runtime: %s", len(roster.members), runtime.kind)
         evaluations = _evaluations(spec, plan, roster, policy, kind)
         config = run_config(_description(strategy), spec, plan, roster, runtime)
-        shows_progress = getattr(grid, "progress", False)
-        recording = arguments.recording.record(config, spec, plan, earlier, shows_progress)
+        recording = arguments.recording.record(
+            config,
+            spec,
+            plan,
+            earlier,
+            shows_progress=getattr(grid, "progress", False),
+            metrics_at_end=strategy.metrics_at_end,
+        )
         with recording as (recorder, folder):
             is_search = isinstance(state.result, SearchResult)
             arguments.log.begin(earlier, not is_search, evaluations.idle is not None)

@@ -39,8 +39,6 @@ class Recording:
         The name of the strategy.
     settings : Settings
         The options ``folder`` and ``tensorboard`` are used.
-    metrics_at_end : bool
-        Write the metrics only when a run ends.
 
     Attributes
     ----------
@@ -50,10 +48,9 @@ class Recording:
         The folders of the runs so far.
     """
 
-    def __init__(self, name: str, settings: Settings, metrics_at_end: bool = False) -> None:
+    def __init__(self, name: str, settings: Settings) -> None:
         self.written: list[Path] = []
         self._tensorboard = settings.tensorboard
-        self._metrics_at_end = metrics_at_end
         if settings.tensorboard:
             check_installed()
         default = settings.folder is None
@@ -73,7 +70,14 @@ class Recording:
 
     @contextmanager
     def record(
-        self, config: RunConfig, spec: RunSpec, plan: Plan, earlier: Outcome, shows_progress: bool
+        self,
+        config: RunConfig,
+        spec: RunSpec,
+        plan: Plan,
+        earlier: Outcome,
+        *,
+        shows_progress: bool,
+        metrics_at_end: bool,
     ) -> Iterator[tuple[RunRecorder, Path | None]]:
         """Yield the recorder of a run and its folder; the end of the block is that of the run."""
         folder = self.folder or claim(self._wanted)
@@ -99,9 +103,7 @@ class Recording:
 
             writer = stack.enter_context(recorded_run(folder, config, ending))
             initial = ServedModel(0, (), "", spec.initial.whole) if spec.has_common_model else None
-            recorder = RunRecorder(
-                plan, earlier, initial, writer, [*sinks, show], self._metrics_at_end
-            )
+            recorder = RunRecorder(plan, earlier, initial, writer, [*sinks, show], metrics_at_end)
             yield recorder, folder.path if folder else None
 
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -137,6 +139,13 @@ def test_auto_is_the_search() -> None:
     search = run(TeleportationSearch("ring", seed=2))
     assert auto.trials == search.trials
     np.testing.assert_array_equal(to_vector(auto.arrays), to_vector(search.arrays))
+
+
+def test_auto_records_its_metrics_at_the_end_too(tmp_path: Path) -> None:
+    run(Teleportation("auto", folder=tmp_path / "run"), n=1)
+    lines = (tmp_path / "run" / "metrics.jsonl").read_text().splitlines()
+    kinds = [json.loads(line)["kind"] for line in lines]
+    assert "segment" not in kinds[kinds.index("round") :]
 
 
 def test_train_metrics_are_those_of_the_candidate_alone() -> None:
