@@ -295,9 +295,8 @@ class DrivenRun:
         sent = self._replies.pop((round, evaluating), {})
         replies: Replies = {ids[node]: RecordDict(dict(one.items())) for node, one in sent.items()}
         silent = written.keys() - replies.keys()
-        if (
-            self.run.runtime.network and not evaluating
-        ):  # an offline node is not asked, so cannot fail
+        if self.run.runtime.network and not evaluating:
+            # An offline node is not asked, so it cannot fail.
             silent -= {ids[node] for node in roster.live - self.run.answers.reports.keys()}
         for node_id in silent:
             replies[node_id] = roster.failures.get(roster.node_of(node_id), [_NO_REPLY])[-1]

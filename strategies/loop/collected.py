@@ -24,7 +24,7 @@ from ..run.outcome import ServedModel
 
 @dataclass(frozen=True, slots=True)
 class Collected:
-    """All that the answers since the start of a segment have had of these."""
+    """The models and sketches in all answers since the start of a segment."""
 
     models: Mapping[tuple[int, ...], Model] = field(default_factory=dict)
     """Slots -> the mean of their mixed models."""
@@ -36,7 +36,7 @@ class Collected:
     """Round -> node -> the sketch of its mixed model."""
 
     def after(self, order: Order, answers: Answers) -> Collected:
-        """Return all this with the answers to one more order."""
+        """Return a copy that includes the answers to one more order."""
         if not isinstance(order, SegmentOrder):
             return self
         offered = self.offered
@@ -54,7 +54,7 @@ class Collected:
         return Collected(models, holder, offered, sketches)
 
     def without_models(self) -> Collected:
-        """Return all but the models."""
+        """Return a copy without the models."""
         return replace(self, models={})
 
     def distances(self, answers: Answers) -> dict[int, float]:

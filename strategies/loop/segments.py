@@ -150,11 +150,11 @@ class SegmentLoop:
         self._last_complete = last_complete
 
         planned = state.plan.live_in(state.last) or range(state.plan.num_nodes)
+        is_stored = not run.checkpoint or run.runtime.has_stored_models(run.spec.timeout_s)
         end = SegmentEnd(
             absent=tuple(node for node in planned if node not in run.roster.live),
             num_live=len(run.roster.live),
-            has_stored_models=not run.checkpoint
-            or run.runtime.has_stored_models(run.spec.timeout_s),
+            has_stored_models=is_stored,
         )
         run.apply(Outcome(end=end))
 

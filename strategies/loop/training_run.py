@@ -8,9 +8,7 @@ from dataclasses import dataclass, field, replace
 from logging import INFO
 
 from flwr.app import Message
-from msgspec import structs
 
-from ...server_free.arrays.layouts import ArrayLayout
 from ...server_free.arrays.models import Signature
 from ...server_free.messages import WorkRequest
 from ...server_free.plans import Plan
@@ -35,7 +33,11 @@ def never() -> bool:
 
 @dataclass
 class TrainingRun:
-    """The parts of a run, as :func:`.open_run` assembles them. Only :meth:`apply` changes it."""
+    """The parts of a run, as :func:`.open_run` assembles them.
+
+    Its ``state`` changes by :meth:`apply`. The roster, the latest answers and the collected models
+    are outside that state, and change while an order is carried out.
+    """
 
     spec: RunSpec
     """Replaced at most once: if the first training returns other shapes than the initial ones."""
@@ -54,11 +56,6 @@ class TrainingRun:
         self.runtime = self.planner.runtime
         self.evaluations = self.planner.evaluations
         self.codecs = self._new_codecs()
-
-    @property
-    def layout(self) -> ArrayLayout:
-        """The form in which the user's code gets a model now."""
-        return structs.replace(self.spec.initial.layout, names=self.state.names)
 
     def apply(self, outcome: Outcome) -> None:
         """Apply an outcome to the state, and pass it on to the records."""
@@ -105,7 +102,8 @@ class TrainingRun:
 
         self.answers = Answers()  # the models in the earlier ones would stay in memory meanwhile
         saved = self.checkpoint.round if self.checkpoint else -1
-        briefing = Briefing(self.spec, self.state.plan, self.layout, self.codecs.current, saved)
+        layout = self.state.layout(self.spec)
+        briefing = Briefing(self.spec, self.state.plan, layout, self.codecs.current, saved)
         answers = self.carrier.carry_out(order, records, briefing, meanwhile)
         self.answers = answers
         self.collected = self.collected.after(order, answers)
@@ -119,10 +117,9 @@ class TrainingRun:
 
     def mean_model(self) -> ServedModel | None:
         """Return the mean of the models that were collected after the last round, if any."""
-        state = self.state
-        return self.collected.served(
-            state.last, self.spec.initial, self.layout, state.plan.robust > 0
-        )
+        spec, state = self.spec, self.state
+        is_robust = state.plan.robust > 0
+        return self.collected.served(state.last, spec.initial, state.layout(spec), is_robust)
 
     def discard_models(self) -> None:
         """Forget the models that were collected, so that others can take their place."""
@@ -140,8 +137,8 @@ class TrainingRun:
         self.carrier.start_anew(range(self.state.plan.num_nodes))
 
     def _new_codecs(self) -> CodecChoice:
-        has_transfers = self.runtime.deployed or self.runtime.network is not None
-        return CodecChoice(self.spec, self.state.plan, self.state.result.codecs, has_transfers)
+        state = self.state
+        return CodecChoice(self.spec, state.plan, state.result.codecs, self.runtime.has_transfers)
 
 
 def _with_turns(answers: Answers, order: SegmentOrder, plan: Plan) -> Answers:

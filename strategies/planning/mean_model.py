@@ -69,16 +69,16 @@ def mixing_tasks(
 
 
 def mean_sources(
-    nodes: Iterable[int], holder: int, share: float, has_transfers: bool
+    nodes: Iterable[int], holder: int, share: float, is_deployed: bool
 ) -> dict[int, int]:
     """Return node -> the node from which it gets the final model, which ``holder`` has computed.
 
-    If models really travel, the nodes form a binary tree, in which each passes on two whole models.
+    In a deployment, the nodes form a binary tree, in which each passes on two whole models.
     That is not needed if the holder sends less to all: it omits unchanged arrays, and sends only a
     ``share`` of a model.
     """
     order = [holder, *(node for node in nodes if node != holder)]
-    is_tree = has_transfers and (len(order) - 1) * share > 2
+    is_tree = is_deployed and (len(order) - 1) * share > 2
     return {
         node: order[max(0, place - 1) // 2] if is_tree else holder
         for place, node in enumerate(order)

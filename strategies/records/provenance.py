@@ -8,7 +8,6 @@ from collections.abc import Iterable, Iterator
 from itertools import pairwise
 
 from flwr.app import Message, MetricRecord
-from msgspec.structs import replace
 
 from ...server_free.arrays.models import content_digest
 from ...server_free.arrays.weighting import EXAMPLES
@@ -94,7 +93,7 @@ class Provenance:
         verdict = Verdict(num_compared=num_compared)
         if spec.has_final_model or isinstance(result, SearchResult):
             reached, left_out = self._reached(state)
-            layout = replace(spec.initial.layout, names=state.names)
+            layout = state.layout(spec)
             initial = content_digest(layout.arranged(from_record(spec.initial.shared)))
             has_missing = any(one.holder != one.reader for one in result.missing_models)
             lacking = (node for node, one in final.reports.items() if one.report.lacks_mean)

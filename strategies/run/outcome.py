@@ -1,7 +1,7 @@
 """Outcomes: the changes that one step makes to a run.
 
 The state of a run is the sum of its outcomes. The checkpoint, the run folder and the log get the
-same outcomes, and learn nothing in any other way.
+same outcomes, and the order of each segment. They never read the state while the run goes on.
 """
 
 from __future__ import annotations

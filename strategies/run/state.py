@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from ...server_free.arrays.layouts import Names
+from msgspec.structs import replace
+
+from ...server_free.arrays.layouts import ArrayLayout, Names
 from ...server_free.backoff import Backoff
 from ...server_free.plans import Plan
 from ..results import GossipResult
@@ -36,6 +38,10 @@ class RunState:
     def is_over(self) -> bool:
         """True after the last round."""
         return self.last == self.plan.num_rounds
+
+    def layout(self, spec: RunSpec) -> ArrayLayout:
+        """Return the form in which the user's code gets a model now."""
+        return replace(spec.initial.layout, names=self.names)
 
     def sent_bytes(self, spec: RunSpec) -> int:
         """Return the size of the mean model between nodes, or without one that of a whole model."""

@@ -55,6 +55,11 @@ class Runtime(ABC):
         return self.kind in ("deployment", "simulation")
 
     @property
+    def has_transfers(self) -> bool:
+        """True if models take real or simulated time to travel."""
+        return self.deployed or self.network is not None
+
+    @property
     def places(self) -> tuple[Place, ...]:
         """The names of this runtime in the table of options."""
         place = Place[self.kind.upper().replace("-", "_")]

@@ -381,9 +381,8 @@ class Rehearsal:
         add(fetches(plan, last, holders(plan, last)), half_step)
         mean_holder, averaged = self._averaged(last)
         add(averaged, mean)
-        evaluators = (
-            run.evaluations.evaluators.sample(plan, last) if run.evaluations.enabled else {}
-        )
+        evaluations = run.evaluations
+        evaluators = evaluations.evaluators.sample(plan, last) if evaluations.enabled else {}
         if is_shared(run.spec, run.state.plan) and not plan.robust:
             nodes = list(dict.fromkeys([*evaluators, *run.roster.saving]))
             sources = run.planner.mean_sources(run.spec, run.state, nodes, mean_holder)
