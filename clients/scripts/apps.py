@@ -27,7 +27,7 @@ from ...server_free.simulation.in_process import InProcessGrid
 from ...server_free.support.logs import WaitLog, log
 from ..noise import as_script
 from .calls import StartCall, accept_weights
-from .children import Children, Targets
+from .children import SEVERAL_RUNS, Children, Targets
 from .client_script import ClientScript, secret_of
 from .folders import Folders
 from .identities import QUESTION, answer, context_for, simulated_proxies
@@ -104,6 +104,8 @@ def _serve(root: Path, wrap: Callable[[Any], Any], grid: Grid, context: Context)
             with refusing():
                 if name not in ("start_server", "start_simulation"):
                     raise PlanError(f"server-command {command!r} starts a client.")
+                if calls and targets.client:  # the nodes would run the first clients again
+                    raise PlanError(SEVERAL_RUNS)
                 call = StartCall.of(name, in_order, by_name)
                 config, strategy = call.config, call.strategy
                 accept_weights(strategy)

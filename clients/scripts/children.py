@@ -17,7 +17,14 @@ from typing import Any
 
 from flwr.app import Context
 
+from ...server_free.errors import PlanError
 from .folders import is_own
+from .process import refusing
+
+SEVERAL_RUNS = (
+    "the script starts clients for more than one run, but each node runs only one of them. Let it "
+    "start one server and its clients, and run it once for each experiment."
+)
 
 _STARTS = {kind: kind.start for kind in (BaseProcess, Thread)}
 
@@ -50,6 +57,7 @@ class Children:
         self._node = node
         self._on_entry = on_entry
         self.num_clients = 0  # that the script has tried to start so far
+        self._has_waited = False  # for the end of a client
 
     def replacements(self, project: Path) -> dict[tuple[Any, str], Any]:
         """Return the methods to put in place of ``start``; none if the script has no children.
@@ -73,11 +81,19 @@ class Children:
             if self._node is None:
                 child.run()
             return
+        child.join = self._join_client
         self.num_clients += 1
         if self.num_clients - 1 == self._node:
+            if self._has_waited:  # so this client never trains together with the earlier ones
+                with refusing():
+                    raise PlanError(SEVERAL_RUNS)
             self._on_entry()
             child.run()
             raise SystemExit  # the rest of the script is the parent's
+
+    def _join_client(self, timeout: float | None = None) -> None:
+        if timeout is None:
+            self._has_waited = True
 
 
 def _target_name(child: Any, project: Path) -> str | None:

@@ -133,3 +133,24 @@ def test_a_pool_of_clients_is_in_the_way(tmp_path):
     ((advice, places),) = conversion.obstacles.items()
     assert "cannot divide among the nodes" in advice
     assert places[0].startswith("client.py:")
+
+
+EXPERIMENTS = """
+for part in parts[:2]:
+    children = [CHILD(target=serve), CHILD(target=connect, args=[part])]
+    children.append(CHILD(target=connect, args=[part + 0]))
+    for child in children:
+        child.start()
+    for child in children:
+        child.join()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("nodes", [2, 4])
+def test_clients_of_several_runs_are_neither_mixed_nor_repeated(tmp_path, nodes):
+    client = CONNECT.partition("children =")[0]
+    plan(tmp_path, {"main.py": SERVE + client + EXPERIMENTS}).apply()
+    # The helper asserts that the command succeeds, and shows its output otherwise.
+    with pytest.raises(AssertionError, match=r"simulate: error: .*clients for more than one run"):
+        run_app_in_process(tmp_path, nodes, "")
