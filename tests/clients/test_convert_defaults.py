@@ -275,6 +275,31 @@ def test_an_argument_that_the_run_would_refuse_is_named_beforehand(tmp_path):
     assert "got dashboard, which Flower does not take there" in str(conversion.notes)
 
 
+def test_flower_is_recognized_inside_a_package(tmp_path):
+    start = "fl.simulation.start_simulation(strategy=fl.server.strategy.FedMedian())"
+    files = {
+        "main.py": "from own import serve\nserve()",
+        "own/__init__.py": "from .server import serve",
+        "own/server.py": f"import flwr as fl\ndef serve():\n    {start}",
+    }
+    conversion = plan_conversion(write(tmp_path, files))
+    assert list(conversion.obstacles.values()) == [["own/server.py:3"]]
+
+
+@pytest.mark.parametrize("default", ["yes", "no"])
+def test_a_default_decides_through_a_function_of_the_project(tmp_path, default):
+    script = f"""
+import flwr as fl
+def is_on(value):
+    return value.lower() in ("true", "yes")
+p.add_argument("--robust", default="{default}")
+kind = fl.server.strategy.FedMedian if is_on(args.robust) else fl.server.strategy.FedAvg
+fl.simulation.start_simulation(strategy=kind())
+"""
+    conversion = plan_conversion(write(tmp_path, {"main.py": script}))
+    assert ("chooses this strategy by default" in str(conversion.obstacles)) == (default == "yes")
+
+
 def test_an_app_inside_a_function_needs_no_components(tmp_path):
     script = f"{FLOWER}def main():\n    run(fl.server.ServerApp(), fl.client.ClientApp(f))\nmain()"
     write(tmp_path, {"pyproject.toml": "[tool.flwr.app]\nrounds = 3", "main.py": script})

@@ -36,7 +36,9 @@ def find_scripts(folder: Path) -> dict[Path, set[str]]:
     calling = [path for path, text in texts.items() if b"flwr" in text and starts.search(text)]
     found, errors = {}, []
     parse = cache(Module)  # a project's scripts share most of their modules
-    for path in sorted({*calling, *importers(calling, texts)}):
+    direct = importers(calling, texts)
+    packages = [path for path in direct if path.stem == "__init__"]  # which pass names on
+    for path in sorted({*calling, *direct, *importers(packages, texts)}):
         try:
             found[path] = roles_of(script_modules([path], folder, parse))
         except PlanError as error:  # a script that cannot run may have a sibling that can

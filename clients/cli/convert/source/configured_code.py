@@ -225,11 +225,27 @@ class ConfiguredCode(Code):
                 return self.known(inner)
             case ast.Call(ast.Attribute(text, name), arguments) if name in _TEXT_METHODS:
                 return _applied(getattr(str, name), map(self.known, [text, *arguments]))
+            case ast.Call(ast.Name() as function):
+                return self._returned(function) or self._looked_up(node)
             case ast.Name() | ast.Attribute():
                 definitions = self._definitions(node)
                 if definitions:
                     return _agreed(map(self.known, definitions))
         return self._looked_up(node)
+
+    def _returned(self, name: ast.Name) -> Known | None:
+        """Return the result of a project's function that converts a setting, as to a bool."""
+        function = self.function(name)
+        if not function or function.decorator_list or not isinstance(function.body[-1], ast.Return):
+            return None
+        # A loop or a call for its effect may change a value in ways that are not followed.
+        effects = (ast.For, ast.While, ast.Expr)
+        body = function.body[bool(ast.get_docstring(function)) :]
+        if any(isinstance(one, effects) for statement in body for one in ast.walk(statement)):
+            return None
+        results = [one for one in self._results(function) if not self.is_skipped(one)]
+        known = _agreed(map(self.known, results))
+        return known if known and known.sources else None
 
     def _looked_up(self, node: ast.AST) -> Known | None:
         """Return the value of an expression that reads a dictionary or the configuration."""

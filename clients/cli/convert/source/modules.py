@@ -205,7 +205,8 @@ def read_modules(
 
 def importers(paths: Sequence[Path], texts: dict[Path, bytes]) -> list[Path]:
     """Return the files among ``texts`` that seem to import one of ``paths``."""
-    stems = "|".join(re.escape(path.stem) for path in paths)
+    names = [path.parent.name if path.stem == "__init__" else path.stem for path in paths]
+    stems = "|".join(map(re.escape, names))
     importing = re.compile(rf"(?m)^\s*(from|import) .*\b({stems})\b".encode())
     return [path for path, text in texts.items() if paths and importing.search(text)]
 

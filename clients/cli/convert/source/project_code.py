@@ -137,7 +137,9 @@ class Code:
         for path in module.file_of(name, self._roots):
             if path.resolve() in self._files:
                 return [self._files[path.resolve()]]
-        outer, _, last = name.rpartition(".")
+        outer, dot, last = name.rpartition(".")
+        if not dot:  # a library, and not a name in the module's own package
+            return [name]
         for path in module.file_of(outer if outer.strip(".") else f"{outer}.", self._roots):
             other = self._files.get(path.resolve())
             if other and other.tree not in seen:
