@@ -339,6 +339,37 @@ def test_the_first_candidate_of_a_question_can_be_pasted(tmp_path, code, command
     assert config_of(plan_conversion(tmp_path, None, flags[1::2]))["client-command"] == command
 
 
+def test_a_candidate_counts_as_the_choices_of_the_index_do(tmp_path):
+    client = OPTIONS.replace("type=int)", "type=int, choices=range(1, N + 1))") + "N = 3"
+    (question,) = plan(tmp_path, {"client.py": client}).obstacles
+    assert FROM_1 in question and FROM_0 not in question
+
+
+def test_a_question_offers_both_ways_to_count_if_nothing_decides(tmp_path):
+    (question,) = plan(tmp_path, {"README.md": lines("--id 1")}).obstacles
+    assert f'"{FROM_0}"  # if --id selects it, and counts from 0' in question
+    assert f'"{FROM_1}"  # if --id selects it, and counts from 1' in question
+
+
+def test_an_example_keeps_the_other_blanks_of_a_shell_script(tmp_path):
+    (question,) = plan(tmp_path, {"one.sh": "python client.py --id $1 --data $2"}).obstacles
+    assert f'--client "{FROM_0} --data DATA"' in question
+
+
+def test_a_question_offers_the_scripts_that_a_document_leaves_out(tmp_path):
+    files = dict.fromkeys(["odd.py", "even.py", "north.py", "south.py", "west.py"], CLIENT)
+    files["server.py"] = SERVER + "FedAvg(min_fit_clients=3)"
+    files["README.md"] = "python odd.py\npython even.py"
+    (question,) = plan_conversion(write(tmp_path, files)).obstacles
+    assert '--client "north.py" --client "south.py" --client "west.py"' in question
+
+
+def test_a_range_of_python_that_only_older_tools_took_is_raised(tmp_path):
+    project = '[project]\nname = "a"\nversion = "1"\nrequires-python = ">=3.8.*"'
+    conversion = plan(tmp_path, {"client.py": CLIENT, "pyproject.toml": project})
+    assert 'requires-python = ">=3.11"' in conversion.text("pyproject.toml")
+
+
 def test_a_given_command_is_kept_and_its_nodes_are_counted(tmp_path):
     files = {"a.sh": loop("for i in 0 1 2", "--id $i --data $1")}
     conversion = plan(tmp_path, files, None, ["python3 -m client --id {partition-id}"])

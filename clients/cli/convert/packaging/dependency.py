@@ -138,7 +138,8 @@ def raised_limits(old: str, new: str) -> list[str]:
 
 def _raised_python(allowed: str) -> str:
     """Return a range of Python without the versions before 3.11; "" if it has none of them."""
-    python = SpecifierSet(allowed)
+    # Older tools took ">=3.8.*", which is invalid today.
+    python = SpecifierSet(re.sub(r"([<>]=? *[\d.]+)\.\*", r"\1", allowed))
     if _is_too_old(python, "3.11"):
         return ">=3.11"
     # uv resolves for every version of Python that the app allows, so the oldest one counts.

@@ -314,6 +314,11 @@ def _decide_clients(
         return Decision(question=_which_clients(project, groups))
     used = {one.script.path for one in decision.commands} or set(family)
     unused = ", ".join(project.name(path) for path in own if path not in used)
+    if decision.question and not family:
+        others = [Command(project.read(path)).completed() for path in own if path not in launched]
+        if others[1:]:
+            text = f"If each of the other scripts is a site:\n  {as_flags('--client', others)}"
+            return replace(decision, question=f"{decision.question}\n{text}")
     if unused and decision.question and family:
         return replace(decision, question=f"{decision.question}\nOther client scripts: {unused}.")
     if unused:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import ast
 import re
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from pathlib import Path
@@ -325,17 +326,17 @@ def _read_by(call: ast.Call, module: Module) -> Iterator[Input]:
         kind = {"integer": "int", "boolean": "bool"}.get(function.rpartition("_")[2], "")
         yield Input(f"--{first}", f"--{first} ", default=second, type=kind)
     elif re.fullmatch(r".*\.add_(argument|option)|click\.(option|argument)", function):
-        yield _option(call)
+        yield _option(call, module)
 
 
-def _option(call: ast.Call) -> Input:
+def _option(call: ast.Call, module: Module) -> Input:
     """Return the input that a call of argparse or click declares."""
     names = [str(one.value) for one in call.args if isinstance(one, ast.Constant)]
     name = max(names, key=lambda text: (text.startswith("-"), len(text)))
     nodes = {item.arg: item.value for item in call.keywords}
     given = {key: _literal(node) for key, node in nodes.items()}
     kind = nodes.get("type")
-    choices = given.get("choices")
+    choices = given.get("choices") or _named_range(nodes.get("choices"), module)
     if isinstance(kind, ast.Call) and ast.unparse(kind.func).endswith("Choice") and kind.args:
         choices = _literal(kind.args[0])
     type_name = ast.unparse(kind).rpartition(".")[2].lower() if kind else ""
@@ -356,6 +357,30 @@ def _option(call: ast.Call) -> Input:
         tuple(part for one in names for part in one.split("/")),
         str(given.get("dest") or name.lstrip("-").replace("-", "_")),
     )
+
+
+def _named_range(node: ast.expr | None, module: Module) -> range | None:
+    """Return a range whose limits have constants of the module, as ``range(1, N + 1)``."""
+    match node:
+        case ast.Call(ast.Name("range"), [_] | [_, _] as limits):
+            with suppress(ValueError):
+                return range(*(_integer(one, module) for one in limits))[:10_000]
+    return None
+
+
+def _integer(node: ast.expr, module: Module) -> int:
+    """Return the value of a sum of numbers and constants; raise ``ValueError`` for all else."""
+    match node:
+        case ast.Constant(int(number)):
+            return number
+        case ast.BinOp(left, ast.Add(), right):
+            return _integer(left, module) + _integer(right, module)
+        case ast.Name(name):
+            named = [one for one in module.nodes if isinstance(one, ast.Name) and one.id == name]
+            match [module.enclosing(one)[0] for one in named if isinstance(one.ctx, ast.Store)]:
+                case [ast.Assign(value=ast.Constant(int(number)))]:
+                    return number
+    raise ValueError(ast.unparse(node))
 
 
 def _type_name(declared: str, default: Any) -> str:

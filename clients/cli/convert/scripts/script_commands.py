@@ -108,7 +108,9 @@ def client_commands(
         first = one.commands[0]
         hidden = [index.name for index in _indices(first.script) if index.name in first.unknown]
         if one.run.is_program and hidden:
-            flags = as_flags("--client", [suggestion(first.script)])
+            # The other unknown values stay as blanks, since they may select the data.
+            index = next(one for one in _indices(first.script) if one.name == hidden[0])
+            flags = as_flags("--client", [first.giving(index, node_number(0))])
             text = f"{one.place} does not show the values of {hidden[0]}."
             return Decision(question=f"{text} {_HOW} For example: {flags}")
     examples = [command for one in shown for command in one.commands]
@@ -413,7 +415,11 @@ def _question(
     candidates = []
     for one in inputs[:_MAX_SHOWN]:
         is_index = one.purpose is Purpose.INDEX
-        values = (_values(one, script, examples)[0] or [node_number(0)]) if is_index else []
+        values = _values(one, script, examples)[0] if is_index else []
+        if is_index and not values:
+            for first in (0, 1):
+                flags = as_flags("--client", [_draft(script, examples, [one], node_number(first))])
+                candidates.append((flags, f"if {one.name} selects it, and counts from {first}"))
         if not is_index and (not indices or one.is_required):
             is_number = one.type == "int" and not one.choices
             values = [node_number(0)] if is_number else [str(c) for c in one.choices[:20]]
