@@ -107,8 +107,7 @@ class Decentralized(SegmentStrategy):
             with one: read the metrics with ``result.evaluate_metrics_clientapp.get(round)``.
         on_round : callable, optional
             ``(round, result) -> None``. Called once for each round, in order, when its metrics are
-            complete: for the rounds of a segment soon after its end. For logging: what it writes
-            into the result reaches neither the run folder nor the checkpoint.
+            complete: for the rounds of a segment soon after its end. For logging.
 
         Returns
         -------

@@ -1,8 +1,8 @@
 """Exact averages in parts: each node of a group averages one part of the models for all others.
 
-See :mod:`.arrays.parts` for the idea. A node publishes its half-step model in parts, each for
-the node that averages it. When these nodes start the next round, they fetch their part of all
-models, publish its average, and fetch the other averages.
+See :mod:`...server_free.arrays.parts` for the idea. A node publishes its half-step model in parts,
+each for the node that averages it. When these nodes start the next round, they fetch their part of
+all models, publish its average, and fetch the other averages.
 
 The result is the same as with whole models, except for rounding. If another node has averaged its
 part from other models than this one, this one averages that part itself. If its own model is

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from itertools import islice
 from logging import DEBUG, INFO, WARNING
 
 from ...server_free.algorithms.registry import warn_of_bias
@@ -15,6 +17,7 @@ from ..nodes.messenger import Answers
 from ..planning.budgets import ends_run, quorum_of
 from ..planning.mean_model import held_slots, is_shared
 from ..records.provenance import Provenance
+from ..results import METRICS
 from ..run.order import Policy, SegmentOrder, UserRecords
 from ..run.outcome import Outcome, SegmentEnd
 from .contract import SegmentStrategy
@@ -145,8 +148,9 @@ class SegmentLoop:
         last_complete = run.evaluations.last_complete(state, self.policy)
         run.apply(Outcome(last_complete=last_complete))
         if on_round := self.arguments.on_round:
-            for round in range(self._last_complete + 1, last_complete + 1):
-                on_round(round, state.result)
+            with _recording_added_metrics(run):
+                for round in range(self._last_complete + 1, last_complete + 1):
+                    on_round(round, state.result)
         self._last_complete = last_complete
 
         planned = state.plan.live_in(state.last) or range(state.plan.num_nodes)
@@ -213,7 +217,10 @@ class SegmentLoop:
     def _must_end(self, is_done: bool) -> bool:
         """Return whether the user, the clock or the privacy budgets end the run here."""
         run, state, should_stop = self.run, self.run.state, self.arguments.should_stop
-        is_asked = should_stop is not None and should_stop(state.last, state.result)
+        is_asked = False
+        if should_stop is not None:
+            with _recording_added_metrics(run):
+                is_asked = should_stop(state.last, state.result)
         exhausted = state.result.without_budget
         is_spent = not state.is_over and ends_run(run.roster.live, exhausted, quorum_of(run.spec))
         if is_done or is_asked or is_spent:
@@ -234,6 +241,19 @@ class SegmentLoop:
         self._check_exchange()
         if is_shared(run.spec, state.plan) or run.roster.saving or not is_evaluated:
             self.evaluate(self.policy)
+
+
+@contextmanager
+def _recording_added_metrics(run: TrainingRun) -> Iterator[None]:
+    """Make an outcome of the metrics that code of the user adds to the result in the block."""
+    by_field = [getattr(run.state.result, name) for name in METRICS]
+    lengths = [len(by_round) for by_round in by_field]
+    yield
+    train, evaluate, server = (
+        dict(islice(by_round.items(), length, None)) if len(by_round) > length else {}
+        for by_round, length in zip(by_field, lengths, strict=True)
+    )
+    run.apply(Outcome(train_metrics=train, evaluate_metrics=evaluate, server_metrics=server))
 
 
 def _evaluate(hooks: Hooks, policy: Policy) -> None:

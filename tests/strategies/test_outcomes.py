@@ -9,6 +9,7 @@ import pytest
 from flwr.app import MetricRecord
 
 from common.apps import Crash, initial, play, quadratic_app
+from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
 from flwr_gossip.strategies.loop.training_run import TrainingRun
 from flwr_gossip.strategies.nodes import messenger
@@ -162,3 +163,17 @@ def test_fetched_models_are_released_before_the_next_segment(monkeypatch):
     strategy = Gossip("complete", robust=1, evaluate_every=1)
     play(strategy, quadratic_app(before_train=look), NODES, 2, evaluate_fn=lambda *_: None)
     assert held == [False] * NODES
+
+
+@pytest.mark.parametrize("callback", ["on_round", "should_stop"])
+def test_metrics_that_a_callback_adds_are_recorded_and_saved(callback, tmp_path):
+    def add(round, result):
+        result.evaluate_metrics_serverapp[round] = MetricRecord({"own": round})
+
+    folder, saved = tmp_path / "run", tmp_path / "saved"
+    strategy = Gossip("ring", folder=folder, checkpoint=saved)
+    play(strategy, quadratic_app(), NODES, 3, **{callback: add})
+    rows = read_run(folder).server_evaluations
+    assert [(row.round, row.metrics["own"]) for row in rows] == [(1, 1), (2, 2), (3, 3)]
+    stored = play(Gossip("ring", resume=saved), quadratic_app(), NODES, 3)
+    assert list(stored.evaluate_metrics_serverapp) == [1, 2, 3]
