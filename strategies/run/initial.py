@@ -12,7 +12,6 @@ from flwr.app import ArrayRecord
 from msgspec.structs import replace
 
 from ...server_free.algorithms import DSGD
-from ...server_free.algorithms.server_optimizers import ServerOptimizer
 from ...server_free.arrays.layouts import DROP, KEEP, ArrayLayout, widened
 from ...server_free.arrays.models import (
     MIN_SHARED_BYTES,
@@ -84,7 +83,7 @@ class InitialModel:
         chosen = chosen_roles(model, settings.roles or {})
         is_exact = settings.codec == NONE and not settings.robust
         only_averages = type(settings.method) is DSGD
-        is_flowers = only_averages or isinstance(settings.method, ServerOptimizer)
+        is_flowers = only_averages or settings.method.steps_after_mixing
         as_server = replaces_server and is_exact and is_flowers
         counters = {name for name, role in chosen.items() if role == Role.COUNTERS}
         floats = _as_floats(model, without=private | counters) if as_server else {}
@@ -189,7 +188,7 @@ def _roles(model: Model, settings: Settings, as_server: bool, private: Collectio
     chosen = chosen_roles(model, settings.roles or {})
     if settings.robust:  # the server could not tell which of the models has the right lengths
         roles = replace(roles, growing={})
-    if as_server and isinstance(settings.method, ServerOptimizer):
+    if as_server and settings.method.steps_after_mixing:
         roles = as_at_a_server(model, roles, chosen)
     doubted = in_doubt(model, roles, chosen)
     has_steps = not as_server and type(settings.method) is not DSGD
