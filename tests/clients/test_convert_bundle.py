@@ -295,3 +295,12 @@ def test_without_flowers_builder_it_says_that_it_could_not_check(tmp_path, conve
         patch.setitem(lookup.PLACES, "build_fab_from_files", ("flwr.gone",))
         assert "Could not check what `flwr run` sends" in convert(SCRIPTS | PRIVATE)
     assert sent_besides_code(tmp_path) == set()
+
+
+@pytest.mark.parametrize("files", [SCRIPTS, APP])
+def test_code_in_hidden_folders_is_not_sent(tmp_path, files):
+    write(tmp_path, files | {".history/old.py": "", "tools/.backup/a/old.py": "", "tools/a.py": ""})
+    assert convert_app(tmp_path, check=False, apply=True) == 0
+    names = zipfile.ZipFile(io.BytesIO(build_fab_from_disk(tmp_path))).namelist()
+    assert "tools/a.py" in names
+    assert not [name for name in names if name.endswith("old.py")]

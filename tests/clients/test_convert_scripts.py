@@ -140,3 +140,26 @@ def test_a_strategy_among_unpacked_arguments_is_judged(tmp_path, name, is_refuse
     script = f"""{HEAD}arguments = {{"num_clients": 2, "strategy": fl.server.strategy.{name}()}}
 fl.simulation.start_simulation(**arguments)"""
     assert bool(plan_conversion(write(tmp_path, {"main.py": script})).obstacles) == is_refused
+
+
+def at_port(text, port):
+    return text.replace("start_server(", f"start_server(server_address='[::]:{port}'").replace(
+        "client=None", f"client=None, server_address='localhost:{port}'"
+    )
+
+
+@pytest.mark.parametrize("flags", [("cats.py", []), (None, ["north.py"])])
+@pytest.mark.parametrize("link", ["port", "shell script"])
+def test_one_flag_is_enough_if_the_project_settles_the_other(tmp_path, flags, link):
+    files = {}
+    for port, server, client in [(81, "birds.py", "south.py"), (82, "cats.py", "north.py")]:
+        files[server] = at_port(SERVER, port if link == "port" else 80)
+        files[client] = at_port(CLIENT, port if link == "port" else 80)
+        if link == "shell script":
+            files[f"{port}.sh"] = f"python {server} &\n" + f"python {client} &\n" * 2
+    write(tmp_path, files)
+    assert plan_conversion(tmp_path).obstacles
+    config = config_of(tmp_path, *flags)
+    assert (config["server-command"], config["client-command"]) == ("cats.py", "north.py")
+    notes = " ".join(plan_conversion(tmp_path, *flags).notes)
+    assert ("runs `north.py`" if flags[0] else "--server chooses another: birds.py") in notes

@@ -28,6 +28,7 @@ Files = Mapping[str, Path | bytes]
 
 _PROJECT = "pyproject.toml"
 _IGNORE = ".gitignore"
+_HIDDEN = re.compile(r"((?:[^/]+/)*?\.[^/]+)/")
 _SETTINGS = (".yaml", ".yml", ".json", ".jsonl", ".toml")
 _SMALLEST_APP = """\
 project = { name = "app", version = "1.0.0" }
@@ -113,6 +114,9 @@ def plan_gitignore(conversion: Conversion, on_disk: Files) -> tuple[str, list[st
     if sent := _passing(samples, files, _app_table(files)):
         lines.append("# Virtual environments, which `flwr run` would send too.")
         lines += [f"/{escaped(name.removesuffix('bin/activate_this.py'))}" for name in sent]
+    if hidden_folders := _hidden_folders(conversion, files):
+        lines.append("# Hidden folders, such as an editor's history, which would be sent as well.")
+        lines += [f"/{escaped(name)}/" for name in hidden_folders]
     file = conversion.folder / _IGNORE
     if not lines:
         return "", []
@@ -131,6 +135,19 @@ def plan_gitignore(conversion: Conversion, on_disk: Files) -> tuple[str, list[st
         return "", [f"Flower does not read this file. It needs these lines: {', '.join(lines)}"]
     start = f"{old.rstrip(chr(10))}\n\n" if old else ""
     return start + "\n".join(lines) + "\n", notes
+
+
+def _hidden_folders(conversion: Conversion, files: Files) -> list[str]:
+    """Return the hidden folders whose code the bundle would have, although the app needs none."""
+    app = _app_table(files)
+    environments = tuple(_environments(files))
+    code = [name for name in files if name.endswith(".py") and not name.startswith(environments)]
+    sent = _passing([name for name in code if _HIDDEN.match(name)], files, app)
+    if not sent:
+        return []
+    needed = [_name(conversion, module.path) for module in _modules(conversion.folder, app)]
+    folders = {found[1] for found in map(_HIDDEN.match, sent) if found}
+    return sorted(one for one in folders if not any(n.startswith(f"{one}/") for n in needed))
 
 
 def _result_patterns(files: Files) -> list[str]:

@@ -39,8 +39,10 @@ from .script_commands import (
 from .script_project import APP, plan_project
 from .script_roles import (
     Roles,
+    at_same_port,
     families,
     find_scripts,
+    fixed_ports,
     likeliest_servers,
     main_family,
     own_clients,
@@ -114,6 +116,9 @@ class _Project:
 
     def name(self, path: Path) -> str:
         return path.relative_to(self.folder).as_posix()
+
+    def ports(self, path: Path) -> set[str]:
+        return fixed_ports(self.read(path))
 
 
 @dataclass(frozen=True)
@@ -242,7 +247,8 @@ def _choose_server(
     project: _Project, clients: Sequence[_Given], conversion: Conversion
 ) -> Path | None:
     """Return the server's script, or add an obstacle."""
-    servers = likeliest_servers(project.roles, project.runs, [one.path for one in clients])
+    named = [one.path for one in clients]
+    servers = likeliest_servers(project.roles, project.runs, named, project.ports)
     if len(servers) == 1:
         return servers[0]
     if not servers:
@@ -286,7 +292,8 @@ def _decide_clients(
     """Return the commands of the clients of the server ``main``, or the question about them."""
     if given[1:] or (given and not given[0].is_only_name):
         return _as_given(project, given)
-    own = [given[0].path] if given else own_clients(main, project.roles)
+    nearby = [given[0].path] if given else own_clients(main, project.roles)
+    own = at_same_port(main, nearby, project.ports)
     if not own and any(one.selects_role for one in project.read(main).inputs):
         own = [main]
     runs = []
@@ -313,7 +320,7 @@ def _decide_clients(
     if not decision.commands and not decision.question:
         return Decision(question=_which_clients(project, groups))
     used = {one.script.path for one in decision.commands} or set(family)
-    unused = ", ".join(project.name(path) for path in own if path not in used)
+    unused = ", ".join(project.name(path) for path in nearby if path not in used)
     if decision.question and not family:
         others = [Command(project.read(path)).completed() for path in own if path not in launched]
         if others[1:]:

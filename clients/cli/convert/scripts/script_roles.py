@@ -12,6 +12,7 @@ from pathlib import Path
 
 from .....server_free.errors import PlanError
 from ..source.modules import Module, importers, project_files
+from ..source.project_settings import constant_text
 from .launches import LaunchGroup
 from .script_arguments import SITE, Script, script_modules
 
@@ -27,6 +28,7 @@ _NUMBERED = re.compile(rf"(?i).*({SITE})(s/)?|(.*[/_-])?[a-uw-z]")
 
 Roles = Mapping[Path, set[str]]
 """Script -> what it starts: "server", "simulation" or "client"."""
+Ports = Callable[[Path], set[str]]
 
 
 def find_scripts(folder: Path) -> dict[Path, set[str]]:
@@ -105,7 +107,7 @@ def with_role_switch(script: Script) -> Script:
 
 
 def likeliest_servers(
-    roles: Roles, runs: Sequence[LaunchGroup], clients: Sequence[Path]
+    roles: Roles, runs: Sequence[LaunchGroup], clients: Sequence[Path], ports: Ports
 ) -> list[Path]:
     """Return the project's main server, or several that are equally likely.
 
@@ -117,12 +119,22 @@ def likeliest_servers(
     programs = [run for run in runs if run.is_program and run.clients]
     in_programs = {launch.script for run in programs for launch in run.servers}
 
+    with_named = {
+        launch.script
+        for run in programs
+        if any(one.script in clients for one in run.clients)
+        for launch in run.servers
+    }
+    wanted_ports = {port for client in clients for port in ports(client)}
+
     def rank(path: Path) -> list[int]:
         own = roles[path]
         is_shown = path in with_clients
         return [
             bool(clients) and "server" in own,
+            path in with_named,
             sum(_nearness(path, client) for client in clients),
+            bool(wanted_ports and wanted_ports & ports(path)),
             is_shown or not own >= {"server", "client"},  # else it may only launch the others
             is_shown or "simulation" in own or bool(own_clients(path, roles)),
             path in in_programs,
@@ -147,6 +159,21 @@ def own_clients(server: Path, roles: Roles) -> list[Path]:
     found = _best(found, lambda path: (_nearness(path, server), path.parent == server.parent))
     taken = {_twin(other) for other in servers if other != server}
     return [path for path in found if path not in taken] or found
+
+
+def fixed_ports(script: Script) -> set[str]:
+    """Return the ports that a script's own calls of Flower spell out."""
+    module = script.modules[0]
+    calls = [one for one in module.calls if module.full_name(one.func).split(".")[-1] in _STARTS]
+    addresses = [constant_text(module.argument(one, "server_address", 0)) for one in calls]
+    return {address.rpartition(":")[2] for address in addresses if ":" in address}
+
+
+def at_same_port(server: Path, clients: Sequence[Path], ports: Ports) -> list[Path]:
+    """Leave out the clients that connect to another port, if some connect to the server's."""
+    if not any(ports(one) & ports(server) for one in clients):
+        return list(clients)
+    return [one for one in clients if not ports(one) or ports(one) & ports(server)]
 
 
 def families(clients: Sequence[Path], folder: Path) -> list[list[Path]]:
