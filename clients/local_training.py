@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 import numpy as np
-from flwr.app import Message, MessageType, RecordDict
+from flwr.app import ArrayRecord, MessageType, RecordDict
 
 from ..server_free.algorithms.weights_only import ClientAlgorithm
 from ..server_free.arrays.layouts import ArrayLayout
@@ -18,12 +18,12 @@ from ..server_free.flower_internals import from_record
 from ..server_free.messages import Findings
 from .exchange import HalfStep, frozen_arrays
 from .instructions import Instructions
-from .noise import NoisyTraining, TrainReply
-from .outcomes import Fault, TrainingOutcome
+from .noise import NoisyTraining
+from .outcomes import Fault, TrainingOutcome, TrainReply
 from .privacy import PrivacyBudget
 from .user.adapters import views_of
-from .user.first_reply import NO_START, keep_reply, take_reply
-from .user.records import join
+from .user.first_reply import NO_START, Calls, without_arrays
+from .user.records import join, records_of
 from .user.trained import OtherShapes
 from .user.user_code import UserCode
 from .user.user_errors import fault_of
@@ -48,6 +48,11 @@ class Start:
     # The mixed state, from which the slot continues if it publishes no model.
     unchanged: dict[str, np.ndarray] = field(default_factory=dict)
     is_stand_in: bool = False  # see first_reply
+
+    @property
+    def may_change_shapes(self) -> bool:
+        """True if the trainings of this round decide on the shapes of the run's model."""
+        return self.round == 1 and self.layout.follows_shapes
 
     def share_memory(self, content: RecordDict) -> None:
         """Replace the arrays by views of the ``content`` that was made of them.
@@ -76,6 +81,7 @@ class LocalTrainer:
     noisy: NoisyTraining
     budget: PrivacyBudget
     check: Callable[[Model, str], None]
+    earlier: Calls  # those of a first segment that has begun again; each is used once
 
     def train(self, told: Instructions, start: Start) -> tuple[Trained | None, TrainingOutcome]:
         """Return the trained model and the outcome; a failure of the training is an outcome.
@@ -87,16 +93,21 @@ class LocalTrainer:
             return None, TrainingOutcome()
         if start.is_stand_in and (told.given is None or start.round > 1):
             return None, TrainingOutcome(fault=Fault(NO_START))
+        earlier = self.earlier.pop(start.round, None)
+        if isinstance(earlier, Fault):
+            return None, TrainingOutcome(fault=earlier)
+        if earlier and not records_of(earlier.content, ArrayRecord):  # it had no examples
+            return None, self._completed(earlier)
         with self.code.message(MessageType.TRAIN, start.round, self._content(told, start)) as msg:
             began = time.perf_counter()
             try:
-                reply = self._reply(msg, start)
+                reply = earlier or self.noisy(msg, self.code.ctxt)
                 trained, outcome = self._read(reply, start)
             except Exception as error:
                 fault = fault_of(error, MessageType.TRAIN, msg.content, self.code.run)
                 return None, TrainingOutcome(call_s=time.perf_counter() - began, fault=fault)
             noise = reply.noise
-            del reply  # it may have the records of the message, which are freed next
+            del reply, earlier  # a reply may have the records of the message, which are freed next
         if trained and not self.budget.charge(outcome.metrics or {}, noise):
             return None, TrainingOutcome(call_s=outcome.call_s, travelled=outcome.travelled)
         return trained, outcome
@@ -115,13 +126,6 @@ class LocalTrainer:
         content.update(told.added)
         return content
 
-    def _reply(self, msg: Message, start: Start) -> TrainReply:
-        """Call the user's function, unless its reply for this round was kept."""
-        kept = take_reply(self.code.ctxt.state)  # in any case, so that none is left behind
-        if kept and start.is_stand_in:
-            return kept
-        return self.noisy(msg, self.code.ctxt)
-
     def _read(self, reply: TrainReply, start: Start) -> tuple[Trained | None, TrainingOutcome]:
         """Return the valid model in a reply, if it has any weight, and keep its private layers."""
         code, options = self.code, self.code.run.options
@@ -135,7 +139,7 @@ class LocalTrainer:
             model, own = code.private.separate(model)
         outcome = replace(self._completed(reply), travelled=tuple(returned.beside))
         if options.weighted_by and not outcome.examples:  # whatever it has returned
-            return None, outcome
+            return None, _without_examples(outcome, reply, start)
         self.check(join(model, returned.beside), "its trained model")
         if code.private:
             code.private.keep(own)
@@ -158,16 +162,20 @@ class LocalTrainer:
     def _with_other_shapes(
         self, reply: TrainReply, start: Start, error: OtherShapes
     ) -> TrainingOutcome:
-        """Return the outcome of a reply whose arrays do not fit, and keep it if it is the first."""
+        """Return the outcome of a reply whose arrays do not fit, with them if it is the first."""
         if self.code.run.options.weighted_by:
             outcome = self._completed(reply)
             if not outcome.examples:
-                return outcome
+                return _without_examples(outcome, reply, start)
         failed = TrainingOutcome(call_s=reply.call_s, fault=Fault(str(error), is_invalid=True))
-        if start.round > 1 or not start.layout.follows_shapes:
+        if not start.may_change_shapes:
             return failed
-        keep_reply(self.code.ctxt.state, reply)
-        return replace(failed, shapes=error.shapes)
+        return replace(failed, reply=reply, shapes=error.shapes)
+
+
+def _without_examples(outcome: TrainingOutcome, reply: TrainReply, start: Start) -> TrainingOutcome:
+    """Return the outcome of a reply without examples, with that reply if it may be needed again."""
+    return replace(outcome, reply=without_arrays(reply)) if start.may_change_shapes else outcome
 
 
 def half_step(

@@ -44,6 +44,7 @@ from .evaluation import run_evaluation
 from .segment import run_segment
 from .session import configured_peer
 from .user.adapters import adapter_for
+from .user.first_reply import take_calls
 from .user.private_layers import PrivateLayers
 from .user.records import record_of, records_of
 from .user.user_code import UserCode
@@ -91,6 +92,7 @@ def gossip_mod(msg: Message, ctxt: Context, call_next: ClientAppCallable) -> Mes
     An exception or an error reply of the train function costs that round, and becomes a one-line
     failure in the reply.
     """
+    earlier = take_calls(ctxt.state)  # before any code of the user could see them
     record = record_of(msg.content, RECORD, ConfigRecord) if msg.has_content() else None
     if record is None:
         _log_if_other_strategy(msg)
@@ -114,7 +116,7 @@ def gossip_mod(msg: Message, ctxt: Context, call_next: ClientAppCallable) -> Mes
         )
         if isinstance(request, EvaluationRequest):
             return run_evaluation(request, code, msg)
-        return run_segment(request, code, msg)
+        return run_segment(request, code, msg, earlier)
     except GossipError as error:
         log(ERROR, "gossip_mod: %s", error)
         return _reply(msg, Report(failure=str(error)))

@@ -14,7 +14,7 @@ import secrets
 import sys
 import time
 import traceback
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -23,7 +23,7 @@ from inspect import getclosurevars
 from typing import Any, NamedTuple
 
 import numpy as np
-from flwr.app import ArrayRecord, Context, Message, RecordDict
+from flwr.app import ArrayRecord, Context, Message
 
 from ..server_free.arrays.models import Model
 from ..server_free.errors import ModError
@@ -36,6 +36,7 @@ from ..server_free.flower_internals import (
     with_mods,
 )
 from ..server_free.messages import RunSetup
+from .outcomes import Noise, TrainReply
 from .user.adapters import checked_reply
 from .user.records import records_of
 
@@ -66,24 +67,6 @@ class _Observed:
 
     first_steps: dict[Any, _Generator] = field(default_factory=dict)
     script_seeds: list[int] | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class Noise:
-    """The observations about the noise of one training."""
-
-    is_perturbed: bool = False  # LocalDpMod has perturbed all that the training returned
-    withheld: Sequence[str] = ()  # changed arrays that leave unchanged, since they take no noise
-    drew_seeded: bool = False  # it drew from a global generator of PyTorch that had a seed
-    is_predictable: bool = False  # a seed will determine the noise of later calls too
-
-
-class TrainReply(NamedTuple):
-    """The content of the train function's reply, the seconds of the call, and its noise."""
-
-    content: RecordDict
-    call_s: float
-    noise: Noise
 
 
 class NoisyTraining:

@@ -1,15 +1,16 @@
 """The results of a client's work, from which :mod:`.reports` builds its replies.
 
-None of them holds a model: a client keeps the outcomes of all rounds until its segment ends.
+A client keeps the outcomes of all rounds until its segment ends, so they hold no models. The one
+exception is a first reply with other shapes than the initial ones.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
-from flwr.app import Error
+from flwr.app import Error, RecordDict
 
 from ..server_free.arrays.layouts import ArrayLayout, Names
 from ..server_free.arrays.models import Signature
@@ -33,6 +34,24 @@ class Fault:
 
 
 @dataclass(frozen=True, slots=True)
+class Noise:
+    """The observations about the noise of one training."""
+
+    is_perturbed: bool = False  # LocalDpMod has perturbed all that the training returned
+    withheld: Sequence[str] = ()  # changed arrays that leave unchanged, since they take no noise
+    drew_seeded: bool = False  # it drew from a global generator of PyTorch that had a seed
+    is_predictable: bool = False  # a seed will determine the noise of later calls too
+
+
+class TrainReply(NamedTuple):
+    """The content of the train function's reply, the seconds of the call, and its noise."""
+
+    content: RecordDict
+    call_s: float
+    noise: Noise
+
+
+@dataclass(frozen=True, slots=True)
 class TrainingOutcome:
     """The outcome of a local training. The default is that of a node that has not trained."""
 
@@ -44,7 +63,10 @@ class TrainingOutcome:
     names: Names | None = None  # those in the reply; None unless its model counts
     checksums: Mapping[str, int] = field(default_factory=dict)
     travelled: Sequence[str] = ()
-    shapes: Signature = ()  # those of a first reply that was kept; see first_reply
+    # For the case that the first segment begins again; see first_reply.
+    reply: TrainReply | None = None  # that of round 1, if it has other shapes or no examples
+    shapes: Signature = ()  # these other shapes
+    awaits_shapes: bool = False  # the node has not trained, as it knows of such a reply
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +90,7 @@ class Progress:
     published: int = 0  # the latest round that this node has taken part in
     completed: int = 0  # the latest round that it has trained
     has_trained_model: bool = False  # a trained model of this node has counted
-    has_other_shapes: bool = False  # its first reply was kept; see first_reply
+    awaits_shapes: bool = False  # it knows of a first reply with other shapes; see first_reply
 
     def after(
         self, round: int, training: TrainingOutcome, plan: Plan, signature: Signature
@@ -88,7 +110,7 @@ class Progress:
             published=round,
             completed=self.completed if training.metrics is None else round,
             has_trained_model=self.has_trained_model or training.names is not None,
-            has_other_shapes=self.has_other_shapes or bool(training.shapes),
+            awaits_shapes=self.awaits_shapes or training.awaits_shapes or bool(training.shapes),
         )
 
 
@@ -150,3 +172,4 @@ class Work:
     fault: Fault | None = None  # the error that has ended the work
     privacy: PrivacySpent | None = None
     seconds: float = 0.0
+    failed_round: int = 0  # the round that the fault has ended before its publication, if any

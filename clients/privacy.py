@@ -31,7 +31,8 @@ from ..server_free.peers.client.connect import PeerClient
 from ..server_free.peers.types import FetchTimeouts, Missing, ModelId
 from ..server_free.support.logs import brief
 from ..server_free.support.validation import check_number
-from .noise import Noise, deviation_of
+from .noise import deviation_of
+from .outcomes import Noise
 
 _OPACUS_METRICS = {
     "dp-noise-multiplier": math.inf,

@@ -31,28 +31,35 @@ from .reports import report_of
 from .rounds import run_round
 from .session import Session, open_session
 from .steps import Participant
+from .user.first_reply import Calls, calls_in, keep_calls
 from .user.records import state_key
 from .user.user_code import UserCode
 from .user.user_errors import fault_of
 
 
-def run_segment(request: SegmentRequest, code: UserCode, msg: Message) -> Message:
+def run_segment(request: SegmentRequest, code: UserCode, msg: Message, earlier: Calls) -> Message:
     """Run the rounds of ``request`` and return the reply to the ServerApp.
 
     The reply has a report, the metrics, and a model if the request asks for one. A failure of the
     training costs that round. Any other one ends the segment; the report then has the error and the
-    rounds that were completed.
+    rounds that were completed. ``earlier`` are the calls that the previous message has kept.
     """
     told = Instructions.of(request, msg.content)
+    layout = request.run.layout
+    if not (request.first == 1 and layout.has_stand_ins):  # the first segment has counted
+        earlier.clear()
     work, collected, session = Work(), None, None
     try:
         with open_session(request, msg, code.ctxt) as session:
             _check_digest(told)
             if request.final_key and session.link.info.save_models:
                 _await_final(session.link, request.final_key, code.ctxt.run_id)
-            work, collected = _work(participant(session, code, request.max_epsilon), told)
+            node = participant(session, code, request.max_epsilon, earlier)
+            work, collected = _work(node, told)
     except Exception as error:
         work = replace(work, fault=_fault(error, _outside_rounds(request, work), code))
+    if request.first == 1 and layout.follows_shapes:
+        keep_calls(code.ctxt.state, calls_in(work))
     usage = session.usage(has_failed=work.fault is not None) if session else Usage()
     content = report_of(work, usage, request.run)
     if collected is not None:
@@ -60,7 +67,9 @@ def run_segment(request: SegmentRequest, code: UserCode, msg: Message) -> Messag
     return Message(content, reply_to=msg)
 
 
-def participant(session: Session, code: UserCode, max_epsilon: float) -> Participant:
+def participant(
+    session: Session, code: UserCode, max_epsilon: float, earlier: Calls
+) -> Participant:
     """Return the node that runs rounds in this session; a ``max_epsilon`` of 0 is no limit."""
     noisy = NoisyTraining(code.train, code.run)
     state = code.ctxt.state
@@ -72,7 +81,8 @@ def participant(session: Session, code: UserCode, max_epsilon: float) -> Partici
         mod=noisy.mod,
         key=state_key(state, BUDGET_RECORD, code.run.training),
     )
-    return Participant(session, code, LocalTrainer(code, noisy, budget, session.exchange.check))
+    trainer = LocalTrainer(code, noisy, budget, session.exchange.check, earlier)
+    return Participant(session, code, trainer)
 
 
 def _work(node: Participant, told: Instructions) -> tuple[Work, dict[str, np.ndarray] | None]:
@@ -83,6 +93,7 @@ def _work(node: Participant, told: Instructions) -> tuple[Work, dict[str, np.nda
     progress = Progress(request.run.layout)
     last_mixing, collected, fault = LastMixing(), None, None
     place = ""
+    failed_round = 0
     try:
         for round, slot in _turns(session, request):
             if round > progress.published:  # else this node has skipped it
@@ -95,6 +106,7 @@ def _work(node: Participant, told: Instructions) -> tuple[Work, dict[str, np.nda
         pass
     except RoundFailed as failed:
         rounds.append(failed.outcome)
+        failed_round = failed.outcome.round
         fault = _fault(failed.error, place, node.code)
         session.abort(failed.error)
     except Exception as error:
@@ -102,7 +114,8 @@ def _work(node: Participant, told: Instructions) -> tuple[Work, dict[str, np.nda
         session.abort(error)
     last = session.link.context.last or request.last
     privacy = node.trainer.budget.report(session.plan.num_rounds - last)
-    return Work(rounds, last_mixing, fault, privacy, time.monotonic() - began), collected
+    seconds = time.monotonic() - began
+    return Work(rounds, last_mixing, fault, privacy, seconds, failed_round), collected
 
 
 def _turns(session: Session, request: SegmentRequest) -> Iterator[tuple[int, int]]:

@@ -100,7 +100,7 @@ def train_mixed(
     """
     session = node.session
     if told.request.first == 1 and awaits_shapes(session.exchange, mixed, before):
-        return NoModel(OTHER_SHAPES, mixed.model), LocalStep()
+        return NoModel(OTHER_SHAPES, mixed.model), LocalStep(TrainingOutcome(awaits_shapes=True))
     start, kept, observation = _start_of(node, told, slot, round, mixed, before.layout)
     # If no neighbour trains either, a pause helps nobody, and all might pause at once.
     others_train = bool(mixed.trained_by - {told.request.node})

@@ -46,7 +46,7 @@ GIVEN_RECORD = "flwr-gossip.given"
 """Key of the arrays that round 1 hands out, if others stand in for them in ``INITIAL_RECORD``."""
 
 FIRST_REPLY_RECORD = "flwr-gossip.first-reply"
-"""Name of a reply with other shapes than the initial ones, in the node's Flower context."""
+"""Name of the kept calls of a first segment that may begin again, in the node's Flower context."""
 
 BUDGET_RECORD = "flwr-gossip.budget"
 """Name of a copy of the node's privacy budget in its Flower context."""

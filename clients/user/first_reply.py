@@ -1,55 +1,104 @@
-"""Keeps the reply of a first training whose arrays have other shapes than the initial ones.
+"""Keeps the calls of the first segment, in case it begins again with other shapes.
 
-No peer would accept such a model, so the node only reports its shapes. If all nodes report the
-same, the ServerApp sends the first segment again, now with these shapes. The kept reply then takes
-the place of a second call, so the user's function runs once in each round, as with FedAvg. Only a
-node that had no examples, or whose training failed, has no such reply and is called again.
+No peer would accept a model with other shapes than the initial ones, so a node only reports them.
+If all such nodes report the same and no other model has counted, the ServerApp sends the first
+segment again. Each kept call then takes the place of a second one, whatever it has given. So the
+user's function runs at most once in each round, as with FedAvg.
+
+The calls are in the node's Flower context only between two messages, when no code of the user runs.
 """
 
 from __future__ import annotations
 
+from copy import deepcopy
 from typing import Any
 
-from flwr.app import ConfigRecord, RecordDict
+import numpy as np
+from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 
 from ...server_free.arrays.layouts import ArrayLayout
-from ...server_free.arrays.models import Model, same_bits
+from ...server_free.arrays.models import Model
 from ...server_free.messages import FIRST_REPLY_RECORD, OTHER_SHAPES
 from ..exchange import Exchange, Mixed
-from ..noise import Noise, TrainReply
-from ..outcomes import Progress
+from ..outcomes import Fault, Noise, Progress, TrainReply, Work
 from .records import record_of
 
 NO_START = "no model has arrived, and the initial arrays have other shapes than the trained ones."
 
+Calls = dict[int, TrainReply | Fault]
+"""Round -> the result of a call of the train function. Only that of round 1 can be a reply."""
+
 _PREFIX = f"{FIRST_REPLY_RECORD}."
 
+_ROUNDING = 1e-5
+"""A mean of equal models in float32 differs from them by less than this share."""
 
-def keep_reply(state: RecordDict, reply: TrainReply) -> None:
-    """Store a reply in the node's Flower context, which lasts until the next message.
+
+def calls_in(work: Work) -> Calls:
+    """Return the calls of a first segment; none if a model has counted, which settles the shapes.
+
+    A node trains after round 1 only if it has not heard of the other shapes. It then has no model
+    to start from when the segment begins again, so such a round fails in any case.
+    """
+    calls: Calls = {}
+    for one in work.rounds:
+        if one.progress.has_trained_model:
+            return {}
+        fault = work.fault if one.round == work.failed_round else None
+        if one.training.call_s is None and fault is None:
+            continue
+        result = one.training.reply or one.training.fault or fault
+        calls[one.round] = result if result and one.round == 1 else Fault(NO_START)
+    return calls
+
+
+def without_arrays(reply: TrainReply) -> TrainReply:
+    """Return a copy of a reply that has no examples, so that its arrays do not matter."""
+    records = {key: one for key, one in reply.content.items() if not isinstance(one, ArrayRecord)}
+    return reply._replace(content=RecordDict(deepcopy(records)))
+
+
+def keep_calls(state: RecordDict, calls: Calls) -> None:
+    """Store calls in the node's Flower context, which lasts until the next message.
 
     ``LocalDpMod`` refuses other shapes, so only the noise of Opacus needs to be kept.
     """
-    state[FIRST_REPLY_RECORD] = ConfigRecord(
-        {
-            "keys": list(reply.content),
-            "call_s": reply.call_s,
-            "drew_seeded": reply.noise.drew_seeded,
-            "is_predictable": reply.noise.is_predictable,
-        }
-    )
-    for key, record in reply.content.items():
-        state[_PREFIX + key] = record
+    if not calls:
+        return
+    kept = ConfigRecord({"rounds": list(calls)})
+    first = calls.get(1)
+    if isinstance(first, Fault):
+        kept["reason"] = _encodable(first.reason)
+        kept["traceback"] = _encodable(first.traceback)
+        kept["is_invalid"] = first.is_invalid
+    elif first is not None:
+        kept["keys"] = list(first.content)
+        kept["call_s"] = first.call_s
+        kept["drew_seeded"] = first.noise.drew_seeded
+        kept["is_predictable"] = first.noise.is_predictable
+        for key, record in first.content.items():
+            state[_PREFIX + key] = record
+    state[FIRST_REPLY_RECORD] = kept
 
 
-def take_reply(state: RecordDict) -> TrainReply | None:
-    """Remove the kept reply from the node's Flower context and return it, if there is one."""
+def take_calls(state: RecordDict) -> Calls:
+    """Remove the kept calls from the node's Flower context, and return them."""
     if record_of(state, FIRST_REPLY_RECORD, ConfigRecord) is None:
-        return None
+        return {}
     kept: dict[str, Any] = dict(state.pop(FIRST_REPLY_RECORD))
-    content = RecordDict({key: state.pop(_PREFIX + key) for key in kept["keys"]})
-    noise = Noise(drew_seeded=kept["drew_seeded"], is_predictable=kept["is_predictable"])
-    return TrainReply(content, kept["call_s"], noise)
+    calls: Calls = dict.fromkeys(kept["rounds"], Fault(NO_START))
+    if "reason" in kept:
+        calls[1] = Fault(kept["reason"], kept["traceback"], kept["is_invalid"])
+    elif "keys" in kept:
+        content = RecordDict({key: state.pop(_PREFIX + key) for key in kept["keys"]})
+        noise = Noise(drew_seeded=kept["drew_seeded"], is_predictable=kept["is_predictable"])
+        calls[1] = TrainReply(content, kept["call_s"], noise)
+    return calls
+
+
+def _encodable(text: str) -> str:
+    """Return a text without half surrogate pairs, with which Flower could not store the context."""
+    return text.encode(errors="backslashreplace").decode()
 
 
 def awaits_shapes(exchange: Exchange, mixed: Mixed, progress: Progress) -> bool:
@@ -60,7 +109,7 @@ def awaits_shapes(exchange: Exchange, mixed: Mixed, progress: Progress) -> bool:
     if not progress.layout.follows_shapes or progress.has_trained_model:
         return False
     is_told = any(one.reason.endswith(OTHER_SHAPES) for one in mixed.missing)
-    return (is_told or progress.has_other_shapes) and _is_initial(exchange, mixed.model)
+    return (is_told or progress.awaits_shapes) and _is_initial(exchange, mixed.model)
 
 
 def is_stand_in(exchange: Exchange, mixed: Mixed, layout: ArrayLayout) -> bool:
@@ -77,4 +126,9 @@ def is_stand_in(exchange: Exchange, mixed: Mixed, layout: ArrayLayout) -> bool:
 
 
 def _is_initial(exchange: Exchange, model: Model) -> bool:
-    return all(same_bits(model[name], array) for name, array in exchange.initial().items())
+    """Return whether a model is the initial one, or a mean of copies that nodes have passed on."""
+    return all(
+        model[name].shape == array.shape
+        and np.allclose(model[name], array, rtol=_ROUNDING, atol=0, equal_nan=True)
+        for name, array in exchange.initial().items()
+    )

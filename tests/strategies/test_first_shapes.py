@@ -5,7 +5,7 @@ from collections import Counter
 
 import numpy as np
 import pytest
-from flwr.app import ArrayRecord, ConfigRecord, Context, RecordDict
+from flwr.app import ArrayRecord, ConfigRecord, Context, Error, Message, MetricRecord, RecordDict
 from flwr.client import NumPyClient
 from flwr.clientapp import ClientApp
 from flwr.server import ServerAppComponents, ServerConfig
@@ -105,6 +105,94 @@ def test_a_node_whose_first_training_fails_goes_on_with_the_mean(deployed):
     assert_same(from_record(result.arrays), final(FedAvg(**QUIET), update, initial, 3))
     ((node, (reason,)),) = result.failures.items()
     assert node == 1 and "no data yet" in reason
+
+
+def troubled_app(troubles, calls):
+    """Return an app whose nodes have these ``troubles`` in their first call, and count calls."""
+    app = ClientApp(mods=[gossip_mod])
+
+    @app.train()
+    def train(msg, context):
+        node, round = context.node_config["partition-id"], msg.content["config"]["server-round"]
+        assert set(context.state) <= {"calls"}
+        calls[node, round] += 1
+        trouble = troubles.get(node) if round == calls[node, round] == 1 else None
+        given = from_record(msg.content["arrays"])
+        trained = fitting(given, node, round, context.state)
+        if trouble == "exception":
+            raise ValueError("no data yet")
+        if trouble == "error reply":
+            return Message(Error(0, "no data yet"), reply_to=msg)
+        if trouble == "no arrays":
+            trained = {}
+        if trouble == "NaN":
+            trained["coef"] *= np.nan
+        if trouble == "NaN in the given shapes":
+            trained = {name: array * np.nan for name, array in given.items()}
+        if trouble == "untrained":
+            trained = given
+        examples = 0 if trouble in ("no examples", "untrained") else 1 + node
+        metrics = MetricRecord({"num-examples": examples, "count": context.state["calls"]["count"]})
+        return Message(RecordDict({"arrays": to_record(trained), "metrics": metrics}), reply_to=msg)
+
+    return app
+
+
+ODD = {"coef": np.linspace(0.1, 7, 60).reshape(20, 3), "intercept": np.ones(2)}
+
+
+@RUNTIMES
+@pytest.mark.parametrize(
+    ("troubles", "like", "says"),
+    [
+        ({0: "no examples"}, "no examples", None),
+        ({0: "untrained"}, "no examples", None),
+        (dict.fromkeys(range(3), "no examples"), "no examples", None),  # their mean is rounded
+        ({0: "exception"}, "exception", "no data yet"),
+        ({0: "error reply"}, "exception", "no data yet"),
+        ({0: "no arrays"}, "exception", "without arrays"),
+        ({0: "NaN"}, "exception", "NaN"),
+        ({0: "NaN in the given shapes"}, "exception", "NaN"),
+    ],
+)
+def test_a_first_call_is_never_repeated_and_counts_as_with_fedavg(troubles, like, says, deployed):
+    calls = Counter()
+    with grid_of(troubled_app(troubles, calls), deployed) as grid:
+        result = serverless(FedAvg(**QUIET), rounds_per_message=3).start(grid, to_record(ODD), 4)
+    with grid_of(troubled_app(dict.fromkeys(troubles, like), Counter())) as grid:
+        right = FedAvg(**QUIET).start(grid, to_record(ODD), 4)
+    assert list(calls.values()) == [1] * NODES * 4
+    assert_same(from_record(result.arrays), from_record(right.arrays))
+    for round, metrics in right.train_metrics_clientapp.items():
+        assert result.train_metrics_clientapp[round]["count"] == pytest.approx(metrics["count"])
+    if says is None:
+        assert result.failures == {}
+    else:
+        ((node, (reason,)),) = result.failures.items()
+        assert node == 0 and reason.startswith("round 1: ") and says in reason
+
+
+@pytest.mark.parametrize("trouble", ["exception", "no examples"])
+@pytest.mark.parametrize("topology", ["complete", "ring", "alone"])
+def test_no_later_round_of_the_first_segment_is_trained_twice(topology, trouble):
+    def run(rounds_per_message):
+        calls = Counter()
+        app = troubled_app(dict.fromkeys(range(5), trouble), calls)
+        options = {"weighting": "examples", "rounds_per_message": rounds_per_message}
+        with InProcessGrid(app, 6, max_workers=6) as grid:
+            result = Gossip(topology, **options, **QUIET).start(grid, to_record(ODD), 4)
+        assert set(calls.values()) == {1}
+        return result.failures
+
+    assert run(4) == run(1)
+
+
+@pytest.mark.parametrize("trouble", ["exception", "no examples"])
+def test_the_users_code_never_sees_a_kept_call(trouble):
+    initial = to_record(TRAINED | {"classes": np.arange(2)})
+    with grid_of(troubled_app({0: trouble}, Counter())) as grid:
+        result = serverless(FedAvg(**QUIET), rounds_per_message=1).start(grid, initial, 2)
+    assert sum(map(len, result.failures.values())) == (trouble == "exception")
 
 
 def test_the_zeros_that_stand_in_are_never_trained():

@@ -25,7 +25,7 @@ from scipy.stats import norm
 from common.apps import Calls, initial, local_update, over_grpc, play, quadratic_app, to_vector
 from common.reference import dense
 from flwr_gossip.clients import gossip_mod, privacy
-from flwr_gossip.clients.noise import Noise
+from flwr_gossip.clients.outcomes import Noise
 from flwr_gossip.server_free.errors import CheckpointError, NoNodesLeft, PlanError
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.store import Store
