@@ -90,6 +90,8 @@ def _save(
         path = save_model(folder, request.node, layout.arranged(code.whole(model)), info)
         if digest == request.digest:  # else the own peer goes on asking for the common model
             awaited_path(folder, request.run.training, request.node).unlink(missing_ok=True)
+        if request.run.discarded:  # this node may have been absent since its first segment
+            awaited_path(folder, request.run.discarded, request.node).unlink(missing_ok=True)
     except Exception as error:  # any error: a full disk, for instance, must not fail the run
         log(WARNING, "gossip: the final model could not be saved: %s", one_line(error))
     else:

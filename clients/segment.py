@@ -18,7 +18,7 @@ from ..server_free.errors import PlanMismatch, one_line
 from ..server_free.flower_internals import to_record
 from ..server_free.messages import BUDGET_RECORD, Findings, SegmentRequest
 from ..server_free.peers.client.connect import PeerClient
-from ..server_free.peers.late_models import AwaitedModel
+from ..server_free.peers.late_models import AwaitedModel, awaited_path
 from ..server_free.peers.types import SegmentEnded
 from ..server_free.support.logs import log
 from ..server_free.support.versions import plugin_version
@@ -53,7 +53,7 @@ def run_segment(request: SegmentRequest, code: UserCode, msg: Message, earlier: 
         with open_session(request, msg, code.ctxt) as session:
             _check_digest(told)
             if request.final_key and session.link.info.save_models:
-                _await_final(session.link, request.final_key, code.ctxt.run_id)
+                _await_final(session.link, request, code.ctxt.run_id)
             node = participant(session, code, request.max_epsilon, earlier)
             work, collected = _work(node, told)
     except Exception as error:
@@ -166,10 +166,13 @@ def _check_digest(told: Instructions) -> None:
         )
 
 
-def _await_final(link: PeerClient, key: bytes, run_id: int) -> None:
+def _await_final(link: PeerClient, request: SegmentRequest, run_id: int) -> None:
     """Let the own peer get the final model in case this node is away when the run ends."""
+    folder = Path(link.info.save_models)
     try:
-        AwaitedModel(link.context, str(run_id), key).write(Path(link.info.save_models))
+        AwaitedModel(link.context, str(run_id), request.final_key).write(folder)
+        if request.run.discarded:
+            awaited_path(folder, request.run.discarded, request.node).unlink(missing_ok=True)
     except OSError as error:
         text = "gossip: if this node is offline when the run ends, it gets no final model: %s"
         log(WARNING, text, one_line(error))

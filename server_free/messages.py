@@ -191,6 +191,8 @@ class RunSetup(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         The number of earlier runs of this training. Peers refuse a run if they know a later one.
     signature : tuple of TensorSpec
         The names, shapes and dtypes of the initial arrays.
+    discarded : str
+        The training that this one has replaced to take other shapes, or "". It has no final model.
     arrays_key, config_key : str
         Keys of the ArrayRecord and the ConfigRecord that the user's functions expect.
     lost : dict of int to str
@@ -223,6 +225,7 @@ class RunSetup(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     as_sent: bool = False
     members: Membership = Membership()
     layout: ArrayLayout = ArrayLayout()
+    discarded: str = ""
 
     @cached_property
     def plan(self) -> Plan:

@@ -174,11 +174,15 @@ class Decentralized(SegmentStrategy):
                 closing(recording),
                 open_checkpoint(settings, recording.folder) as checkpoint,
             ):
+                model = initial
                 if checkpoint and checkpoint.saved:
-                    self._follow(checkpoint.saved.state.plan)
+                    state = checkpoint.saved.state
+                    self._follow(state.plan)
+                    if state.reshaped:
+                        model = initial.reshaped(state.reshaped.shapes, settings)
                 self.summary()
-                run_log.start(initial_arrays, every)
-                initial.log_roles(settings)
+                run_log.start(model.shapes, every)
+                model.log_roles(settings)
                 yield StartArguments(
                     initial=initial,
                     num_rounds=num_rounds,

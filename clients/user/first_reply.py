@@ -54,8 +54,11 @@ def calls_in(work: Work) -> Calls:
 
 def without_arrays(reply: TrainReply) -> TrainReply:
     """Return a copy of a reply that has no examples, so that its arrays do not matter."""
-    records = {key: one for key, one in reply.content.items() if not isinstance(one, ArrayRecord)}
-    return reply._replace(content=RecordDict(deepcopy(records)))
+    content = RecordDict()
+    for key, record in reply.content.items():
+        if not isinstance(record, ArrayRecord):
+            content[key] = deepcopy(record)
+    return reply._replace(content=content)
 
 
 def keep_calls(state: RecordDict, calls: Calls) -> None:

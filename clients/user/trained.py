@@ -21,8 +21,8 @@ Places = dict[str, str]
 """The name of a returned array -> that of the initial array whose place it takes."""
 
 _NEEDS_SHAPES = (
-    " If all nodes return these arrays, give them as the initial ones: a codec, an algorithm and "
-    "the options private, roles, robust and unreturned='keep' need their shapes from the start."
+    " If all nodes return these arrays, give them as the initial ones: a run with {options} needs "
+    "their shapes from the start."
 )
 
 
@@ -54,7 +54,7 @@ def completed(
     found, is_certain = _by_shape(others, free, growing)
     if found is None or not all(_fits(returned[o], n, given, growing) for o, n in places.items()):
         check_dtypes(returned, "its trained model")
-        advice = "" if layout.follows_shapes or layout.has_stand_ins else _NEEDS_SHAPES
+        advice = _NEEDS_SHAPES.format(options=layout.fixed_by) if layout.fixed_by else ""
         raise OtherShapes(_misfit(returned, given, growing) + advice, signature(returned))
     is_named = not _is_list(returned)
     if is_named and others and len(returned) < len(given):
@@ -172,7 +172,7 @@ def _misfit(returned: Model, given: Model, growing: Collection[str]) -> str:
 def _uncertain(returned: Model, given: Model, layout: ArrayLayout) -> str:
     advice = "Give only these arrays as the initial ones, or return all in their initial order"
     if layout.drops:
-        need = "which a codec, an algorithm and the options private, roles and robust must know"
+        need = f"which a run with {layout.fixed_by} must know"
     else:
         need = "so they cannot be combined with the others"
         advice += ", or write unreturned='drop', which hands out only what was returned"

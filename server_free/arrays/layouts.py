@@ -54,8 +54,10 @@ class ArrayLayout(msgspec.Struct, frozen=True, omit_defaults=True):
         models are only averaged, and all places are treated alike.
     follows_shapes : bool
         Whether the run takes the shapes of the first training, if they are not the initial ones.
+    fixed_by : str
+        If it does not, the options that rule it out, as a phrase for error messages.
     has_stand_ins : bool
-        Whether it has done so. Zeros then stand in for the initial arrays that had other shapes.
+        Whether it has taken them. Zeros then stand in for the initial arrays that had other shapes.
     integers : dict of str to (str, int)
         The integer and bool arrays that travel in float64, which is the dtype of FedAvg's mean,
         with their initial dtype and :func:`checksum`. They have that dtype again while they are
@@ -66,6 +68,7 @@ class ArrayLayout(msgspec.Struct, frozen=True, omit_defaults=True):
     drops: bool = False
     any_place: bool = False
     follows_shapes: bool = False
+    fixed_by: str = ""
     has_stand_ins: bool = False
     integers: dict[str, tuple[str, int]] = {}
 

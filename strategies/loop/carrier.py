@@ -167,6 +167,7 @@ class MessageCarrier:
         )
         return RunSetup(
             training=spec.training,
+            discarded=spec.discarded,
             key=spec.key,
             plan_content=PlanContent.of(briefing.plan.recent(round - _LOOK_BACK)),
             options=options,

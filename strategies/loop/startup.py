@@ -30,6 +30,7 @@ from ..run.state import RunState
 from ..runtimes.runtime import Runtime
 from ..runtimes.selection import open_runtime
 from ..runtimes.simulated_time import ClockOptions
+from ..settings import Settings
 from .accounting import Accounting, without_reason
 from .carrier import MessageCarrier
 from .contract import SegmentStrategy, overrides
@@ -107,7 +108,7 @@ def open_run(
         earlier = merged([earlier, beginning])
         log(INFO, "%d nodes, runtime: %s", len(roster.members), runtime.kind)
         evaluations = _evaluations(spec, plan, roster, policy, kind)
-        config = run_config(_description(strategy), spec, plan, roster, runtime)
+        config = run_config(_description(strategy, kind), spec, plan, roster, runtime)
         recording = arguments.recording.record(
             config,
             spec,
@@ -195,7 +196,7 @@ def _planner(
     folder: Path | None,
 ) -> OrderPlanner:
     settings = spec.settings
-    admits = settings.admit_new_nodes if kind.admits is None else kind.admits
+    admits = _admits(settings, kind)
     relays = tuple(settings.relay or ()) if runtime.deployed else ()
     arrivals = Arrivals(
         roster, admits and not settings.rehearsal, settings.peer_timeout, relays, folder
@@ -222,9 +223,15 @@ def _reads_evaluations(strategy: SegmentStrategy) -> bool:
     return has_function or overrides(strategy, "aggregate_evaluate")
 
 
-def _description(strategy: SegmentStrategy) -> dict[str, object]:
+def _admits(settings: Settings, kind: RunKind) -> bool:
+    """Return the value of the option ``admit_new_nodes`` that applies to a run."""
+    return settings.admit_new_nodes if kind.admits is None else kind.admits
+
+
+def _description(strategy: SegmentStrategy, kind: RunKind) -> dict[str, object]:
+    settings = strategy.settings
     return {
         "name": type(strategy).__name__,
         "description": strategy.describe(),
-        "settings": strategy.settings.plain(),
+        "settings": settings.plain() | {"admit_new_nodes": _admits(settings, kind)},
     }

@@ -9,10 +9,10 @@ from logging import INFO
 
 from flwr.app import Message
 
-from ...server_free.arrays.models import Signature
+from ...server_free.arrays.models import Signature, signature_bytes
 from ...server_free.messages import WorkRequest
 from ...server_free.plans import Plan
-from ...server_free.support.logs import counted, log
+from ...server_free.support.logs import counted, log, size_text
 from ..nodes.messenger import Answers, ByRound
 from ..planning.codec_choice import CodecChoice
 from ..planning.planner import OrderPlanner
@@ -127,8 +127,8 @@ class TrainingRun:
 
     def _begin_again(self, shapes: Signature) -> None:
         """Go on as a new training with these shapes, of which the peers have no models yet."""
-        text = "The training returns other shapes than the initial ones: %s from now on."
-        log(INFO, text, counted(len(shapes), "array"))
+        text = "The training returns other shapes than the initial ones: %s of %s from now on."
+        log(INFO, text, counted(len(shapes), "array"), size_text(signature_bytes(shapes)))
         reshaped = Reshaped(new_training_id(), shapes)
         self.apply(Outcome(reshaped=reshaped))
         self.spec = self.spec.reshaped(reshaped)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -12,6 +13,7 @@ from typing import Any
 import numpy as np
 from msgspec.structs import replace
 
+from ...server_free.arrays.models import Signature, signature_bytes
 from ...server_free.flower_internals import from_record
 from ...server_free.messages import PrivacySpent
 from ...server_free.plans import Plan
@@ -43,6 +45,11 @@ _EVERY_S = 0.5
 
 _LONG_S = 10.0
 """A segment that is expected to take this long is announced in the run folder."""
+
+
+def num_parameters(shapes: Signature) -> int:
+    """Return the number of values in a model with these arrays."""
+    return sum(math.prod(spec.shape) for spec in shapes)
 
 
 class RunRecorder:
@@ -106,6 +113,12 @@ class RunRecorder:
         has_means = outcome.train_metrics or outcome.evaluate_metrics or outcome.server_metrics
         if has_means or outcome.node_metrics:
             self._metrics.append(outcome)
+        if outcome.reshaped and self._writer:
+            self._writer.configure(
+                training=outcome.reshaped.training,
+                parameters=num_parameters(outcome.reshaped.shapes),
+                model_bytes=signature_bytes(outcome.reshaped.shapes),
+            )
         if outcome.members:
             self._add_newcomers(outcome.members)
         if outcome.last is not None:

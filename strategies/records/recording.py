@@ -12,7 +12,7 @@ from logging import INFO, WARNING
 from pathlib import Path
 from typing import Any
 
-from ...server_free.flower_internals import from_record
+from ...server_free.arrays.models import signature_bytes
 from ...server_free.plans import Plan
 from ...server_free.runs.display import Show, run_display
 from ...server_free.runs.life_cycle import Ending, recorded_run
@@ -27,7 +27,7 @@ from ..run.outcome import Outcome, ServedModel
 from ..run.spec import RunSpec
 from ..runtimes.runtime import Runtime
 from ..settings import Settings
-from .recorder import RunRecorder
+from .recorder import RunRecorder, num_parameters
 
 
 class Recording:
@@ -111,7 +111,6 @@ def run_config(
     strategy: dict[str, Any], spec: RunSpec, plan: Plan, roster: Roster, runtime: Runtime
 ) -> RunConfig:
     """Return the description of a run for its folder; ``strategy`` is that of its strategy."""
-    arrays = from_record(spec.initial.whole).values()
     run = getattr(roster.grid, "run", None)  # a wrapped grid may not know its run
     run_id = getattr(run, "run_id", None) if runtime.by_flower else None
     overrides = getattr(run, "override_config", {})
@@ -126,8 +125,8 @@ def run_config(
         num_rounds=plan.num_rounds,
         plan_json=plan.to_json(),
         nodes=tuple(member.identity for member in roster.members),
-        parameters=sum(array.size for array in arrays),
-        model_bytes=sum(array.nbytes for array in arrays),
+        parameters=num_parameters(spec.initial.shapes),
+        model_bytes=signature_bytes(spec.initial.shapes),
         started=now(),
         resumed_after=spec.resumed,
         network=described(runtime.network) if runtime.network else None,

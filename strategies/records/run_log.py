@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from flwr.app import ArrayRecord, MetricRecord
+from flwr.app import MetricRecord
 
-from ...server_free.arrays.models import short
+from ...server_free.arrays.models import Signature, short, signature_bytes
 from ...server_free.plans import Plan
 from ...server_free.reachability import relayed_text
 from ...server_free.runs.display import clock_text, epsilon_text, time_text
@@ -88,9 +88,9 @@ class RunLog:
         self._advice = ""  # that of a simulated clock
         self._now = _Progress()
 
-    def start(self, initial: ArrayRecord, every: int | None) -> None:
+    def start(self, shapes: Signature, every: int | None) -> None:
         """Log the size of the run, and when it evaluates: after every ``every`` rounds, if ever."""
-        size = size_text(sum(len(array.data) for array in initial.values()))
+        size = size_text(signature_bytes(shapes))
         text = f"{self.num_rounds} rounds, a model of {size}"
         if every and self.num_rounds:
             self._evaluates_early = every < self.num_rounds

@@ -48,6 +48,8 @@ class InitialModel:
     ----------
     whole : ArrayRecord
         All arrays, as they were given.
+    shapes : Signature
+        Their names, shapes and dtypes, or those of the first training if the run has taken them.
     shared : ArrayRecord
         The same with empty arrays in place of the private ones, which keeps their order. This is
         the form in which nodes exchange their models.
@@ -63,6 +65,7 @@ class InitialModel:
     """
 
     whole: ArrayRecord
+    shapes: Signature
     shared: ArrayRecord
     private: ArrayRecord
     roles: Roles
@@ -77,6 +80,13 @@ class InitialModel:
         ``ModelError`` for NaN, or for an empty model in a run that needs the initial shapes.
         """
         model, patterns = from_record(record), settings.private
+        fixed_by = " and ".join(_options_that_need_shapes(settings))
+        if not model and fixed_by:
+            raise ModelError(
+                f"initial_arrays is empty, but a run with {fixed_by} needs the shapes from the "
+                "start. Give ArrayRecord(model.state_dict()), or with the old API "
+                "initial_parameters or a method get_parameters."
+            )
         private = {name for pattern in patterns for name in matching("private", pattern, model)}
         if private and len(private) == len(model):
             raise PlanError(f"private is {list(patterns)!r}, which leaves no array to exchange.")
@@ -87,28 +97,22 @@ class InitialModel:
         as_server = replaces_server and is_exact and is_flowers
         counters = {name for name, role in chosen.items() if role == Role.COUNTERS}
         floats = _as_floats(model, without=private | counters) if as_server else {}
-        needs_shapes = not (is_exact and only_averages) or bool(private or chosen)
-        follows_shapes = not needs_shapes and settings.unreturned != KEEP
-        if not model and not follows_shapes:
-            raise ModelError(
-                "initial_arrays is empty, but a codec, an algorithm, robust and unreturned='keep' "
-                "need the shapes from the start. Give ArrayRecord(model.state_dict()), or with the "
-                "old API initial_parameters or a method get_parameters."
-            )
         layout = ArrayLayout(
             drops=settings.unreturned == DROP,
-            any_place=settings.unreturned == DROP and not needs_shapes,
-            follows_shapes=follows_shapes,
+            any_place=settings.unreturned == DROP and not fixed_by,
+            follows_shapes=not fixed_by,
+            fixed_by=fixed_by,
             integers={
                 name: (model[name].dtype.name, checksum(one)) for name, one in floats.items()
             },
         )
+        shapes = signature(model)
         model |= floats
         roles = _roles(model, settings, as_server, private)
         own = {name: array for name, array in model.items() if name in private}
         empty = {name: np.empty(0, array.dtype) for name, array in own.items()}
         shared = ArrayRecord({**record, **to_record(floats | empty)}) if floats or own else record
-        return InitialModel(record, shared, to_record(own), roles, layout, as_server)
+        return InitialModel(record, shapes, shared, to_record(own), roles, layout, as_server)
 
     def reshaped(self, shapes: Signature, settings: Settings) -> InitialModel:
         """Return the initial model of a run whose first training has returned these arrays.
@@ -174,6 +178,24 @@ class InitialModel:
     def completed(self, model: Model) -> Model:
         """Return a model that nodes have exchanged, with the initial private arrays."""
         return {**model, **from_record(self.private)}
+
+
+def _options_that_need_shapes(settings: Settings) -> list[str]:
+    """Return those of the user's choices with which a run cannot follow the first training."""
+    found = []
+    if settings.method.steps_after_mixing:  # serverless has made it of the user's strategy
+        found.append(f"the server optimizer of {type(settings.method).__name__}")
+    elif type(settings.method) is not DSGD:
+        chosen = settings.changed()
+        names = ("algorithm", "momentum", "overlap")
+        found += [f"the option {name}" for name in names if name in chosen]
+    if settings.codec != NONE:
+        found.append("the option codec")
+    names = ("robust", "private", "roles")
+    found += [f"the option {name}" for name in names if getattr(settings, name)]
+    if settings.unreturned == KEEP:
+        found.append(f"unreturned={KEEP!r}")
+    return found
 
 
 def _as_floats(model: Model, without: Collection[str]) -> dict[str, np.ndarray]:

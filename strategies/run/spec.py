@@ -44,6 +44,8 @@ class RunSpec:
 
     training: str
     """The id under which the peers store the models. A resumed run keeps it."""
+    discarded: str = ""
+    """The id of the training that this one has replaced to take other shapes, if any."""
     resumed: int = 0
     """The last round of the earlier run that this one resumes; 0 for a new run."""
     run_no: int = 0
@@ -96,5 +98,9 @@ class RunSpec:
         """Return the specification of the training that has the shapes of the first replies."""
         initial = self.initial.reshaped(reshaped.shapes, self.settings)
         return replace(
-            self, initial=initial, training=reshaped.training, whole_models=not initial.fits_parts
+            self,
+            initial=initial,
+            training=reshaped.training,
+            discarded=self.training,
+            whole_models=not initial.fits_parts,
         )

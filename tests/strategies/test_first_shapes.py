@@ -2,6 +2,7 @@
 
 import sys
 from collections import Counter
+from contextlib import ExitStack
 
 import numpy as np
 import pytest
@@ -13,12 +14,16 @@ from flwr.server import strategy as old
 from flwr.serverapp import ServerApp
 from flwr.serverapp.strategy import FedAdam, FedAvg
 
+from common.apps import over_grpc
 from flwr_gossip.clients import gossip_mod, noise, privacy
 from flwr_gossip.server_free.arrays.layouts import check_shapes
 from flwr_gossip.server_free.arrays.models import TensorSpec
 from flwr_gossip.server_free.errors import ModelError, NoNodesLeft
 from flwr_gossip.server_free.flower_internals import from_record, to_record
-from flwr_gossip.server_free.messages import OPACUS
+from flwr_gossip.server_free.messages import FIRST_REPLY_RECORD, OPACUS
+from flwr_gossip.server_free.peers.server.host import PeerHost
+from flwr_gossip.server_free.runs import read_run
+from flwr_gossip.server_free.runs.saved_models import list_models
 from flwr_gossip.server_free.simulation import InProcessGrid, Network
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
 
@@ -107,14 +112,14 @@ def test_a_node_whose_first_training_fails_goes_on_with_the_mean(deployed):
     assert node == 1 and "no data yet" in reason
 
 
-def troubled_app(troubles, calls):
+def troubled_app(troubles, calls, more_metrics=()):
     """Return an app whose nodes have these ``troubles`` in their first call, and count calls."""
     app = ClientApp(mods=[gossip_mod])
 
     @app.train()
     def train(msg, context):
         node, round = context.node_config["partition-id"], msg.content["config"]["server-round"]
-        assert set(context.state) <= {"calls"}
+        assert not any(key.startswith(FIRST_REPLY_RECORD) for key in context.state)
         calls[node, round] += 1
         trouble = troubles.get(node) if round == calls[node, round] == 1 else None
         given = from_record(msg.content["arrays"])
@@ -133,6 +138,7 @@ def troubled_app(troubles, calls):
             trained = given
         examples = 0 if trouble in ("no examples", "untrained") else 1 + node
         metrics = MetricRecord({"num-examples": examples, "count": context.state["calls"]["count"]})
+        metrics.update(more_metrics)
         return Message(RecordDict({"arrays": to_record(trained), "metrics": metrics}), reply_to=msg)
 
     return app
@@ -235,6 +241,15 @@ def test_a_kept_reply_is_counted_once_also_in_a_process_without_torch(deployed, 
     assert [one.epsilon for one in result.privacy.values()] == [{OPACUS: 2.0}] * NODES
 
 
+@pytest.mark.parametrize("trouble", ["exception", "no examples"])
+def test_a_first_call_without_a_model_costs_no_privacy(trouble, monkeypatch):
+    monkeypatch.setattr(privacy, "total_epsilon", lambda _, rounds: float(sum(rounds.values())))
+    metrics = {"dp-noise-multiplier": 1.0, "dp-sample-rate": 0.5, "dp-steps": 2}
+    with grid_of(troubled_app({0: trouble}, Counter(), metrics)) as grid:
+        result = serverless(FedAvg(**QUIET), rounds_per_message=3).start(grid, ArrayRecord(), 3)
+    assert [result.privacy[node].epsilon[OPACUS] for node in range(NODES)] == [2, 3, 3, 3]
+
+
 @RUNTIMES
 def test_a_client_of_the_old_api_may_begin_without_parameters(deployed):
     class Unfitted(NumPyClient):
@@ -275,6 +290,34 @@ def test_a_resumed_run_keeps_the_shapes(tmp_path, deployed):
     assert_same(from_record(result.arrays), final(FedAvg(**QUIET), update, {}))
 
 
+def test_the_folder_and_the_log_describe_the_trained_model(tmp_path, caplog):
+    caplog.set_level("INFO", "flwr")
+    store = tmp_path / "checkpoint"
+    with grid_of(app_of(fitting)) as grid:
+        first = serverless(FedAvg(**QUIET), checkpoint=store, folder=tmp_path / "first")
+        first.start(grid, ArrayRecord(), 1)
+        assert "3 arrays of 48 B from now on" in caplog.text
+        caplog.clear()
+        resumed = serverless(FedAvg(**QUIET), resume=store, folder=tmp_path / "resumed")
+        resumed.start(grid, ArrayRecord(), 2)
+    configs = [read_run(tmp_path / name).config for name in ("first", "resumed")]
+    assert [(one.parameters, one.model_bytes) for one in configs] == [(6, 48)] * 2
+    assert configs[0].training == configs[1].training
+    assert "a model of 48 B" in caplog.text
+    assert "Roles of the arrays: 3 arrays of weights" in caplog.text
+
+
+@pytest.mark.slow
+def test_no_peer_awaits_a_final_model_of_the_discarded_training(tmp_path):
+    with ExitStack() as stack:
+        folders = [tmp_path / str(node) for node in range(NODES)]
+        hosts = [stack.enter_context(PeerHost(save_models=str(one))) for one in folders]
+        grid = stack.enter_context(InProcessGrid(app_of(fitting), NODES, **over_grpc(hosts)))
+        Gossip(**QUIET).start(grid, ArrayRecord(), 2)
+    assert [len(list_models(one)) for one in folders] == [1] * NODES
+    assert list(tmp_path.rglob("*.awaited")) == []
+
+
 def test_the_simulated_clock_moves_the_trained_model():
     def run(initial):
         network = Network(compute_s=1, upload_bytes_per_s=1e4)
@@ -309,18 +352,30 @@ def test_one_node_cannot_change_the_shapes_for_the_others(deployed):
     assert node == 2 and "'w' of shape (5,)" in reason
 
 
+@pytest.mark.parametrize("initial", ["other shapes", "empty"])
 @pytest.mark.parametrize(
-    "make",
+    ("make", "named"),
     [
-        lambda: Gossip(codec="bf16", **QUIET),
-        lambda: Gossip(momentum=0.5, **QUIET),
-        lambda: Gossip(private=["intercept"], **QUIET),
-        lambda: serverless(FedAdam(**QUIET)),
+        (lambda: Gossip(codec="bf16", **QUIET), "the option codec"),
+        (lambda: Gossip(momentum=0.5, **QUIET), "the option momentum"),
+        (lambda: Gossip(overlap=True, **QUIET), "the option overlap"),
+        (lambda: Gossip("ring", algorithm="exact-diffusion", **QUIET), "the option algorithm"),
+        (lambda: Gossip("complete", robust=1, **QUIET), "the option robust"),
+        (lambda: Gossip(private=["intercept"], **QUIET), "the option private"),
+        (lambda: Gossip(roles={"intercept": "statistics"}, **QUIET), "the option roles"),
+        (lambda: Gossip(unreturned="keep", **QUIET), "unreturned='keep'"),
+        (lambda: serverless(FedAdam(**QUIET)), "the server optimizer of FedAdam"),
+        (
+            lambda: Gossip(codec="bf16", overlap=True, **QUIET),
+            "the option overlap and the option codec",
+        ),
     ],
 )
-def test_options_that_need_the_shapes_say_so(make):
-    with pytest.raises(NoNodesLeft, match="need their shapes from the start"):
-        final(make(), fitting, INITIALS["other shapes"])
+def test_options_that_need_the_shapes_say_so(make, named, initial):
+    says = f"a run with {named} needs (the|their) shapes from the start"
+    with pytest.raises(ModelError if initial == "empty" else NoNodesLeft, match=says) as raised:
+        final(make(), fitting, INITIALS[initial])
+    assert str(raised.value).count(named) == 1
 
 
 def test_a_serialized_model_is_refused():

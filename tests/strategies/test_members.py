@@ -157,6 +157,16 @@ def test_serverless_admits_as_flower_does(kind, length):
     np.testing.assert_allclose(to_vector(ours.arrays), to_vector(theirs.arrays), atol=1e-9)
 
 
+@pytest.mark.parametrize(
+    ("options", "admits"),
+    [({}, True), ({"admit_new_nodes": False}, False), ({"topology": "alone"}, False)],
+)
+def test_the_folder_says_whether_serverless_admits(options, admits, tmp_path):
+    with InProcessGrid(quadratic_app(), 3) as grid:
+        serverless(FedAvg(), folder=tmp_path / "run", **options).start(grid, X0, 1)
+    assert read_config(tmp_path / "run").strategy["settings"]["admit_new_nodes"] is admits
+
+
 @pytest.mark.slow
 def test_a_strategy_that_samples_keeps_its_number_of_slots():
     strategy = serverless(FedAvg(fraction_train=0.5, min_available_nodes=4))
