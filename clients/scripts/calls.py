@@ -48,6 +48,7 @@ _SECURITY = ("certificates", "root_certificates", "authentication_keys")
 _UNUSED = (
     *("server_address", "grpc_max_message_length", "insecure", "transport", "rest", "max_retries"),
     *("max_wait_time", "client_resources", "ray_init_args", "keep_initialised", "actor_scheduling"),
+    "force_final_distributed_eval",
 )
 # The arguments with which Flower calls a strategy: how many come by position, and all names.
 _STRATEGY_CALLS = {
@@ -175,10 +176,12 @@ class StartCall:
                 raise PlanError(f"{self.name} needs {either}client_fn.")
             if "client_fn" in given and not _accepts(given["client_fn"], None):
                 raise PlanError("client_fn must be a function with one argument, the context.")
-        if given.get("force_final_distributed_eval"):
+        # If all clients evaluate in each round, the last round has the evaluation that it asks for.
+        is_forced = given.get("force_final_distributed_eval")
+        if is_forced and getattr(self.strategy, "fraction_evaluate", 0) < 1:
             raise PlanError(
-                "Flower 1.0 has removed force_final_distributed_eval. Remove it: the clients "
-                "evaluate after each round if the strategy's fraction_evaluate is above 0."
+                "Flower 1.0 has removed force_final_distributed_eval. Remove it, or let all "
+                "clients evaluate with the strategy's fraction_evaluate=1."
             )
         if "actor_type" in given and not _is_flowers_actor(given["actor_type"]):
             raise PlanError(

@@ -362,3 +362,25 @@ def test_an_error_in_the_server_code_keeps_its_place(tmp_path, monkeypatch):
     assert done.exit_code == 1
     assert 'halves_server.py", line 9' in done.stderr
     assert "ValueError: could not convert" in done.stderr
+
+
+@pytest.mark.parametrize("strategy", ["watching.Watched(FedAvg())", "FedAvg()"])
+def test_a_strategy_of_another_library_is_not_taken_for_the_one_inside(tmp_path, strategy):
+    script = "import watching, flwr as fl\nfrom flwr.server.strategy import FedAvg\n"
+    script += f"fl.simulation.start_simulation(num_clients=2, strategy={strategy})"
+    notes = str(plan_conversion(write(tmp_path, {"main.py": script})).notes)
+    assert ("does not show which strategy" in notes) == (strategy != "FedAvg()")
+
+
+def test_a_forced_last_evaluation_gets_a_note(tmp_path):
+    files = {
+        "server.py": "import flwr\nflwr.server.start_server(force_final_distributed_eval=True)",
+        "client.py": "import flwr\nflwr.client.start_client(client=None)",
+    }
+    assert "Remove force_final" in str(plan_conversion(write(tmp_path, files)).notes)
+
+
+def test_a_project_with_its_own_start_function_is_told_what_is_missing(tmp_path):
+    script = "import flwr\ndef start_simulation(): ...\nstart_simulation()"
+    with pytest.raises(PlanError, match=r"main\.py imports flwr, but no code"):
+        plan_conversion(write(tmp_path, {"main.py": script}))

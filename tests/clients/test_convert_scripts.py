@@ -163,3 +163,19 @@ def test_one_flag_is_enough_if_the_project_settles_the_other(tmp_path, flags, li
     assert (config["server-command"], config["client-command"]) == ("cats.py", "north.py")
     notes = " ".join(plan_conversion(tmp_path, *flags).notes)
     assert ("runs `north.py`" if flags[0] else "--server chooses another: birds.py") in notes
+
+
+@pytest.mark.parametrize("flags", [("server.py --method b", []), (None, ["b_client.py"])])
+def test_one_flag_chooses_among_the_shell_scripts_of_one_server(tmp_path, flags):
+    option = "import argparse\nargparse.ArgumentParser().add_argument('--method', required=True)\n"
+    files = {"server.py": option + SERVER}
+    for method in "ab":
+        files[f"{method}_client.py"] = CLIENT
+        clients = f"python {method}_client.py &\n" * 2
+        files[f"{method}.sh"] = f"python server.py --method {method} &\n{clients}"
+    write(tmp_path, files)
+    assert plan_conversion(tmp_path).obstacles
+    config = config_of(tmp_path, *flags)
+    assert config["server-command"] == "server.py --method b"
+    assert config["client-command"] == "b_client.py"
+    assert "as in b.sh" in str(plan_conversion(tmp_path, *flags).notes)

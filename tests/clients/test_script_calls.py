@@ -203,6 +203,21 @@ def test_the_arguments_of_a_simulation_are_applied_or_named(tmp_path, caplog, ki
     assert "arguments of start_simulation: client_resources" in caplog.text
 
 
+def test_a_forced_last_evaluation_is_accepted_if_all_clients_evaluate(tmp_path, caplog):
+    caplog.set_level("INFO", "flwr")
+    client = """
+class Evaluating(Client):
+    def evaluate(self, parameters, config):
+        note("evaluated")
+        return 0.0, 1, {}
+
+start_numpy_client(server_address="", client=Evaluating())
+"""
+    notes = run(tmp_path, "start_server(force_final_distributed_eval=True)", client)
+    assert notes[-2:] == [["evaluated"]] * 2
+    assert "arguments of start_server: force_final_distributed_eval" in caplog.text
+
+
 SIMULATE = "start_simulation(client_fn=lambda cid: Client(), "
 
 
@@ -218,7 +233,11 @@ SIMULATE = "start_simulation(client_fn=lambda cid: Client(), "
         (SIMULATE + "num_clients=2, mods=[])", "Add them in serverless_app.py"),
         ("start_simulation(client_fn=lambda: 0, num_clients=2)", "with one argument"),
         ("start_server(config={'rounds': 3})", "write config=ServerConfig"),
-        ("start_server(force_final_distributed_eval=True)", "has removed force_final"),
+        (
+            "strategy.fraction_evaluate = 0.5; "
+            "start_server(strategy=strategy, force_final_distributed_eval=True)",
+            "has removed force_final",
+        ),
         ("start_server('a', server_address='b')", "by position"),
         (
             "Strategy.evaluate = lambda self, parameters: None; start_server(strategy=strategy)",

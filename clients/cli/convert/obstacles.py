@@ -120,7 +120,7 @@ def _verdict(code: Code, places: Sequence[tuple[ast.Call, ast.expr | None]]) -> 
             continue
         given = named or next((item.value for item in call.keywords if item.arg is None), None)
         choices = _choices(code, given, made) if given else {}
-        if given and not choices:
+        if given and (not choices or _is_from_another_library(code, given)):
             unknown.append(call)
         verdicts = [
             _objections(code, line, node)
@@ -233,6 +233,12 @@ def _choices(code: Code, given: ast.expr, named: dict[Value, ast.AST]) -> dict[V
     known = {one: named.get(one, given) for one in values if _is_strategy(code, one)}
     # If the expression cannot be followed, it may be any strategy that the project makes.
     return known if all(one in known for one in values) else named | known
+
+
+def _is_from_another_library(code: Code, given: ast.expr) -> bool:
+    """Return True if a library other than Flower may make this strategy, as a wrapper does."""
+    names = [one for one in code.values(given) if isinstance(one, str)]
+    return any(name.partition(".")[0] not in ("flwr", "flwr_gossip", "hydra") for name in names)
 
 
 def _is_strategy(code: Code, value: Value) -> bool:

@@ -45,6 +45,7 @@ _HOMES = {
     "flwr.common.": ("flwr.common", "flwr.app"),
 }
 _ZERO = "This is written for Flower 0.x."
+_FORCED = "Remove force_final_distributed_eval; the run refuses it if fraction_evaluate is below 1."
 
 
 def removed(code: Code) -> Iterator[tuple[ast.AST, str]]:
@@ -182,6 +183,8 @@ def old_calls(code: Code) -> Iterator[tuple[ast.AST, str]]:
         module = code.module[call]
         if any(not isinstance(one, ast.Starred) for one in call.args):
             yield call, f"{_ZERO} Name all arguments, as in server_address=..."
+        if module.argument(call, "force_final_distributed_eval"):
+            yield call, f"{_ZERO} {_FORCED}"
         config = module.argument(call, "config")
         is_dict = isinstance(config, ast.Name) and _is_assigned_a_dict(config, code)
         if is_dict or isinstance(config, ast.Dict) or module.argument(call, "num_rounds"):

@@ -155,7 +155,8 @@ def _plan_commands(
     if named_server and not named_server.is_only_name:
         for_server = Decision((_parsed(named_server, script),), text=named_server.text)
     else:
-        for_server = single_command(script, _server_launches(project, main), "--server")
+        launches = _server_launches(project, main, named_clients)
+        for_server = single_command(script, launches, "--server")
     _report(for_server, script.name, conversion)
     settings = script_settings(for_server.commands[0], folder)
     config = {"server-command": for_server.joined}
@@ -209,7 +210,7 @@ def _plan_clients(
         decision = replace(decision, count=count or stated_count(command))
     else:
         least = minimum(_configured(server, project.folder), conversion)
-        decision = _decide_clients(project, main, given, least)
+        decision = _decide_clients(project, for_server, given, least)
         for path in dict.fromkeys(one.script.path for one in decision.commands):
             note_optional_children(project.read(path), conversion)
     used = [one.script.path for one in decision.commands] or own_clients(main, project.roles)
@@ -227,6 +228,14 @@ def _configured(command: Command, folder: Path) -> ConfiguredCode:
 
 def _no_project(folder: Path) -> str:
     notebooks = [one for one in project_files(folder, "*.ipynb") if b"flwr" in one.read_bytes()]
+    importing = re.compile(rb"(?m)^\s*(import|from) flwr\b")
+    users = [one for one in project_files(folder, "*.py") if importing.search(one.read_bytes())]
+    if users and not notebooks:
+        return (
+            f"{folder} has no Flower project that convert can start. {users[0]} imports flwr, but "
+            "no code makes a ServerApp or calls Flower's own start_server or start_simulation. If "
+            "the project has a copy of such a function, import Flower's instead."
+        )
     if not notebooks:
         return f"{folder} has no Flower project; give the folder of a Flower app."
     return (
@@ -261,10 +270,12 @@ def _choose_server(
     return None
 
 
-def _server_launches(project: _Project, main: Path) -> list[Launch]:
+def _server_launches(project: _Project, main: Path, clients: Sequence[_Given]) -> list[Launch]:
     """Return the starts of a server. Those of a program with clients fit the clients' commands."""
     whole = [run for run in project.runs if run.is_program and run.clients[1:]]
-    launches = [one for run in whole for one in run.servers if one.script == main]
+    named = {one.path for one in clients}
+    with_named = [run for run in whole if named & {one.script for one in run.clients}]
+    launches = [one for run in with_named or whole for one in run.servers if one.script == main]
     return launches or [one for run in project.runs for one in run.servers if one.script == main]
 
 
@@ -287,9 +298,11 @@ def _decide_parent(
 
 
 def _decide_clients(
-    project: _Project, main: Path, given: Sequence[_Given], least: Count | None
+    project: _Project, for_server: Decision, given: Sequence[_Given], least: Count | None
 ) -> Decision:
-    """Return the commands of the clients of the server ``main``, or the question about them."""
+    """Return the commands of the clients of a server, or the question about them."""
+    server = for_server.commands[0]
+    main = server.script.path
     if given[1:] or (given and not given[0].is_only_name):
         return _as_given(project, given)
     nearby = [given[0].path] if given else own_clients(main, project.roles)
@@ -308,7 +321,10 @@ def _decide_clients(
     fitting = [
         run for run in runs if main in [one.script for one in run.servers] or not run.servers
     ]
-    runs = fitting or runs
+    # A program for each experiment may start the same server with other arguments and clients.
+    same = [run for run in fitting if run.is_program and _starts(run, server)]
+    is_users_choice = bool(for_server.text)
+    runs = same if same and is_users_choice else fitting or runs
     groups = families(own, project.folder)
     launched = {one.script for run in runs for one in run.clients}
     family = main_family(main, [one for one in groups if launched & set(one)] or groups)
@@ -331,6 +347,13 @@ def _decide_clients(
     if unused:
         return replace(decision, note=f"{decision.note} Not used: {unused}.")
     return decision
+
+
+def _starts(run: LaunchGroup, server: Command) -> bool:
+    """Return True if a run starts the server with the arguments of this command."""
+    launches = [one for one in run.servers if one.script == server.script.path]
+    commands = [command_of(one, server.script) for one in launches]
+    return any(one and one.meaning == server.meaning for one in commands)
 
 
 def _as_given(project: _Project, given: Sequence[_Given]) -> Decision:
