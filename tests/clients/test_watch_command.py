@@ -74,7 +74,7 @@ def test_a_run_is_followed_until_it_ends(tmp_path: Path) -> None:
         writer.write(rows[4:-1])
         second = process.stdout.readline()
         assert "round 12/12" in second and "accuracy: mean" in second and "worst" in second
-        assert "1 offline" in second and "consensus distance" in second
+        assert "1 absent" in second and "consensus distance" in second
         writer.end(EndRow(12, 7.0, "finished"), config.plan_json)
         rest, _ = process.communicate(timeout=250)
     folder.release()

@@ -90,8 +90,10 @@ def test_nodes_that_fail_are_named_and_come_back(runs: Path) -> None:
     strategy = Gossip("ring", fraction_evaluate=0.0, peer_timeout=1.0)
     result = play(strategy, quadratic_app(before_train=fail), NODES, 200)
     run = read_run(next(runs.iterdir()))
-    (reason,) = [row.missing[2] for row in run.segments if 2 in row.missing]
-    assert "no more data" in reason
+    # Its readers miss the model in round 4, which on a busy machine may be in the next row.
+    naming = [row for row in run.segments if 2 in row.missing]
+    assert naming and all(row.first <= 4 and row.last >= 3 for row in naming)
+    assert all("no more data" in row.missing[2] for row in naming)
     assert [node for row in run.segments for node in row.returned] == [2]
     assert run.config.plan.live == result.plan.live  # type: ignore[union-attr]
     assert list(run.missing_models) == result.missing_models
