@@ -219,6 +219,7 @@ def test_an_answer_without_the_record_is_a_client_without_the_mod() -> None:
             read_join_reply(reply)
 
 
+@pytest.mark.slow
 def test_a_node_that_cannot_take_part_is_named_by_its_identity() -> None:
     config = {"partition-id": 1, "gossip-peer": "unix:/no/peer"}
     with InProcessGrid(quadratic_app(), 1, node_config=lambda i: config) as grid:

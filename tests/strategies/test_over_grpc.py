@@ -221,6 +221,7 @@ def test_options_that_need_the_models_of_all_rounds_are_refused(make: Any, messa
         make()
 
 
+@pytest.mark.slow
 def test_a_graph_that_falls_apart_is_reported_once(caplog: pytest.LogCaptureFixture) -> None:
     """Without its middle, a grid of 3x1 nodes has two ends that exchange nothing."""
     strategy = Gossip("grid:3x1", rounds_per_message=3, fraction_evaluate=0.0, peer_timeout=3.0)

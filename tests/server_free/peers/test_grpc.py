@@ -841,6 +841,7 @@ def test_many_waiting_fetches_hold_no_threads(
     assert [answer["w"][0] for answer in result()] == list(range(200))
 
 
+@pytest.mark.slow
 def test_nothing_is_left_behind() -> None:
     gc.collect()
     before = set(threading.enumerate())

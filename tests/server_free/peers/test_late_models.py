@@ -87,6 +87,7 @@ def run(
         yield Run(tmp_path / "models", stack)
 
 
+@pytest.mark.slow
 def test_it_asks_until_another_node_can_be_reached(
     run: Run, caplog: pytest.LogCaptureFixture
 ) -> None:
