@@ -20,7 +20,7 @@ from flwr.app import Array, ArrayRecord
 
 from ...server_free.errors import PlanError
 from ...server_free.flower_internals import old
-from ...server_free.strategy_source import INSTEAD
+from ...server_free.flower_strategies import INSTEAD
 from .traits import Traits
 
 _OPTIMIZER_STATE = ("current_arrays", "current_weights", "momentum_vector", "m_t", "v_t")

@@ -13,7 +13,7 @@ from flwr.serverapp.strategy import FedAvg, FedProx, Strategy
 
 from ...server_free.errors import PlanError
 from ...server_free.flower_internals import old
-from ...server_free.strategy_source import check_live
+from ...server_free.flower_strategies import base_advice
 
 _HARMLESS = {"summary", "initialize_parameters"}
 """Methods of Flower's strategies that a class may override without a say in any round."""
@@ -41,7 +41,10 @@ class Traits:
     def of(strategy: Any) -> Traits:
         """Return the traits; raise ``PlanError`` if the strategy needs or may need a server."""
         kind = type(strategy)
-        check_live(kind)
+        for one in filter(_is_flowers, kind.__mro__):
+            if advice := base_advice(one.__name__):
+                prefix = "" if kind is one else f"{kind.__name__} extends {one.__name__}. "
+                raise PlanError(prefix + advice)
         base = next(one for one in kind.__mro__ if _is_flowers(one))
         methods = [n for n in dir(base) if not n.startswith("__") and callable(getattr(base, n))]
         for name in set(methods) & vars(strategy).keys():

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
 
-from ....server_free.strategy_source import INSTEAD, base_advice, objections
+from ....server_free.flower_strategies import INSTEAD, base_advice
 from ....server_free.unsupported import why_unsupported
 from .conversion import Conversion
 from .old_flower import old_calls, refused_arguments, removed
@@ -123,7 +123,7 @@ def _verdict(code: Code, places: Sequence[tuple[ast.Call, ast.expr | None]]) -> 
         if given and (not choices or _is_from_another_library(code, given)):
             unknown.append(call)
         verdicts = [
-            _objections(code, line, node)
+            _objections(line, node)
             for kind, node in choices.items()
             for line in code.lineages(kind)
             if _base(line)
@@ -249,7 +249,7 @@ def _base(line: list[Value]) -> str:
     return next((one for one in line if isinstance(one, str) and re.fullmatch(STRATEGY, one)), "")
 
 
-def _objections(code: Code, line: list[Value], node: ast.AST) -> list[tuple[ast.AST, str]]:
+def _objections(line: list[Value], node: ast.AST) -> list[tuple[ast.AST, str]]:
     """Return the reasons why a class with these bases needs a server, with their places."""
     kind = line[0]
     base = _base(line)
@@ -257,8 +257,7 @@ def _objections(code: Code, line: list[Value], node: ast.AST) -> list[tuple[ast.
         if isinstance(kind, ast.ClassDef):
             return [(kind, f"{kind.name} extends {base.rpartition('.')[2]}. {advice}")]
         return [(node, advice)]
-    classes = [one for one in line if isinstance(one, ast.ClassDef)]
-    return [(one.node, one.text) for one in objections(base, classes, code.function)]
+    return []
 
 
 def _own_aggregation(code: Code, call: ast.Call) -> list[ast.AST]:

@@ -1,0 +1,41 @@
+"""Flower's strategies that read the model of each node, and the nearest thing without a server.
+
+``serverless`` and ``flwr-gossip convert`` refuse these by their class, before anything trains. Any
+other strategy runs, and is stopped only if it does read a single node's numbers.
+"""
+
+from __future__ import annotations
+
+import re
+
+INSTEAD = (
+    "Keep this strategy, or use serverless(FedAvg(...)), in which robust=1 tolerates false models, "
+    "and algorithm=... changes what the nodes exchange."
+)
+
+_ADVICE = {
+    r"Bulyan|FedMedian|FedTrimmedAvg|(Multi)?Krum": (
+        "compares the models of all nodes, which needs a server. serverless(FedAvg(...), robust=1) "
+        "tolerates one false neighbour of each node."
+    ),
+    r"DifferentialPrivacyServerSide\w+|DPFedAvg\w+": (
+        "is central differential privacy, which needs a server that sees all updates. Use the "
+        "strategy without it, and LocalDpMod in the ClientApp; see docs/privacy.md."
+    ),
+    r"FedXgb\w+": "combines decision trees, which cannot be averaged. Keep this strategy for them.",
+    r"QFedAvg": (
+        "weights each update by its loss and its norm, which needs a server. Gossip() gives all "
+        "nodes the same weight, whatever their data."
+    ),
+    r"FedAvgAndroid": f"decodes the bytes of each node's model itself. {INSTEAD}",
+}
+"""Names of either API, as patterns -> why they need a server, and what to do."""
+
+
+def base_advice(name: str) -> str:
+    """Return what to do instead of Flower's class ``name``, or "" if it may need no server."""
+    name = name.rpartition(".")[2]
+    for pattern, advice in _ADVICE.items():
+        if re.fullmatch(pattern, name):
+            return f"{name} {advice}"
+    return ""
