@@ -12,6 +12,7 @@ from typer.testing import CliRunner
 from flwr_gossip.clients.cli.app import app
 from flwr_gossip.clients.cli.convert import conversion
 from flwr_gossip.clients.cli.convert.packaging import dependency
+from flwr_gossip.clients.cli.convert.planning import plan_conversion
 from flwr_gossip.server_free.runs import read_run
 from simulated_apps import run_app_in_process
 
@@ -163,6 +164,17 @@ class Mine(flower.FedAvg):
         print(metrics)
         return arrays, metrics
 """
+WRAPPER = """\
+class Outer(flower.Strategy):
+    def start(self, grid):
+        return self.inner.start(grid)
+"""
+PROXY = """\
+class Proxy:
+    def __getattr__(self, name):
+        return getattr(self.inner, name)
+"""
+SINGLE_MODELS = "seems to handle the models of single nodes"
 OWN_SERVER = """\
 class Mine(fl.server.Server):
     def __init__(self, manager, strategy):
@@ -183,6 +195,13 @@ app = fl.server.ServerApp(server=Mine(manager, fl.server.strategy.FedAvg()))
         "def main(g, name):\n    return «make(name)».start(grid=g)\napp.main()(main)",
         f"{LOGGING}«Mine()».start(g)",
         f"{MEDIAN}«flower.FedAvg()».start(g)",
+        f"{MEDIAN}«Mine()».start(g)",
+        "class Own(flower.Strategy): ...\n«Own()».start(network=g)",
+        f"{WRAPPER}«Outer(Outer(flower.FedAvg()))».start(g)",
+        f"{WRAPPER}s = flower.FedAvg()\ns = Outer(inner=s)\n«s».start(g)",
+        f"{WRAPPER}fl.server.ServerApp(strategy=«Outer(fl.server.strategy.FedAvg())»)",
+        f"{PROXY}«Proxy(flower.FedAvg())».start(grid)",
+        f"{PROXY}fl.server.ServerApp(strategy=«Proxy(fl.server.strategy.FedAvg())»)",
         "s = flower.Krum()\ns = flower.FedAvg()\n«s».start(g)",
         "def unused():\n    flower.Krum().start(grid)\n«flower.FedAvg()».start(g)",
         "fl.server.ServerApp(config=c, strategy=«fl.server.strategy.FedYogi()»)",
@@ -236,6 +255,7 @@ def test_a_converted_server_fn_trains_without_a_server(
         'kinds = {"mean": flower.FedAvg,\n"krum": flower.Krum}\n\nkinds[name]().start(g)',
         "def f(a):\n    return flower.Krum() if a else flower.FedAvg()\nf(x).start(g)",
         "def f(s):\n    s.start(grid)\nf(flower.Krum())\nf(flower.FedAvg())",
+        f"{WRAPPER}Outer(flower.Krum() if robust else flower.FedAvg()).start(g)",
     ],
 )
 def test_a_choice_that_needs_a_server_gets_a_note(code: str, tmp_path: Path) -> None:
@@ -245,21 +265,62 @@ def test_a_choice_that_needs_a_server_gets_a_note(code: str, tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("base", ["type(chosen)", "chosen.__class__"])
-@pytest.mark.parametrize(("read", "exit_code"), [("num_examples", 0), ("parameters.tensors", 1)])
+@pytest.mark.parametrize(("read", "has_note"), [("num_examples", False), ("parameters", True)])
 def test_a_subclass_is_judged_with_each_base_that_it_may_have(
-    base: str, read: str, exit_code: int, tmp_path: Path
+    base: str, read: str, has_note: bool, tmp_path: Path
 ) -> None:
     server = f"""\
 chosen = fl.server.strategy.Krum() if robust else fl.server.strategy.FedAvg()
 class Counting({base}):
     def aggregate_fit(self, number, results, failures):
-        print([len(reply.{read}) for _, reply in results])
+        print([norm(reply.{read}) for _, reply in results])
         return super().aggregate_fit(number, results, failures)
 app = fl.server.ServerApp(strategy=Counting())
 """
     done = convert(make_app(tmp_path, FLOWER + server))
-    assert (done.exit_code, "Counting extends Krum" in done.output) == (exit_code, True)
-    assert ("reads the arrays of a single node" in done.output) == bool(exit_code)
+    assert (done.exit_code, "Counting extends Krum" in done.output) == (0, True)
+    assert (SINGLE_MODELS in done.output) == has_note
+
+
+@pytest.mark.parametrize(
+    ("line", "noted"),
+    [
+        ("w = [parameters_to_ndarrays(r.parameters) for _, r in replies]", 7),
+        ("replies.sort(key=lambda pair: norm(pair[1].parameters))", 7),
+        ("print(norms(replies))", 4),
+        ("save([r.content['arrays'] for r in replies])", 7),
+        ("save([r.content.get(self.arrayrecord_key) for r in replies])", 7),
+        ("save([r.content['model'].to_numpy_ndarrays() for r in replies])", 7),
+        ("save([r.content.array_records for r in replies])", 7),
+        ("print(sum(part.count_bytes() for r in replies for part in r.content.values()))", None),
+        ("replies = [r for r in replies if not r.content['metrics']['late']]", None),
+        ("save(super().aggregate_train(number, replies)[0].to_numpy_ndarrays())", None),
+        ("print(self.parameters, self.best.parameters, net.parameters(), ins.parameters)", None),
+    ],
+)
+@pytest.mark.parametrize("base", ["flower.FedAvg", "flower.Strategy"])
+def test_code_that_handles_single_models_gets_only_a_note(
+    line: str, noted: int | None, base: str, tmp_path: Path
+) -> None:
+    server = f"""\
+def norms(replies):
+    return [norm(reply.parameters) for _, reply in replies]
+class Mine({base}):
+    def aggregate_train(self, number, replies):
+        {line}
+Mine().start(g)
+"""
+    planned = plan_conversion(make_app(tmp_path, FLOWER + server))
+    places = [places for text, places in planned.notes.items() if SINGLE_MODELS in text]
+    assert places == ([[f"sums/server_app.py:{noted}"]] if noted else [])
+    assert not planned.obstacles
+
+
+def test_a_server_that_handles_single_models_gets_only_a_note(tmp_path: Path) -> None:
+    server = OWN_SERVER.format("found[2][0][0][1].parameters")
+    done = convert(make_app(tmp_path, FLOWER + server))
+    assert done.exit_code == 0
+    assert f"Note: sums/server_app.py:8\nThis code {SINGLE_MODELS}" in done.output
 
 
 @pytest.mark.parametrize(
@@ -369,7 +430,9 @@ def test_all_files_change_or_none(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     assert not (tmp_path / dependency.VENDORED).exists()
 
 
-@pytest.mark.parametrize(("own", "exit_code"), [(LOGGING, 0), (MEDIAN, 1)])
+@pytest.mark.parametrize(
+    ("own", "exit_code"), [(LOGGING, 0), (MEDIAN, 0), ("class Mine(flower.Krum): ...", 1)]
+)
 @pytest.mark.parametrize(
     "use",
     [
@@ -393,7 +456,9 @@ def test_a_strategy_is_followed_through_modules(
     (parts / "unused.py").write_text(f"{FLOWER}flower.Krum().start(grid)")
     done = convert(tmp_path, "--apply")
     assert (done.exit_code, "does not show" in done.output) == (exit_code, False), done.output
-    assert ("In the way: src/sums/parts/strategies.py:" in done.output) == bool(exit_code)
+    refused = "server_app.py:2" if "Sub" in use else "parts/strategies.py:3"
+    assert (f"In the way: src/sums/{refused}\n" in done.output) == bool(exit_code)
+    assert ("Note: src/sums/parts/strategies.py:5\n" in done.output) == (own == MEDIAN)
     assert exit_code or "does not look in src/" in done.output
 
 
@@ -432,9 +497,10 @@ def test_line_ends_of_windows_are_kept(tmp_path: Path) -> None:
         ("fl.server.ServerApp(strategy=fl.server.strategy.FedMedian())", "robust=1"),
         ("class Mine(flower.Krum): ...\nMine().start(g)", "Mine extends Krum"),
         (f"{OLD} Krum\nclass Krum(Krum): ...\nKrum().start(g)", "Krum extends Krum"),
-        (f"{MEDIAN}Mine().start(g)", "aggregate_train"),
+        ("class Mine(flower.FedProx, flower.Krum): ...\nMine().start(g)", "Mine extends Krum"),
+        (f"{WRAPPER}Outer(Outer(inner=flower.Krum())).start(g)", "Krum compares"),
+        (f"{PROXY}Proxy(flower.Krum()).start(grid)", "Krum compares"),
         ("fl.server.workflow.DefaultWorkflow()(grid, context)", "server_fn"),
-        (OWN_SERVER.format("found[2][0][0][1].parameters"), "works on the models itself"),
         ("fl.server.ServerAppComponents(**parts)", "Write strategy=... in this call"),
     ],
 )

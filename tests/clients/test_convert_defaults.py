@@ -45,7 +45,7 @@ app = ClientApp()
 @app.train()
 def train(message, context):
     node = context.node_config["partition-id"]
-    metrics = MetricRecord({"num-examples": int(node > 0)})
+    metrics = MetricRecord({"num-examples": int(node > 0), "late": int(node == 1)})
     content = {"arrays": ArrayRecord([np.array([2.0 * node])]), "metrics": metrics}
     return Message(RecordDict(content), reply_to=message)
 """
@@ -153,6 +153,12 @@ def test_the_default_strategy_decides(tmp_path, body):
     conversion = plan_conversion(make_app(tmp_path, body, "kind = 'mean'"))
     assert not conversion.obstacles
     assert "will refuse this choice" in str(conversion.notes)
+
+
+def test_a_switch_in_the_run_config_decides(tmp_path):
+    body = "strategy = Krum() if config['careful'] else FedAvg()"
+    (advice,) = plan_conversion(make_app(tmp_path, body, "careful = true")).obstacles
+    assert "set careful to false in pyproject.toml" in advice
 
 
 def test_a_default_of_the_command_line_names_its_flag(tmp_path):
@@ -342,17 +348,34 @@ def test_a_script_replaces_an_app_that_does_not_exist(tmp_path, server, files):
     assert any("scripts become the app" in note for note in conversion.notes)
 
 
-def test_the_advice_on_dropped_replies_works(tmp_path):
-    body = """\
-class Punctual(FedAvg):
-    def aggregate_train(self, number, replies):
-        kept = [one for one in replies if not one.content["metrics"]["late"]]
-        return super().aggregate_train(number, kept)
-strategy = Punctual()"""
-    (advice,) = plan_conversion(make_app(tmp_path, body)).obstacles
-    assert ("report 0 examples" in advice, "robust" in advice) == (True, False)
-    plan_conversion(make_app(tmp_path, "strategy = FedAvg(fraction_evaluate=0)")).apply()
-    assert "[array([3.])]" in run_app_in_process(tmp_path, 3, "")
+RENAMES = """\
+class Announcing(FedAvg):
+    def start(self, network, initial_arrays, num_rounds):
+        print("here we go")
+        return super().start(network, initial_arrays, num_rounds)
+strategy = Announcing(fraction_evaluate=0)"""
+
+
+@pytest.mark.parametrize(
+    ("body", "says"),
+    [
+        ("strategy = FedAvg(fraction_evaluate=0)", ["[array([3.])]"]),
+        (RENAMES, ["here we go", "[array([3.])]"]),
+    ],
+    ids=["plain", "renames"],
+)
+def test_a_strategy_of_the_project_runs_as_before(tmp_path, body, says):
+    """Node 0 has no examples, and node 1 is late."""
+    server = make_app(tmp_path, body) / "sums_server.py"
+    if body == RENAMES:
+        named = "network=grid, initial_arrays=ArrayRecord([np.zeros(1)]), num_rounds=1"
+        server.write_text(server.read_text().replace("grid, ArrayRecord([np.zeros(1)]), 1", named))
+    before = run_app_in_process(tmp_path, 3, "")
+    conversion = plan_conversion(tmp_path)
+    assert not conversion.obstacles
+    conversion.apply()
+    after = run_app_in_process(tmp_path, 3, "")
+    assert [text for text in says if text in before and text in after] == says
 
 
 def test_an_error_in_the_server_code_keeps_its_place(tmp_path, monkeypatch):

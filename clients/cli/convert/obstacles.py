@@ -9,10 +9,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
 
-from ....server_free.flower_strategies import INSTEAD, base_advice
+from ....server_free.flower_strategies import base_advice
 from ....server_free.unsupported import why_unsupported
 from .conversion import Conversion
 from .old_flower import old_calls, refused_arguments, removed
+from .single_models import ADVICE, single_model_uses
 from .source.configured_code import ConfiguredCode
 from .source.modules import Module, is_flower
 from .source.project_code import Code, Value
@@ -40,8 +41,8 @@ _OWN_FLOWER = (
 )
 _MAX_TRIALS = 40
 _UNKNOWN = (
-    "The source does not show which strategy this is. serverless(...) checks it when the app runs, "
-    "and refuses it if it needs a server."
+    "The source does not show which strategy this is. serverless(...) runs it, and stops it if it "
+    "needs a server."
 )
 
 
@@ -73,10 +74,8 @@ def judge(
                 conversion.obstacles[advice].append(place(node))
     if uses(code, r"flwr_gossip\.strategies\.(\w+\.)?(Gossip|Teleportation)"):
         return code  # it was converted by hand, or by an earlier version
-    for call in code.calls(_SERVER):
-        for node in _own_aggregation(code, call):
-            advice = f"This Server works on the models itself, so it needs them all. {INSTEAD}"
-            conversion.obstacles[advice].append(place(node))
+    for node in single_model_uses(code, _server_classes(code)):
+        conversion.notes[ADVICE].append(place(node))
     places = strategy_places(code)
     possible = _verdict(code, places)
     default = _verdict(configured, places)
@@ -124,9 +123,9 @@ def _verdict(code: Code, places: Sequence[tuple[ast.Call, ast.expr | None]]) -> 
             unknown.append(call)
         verdicts = [
             _objections(line, node)
-            for kind, node in choices.items()
+            for kind, node in _unwrapped(code, choices, made).items()
             for line in code.lineages(kind)
-            if _base(line)
+            if _bases(line)
         ]
         has_choice |= not choices or not all(verdicts)
         refused += [one for verdict in verdicts for one in verdict]
@@ -205,10 +204,15 @@ def _methods(kind: ast.ClassDef, pattern: str) -> list[ast.FunctionDef]:
 
 
 def _is_plain_class(code: Code, value: Value) -> bool:
-    """Return whether this is a class of the project that extends none of a library."""
-    return isinstance(value, ast.ClassDef) and all(
-        isinstance(one, ast.ClassDef) for one in code.ancestry(value)
-    )
+    """Return whether this is a class of the project that has no method of a library's class.
+
+    A wrapper with ``__getattr__`` may have all methods of the strategy inside it.
+    """
+    kinds = code.ancestry(value)
+    own = [one for one in kinds if isinstance(one, ast.ClassDef)]
+    is_proxy = any(_methods(one, "__getattr__") for one in own)
+    has_start = any(_methods(one, "start") for one in own)
+    return own == kinds and (has_start or not is_proxy)
 
 
 def _named_strategies(code: Code) -> dict[Value, ast.AST]:
@@ -235,6 +239,32 @@ def _choices(code: Code, given: ast.expr, named: dict[Value, ast.AST]) -> dict[V
     return known if all(one in known for one in values) else named | known
 
 
+def _unwrapped(
+    code: Code, choices: dict[Value, ast.AST], named: dict[Value, ast.AST]
+) -> dict[Value, ast.AST]:
+    """Return the choices with the strategies inside each wrapper in its place.
+
+    A wrapper is a strategy that is always made from another one, and is not refused itself.
+    """
+    calls = [n for n in code.live if isinstance(n, ast.Call) and not code.is_skipped(n)]
+    called = {call: code.values(call.func) for call in calls}
+    found = {}
+    waiting = list(choices.items())
+    for kind, node in waiting:  # grows meanwhile
+        inside = [_given_strategies(code, call) for call in calls if kind in called[call]]
+        inner = {one: named.get(one, node) for given in inside for one in given if one != kind}
+        if inner and all(inside) and not base_advice(code.base(kind, STRATEGY)):
+            waiting += [item for item in inner.items() if item[0] not in dict(waiting)]
+        else:
+            found[kind] = node
+    return found
+
+
+def _given_strategies(code: Code, call: ast.Call) -> list[Value]:
+    arguments = [*call.args, *(item.value for item in call.keywords)]
+    return [one for given in arguments for one in code.values(given) if _is_strategy(code, one)]
+
+
 def _is_from_another_library(code: Code, given: ast.expr) -> bool:
     """Return True if a library other than Flower may make this strategy, as a wrapper does."""
     names = [one for one in code.values(given) if isinstance(one, str)]
@@ -245,38 +275,27 @@ def _is_strategy(code: Code, value: Value) -> bool:
     return bool(code.base(value, STRATEGY))
 
 
-def _base(line: list[Value]) -> str:
-    return next((one for one in line if isinstance(one, str) and re.fullmatch(STRATEGY, one)), "")
+def _bases(line: list[Value]) -> list[str]:
+    return [one for one in line if isinstance(one, str) and re.fullmatch(STRATEGY, one)]
 
 
 def _objections(line: list[Value], node: ast.AST) -> list[tuple[ast.AST, str]]:
     """Return the reasons why a class with these bases needs a server, with their places."""
     kind = line[0]
-    base = _base(line)
-    if advice := base_advice(base):
-        if isinstance(kind, ast.ClassDef):
+    for base in _bases(line):
+        advice = base_advice(base)
+        if advice and isinstance(kind, ast.ClassDef):
             return [(kind, f"{kind.name} extends {base.rpartition('.')[2]}. {advice}")]
-        return [(node, advice)]
+        if advice:
+            return [(node, advice)]
     return []
 
 
-def _own_aggregation(code: Code, call: ast.Call) -> list[ast.AST]:
-    """Return the first place at which a subclass of Server reads a client's model or makes one."""
-    kinds = [kind for one in code.values(call.func) for kind in code.ancestry(one)]
-    rounds = r"(?!__init__|_get_initial_parameters).*"
-    functions = [f for k in kinds if isinstance(k, ast.ClassDef) for f in _methods(k, rounds)]
-    for function in functions:  # grows meanwhile, by the project's functions that these use
-        for node in ast.walk(function):
-            if (helper := code.function(node)) and helper not in functions:
-                functions.append(helper)
-            parent = code.around(node)[0] if isinstance(node, ast.Attribute) else None
-            reads = (
-                isinstance(node, ast.Attribute)
-                and node.attr == "parameters"
-                and not re.fullmatch(r"self|\w*ins", ast.unparse(node.value))
-                and getattr(parent, "func", None) is not node  # as in model.parameters()
-            )
-            makes = r"flwr\..*\.(ndarrays_to_parameters|aggregate(_\w+)?)"
-            if reads or re.fullmatch(makes, code.module[node].full_name(node)):
-                return [node]
-    return []
+def _server_classes(code: Code) -> list[ast.ClassDef]:
+    """Return the live classes that get replies: strategies, their mixins and wrappers, servers."""
+    classes = [node for node in code.live if isinstance(node, ast.ClassDef)]
+    return [
+        kind
+        for kind in classes
+        if code.base(kind, f"{STRATEGY}|{_SERVER}") or _methods(kind, "aggregate_(fit|train)")
+    ]
