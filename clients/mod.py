@@ -127,6 +127,7 @@ def _identify(values: dict[str, Any], placement: Placement, ctxt: Context) -> Jo
     config, address, saves, ends, failure = ctxt.node_config, "", False, 0.0, ""
     closed = False
     certificate, tls = "", False
+    authority = ""
     numbers = {field: config.get(field, -1) for field in ("partition-id", "num-partitions")}
     try:
         _check_outermost(placement)
@@ -146,6 +147,7 @@ def _identify(values: dict[str, Any], placement: Placement, ctxt: Context) -> Jo
             closed = info.closed
             ends = min(info.certificate_ends, MAX_SECONDS)  # some "end" in the year 9999
             certificate, tls = info.certificate, info.tls
+            authority = info.authority
             if request.tickets:
                 check_relays(local, request.tickets)
     except GossipError as error:
@@ -166,6 +168,7 @@ def _identify(values: dict[str, Any], placement: Placement, ctxt: Context) -> Jo
         certificate=certificate,
         tls=tls,
         closed=closed,
+        authority=authority,
         failure=failure,
     )
 

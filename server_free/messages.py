@@ -371,6 +371,7 @@ class JoinReply(Payload, frozen=True, kw_only=True):
     if the peer has a folder for final models. ``certificate_ends`` is the Unix time until which the
     peer's certificate is valid, or 0. ``closed`` is True if the peer has no public port.
     ``certificate`` is the peer's self-made one, or "", and ``tls`` is False for plain text.
+    ``authority`` is the certificate of the CA with which the ServerApp can check an issued one.
     """
 
     KIND: ClassVar[str] = "join reply"
@@ -388,6 +389,7 @@ class JoinReply(Payload, frozen=True, kw_only=True):
     certificate: str = ""
     tls: bool = False
     closed: bool = False
+    authority: str = ""
     failure: str = ""
 
 

@@ -1,9 +1,21 @@
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
+
+class Notice(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    HEARTBEAT: _ClassVar[Notice]
+    JOINED: _ClassVar[Notice]
+    LEFT: _ClassVar[Notice]
+    CRASHED: _ClassVar[Notice]
+HEARTBEAT: Notice
+JOINED: Notice
+LEFT: Notice
+CRASHED: Notice
 
 class ModelId(_message.Message):
     __slots__ = ("round", "slot", "node", "kind")
@@ -138,6 +150,60 @@ class StopReply(_message.Message):
     begun: int
     def __init__(self, begun: _Optional[int] = ...) -> None: ...
 
+class Envelope(_message.Message):
+    __slots__ = ("call", "visit", "sealed", "notice")
+    CALL_FIELD_NUMBER: _ClassVar[int]
+    VISIT_FIELD_NUMBER: _ClassVar[int]
+    SEALED_FIELD_NUMBER: _ClassVar[int]
+    NOTICE_FIELD_NUMBER: _ClassVar[int]
+    call: DeskCall
+    visit: DeskVisit
+    sealed: bytes
+    notice: Notice
+    def __init__(self, call: _Optional[_Union[DeskCall, _Mapping]] = ..., visit: _Optional[_Union[DeskVisit, _Mapping]] = ..., sealed: _Optional[bytes] = ..., notice: _Optional[_Union[Notice, str]] = ...) -> None: ...
+
+class DeskCall(_message.Message):
+    __slots__ = ("protocol", "desk", "attempt", "signature")
+    PROTOCOL_FIELD_NUMBER: _ClassVar[int]
+    DESK_FIELD_NUMBER: _ClassVar[int]
+    ATTEMPT_FIELD_NUMBER: _ClassVar[int]
+    SIGNATURE_FIELD_NUMBER: _ClassVar[int]
+    protocol: int
+    desk: bytes
+    attempt: int
+    signature: bytes
+    def __init__(self, protocol: _Optional[int] = ..., desk: _Optional[bytes] = ..., attempt: _Optional[int] = ..., signature: _Optional[bytes] = ...) -> None: ...
+
+class DeskVisit(_message.Message):
+    __slots__ = ("desk", "client", "number", "server", "tickets")
+    DESK_FIELD_NUMBER: _ClassVar[int]
+    CLIENT_FIELD_NUMBER: _ClassVar[int]
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    SERVER_FIELD_NUMBER: _ClassVar[int]
+    TICKETS_FIELD_NUMBER: _ClassVar[int]
+    desk: bytes
+    client: bytes
+    number: int
+    server: str
+    tickets: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, desk: _Optional[bytes] = ..., client: _Optional[bytes] = ..., number: _Optional[int] = ..., server: _Optional[str] = ..., tickets: _Optional[_Iterable[bytes]] = ...) -> None: ...
+
+class LeaveRequest(_message.Message):
+    __slots__ = ("desk", "client", "visit", "for_good")
+    DESK_FIELD_NUMBER: _ClassVar[int]
+    CLIENT_FIELD_NUMBER: _ClassVar[int]
+    VISIT_FIELD_NUMBER: _ClassVar[int]
+    FOR_GOOD_FIELD_NUMBER: _ClassVar[int]
+    desk: bytes
+    client: bytes
+    visit: int
+    for_good: bool
+    def __init__(self, desk: _Optional[bytes] = ..., client: _Optional[bytes] = ..., visit: _Optional[int] = ..., for_good: bool = ...) -> None: ...
+
+class LeaveReply(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
 class State(_message.Message):
     __slots__ = ("started", "round", "waiting", "working_s", "busy")
     STARTED_FIELD_NUMBER: _ClassVar[int]
@@ -188,7 +254,7 @@ class DescribeRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class DescribeReply(_message.Message):
-    __slots__ = ("address", "version", "protocol", "tls", "certfile", "keyfile", "ca_certfile", "save_models", "failed_writes", "certificate", "certificate_ends", "closed", "memory")
+    __slots__ = ("address", "version", "protocol", "tls", "certfile", "keyfile", "ca_certfile", "save_models", "failed_writes", "certificate", "certificate_ends", "closed", "authority", "memory")
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
@@ -201,6 +267,7 @@ class DescribeReply(_message.Message):
     CERTIFICATE_FIELD_NUMBER: _ClassVar[int]
     CERTIFICATE_ENDS_FIELD_NUMBER: _ClassVar[int]
     CLOSED_FIELD_NUMBER: _ClassVar[int]
+    AUTHORITY_FIELD_NUMBER: _ClassVar[int]
     MEMORY_FIELD_NUMBER: _ClassVar[int]
     address: str
     version: str
@@ -214,8 +281,9 @@ class DescribeReply(_message.Message):
     certificate: str
     certificate_ends: float
     closed: bool
+    authority: str
     memory: int
-    def __init__(self, address: _Optional[str] = ..., version: _Optional[str] = ..., protocol: _Optional[int] = ..., tls: bool = ..., certfile: _Optional[str] = ..., keyfile: _Optional[str] = ..., ca_certfile: _Optional[str] = ..., save_models: _Optional[str] = ..., failed_writes: _Optional[int] = ..., certificate: _Optional[str] = ..., certificate_ends: _Optional[float] = ..., closed: bool = ..., memory: _Optional[int] = ...) -> None: ...
+    def __init__(self, address: _Optional[str] = ..., version: _Optional[str] = ..., protocol: _Optional[int] = ..., tls: bool = ..., certfile: _Optional[str] = ..., keyfile: _Optional[str] = ..., ca_certfile: _Optional[str] = ..., save_models: _Optional[str] = ..., failed_writes: _Optional[int] = ..., certificate: _Optional[str] = ..., certificate_ends: _Optional[float] = ..., closed: bool = ..., authority: _Optional[str] = ..., memory: _Optional[int] = ...) -> None: ...
 
 class OpenRequest(_message.Message):
     __slots__ = ("training", "key", "addresses", "segment", "final", "resumed", "relayed", "run_no", "checkpoint", "num_slots", "tickets", "members")

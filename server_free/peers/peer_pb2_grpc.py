@@ -305,6 +305,201 @@ class Relay(object):
             _registered_method=True)
 
 
+class OrdersStub(object):
+    """Orders and Desks carry live orders and reports; see server_free/peers/orders.
+    """
+
+    def __init__(self, channel):
+        """Constructor.
+
+        Args:
+            channel: A grpc.Channel.
+        """
+        self.Call = channel.stream_stream(
+                '/flwr_gossip.peers.Orders/Call',
+                request_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.Envelope.SerializeToString,
+                response_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.Envelope.FromString,
+                _registered_method=True)
+
+
+class OrdersServicer(object):
+    """Orders and Desks carry live orders and reports; see server_free/peers/orders.
+    """
+
+    def Call(self, request_iterator, context):
+        """Puts the ServerApp through to the desk of a client. The first envelope has a call.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+
+def add_OrdersServicer_to_server(servicer, server):
+    rpc_method_handlers = {
+            'Call': grpc.stream_stream_rpc_method_handler(
+                    servicer.Call,
+                    request_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.Envelope.FromString,
+                    response_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.Envelope.SerializeToString,
+            ),
+    }
+    generic_handler = grpc.method_handlers_generic_handler(
+            'flwr_gossip.peers.Orders', rpc_method_handlers)
+    server.add_generic_rpc_handlers((generic_handler,))
+    server.add_registered_method_handlers('flwr_gossip.peers.Orders', rpc_method_handlers)
+
+
+ # This class is part of an EXPERIMENTAL API.
+class Orders(object):
+    """Orders and Desks carry live orders and reports; see server_free/peers/orders.
+    """
+
+    @staticmethod
+    def Call(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/flwr_gossip.peers.Orders/Call',
+            flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.Envelope.SerializeToString,
+            flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.Envelope.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+
+class DesksStub(object):
+    """Like LocalPeer, only for clients on the same machine.
+    """
+
+    def __init__(self, channel):
+        """Constructor.
+
+        Args:
+            channel: A grpc.Channel.
+        """
+        self.Sit = channel.stream_stream(
+                '/flwr_gossip.peers.Desks/Sit',
+                request_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.Envelope.SerializeToString,
+                response_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.Envelope.FromString,
+                _registered_method=True)
+        self.Leave = channel.unary_unary(
+                '/flwr_gossip.peers.Desks/Leave',
+                request_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.LeaveRequest.SerializeToString,
+                response_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.LeaveReply.FromString,
+                _registered_method=True)
+
+
+class DesksServicer(object):
+    """Like LocalPeer, only for clients on the same machine.
+    """
+
+    def Sit(self, request_iterator, context):
+        """The first envelope has a visit. If the stream ends without a Leave, the client has crashed.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Leave(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+
+def add_DesksServicer_to_server(servicer, server):
+    rpc_method_handlers = {
+            'Sit': grpc.stream_stream_rpc_method_handler(
+                    servicer.Sit,
+                    request_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.Envelope.FromString,
+                    response_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.Envelope.SerializeToString,
+            ),
+            'Leave': grpc.unary_unary_rpc_method_handler(
+                    servicer.Leave,
+                    request_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.LeaveRequest.FromString,
+                    response_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.LeaveReply.SerializeToString,
+            ),
+    }
+    generic_handler = grpc.method_handlers_generic_handler(
+            'flwr_gossip.peers.Desks', rpc_method_handlers)
+    server.add_generic_rpc_handlers((generic_handler,))
+    server.add_registered_method_handlers('flwr_gossip.peers.Desks', rpc_method_handlers)
+
+
+ # This class is part of an EXPERIMENTAL API.
+class Desks(object):
+    """Like LocalPeer, only for clients on the same machine.
+    """
+
+    @staticmethod
+    def Sit(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/flwr_gossip.peers.Desks/Sit',
+            flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.Envelope.SerializeToString,
+            flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.Envelope.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Leave(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/flwr_gossip.peers.Desks/Leave',
+            flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.LeaveRequest.SerializeToString,
+            flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.LeaveReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+
 class LocalPeerStub(object):
     """Missing associated documentation comment in .proto file."""
 

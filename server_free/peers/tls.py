@@ -60,7 +60,8 @@ def check_files(files: TlsFiles, address: str | None = None) -> TlsFiles:
         _check_dates(CERTFILE, files.certfile, certificate)
     _check_uses(files, chain[0])
     if files.ca_certfile is not None:
-        _check_issued(files.certfile, chain, files.ca_certfile)
+        root = _root_of(files.certfile, chain, files.ca_certfile)
+        _check_dates(CA_CERTFILE, files.ca_certfile, root)
     if address is not None:
         _check_host(files.certfile, chain[0], address)
     absolute = None if files.ca_certfile is None else os.path.abspath(files.ca_certfile)
@@ -183,16 +184,26 @@ def _check_uses(files: TlsFiles, certificate: x509.Certificate) -> None:
             )
 
 
-def _check_issued(path: str, chain: Sequence[x509.Certificate], ca_path: str) -> None:
-    """Raise unless the chain leads to a valid certificate in the CA file; others do no harm."""
+def authority_of(files: TlsFiles) -> str:
+    """Return the certificate in the CA file to which the peer's own leads; "" without that file.
+
+    Raises ``ValueError`` if there is none.
+    """
+    if files.ca_certfile is None:
+        return ""
+    chain = _certificates(CERTFILE, files.certfile)
+    return _root_of(files.certfile, chain, files.ca_certfile).public_bytes(Encoding.PEM).decode()
+
+
+def _root_of(path: str, chain: Sequence[x509.Certificate], ca_path: str) -> x509.Certificate:
+    """Return the newest certificate in the CA file to which the chain leads; others do no harm."""
     roots = _certificates(CA_CERTFILE, ca_path)
     roots.sort(key=lambda root: (_is_current(root), root.not_valid_after_utc), reverse=True)
     certificate = chain[0]
     for _ in chain:
         root = certificate if certificate in roots else _issuer(certificate, roots)
         if root is not None:
-            _check_dates(CA_CERTFILE, ca_path, root)
-            return
+            return root
         if (issuer := _issuer(certificate, chain[1:])) is None:
             break
         certificate = issuer
@@ -287,13 +298,13 @@ def _is_current(certificate: x509.Certificate) -> bool:
 def channel_credentials(files: TlsFiles, pin: str = "") -> grpc.ChannelCredentials:
     """Return the credentials for a connection; with a self-made key they trust only ``pin``."""
     if not files.is_mutual:
-        return grpc.ssl_channel_credentials(_system_roots())
+        return grpc.ssl_channel_credentials(system_roots())
     key, chain, roots = read_files(files)
     trusted = pin.encode() if files.self_made else current_roots(roots)
     return grpc.ssl_channel_credentials(trusted, key, chain)
 
 
-def _system_roots() -> bytes | None:
+def system_roots() -> bytes | None:
     """Return the CAs of the system, or None for those that gRPC brings along.
 
     Where they are in a folder of single files, gRPC itself would not find them.

@@ -341,7 +341,8 @@ class PeerInfo:
     if the peer has no public port: its ``address`` is of use on its own machine only.
     ``certificate`` is the peer's self-made certificate, or "". ``certificate_ends`` is the Unix
     time until which the issued one that it serves is valid, or 0. ``memory`` is the most bytes that
-    the peer has held since its latest training began.
+    the peer has held since its latest training began. ``authority`` is the certificate of the CA
+    that has issued the peer's own, under mutual TLS.
     """
 
     address: str
@@ -354,6 +355,7 @@ class PeerInfo:
     certificate: str = ""
     certificate_ends: float = 0.0
     closed: bool = False
+    authority: str = ""
     memory: int = field(default=0, compare=False)
 
 

@@ -294,6 +294,7 @@ def to_description(info: PeerInfo) -> pb.DescribeReply:
         failed_writes=info.failed_writes,
         closed=info.closed,
         memory=info.memory,
+        authority=info.authority,
         certificate=info.certificate,
         certificate_ends=info.certificate_ends,
         certfile=files.certfile,
@@ -320,6 +321,7 @@ def from_description(reply: pb.DescribeReply) -> PeerInfo:
         certificate_ends=reply.certificate_ends,
         closed=reply.closed,
         memory=reply.memory,
+        authority=reply.authority,
     )
 
 

@@ -64,21 +64,31 @@ def open_node_channel(target: Target, tls: TlsFiles | None) -> Any:
     A site with its own key trusts the pin and nothing else. Other sites ignore the pin. Raises
     ``PeerError`` if the files cannot be read, or if the pin is needed and not valid.
     """
-    options: dict[str, int | str] = dict((*CLIENT_OPTIONS, *keepalive_options()))
     if tls is None:
-        return grpc.aio.insecure_channel(grpc_target(target.address), tuple(options.items()))
+        return grpc.aio.insecure_channel(grpc_target(target.address), _node_options())
+    return open_secure_channel(target, _credentials(tls, target.pin), tls.self_made)
+
+
+def open_secure_channel(
+    target: Target, credentials: grpc.ChannelCredentials, is_pinned: bool
+) -> Any:
+    """Return a channel with TLS; the peer must have the name in its pin if it ``is_pinned``."""
+    options: dict[str, int | str] = dict(_node_options())
     address = target.address
     if target.gateway:
         address, through_gateway = gateway_channel(target.gateway, target.node)
         options.update(through_gateway)
         options["grpc.default_authority"] = target.address  # an issued certificate names its host
-    if tls.self_made:
+    if is_pinned:
         try:
             options["grpc.default_authority"] = name_of(target.pin)
         except ValueError as error:
             raise PeerError(f"the run lists no valid certificate for it: {error}") from None
-    credentials = _credentials(tls, target.pin)
     return grpc.aio.secure_channel(address, credentials, tuple(options.items()))
+
+
+def _node_options() -> tuple[tuple[str, int], ...]:
+    return (*CLIENT_OPTIONS, *keepalive_options())
 
 
 def check_own_peer(info: PeerInfo, context: RunContext) -> None:

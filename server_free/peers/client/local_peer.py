@@ -12,7 +12,7 @@ import time
 from collections.abc import Awaitable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict
-from typing import Any, NoReturn, TypeVar
+from typing import Any, TypeVar
 
 import grpc
 
@@ -105,7 +105,7 @@ class LocalPeerClient:
         try:
             first = await asyncio.wait_for(self._answer(self._stream.read()), self._timeout_s)
         except TimeoutError:
-            raise self._unreachable(f"no answer for {self._timeout_s:g} s") from None
+            raise own_peer_error(self._local, f"no answer for {self._timeout_s:g} s") from None
         self._attachment = first.attachment
         ended = self.ended
         self._stream.add_done_callback(lambda call: ended.set())
@@ -233,7 +233,7 @@ class LocalPeerClient:
             except grpc.aio.AioRpcError as error:
                 starting = error.code() == grpc.StatusCode.UNAVAILABLE
                 if not starting or time.monotonic() + RETRY_S >= ends:
-                    self._raise(error)
+                    raise own_peer_error(self._local, error) from None
             await asyncio.sleep(RETRY_S)
 
     async def _answer(self, call: Awaitable[T]) -> T:
@@ -241,25 +241,26 @@ class LocalPeerClient:
         try:
             return await call
         except grpc.aio.AioRpcError as error:
-            self._raise(error)
+            raise own_peer_error(self._local, error) from None
 
-    def _raise(self, error: grpc.aio.AioRpcError) -> NoReturn:
-        code, details = error.code(), error.details() or error.code().name
+
+def own_peer_error(local: str, cause: grpc.aio.AioRpcError | str) -> PeerError:
+    """Return our error for a failed call of the own peer at ``local``."""
+    if not isinstance(cause, str):
+        code, details = cause.code(), cause.details() or cause.code().name
         if code == grpc.StatusCode.RESOURCE_EXHAUSTED:
-            raise MailboxFull(details) from None
+            return MailboxFull(details)
         if code == grpc.StatusCode.NOT_FOUND:
-            raise Unregistered(details) from None
+            return Unregistered(details)
         if code in (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.INVALID_ARGUMENT):
-            raise PeerError(details) from None
-        raise self._unreachable(f"{code.name.lower().replace('_', ' ')}: {details}") from None
-
-    def _unreachable(self, detail: str) -> PeerUnreachable:
-        return PeerUnreachable(
-            f"this client's own peer at {self._local!r} does not answer ({detail}). Check the "
-            "node-config field gossip-peer; a peer is started with: flwr-gossip peer --listen "
-            "HOST:PORT --insecure (or with certificates), or together with the SuperNode by: "
-            "flwr-gossip supernode. A peer of another user needs --group"
-        )
+            return PeerError(details)
+        cause = f"{code.name.lower().replace('_', ' ')}: {details}"
+    return PeerUnreachable(
+        f"this client's own peer at {local!r} does not answer ({cause}). Check the "
+        "node-config field gossip-peer; a peer is started with: flwr-gossip peer --listen "
+        "HOST:PORT --insecure (or with certificates), or together with the SuperNode by: "
+        "flwr-gossip supernode. A peer of another user needs --group"
+    )
 
 
 def _messages(

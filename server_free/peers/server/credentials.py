@@ -13,7 +13,7 @@ import grpc
 
 from ...support.logs import log
 from ..own_keys import own_files
-from ..tls import check_files, current_roots, own_certificate, read_files, valid_until
+from ..tls import authority_of, check_files, current_roots, own_certificate, read_files, valid_until
 from ..types import TlsFiles
 
 
@@ -29,6 +29,7 @@ class Served:
     roots: bytes
     certificate: str = ""
     ends: float = 0.0
+    authority: str = ""
 
 
 class ServerCredentials:
@@ -42,12 +43,19 @@ class ServerCredentials:
         The advertised ``host:port``, for which an issued certificate must be valid.
     members : Callable[[], Collection[str]]
         Returns the self-made certificates of the members of all trainings.
+    servers : Callable[[], Collection[str]]
+        Returns those of the ServerApps, which are trusted beside a CA too.
     """
 
     def __init__(
-        self, files: TlsFiles, address: str, members: Callable[[], Collection[str]]
+        self,
+        files: TlsFiles,
+        address: str,
+        members: Callable[[], Collection[str]],
+        servers: Callable[[], Collection[str]] = tuple,
     ) -> None:
         self.files, self._address, self._members = files, address, members
+        self._servers = servers
         self._lock = threading.Lock()  # gRPC calls from its own threads
         self._served = self._load(is_checked=True)
         self._problem = ""
@@ -86,7 +94,8 @@ class ServerCredentials:
             else:
                 if not is_checked:  # else its warnings would be logged twice
                     check_files(files, self._address)
-                served = Served(*content, ends=valid_until(files).timestamp())
+                ends = valid_until(files).timestamp()
+                served = Served(*content, ends=ends, authority=authority_of(files))
             if read_files(files) == content:
                 return served
         except OSError as error:
@@ -99,6 +108,8 @@ class ServerCredentials:
         roots = current_roots(served.roots)
         if self.files.self_made:  # with the own certificate, since gRPC needs at least one
             roots = "".join(sorted({served.certificate, *self._members()})).encode()
+        if self.files.is_mutual:  # a self-made certificate is no CA, so it admits nobody else
+            roots += b"\n" + "".join(sorted(self._servers())).encode()
         if self._configured == (served, roots):
             return None
         self._configured = served, roots

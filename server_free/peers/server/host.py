@@ -29,7 +29,9 @@ from ..addresses import (
 )
 from ..event_loop import LoopThread
 from ..late_models import LateModels
+from ..orders.service import Switchboard
 from ..own_keys import default_folder, own_files
+from ..peer_pb2_grpc import add_DesksServicer_to_server, add_OrdersServicer_to_server
 from ..shared_memory import SharedFiles
 from ..tls import check_files
 from ..types import WIRE_VERSION, PeerInfo, TlsFiles
@@ -157,6 +159,7 @@ class PeerHost(BaseHost):
         self._servers: list[Any] = []
         self._relay_pairs = RelayPairs(lambda training: self.mailbox.key(training) is not None)
         self._stops = Stops()
+        self._switchboard = Switchboard()
         self._relay: RelayService | None = None
         self._tunnels: Tunnels | None = None
         self.address = ""
@@ -182,6 +185,7 @@ class PeerHost(BaseHost):
             save_models=self._save_models,
             closed=self._closed,
             certificate=served.certificate if served else "",
+            authority=served.authority if served else "",
             certificate_ends=served.ends if served else 0.0,
         )
 
@@ -199,7 +203,10 @@ class PeerHost(BaseHost):
                 self._tls = own_files(self._key_folder())
             if self._tls is not None:
                 self._credentials = ServerCredentials(
-                    self._tls, str(self._advertise), self._callers
+                    self._tls,
+                    str(self._advertise),
+                    self.mailbox.trainings.certificates,
+                    self._server_apps,
                 )
             self._loop.run(self._start_network(), START_S)
             self._loop.run(self._start_local(), START_S)
@@ -231,9 +238,9 @@ class PeerHost(BaseHost):
                 self._files.close()
             self.mailbox.trainings.disk.close()
 
-    def _callers(self) -> set[str]:
-        """Return the self-made certificates that may connect."""
-        return self.mailbox.trainings.certificates() | self.mailbox.trainings.server_certificates()
+    def _server_apps(self) -> set[str]:
+        """Return the certificates of the ServerApps that may connect."""
+        return self.mailbox.trainings.server_certificates() | self._switchboard.certificates()
 
     def _key_folder(self) -> Path:
         """Return the folder in which this peer finds its own key again after a restart."""
@@ -263,6 +270,8 @@ class PeerHost(BaseHost):
         serve_peer(service, server)
         self._relay = RelayService(service, self._credentials)
         serve_relay(self._relay, server)
+        self._switchboard = Switchboard()  # a closed one stays closed
+        add_OrdersServicer_to_server(self._switchboard, server)
         checks = _Health()
         health_pb2_grpc.add_HealthServicer_to_server(checks, server)
         for name in ("", pb.DESCRIPTOR.services_by_name["Peer"].full_name):
@@ -311,6 +320,8 @@ class PeerHost(BaseHost):
             shared_files,
         )
         serve_local_peer(writing, server)
+        self._switchboard.listens_at(own)
+        add_DesksServicer_to_server(self._switchboard, server)
         await server.start()
 
     def _local_target(self) -> str:
@@ -334,6 +345,7 @@ class PeerHost(BaseHost):
 
     async def _stop(self) -> None:
         servers, self._servers = self._servers, []
+        await self._switchboard.close()  # first, or it would take its clients for crashed
         for server in servers:
             await server.stop(GRACE_S)
         if self._relay is not None:

@@ -116,7 +116,7 @@ class ErrorInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         The expected errors, whose text the client may see. The first match counts, so subclasses
         come before their base classes.
     message_timeout_s : float | None (default: None)
-        How long a request may take to send its message, where it has a single one. None: forever,
+        How long a request may take to send its first message. None: forever,
         and without the limit ``MAX_SILENT``.
     """
 
@@ -155,7 +155,7 @@ class ErrorInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         async def guarded(messages: AsyncIterator[bytes], context: Any) -> Any:
             try:
                 if handler.request_streaming:
-                    return await behaviour((parse(message) async for message in messages), context)
+                    return await behaviour(self._all(messages, parse), context)
                 return await behaviour(parse(await self._first(messages)), context)
             except (asyncio.CancelledError, grpc.aio.AbortError):  # the normal ways to end a call
                 raise
@@ -174,8 +174,15 @@ class ErrorInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
 
         return guarded
 
+    async def _all(self, messages: AsyncIterator[bytes], parse: Any) -> AsyncIterator[Any]:
+        """Yield the parsed messages of a stream."""
+        if self._message_timeout_s is not None:
+            yield parse(await self._first(messages))
+        async for message in messages:
+            yield parse(message)
+
     async def _first(self, messages: AsyncIterator[bytes]) -> bytes:
-        """Return the message of a request that has a single one."""
+        """Return the first message of a request."""
         if self._message_timeout_s is None:
             return await _next(messages)
         try:

@@ -23,7 +23,7 @@ from ...support.versions import plugin_version
 from .. import peer_pb2 as pb
 from .. import wire as frames
 from ..auth import Challenge, fingerprint, stop_text, token_is_good
-from ..own_keys import has_signed
+from ..own_keys import has_signed, name_of
 from ..peer_pb2_grpc import PeerServicer
 from ..tls import covers
 from ..types import WIRE_VERSION, Answer, Kind, ModelId, NotComing, NotReady, Ready, TlsFiles
@@ -261,6 +261,8 @@ class NetworkService(PeerServicer):
             shown = context.auth_context().get("x509_pem_cert", ())
             if members.certificate_of(node).encode() not in shown:
                 return f"the certificate is not that of node {node} in this run"
+        elif self.tls and self.tls.ca_certfile and _is_server_app(context):
+            return "the certificate is that of a ServerApp, which gets no model from a peer"
         elif self.tls and self.tls.ca_certfile and addresses:
             address = addresses[node] if len(addresses) > 1 else addresses[0]
             if not covers(subject_names(context), address):
@@ -536,6 +538,14 @@ class _Fetch(Admission):
         request = self._request
         asked = (request.training, self._id, request.requester, request.segment)
         return self._mailbox.peek(*asked, request.oldest)
+
+
+def _is_server_app(context: grpc.aio.ServicerContext) -> bool:
+    """Return whether a caller under a CA has a self-made certificate, as only ServerApps do."""
+    for shown in context.auth_context().get("x509_pem_cert", ()):
+        with suppress(ValueError):
+            return bool(name_of(shown.decode()))
+    return False
 
 
 def subject_names(context: grpc.aio.ServicerContext) -> Iterable[bytes]:

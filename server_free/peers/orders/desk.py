@@ -1,0 +1,235 @@
+"""A client's desk at its own peer, where it takes the ServerApp's orders and leaves its reports."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import threading
+import time
+from collections import deque
+from contextlib import suppress
+from functools import partial
+from typing import Any, Self
+
+import grpc
+
+from ...errors import PeerError, PeerUnreachable, WireError, one_line
+from .. import peer_pb2 as pb
+from ..client.channels import open_channel
+from ..client.local_peer import CLOSE_S, RETRY_S, own_peer_error
+from ..event_loop import ForkSafeLoop, Tasks, suspend_during_forks
+from ..peer_pb2_grpc import DesksStub
+from ..tunnel.connection import race
+from .invitation import Invitation
+from .stream import Content, Parcel, Stream
+
+
+class LeaseEnded(PeerError):
+    """The ServerApp sends no more orders to this desk."""
+
+
+class Desk:
+    """The client's end of a line. Any thread may call its methods, also during a fork.
+
+    Parameters
+    ----------
+    local : str
+        The address of the own peer, which need not know the training.
+    invitation : bytes
+        The result of :meth:`.lines.Lines.invite`.
+    timeout_s, return_s : float (default: 10.0)
+        As in :func:`..client.connect.connect`.
+
+    Raises
+    ------
+    PeerError
+        If the invitation is invalid or used, or the own peer does not answer.
+    """
+
+    def __init__(
+        self, local: str, invitation: bytes, *, timeout_s: float = 10.0, return_s: float = 10.0
+    ) -> None:
+        self._local = local
+        self._invitation = Invitation.decode(invitation)
+        self._return_s = return_s
+        self._stream = Stream(self._invitation.key, self._invitation.max_bytes, gives_orders=False)
+        self._changed = threading.Condition()  # guards the next five
+        self._orders: deque[Parcel] = deque()
+        self._error: PeerError | None = None  # raised after the last order
+        self._is_open = False
+        self._is_called = False
+        self._heard_at = time.monotonic()
+        # The rest belongs to the loop.
+        self._id = secrets.token_bytes(16)
+        self._visits = 0
+        self._channel: Any = None
+        self._tasks = Tasks()
+        self._loop = ForkSafeLoop(self._leave, partial(self._sit_down, return_s), 2 * CLOSE_S)
+        try:
+            with self._loop.in_use() as thread, self._changed:
+                thread.loop.call_soon_threadsafe(self._sit_down, timeout_s)
+                self._changed.wait_for(lambda: self._is_open or self._error)
+            if self._error and not self._is_open:
+                raise self._error
+        except BaseException:
+            self._loop.close(partial(self._leave, for_good=True))
+            raise
+        suspend_during_forks(self._loop)
+
+    @property
+    def silent_s(self) -> float:
+        """Seconds since the ServerApp was last heard, or else since the desk was opened."""
+        return time.monotonic() - self._heard_at
+
+    def wait_for_call(self, timeout_s: float) -> bool:
+        """Return whether the ServerApp has reached this desk, or does so in time."""
+        with self._changed:
+            self._changed.wait_for(lambda: self._is_called or self._error, timeout_s)
+            return self._is_called
+
+    def next(self, timeout_s: float | None = None) -> tuple[int, bytes] | None:
+        """Return the number and the content of the next order, or None after the timeout.
+
+        Raises ``LeaseEnded`` after the last order, and ``PeerUnreachable`` if the own peer is gone.
+        """
+        with self._changed:
+            self._changed.wait_for(lambda: self._orders or self._error, timeout_s)
+            if self._orders:
+                order = self._orders.popleft()
+                self._stream.release(order)
+                return order.number, order.data
+            if self._error:
+                raise self._error
+            return None
+
+    def report(self, number: int, data: bytes, is_final: bool = True) -> None:
+        """Queue a report on an order. An interim one with ``number`` 0 belongs to no order."""
+        if self._loop.is_closed:
+            raise PeerError("this desk is closed")
+        self._stream.put(Parcel(Content.FINAL if is_final else Content.INTERIM, number, data))
+
+    def close(self, timeout_s: float = 30.0) -> bool:
+        """Leave the desk, and return whether the ServerApp has all reports.
+
+        Waits for that until none of their chunks has got through for ``timeout_s``.
+        """
+        stream = self._stream
+        if self._loop.is_closed:  # also in a forked child
+            return False
+        try:
+            with self._changed:
+                is_complete = stream.is_delivered
+                if not self._error:
+                    stream.put(Parcel(Content.END))
+                while self._is_called and not (stream.is_delivered or self._error):
+                    has_moved = partial(self._has_moved, stream.acknowledged)
+                    if not self._changed.wait_for(has_moved, timeout_s):
+                        break
+                return is_complete or stream.is_delivered
+        finally:
+            self._loop.close(partial(self._leave, for_good=True))
+            self._fail(PeerError("this desk is closed"))
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    def _has_moved(self, acknowledged: int) -> bool:
+        return self._stream.acknowledged > acknowledged or self._error is not None
+
+    def _fail(self, error: PeerError) -> None:
+        with self._changed:
+            self._error = self._error or error
+            self._changed.notify_all()
+
+    def _sit_down(self, within_s: float) -> None:
+        self._channel = open_channel(self._local)
+        self._tasks.start(self._stay(within_s))
+
+    async def _stay(self, within_s: float) -> None:
+        """Stay at the desk, and open it again if the peer was restarted."""
+        ends = time.monotonic() + within_s
+        with suppress(asyncio.CancelledError):  # its traceback would keep gRPC alive during a fork
+            while True:
+                call = DesksStub(self._channel).Sit()
+                answered = asyncio.Event()
+                error: PeerError = own_peer_error(self._local, "it has ended the call")
+                try:
+                    watch = _expire(answered, max(RETRY_S, ends - time.monotonic()))
+                    await race(self._write(call), self._read(call, answered), watch)
+                except TimeoutError:
+                    error = own_peer_error(self._local, f"no answer for {within_s:g} s")
+                except grpc.aio.AioRpcError as failure:
+                    error = own_peer_error(self._local, failure)
+                except Exception as failure:  # nobody awaits this task
+                    error = WireError(f"the orders cannot be read: {one_line(failure)}")
+                finally:
+                    call.cancel()
+                if answered.is_set():
+                    within_s = self._return_s
+                    ends = time.monotonic() + within_s
+                if not isinstance(error, PeerUnreachable) or time.monotonic() > ends:
+                    return self._fail(error)
+                await asyncio.sleep(RETRY_S)
+
+    async def _write(self, call: Any) -> None:
+        self._visits += 1
+        invitation = self._invitation
+        visit = pb.DeskVisit(
+            desk=invitation.desk,
+            client=self._id,
+            number=self._visits,
+            server=invitation.server,
+            tickets=invitation.tickets,
+        )
+        with suppress(asyncio.InvalidStateError, grpc.aio.AioRpcError):
+            await call.write(pb.Envelope(visit=visit))
+            await self._stream.write_to(call)
+        await asyncio.Future()  # the reader gets the rest, and then the reason
+
+    async def _read(self, call: Any, answered: asyncio.Event) -> None:
+        while True:
+            envelope = await call.read()
+            if envelope is grpc.aio.EOF:
+                return
+            answered.set()
+            if envelope.notice == pb.JOINED:
+                self._stream.rewind()
+            accepted = self._stream.accept(envelope.sealed)
+            with self._changed:
+                self._is_open = True
+                if accepted:
+                    self._take(accepted.parcel)
+                self._changed.notify_all()
+
+    def _take(self, parcel: Parcel | None) -> None:
+        self._is_called = True
+        self._heard_at = time.monotonic()
+        if parcel and parcel.content == Content.END:
+            self._fail(LeaseEnded("the ServerApp has ended the lease"))
+        elif parcel:
+            self._orders.append(parcel)
+
+    async def _leave(self, for_good: bool = False) -> None:
+        """Tell the peer that this is no crash, and drop all that belongs to gRPC."""
+        channel = self._channel
+        if channel is None:
+            return
+        # The visit that may be about to begin is excused too, and the next one comes after it.
+        request = pb.LeaveRequest(
+            desk=self._invitation.desk, client=self._id, visit=self._visits + 1, for_good=for_good
+        )
+        with suppress(grpc.aio.AioRpcError):
+            await DesksStub(channel).Leave(request, timeout=CLOSE_S)
+        await self._tasks.cancel()
+        self._visits += 1
+        self._channel = None
+        await channel.close()
+
+
+async def _expire(answered: asyncio.Event, within_s: float) -> None:
+    """Raise ``TimeoutError`` unless the event is set in time; never return."""
+    await asyncio.wait_for(answered.wait(), within_s)
+    await asyncio.Future()

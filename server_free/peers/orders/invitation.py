@@ -1,0 +1,55 @@
+"""The invitation that lets a client open a desk, and the ServerApp's signed call to that desk."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from ...errors import WireError
+from ...support.logs import brief
+from .. import peer_pb2 as pb
+from ..own_keys import MAX_CERTIFICATE
+from ..types import KEY_BYTES
+
+DESK_BYTES = 16
+MAX_INVITATION_BYTES = 64 << 10
+
+
+class Invitation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """One lease of one node.
+
+    ``desk`` is its random name, and ``server`` the ServerApp's certificate. Only the ServerApp and
+    the client know ``key``; the peer does not. ``tickets`` admit the peer to the run's relays.
+    """
+
+    desk: Annotated[bytes, Meta(min_length=DESK_BYTES, max_length=DESK_BYTES)]
+    key: Annotated[bytes, Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
+    server: Annotated[str, Meta(min_length=1, max_length=MAX_CERTIFICATE)]
+    max_bytes: Annotated[int, Meta(ge=1)]
+    tickets: tuple[bytes, ...] = ()
+
+    def __repr__(self) -> str:
+        return f"Invitation(desk={self.desk.hex()})"
+
+    def encode(self) -> bytes:
+        """Return the invitation for a Flower message."""
+        return msgspec.msgpack.encode(self)
+
+    @classmethod
+    def decode(cls, data: bytes) -> Invitation:
+        """Return the invitation in a message; raises ``WireError``."""
+        if len(data) > MAX_INVITATION_BYTES:
+            raise WireError(
+                f"the invitation has {len(data)} bytes, allowed are {MAX_INVITATION_BYTES}"
+            )
+        try:
+            return msgspec.msgpack.decode(data, type=cls)
+        except (msgspec.DecodeError, ValueError, RecursionError) as error:
+            raise WireError(f"the invitation is malformed: {brief(str(error))}") from None
+
+
+def call_text(call: pb.DeskCall) -> bytes:
+    """Return what the ServerApp signs to be put through to a desk."""
+    return ascii(("call", call.desk, call.attempt)).encode()

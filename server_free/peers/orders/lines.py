@@ -1,0 +1,183 @@
+"""The ServerApp's lines to the desks of its clients, for use from ordinary threads."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import threading
+from collections import deque
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Self
+
+from ...errors import PeerError
+from ..event_loop import ForkSafeLoop, Tasks, suspend_during_forks
+from ..server.mailbox import DEFAULT_MAX_BYTES
+from ..tunnel.tickets import Ticket, Token
+from ..types import KEY_BYTES
+from .invitation import DESK_BYTES, Invitation
+from .line import Arrived as Arrived
+from .line import Event as Event
+from .line import Gone as Gone
+from .line import OrderLine
+from .line import Report as Report
+from .line import Unanswered as Unanswered
+from .ways import NO_NODE, PeerAddress, Ways
+
+FAREWELL_S = 2.0
+"""How long :meth:`Lines.close` waits for clients to hear of the end."""
+_DISCONNECT_S = 10.0
+
+
+class Lines:
+    """Sends orders to running clients and receives their reports. Any thread may call its methods.
+
+    Parameters
+    ----------
+    identity : tuple[bytes, bytes]
+        The ServerApp's key and certificate.
+    tokens : Mapping[str, Token] | None (default: None)
+        The relays of the run, by address.
+    silence_s : float (default: 10.0)
+        The time without a line after which a node is :class:`Unanswered`.
+    max_bytes : int (default: 4 GiB)
+        The size of the largest order or report.
+    """
+
+    def __init__(
+        self,
+        identity: tuple[bytes, bytes],
+        tokens: Mapping[str, Token] | None = None,
+        silence_s: float = 10.0,
+        max_bytes: int = DEFAULT_MAX_BYTES,
+    ) -> None:
+        self._identity = identity
+        self._tokens = tokens or {}
+        self._silence_s = silence_s
+        self._max_bytes = max_bytes
+        # The relays take this for a run of its own, so the tunnels of the training are unaffected.
+        self._name = f"orders-{secrets.token_hex(16)}"
+        self._ways = Ways(identity)
+        self._changed = threading.Condition()  # guards the next five
+        self._num_invited = 0
+        self._current: dict[int, OrderLine] = {}  # by node
+        self._unfinished: set[OrderLine] = set()  # also ended ones whose client may not know yet
+        self._events: deque[tuple[OrderLine, Event]] = deque()
+        self._is_woken = False
+        self._running: set[OrderLine] = set()  # belongs to the loop
+        self._tasks = Tasks()
+        self._loop = ForkSafeLoop(self._disconnect, self._dial, _DISCONNECT_S)
+        suspend_during_forks(self._loop)
+
+    def invite(self, node: int, peer: PeerAddress) -> bytes:
+        """Begin to call ``node``, and return the secret with which its client opens a desk.
+
+        An earlier line to the node is ended.
+        """
+        self.end(node)
+        with self._loop.in_use() as thread:
+            with self._changed:
+                seat = self._num_invited
+                self._num_invited += 1
+            self._ways.renew(self._tickets(NO_NODE))
+            tickets = self._tickets(seat) if peer.is_secure else []
+            invitation = Invitation(
+                desk=secrets.token_bytes(DESK_BYTES),
+                key=secrets.token_bytes(KEY_BYTES),
+                server=self._identity[1].decode(),
+                max_bytes=self._max_bytes,
+                tickets=tuple(ticket.encode() for ticket in tickets),
+            )
+            line = OrderLine(
+                node, seat, peer, invitation, self._identity[0], self._silence_s, self._add
+            )
+            with self._changed:
+                self._current[node] = line
+                self._unfinished.add(line)
+            thread.loop.call_soon_threadsafe(self._dial)
+        return invitation.encode()
+
+    def send(self, node: int, order: bytes) -> int:
+        """Queue an order and return its number, which counts from 1 for each invitation."""
+        with self._changed:
+            if node not in self._current:
+                raise PeerError(f"there is no line to node {node}; invite it first")
+            return self._current[node].send(order)
+
+    def receive(self, timeout_s: float | None = None) -> Event | None:
+        """Return the next event of any node, or None after the timeout or a :meth:`wake`."""
+        with self._changed:
+            self._changed.wait_for(lambda: self._events or self._is_woken, timeout_s)
+            if not self._events:
+                self._is_woken = self._loop.is_closed
+                return None
+            line, event = self._events.popleft()
+        line.release(event)
+        return event
+
+    def wake(self) -> None:
+        """Let :meth:`receive` return None once, as soon as it has no events."""
+        with self._changed:
+            self._is_woken = True
+            self._changed.notify_all()
+
+    def problem(self, node: int) -> str:
+        """Return why there is no line to the client of ``node`` now, or "" if there is one."""
+        line = self._current.get(node)
+        return "it is not invited" if line is None else line.problem
+
+    def end(self, node: int) -> None:
+        """Tell the client that no more orders follow, and drop the events of ``node``."""
+        with self._changed:
+            if line := self._current.pop(node, None):
+                line.end()
+                self._events = deque(entry for entry in self._events if entry[0] is not line)
+
+    def close(self) -> None:
+        """End all lines; further calls do nothing."""
+        if self._loop.is_closed:  # also in a forked child
+            return
+        for node in list(self._current):
+            self.end(node)
+        with self._changed:
+            self._changed.wait_for(
+                lambda: all(line.problem for line in self._unfinished), FAREWELL_S
+            )
+        self._loop.close(self._disconnect)
+        self.wake()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    def _tickets(self, seat: int) -> list[Ticket]:
+        return [token.ticket(relay, self._name, seat) for relay, token in self._tokens.items()]
+
+    def _add(self, line: OrderLine, event: Event) -> None:
+        with self._changed:
+            if self._current.get(event.node) is line:
+                self._events.append((line, event))
+                self._changed.notify_all()
+
+    def _dial(self) -> None:
+        """Run the lines that are new, or were interrupted by a fork."""
+        with self._changed:
+            idle = self._unfinished - self._running
+        self._running |= idle
+        for line in idle:
+            self._tasks.start(self._run(line))
+
+    async def _run(self, line: OrderLine) -> None:
+        with suppress(asyncio.CancelledError):  # its traceback would keep gRPC alive during a fork
+            await line.run(self._ways)
+            self._running.discard(line)
+            with self._changed:
+                self._unfinished.discard(line)
+                self._changed.notify_all()
+
+    async def _disconnect(self) -> None:
+        await self._tasks.cancel()
+        self._running.clear()
+        await self._ways.close()

@@ -1,0 +1,260 @@
+"""The peer's part: it puts the ServerApp's call through to the call of a client at its desk.
+
+It cannot read what passes, and keeps only a few frames. Those for an end that is away are dropped:
+both ends are told when they are joined again, and then repeat them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+import grpc
+
+from ...errors import MailboxFull, PeerError
+from .. import peer_pb2 as pb
+from ..addresses import HostPort
+from ..event_loop import Tasks
+from ..own_keys import has_signed, name_of
+from ..peer_pb2_grpc import DesksServicer, OrdersServicer
+from ..server.limits import Refusal
+from ..tunnel.connection import race
+from ..tunnel.site import Site
+from ..tunnel.tickets import Ticket
+from ..types import WIRE_VERSION
+from .invitation import DESK_BYTES, call_text
+from .stream import HEARTBEAT_S
+
+MAX_DESKS = 1024
+QUEUED_FRAMES = 4
+"""Frames that wait for one end. Then nothing more is read from the other."""
+FORK_S = 60.0
+"""A client that has left for a fork counts as crashed unless it is back by then."""
+LINGER_S = 30.0
+"""How long a closed desk is remembered, for a ServerApp that is dialling again just then."""
+
+
+class _End:
+    """The call of the ServerApp or of the client."""
+
+    def __init__(self, context: Any) -> None:
+        self._context = context
+        self._frames: deque[pb.Envelope] = deque()
+        self._notices: dict[pb.Notice, None] = {}  # a set that keeps the order
+        self._has_work = asyncio.Event()
+        self._has_room = asyncio.Event()
+        self.hung_up = asyncio.Event()
+
+    def tell(self, notice: pb.Notice) -> None:
+        """Send a notice after the frames that are queued."""
+        self._notices[notice] = None
+        self._has_work.set()
+
+    async def pass_on(self, envelope: pb.Envelope) -> None:
+        """Queue a frame, once there is room."""
+        while len(self._frames) >= QUEUED_FRAMES and not self.hung_up.is_set():
+            self._has_room.clear()
+            await self._has_room.wait()
+        self._frames.append(envelope)
+        self._has_work.set()
+
+    def hang_up(self) -> None:
+        """End the call, and let nobody wait for it."""
+        self.hung_up.set()
+        self._has_room.set()
+
+    async def write(self) -> None:
+        """Write frames, notices and heartbeats until the caller has gone."""
+        with suppress(grpc.aio.InternalError):  # gRPC has not cancelled the handler yet
+            while True:
+                if not (self._frames or self._notices):
+                    self._has_work.clear()
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout(HEARTBEAT_S):
+                            await self._has_work.wait()
+                await self._context.write(self._next())
+
+    def _next(self) -> pb.Envelope:
+        if self._frames:
+            self._has_room.set()
+            return self._frames.popleft()
+        notice = next(iter(self._notices), pb.HEARTBEAT)
+        self._notices.pop(notice, None)
+        return pb.Envelope(notice=notice)
+
+
+@dataclass(eq=False)
+class _Desk:
+    server: str  # the ServerApp's certificate
+    client_id: bytes
+    site: Site
+    client: _End | None = None
+    caller: _End | None = None
+    attempt: int = 0  # of the newest call that was put through
+    excused: int = 0  # the end of a visit up to this one is no crash
+    outcome: pb.Notice | None = None  # LEFT or CRASHED
+    timer: asyncio.Task[None] | None = None
+
+    def announce(self) -> None:
+        """Tell the ends what has become of the other one."""
+        if self.caller and self.outcome is not None:
+            self.caller.tell(self.outcome)
+        elif self.caller and self.client:
+            self.caller.tell(pb.JOINED)
+            self.client.tell(pb.JOINED)
+
+
+class Switchboard(OrdersServicer, DesksServicer):
+    """The desks at one peer. All methods but :meth:`certificates` belong to one event loop."""
+
+    def __init__(self) -> None:
+        self._desks: dict[bytes, _Desk] = {}
+        self._own = HostPort("127.0.0.1", 0)
+        self._tasks = Tasks()
+        self._is_closed = False
+
+    def listens_at(self, own: HostPort) -> None:
+        """Note the address of the peer's network server, to which tunnels lead."""
+        self._own = own
+
+    def certificates(self) -> set[str]:
+        """Return the certificates of the ServerApps that may call; for any thread."""
+        return {desk.server for desk in list(self._desks.values())}
+
+    async def Call(self, requests: AsyncIterator[pb.Envelope], context: Any) -> None:
+        """Put the ServerApp through to a desk, in place of its earlier call."""
+        call = (await anext(requests)).call
+        desk = self._admit(call)
+        desk.attempt = call.attempt
+        if desk.caller:
+            desk.caller.hang_up()
+        desk.caller = end = _End(context)
+        desk.announce()
+
+        async def read() -> None:
+            async for envelope in requests:
+                if desk.client:
+                    await desk.client.pass_on(pb.Envelope(sealed=envelope.sealed))
+
+        try:
+            await race(read(), end.write(), end.hung_up.wait())
+        finally:
+            end.hang_up()
+            if desk.caller is end:
+                desk.caller = None
+
+    async def Sit(self, requests: AsyncIterator[pb.Envelope], context: Any) -> None:
+        """Keep a client at its desk. If the call ends without a ``Leave``, it has crashed."""
+        visit = (await anext(requests, pb.Envelope())).visit
+        desk = await self._open(visit)
+        if desk.client:
+            desk.client.hang_up()
+        desk.client = end = _End(context)
+        if desk.timer and visit.number > desk.excused:
+            desk.timer.cancel()
+        end.tell(pb.HEARTBEAT)  # the desk is open
+        desk.announce()
+
+        async def read() -> None:
+            async for envelope in requests:
+                if desk.caller:
+                    await desk.caller.pass_on(pb.Envelope(sealed=envelope.sealed))
+
+        try:
+            await race(read(), end.write(), end.hung_up.wait())
+        finally:
+            end.hang_up()
+            if desk.client is end:
+                desk.client = None
+                if visit.number > desk.excused:
+                    self._end(visit.desk, pb.CRASHED)
+
+    async def Leave(self, request: pb.LeaveRequest, context: Any) -> pb.LeaveReply:
+        """Let a client go, for good or for the time of a fork."""
+        desk = self._desks.get(request.desk)
+        if desk and desk.client_id == request.client and desk.outcome is None:
+            desk.excused = request.visit
+            if request.for_good:
+                self._end(request.desk, pb.LEFT)
+            else:
+                self._set_timer(desk, self._await_return(request.desk))
+        return pb.LeaveReply()
+
+    async def close(self) -> None:
+        """Forget all desks. Their clients have not crashed, and may find a restarted peer."""
+        self._is_closed = True
+        desks, self._desks = self._desks, {}
+        await self._tasks.cancel()
+        for desk in desks.values():
+            await _clear(desk)
+
+    def _admit(self, call: pb.DeskCall) -> _Desk:
+        """Return the desk that a call from the network may have; raises ``Refusal``."""
+        if call.protocol != WIRE_VERSION:
+            raise Refusal(
+                grpc.StatusCode.FAILED_PRECONDITION,
+                f"this peer uses protocol {WIRE_VERSION}, the caller protocol {call.protocol}; "
+                "install the same version",
+            )
+        desk = self._desks.get(call.desk)
+        if desk is None:
+            raise Refusal(grpc.StatusCode.NOT_FOUND, "no client waits for these orders here")
+        if not has_signed(desk.server, call.signature, call_text(call)):
+            reason = "the call is not from the ServerApp that has invited this client"
+            raise Refusal(grpc.StatusCode.PERMISSION_DENIED, reason)
+        if call.attempt <= desk.attempt:
+            raise Refusal(grpc.StatusCode.PERMISSION_DENIED, "the call was made before")
+        return desk
+
+    async def _open(self, visit: pb.DeskVisit) -> _Desk:
+        """Return the desk of a local client; its first visit opens it."""
+        if self._is_closed:
+            raise Refusal(grpc.StatusCode.UNAVAILABLE, "the peer is stopping")
+        if desk := self._desks.get(visit.desk):
+            if desk.client_id != visit.client or desk.outcome is not None:
+                raise PeerError("this invitation has been used; each one opens a desk only once")
+            return desk
+        if len(visit.desk) != DESK_BYTES:
+            raise ValueError(f"the name of a desk has {len(visit.desk)} bytes, not {DESK_BYTES}")
+        if len(self._desks) >= MAX_DESKS:
+            raise MailboxFull(f"{MAX_DESKS} clients already wait for orders at this peer")
+        try:
+            name_of(visit.server)
+        except ValueError as error:
+            raise ValueError(f"the certificate of the ServerApp is not valid: {error}") from None
+        desk = _Desk(visit.server, visit.client, Site(self._own))
+        if visit.tickets:
+            await desk.site.join([Ticket.decode(ticket) for ticket in visit.tickets])
+        self._desks[visit.desk] = desk
+        return desk
+
+    def _end(self, name: bytes, outcome: pb.Notice) -> None:
+        desk = self._desks.get(name)
+        if desk and desk.outcome is None:
+            desk.outcome = outcome
+            desk.announce()
+            self._set_timer(desk, self._forget(name))
+
+    def _set_timer(self, desk: _Desk, work: Any) -> None:
+        if desk.timer:
+            desk.timer.cancel()
+        desk.timer = self._tasks.start(work)
+
+    async def _await_return(self, name: bytes) -> None:
+        await asyncio.sleep(FORK_S)
+        self._end(name, pb.CRASHED)
+
+    async def _forget(self, name: bytes) -> None:
+        await asyncio.sleep(LINGER_S)
+        await _clear(self._desks.pop(name))
+
+
+async def _clear(desk: _Desk) -> None:
+    for end in (desk.client, desk.caller):
+        if end:
+            end.hang_up()
+    await desk.site.close()

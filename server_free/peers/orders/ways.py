@@ -1,0 +1,153 @@
+"""The ServerApp's ways to the peers: directly, or through a relay.
+
+The ServerApp shows its self-made certificate, also to a peer with a CA. A peer accepts it only
+while a client has told it to, and never serves a model to it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any
+
+import grpc
+
+from ...errors import PeerError
+from ...support.logs import brief
+from .. import peer_pb2 as pb
+from ..addresses import HostPort
+from ..client.channels import Target, open_node_channel, open_secure_channel
+from ..client.redial import ATTEMPT_S
+from ..peer_pb2_grpc import PeerStub
+from ..tls import system_roots
+from ..tunnel.connection import cancel
+from ..tunnel.site import Site
+from ..tunnel.tickets import Ticket
+from ..types import MAX_REASON
+
+if TYPE_CHECKING:
+    from ...messages import JoinReply
+
+NO_NODE = (1 << 31) - 1
+"""The ServerApp's number at a relay."""
+HEAD_START_S = 1.0
+"""How long the direct way is tried before the relays are tried too."""
+RETRY_S = 0.1
+
+
+@dataclass(frozen=True, slots=True)
+class PeerAddress:
+    """The peer of a node, with the fields of its :class:`...messages.JoinReply`."""
+
+    address: str
+    certificate: str = ""
+    tls: bool = False
+    closed: bool = False
+    authority: str = ""
+
+    @classmethod
+    def of(cls, reply: JoinReply) -> PeerAddress:
+        """Return the peer that a node has described."""
+        return cls(reply.peer, reply.certificate, reply.tls, reply.closed, reply.authority)
+
+    @property
+    def is_secure(self) -> bool:
+        """True unless the peer speaks plain text."""
+        return self.tls or bool(self.certificate)
+
+
+class Ways:
+    """Opens channels for the ServerApp with this ``identity``, in one event loop.
+
+    ``tickets`` are its own for the relays.
+    """
+
+    def __init__(self, identity: tuple[bytes, bytes], tickets: Sequence[Ticket] = ()) -> None:
+        self._identity = identity
+        self._tickets = tickets
+        self._site = Site(HostPort("127.0.0.1", 0))  # it has no peer that a caller could reach
+
+    def renew(self, tickets: Sequence[Ticket]) -> None:
+        """Use newer tickets for the same run from now on; for any thread."""
+        self._tickets = tickets
+
+    async def connect(self, peer: PeerAddress, node: int, note: Callable[[str], None]) -> Any:
+        """Return a channel on which ``peer`` has answered; try until cancelled.
+
+        ``node`` is its number at the relays. ``note`` is told why the attempts fail so far.
+        """
+        direct = Target(peer.address, peer.certificate)
+        has_relay = bool(self._tickets) and peer.is_secure
+        targets = [] if has_relay and peer.closed else [direct]
+        if has_relay:
+            gateway = await self._site.join(self._tickets)
+            targets.append(replace(direct, gateway=gateway, node=node))
+        reasons = dict.fromkeys(targets, "no answer")
+        found: asyncio.Future[Any] = asyncio.Future()
+
+        def note_all() -> None:
+            note("; ".join(f"{_way(target)}: {reason}" for target, reason in reasons.items()))
+
+        async def try_way(target: Target, after_s: float) -> None:
+            await asyncio.sleep(after_s)
+            while not found.done():
+                try:
+                    channel = self._open(peer, target)
+                except (PeerError, ValueError) as error:
+                    reasons[target] = str(error)
+                    return note_all()
+                try:
+                    while reason := await _why_no_answer(channel):
+                        reasons[target] = reason
+                        note_all()
+                        await asyncio.sleep(RETRY_S)
+                    if not found.done():
+                        found.set_result(channel)
+                        channel = None
+                except TimeoutError:  # a new channel, in case a NAT has forgotten this one
+                    pass
+                finally:
+                    if channel is not None:
+                        await channel.close()
+
+        note_all()
+        tries = [
+            asyncio.create_task(try_way(target, place * HEAD_START_S))
+            for place, target in enumerate(targets)
+        ]
+        try:
+            return await found
+        finally:
+            await cancel(tries)
+
+    async def close(self) -> None:
+        """Leave the relays; a later :meth:`connect` joins them again."""
+        await self._site.close()
+
+    def _open(self, peer: PeerAddress, target: Target) -> Any:
+        if not peer.is_secure:
+            return open_node_channel(target, None)
+        trusted = (peer.certificate or peer.authority).encode() or system_roots()
+        credentials = grpc.ssl_channel_credentials(trusted, *self._identity)
+        return open_secure_channel(target, credentials, is_pinned=bool(peer.certificate))
+
+
+def reason_of(error: grpc.aio.AioRpcError) -> str:
+    """Return the text of another machine's error as one short line."""
+    return brief(error.details() or error.code().name, MAX_REASON)
+
+
+def _way(target: Target) -> str:
+    return "through the relay" if target.gateway else f"at {brief(target.address)}"
+
+
+async def _why_no_answer(channel: Any) -> str:
+    """Return "" if a peer answers an empty probe, as any peer does; raises ``TimeoutError``."""
+    try:
+        await PeerStub(channel).Probe(pb.ProbeRequest(), timeout=ATTEMPT_S)
+    except grpc.aio.AioRpcError as error:
+        if error.code() == grpc.StatusCode.DEADLINE_EXCEEDED:
+            raise TimeoutError from None
+        return reason_of(error)
+    return ""
