@@ -22,9 +22,6 @@ from ..run.outcome import Outcome
 from ..run.spec import RunSpec
 from .runtime import START_S, PeerSetup, Runtime
 
-_NO_NODE = (1 << 31) - 1
-"""The ServerApp's number at a relay."""
-
 
 class Deployment(Runtime):
     """Tells each node how to reach the peers of the others."""
@@ -118,9 +115,9 @@ class Deployment(Runtime):
 
     def _ask_to_stop(self, spec: RunSpec, request: SegmentRequest, asked: set[int]) -> int | None:
         # Not at the top: runs in one process need no gRPC.
-        from ...server_free.peers.client.channels import Target
         from ...server_free.peers.client.stop import SegmentStop
         from ...server_free.peers.event_loop import LoopThread
+        from ...server_free.peers.orders.ways import NO_NODE, PeerAddress
 
         roster = self._roster
         replies = {node: roster.members[node].join_reply for node in sorted(roster.live & asked)}
@@ -130,17 +127,16 @@ class Deployment(Runtime):
             )
         if not replies:
             return None
-        peers = {node: Target(one.peer, one.certificate) for node, one in replies.items()}
-        closed = [node for node, one in replies.items() if one.closed]
+        peers = {node: PeerAddress.of(one) for node, one in replies.items()}
         tokens = self._relays.tokens if self._relays else {}
-        tickets = [token.ticket(relay, spec.training, _NO_NODE) for relay, token in tokens.items()]
+        tickets = [token.ticket(relay, spec.training, NO_NODE) for relay, token in tokens.items()]
         hold_s = min(MAX_HOLD_S, spec.timeout_s / 8)  # well before a neighbour counts as late
         stop = SegmentStop(
             spec.training, request.segment, request.first, request.last, spec.identity, hold_s
         )
         loop = LoopThread.acquire()
         try:
-            return loop.run(stop.run(peers, closed, tickets))
+            return loop.run(stop.run(peers, tickets))
         finally:
             loop.release()
 

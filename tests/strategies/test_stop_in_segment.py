@@ -215,8 +215,8 @@ def test_a_peer_that_is_out_of_reach_is_given_up(
     monkeypatch.setattr("flwr_gossip.strategies.runtimes.deployment.MAX_HOLD_S", 1.0)
     stop = SegmentStop.run
 
-    async def run_without_admission(self, peers, closed, tickets) -> int:
-        return await stop(self, peers, closed, [structs.replace(tickets[0], mac=bytes(32))])
+    async def run_without_admission(self, peers, tickets) -> int:
+        return await stop(self, peers, [structs.replace(tickets[0], mac=bytes(32))])
 
     monkeypatch.setattr(SegmentStop, "run", run_without_admission)
     result = stopped.play(Gossip, [start() for _ in range(3)], topology="ring", relay=relay)

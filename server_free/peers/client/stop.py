@@ -4,27 +4,57 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
-from contextlib import AsyncExitStack, closing
-from dataclasses import dataclass, field, replace
+from contextlib import AsyncExitStack
+from dataclasses import dataclass, field
 from logging import WARNING
+from typing import Any
 
 import grpc
 
 from ...errors import PeerUnreachable
-from ...files import TemporaryFolder, write_whole
-from ...support.logs import brief, log
+from ...support.logs import log
 from .. import peer_pb2 as pb
-from ..addresses import HostPort
 from ..auth import stop_text
-from ..own_keys import KEY_FILE, sign
+from ..orders.ways import PeerAddress, Ways, reason_of
+from ..own_keys import sign
 from ..peer_pb2_grpc import PeerStub
-from ..tunnel.connection import cancel
-from ..tunnel.site import Site
 from ..tunnel.tickets import Ticket
-from ..types import MAX_HOLD_S, MAX_REASON, TlsFiles
-from .channels import Target, open_node_channel
+from ..types import MAX_HOLD_S
 
 _RETRY_S = 0.5
+
+
+@dataclass(slots=True)
+class _Caller:
+    """Calls the peer of one node, and keeps the channel for the next order."""
+
+    ways: Ways
+    peer: PeerAddress
+    node: int
+    reason: str = "no answer"
+    _channel: Any = None
+
+    async def deliver(self, order: pb.StopRequest) -> int:
+        """Return the newest round that the node has begun; try until cancelled."""
+        while True:  # the node's first message, which names the ServerApp, may still be due
+            if self._channel is None:
+                self._channel = await self.ways.connect(self.peer, self.node, self._note)
+            self._note("no answer")
+            try:
+                return int((await PeerStub(self._channel).Stop(order)).begun)
+            except grpc.aio.AioRpcError as error:
+                self._note(reason_of(error))
+            await self.close()  # another way may be better now
+            await asyncio.sleep(_RETRY_S)
+
+    async def close(self) -> None:
+        """Close the channel."""
+        channel, self._channel = self._channel, None
+        if channel is not None:
+            await channel.close()
+
+    def _note(self, reason: str) -> None:
+        self.reason = reason
 
 
 @dataclass(slots=True)
@@ -41,32 +71,22 @@ class SegmentStop:
     identity: tuple[bytes, bytes] = field(repr=False)
     hold_s: float = MAX_HOLD_S
 
-    async def run(
-        self, peers: Mapping[int, Target], closed: Sequence[int], tickets: Sequence[Ticket]
-    ) -> int:
+    async def run(self, peers: Mapping[int, PeerAddress], tickets: Sequence[Ticket]) -> int:
         """Return the new last round; raises ``PeerUnreachable`` if the segment goes on unchanged.
 
-        With ``tickets`` the relays are tried too, and nothing else for the ``closed`` nodes.
+        ``tickets`` are the ServerApp's own for the relays of the training.
         """
         async with AsyncExitStack() as stack:
-            file = stack.enter_context(closing(TemporaryFolder())).path / KEY_FILE
-            write_whole(file, self.identity)
-            files = TlsFiles(str(file), str(file), self_made=True)
-            site = Site(HostPort("127.0.0.1", 0))  # it has no peer that a caller could reach
-            stack.push_async_callback(site.close)
-            gateway = await site.join(tickets) if tickets else ""
-            ways: dict[int, list[PeerStub]] = {node: [] for node in peers}
-            for node, direct in peers.items():
-                targets = [] if gateway and node in closed else [direct]
-                targets += [replace(direct, gateway=gateway, node=node)] if gateway else []
-                for target in targets:
-                    channel = open_node_channel(target, files if direct.pin else None)
-                    ways[node].append(PeerStub(await stack.enter_async_context(channel)))
-            return await self._agree(ways)
+            ways = Ways(self.identity, tickets)
+            stack.push_async_callback(ways.close)
+            callers = {node: _Caller(ways, peer, node) for node, peer in peers.items()}
+            for caller in callers.values():
+                stack.push_async_callback(caller.close)
+            return await self._agree(callers)
 
-    async def _agree(self, ways: Mapping[int, Sequence[PeerStub]]) -> int:
+    async def _agree(self, callers: Mapping[int, _Caller]) -> int:
         async def tell_all(within_s: float, hold_s: float = 0.0, last: int = 0) -> list[int | str]:
-            calls = (self._tell(node, ways[node], within_s, hold_s, last) for node in ways)
+            calls = (self._tell(node, callers[node], within_s, hold_s, last) for node in callers)
             return await asyncio.gather(*calls)
 
         # An empty order first, so that nobody is held while connections are made.
@@ -84,31 +104,20 @@ class SegmentStop:
         return last
 
     async def _tell(
-        self, node: int, ways: Sequence[PeerStub], within_s: float, hold_s: float, last: int
+        self, node: int, caller: _Caller, within_s: float, hold_s: float, last: int
     ) -> int | str:
         """Return the newest round that ``node`` has begun, or why its peer took no order."""
         order = pb.StopRequest(
             training=self.training, segment=self.segment, node=node, hold_s=hold_s, last=last
         )
         order.signature = sign(self.identity[0], stop_text(order))
-        reason = "no answer"
-
-        async def call(stub: PeerStub) -> int:
-            nonlocal reason
-            while True:  # the node's first message, which names the ServerApp, may still be due
-                try:
-                    return int((await stub.Stop(order)).begun)
-                except grpc.aio.AioRpcError as error:
-                    reason = brief(error.details() or error.code().name, MAX_REASON)
-                await asyncio.sleep(_RETRY_S)
-
-        calls = [asyncio.create_task(call(stub)) for stub in ways]
         try:
-            return await next(asyncio.as_completed(calls, timeout=within_s))
+            return await asyncio.wait_for(caller.deliver(order), within_s)
         except TimeoutError:
-            return f"the peer of node {node} did not take the order in {within_s:g} s ({reason})"
-        finally:
-            await cancel(calls)
+            return (
+                f"the peer of node {node} did not take the order in {within_s:g} s "
+                f"({caller.reason})"
+            )
 
 
 def _check(answers: Sequence[int | str]) -> list[int]:
