@@ -6,12 +6,12 @@ from collections.abc import Sequence
 from logging import WARNING
 from typing import Any
 
-from ...server_free.errors import GossipError, PeerUnreachable, one_line
+from ...server_free.errors import GossipError, one_line
 from ...server_free.messages import SegmentRequest, WorkRequest
 from ...server_free.peers.types import MAX_HOLD_S
 from ...server_free.plans import Plan
 from ...server_free.reachability import targets
-from ...server_free.support.logs import log, node_list
+from ...server_free.support.logs import log
 from ..nodes.connections import Pair
 from ..nodes.messenger import Answers
 from ..nodes.relays import Relays, open_relays
@@ -121,10 +121,6 @@ class Deployment(Runtime):
 
         roster = self._roster
         replies = {node: roster.members[node].join_reply for node in sorted(roster.live & asked)}
-        if issued := [node for node, one in replies.items() if one.tls and not one.certificate]:
-            raise PeerUnreachable(
-                f"the ServerApp cannot call peers with issued certificates ({node_list(issued)})"
-            )
         if not replies:
             return None
         peers = {node: PeerAddress.of(one) for node, one in replies.items()}

@@ -184,25 +184,28 @@ def test_nodes_that_skip_rounds_end_with_the_same_round(stopped: StoppedRun, sta
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("why", ["issued certificates", "node 1 did not take the order"])
-def test_the_segment_goes_on_if_a_peer_takes_no_order(
-    stopped: StoppedRun, start: Any, tmp_path: Path, monkeypatch, caplog, why: str
+def test_sites_with_issued_certificates_stop_too(
+    stopped: StoppedRun, start: Any, tmp_path: Path
 ) -> None:
-    if why == "issued certificates":
-        office = Office(tmp_path)
-        files = (office.issue("127.0.0.1", ca=office.ca) for _ in range(3))
-        hosts = [start(own_key=False, tls=one) for one in files]
-    else:
-        hosts, tell = [start() for _ in range(3)], SegmentStop._tell
+    office = Office(tmp_path)
+    files = (office.issue("127.0.0.1", ca=office.ca) for _ in range(3))
+    hosts = [start(own_key=False, tls=one) for one in files]
+    assert_is_reference(stopped.play(Gossip, hosts, topology="ring"), STOP_IN + 1)
 
-        async def fail_to_hold(self, node, ways, within_s, hold_s, last):
-            return (
-                why
-                if node == 1 and hold_s
-                else await tell(self, node, ways, within_s, hold_s, last)
-            )
 
-        monkeypatch.setattr(SegmentStop, "_tell", fail_to_hold)
+@pytest.mark.slow
+def test_the_segment_goes_on_if_a_peer_takes_no_order(
+    stopped: StoppedRun, start: Any, monkeypatch, caplog
+) -> None:
+    hosts, tell = [start() for _ in range(3)], SegmentStop._tell
+    why = "node 1 did not take the order"
+
+    async def fail_to_hold(self, node, caller, within_s, hold_s, last):
+        if node == 1 and hold_s:
+            return why
+        return await tell(self, node, caller, within_s, hold_s, last)
+
+    monkeypatch.setattr(SegmentStop, "_tell", fail_to_hold)
     assert_is_reference(stopped.play(Gossip, hosts, topology="ring"), ROUNDS)
     assert caplog.text.count("stops only at the end of the segment, after round 24") == 1
     assert why in caplog.text
