@@ -179,6 +179,19 @@ def test_hydra_gives_the_strategy_and_the_number_of_nodes(tmp_path):
     assert plan_conversion(tmp_path, "main.py strategy=mean sites=3").num_nodes == 3
 
 
+def test_a_strategy_that_only_hydra_names_gets_the_note_on_single_models(tmp_path):
+    own = """\
+import flwr
+class Own(flwr.server.strategy.FedAvg):
+    def aggregate_fit(self, number, results, failures):
+        return results[0][1].parameters, {}
+"""
+    write(tmp_path, {"main.py": FLOWER + HYDRA} | CONFIG | {"own.py": own})
+    conversion = plan_conversion(tmp_path, "main.py strategy=own")
+    assert not conversion.obstacles
+    assert ["own.py:4"] in conversion.notes.values()
+
+
 @pytest.mark.parametrize(
     ("code", "says"),
     [

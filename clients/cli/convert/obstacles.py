@@ -74,9 +74,9 @@ def judge(
                 conversion.obstacles[advice].append(place(node))
     if uses(code, r"flwr_gossip\.strategies\.(\w+\.)?(Gossip|Teleportation)"):
         return code  # it was converted by hand, or by an earlier version
-    for node in single_model_uses(code, _server_classes(code)):
-        conversion.notes[ADVICE].append(place(node))
     places = strategy_places(code)
+    for node in single_model_uses(code, _server_classes(configured, places)):
+        conversion.notes[ADVICE].append(place(node))
     possible = _verdict(code, places)
     default = _verdict(configured, places)
     for call in default.unknown:
@@ -291,9 +291,14 @@ def _objections(line: list[Value], node: ast.AST) -> list[tuple[ast.AST, str]]:
     return []
 
 
-def _server_classes(code: Code) -> list[ast.ClassDef]:
-    """Return the live classes that get replies: strategies, their mixins and wrappers, servers."""
-    classes = [node for node in code.live if isinstance(node, ast.ClassDef)]
+def _server_classes(
+    code: ConfiguredCode, places: Sequence[tuple[ast.Call, ast.expr | None]]
+) -> list[ast.ClassDef]:
+    """Return the used classes that get replies: strategies, mixins, wrappers and servers."""
+    # Hydra's config may name a class that no code mentions.
+    chosen = [value for _, given in places if given for value in code.values(given)]
+    used = [*code.live, *(kind for value in chosen for kind in code.ancestry(value))]
+    classes = [node for node in dict.fromkeys(used) if isinstance(node, ast.ClassDef)]
     return [
         kind
         for kind in classes
