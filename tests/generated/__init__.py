@@ -1,0 +1,1 @@
+"""Strategies of both APIs that are generated from a seed, and the runs that compare them."""
