@@ -7,6 +7,7 @@ By this clock no time has passed, so a test can keep its limits short.
 
 from __future__ import annotations
 
+import sys
 import threading
 import time
 
@@ -23,7 +24,9 @@ class RunningClock:
 
     def __init__(self) -> None:
         self._real = time.monotonic
-        self._tick = (self._real(), self._real())  # by the usual clock, and by this one
+        # By the usual clock, by this one, and the most that may pass until the next tick.
+        self._tick = (self._real(), self._real(), LONGEST_S)
+        self._loop_thread: int | None = None
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._run, name="running-clock", daemon=True)
         self._thread.start()
@@ -33,14 +36,29 @@ class RunningClock:
         return self._at(self._real())
 
     def _at(self, real: float) -> float:
-        ticked, now = self._tick
+        ticked, now, longest_s = self._tick
         # Less than 0 if this thread stood still between reading the usual clock and the tick.
-        return now + min(max(real - ticked, 0.0), LONGEST_S)
+        return now + min(max(real - ticked, 0.0), longest_s)
 
     def _run(self) -> None:
         while not self._closed.wait(TICK_S):
+            longest_s = 0.0 if self._is_loop_at_work() else LONGEST_S
             real = self._real()
-            self._tick = (real, self._at(real))
+            self._tick = (real, self._at(real), longest_s)
+
+    def _is_loop_at_work(self) -> bool:
+        if self._loop_thread is None:
+            return False
+        frame = sys._current_frames().get(self._loop_thread)
+        return frame is not None and frame.f_code.co_name != "select"
+
+    def stand_still_for(self, loop_thread: int) -> None:
+        """Let time pass only while the event loop of the thread with this id waits for events.
+
+        The clock's own thread mostly sleeps, so even a busy machine runs it at once. It would not
+        notice that a thread with much to do gets only a small share of a processor.
+        """
+        self._loop_thread = loop_thread
 
     def sleep(self, seconds: float) -> None:
         """Sleep until ``seconds`` have passed by this clock."""

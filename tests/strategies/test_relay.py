@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AsyncExitStack, ExitStack, closing, contextmanager, suppress
@@ -46,8 +47,9 @@ from flwr_gossip.strategies.nodes.joining import Member, assemble
 from flwr_gossip.strategies.nodes.relays import Relays, open_relays
 from flwr_gossip.strategies.nodes.roster import Roster
 from proxies import Nat, free_port
+from running_clock import RunningClock
 
-pytestmark = pytest.mark.usefixtures("patient_probes", "running_clock")
+pytestmark = pytest.mark.usefixtures("patient_probes", "idle_clock")
 Start = Callable[..., PeerHost]
 ROUNDS = 6
 
@@ -94,6 +96,23 @@ def running(folder: Path) -> Iterator[TappedRelay]:
     finally:
         tapped.stop()
         loop.release()
+
+
+@pytest.fixture
+def idle_clock(running_clock: RunningClock) -> Iterator[None]:
+    """Let time pass only while the event loop has nothing to do.
+
+    This one thread makes both ends of the TLS handshakes of all sites and the relay. On a busy
+    machine that takes seconds, in which the sites would count each other as silent.
+    """
+
+    async def thread_id() -> int:
+        return threading.get_ident()
+
+    loop = LoopThread.acquire()
+    running_clock.stand_still_for(loop.run(thread_id()))
+    yield
+    loop.release()
 
 
 @pytest.fixture
@@ -149,14 +168,14 @@ def test_closed_sites_give_the_reference(
 
 @pytest.mark.slow
 def test_a_site_that_starts_late_is_waited_for(
-    relay: TappedRelay, start: Start, monkeypatch: pytest.MonkeyPatch
+    relay: TappedRelay, start: Start, monkeypatch: pytest.MonkeyPatch, running_clock: RunningClock
 ) -> None:
     monkeypatch.setattr(routes, "RECONNECT_S", 0.0)
     monkeypatch.setattr("flwr_gossip.server_free.peers.client.node_peers.RECONNECT_S", 0.0)
 
     def late(context: RunContext) -> None:
         if (context.node, context.first) == (1, 1):
-            time.sleep(7.0)
+            running_clock.sleep(7.0)
 
     before_connecting(monkeypatch, late)
     strategy = Gossip("ring", relay=relay.address, peer_timeout=2.0)
@@ -164,11 +183,13 @@ def test_a_site_that_starts_late_is_waited_for(
 
 
 @pytest.mark.slow
-def test_a_restart_of_the_relay_costs_no_model(relay: TappedRelay, start: Start) -> None:
+def test_a_restart_of_the_relay_costs_no_model(
+    relay: TappedRelay, start: Start, running_clock: RunningClock
+) -> None:
     def restart(node: int, round: int) -> None:
         if (node, round) == (0, 3):
             relay.stop()
-            time.sleep(3.0)
+            running_clock.sleep(3.0)
             relay.start()
 
     strategy = Gossip("ring", relay=relay.address, peer_timeout=3.0, rounds_per_message=ROUNDS)
