@@ -16,13 +16,13 @@ import re
 import secrets
 import socket
 import ssl
-from collections.abc import Coroutine, Sequence
+from collections.abc import Sequence
 from contextlib import ExitStack, closing, suppress
 from http import HTTPStatus
-from typing import Any
 
 from ...support.logs import RateLimitedLog, brief, log
 from ..addresses import HostPort, parse_host_port
+from ..event_loop import Tasks
 from .connection import Connection, cancel, forward, serve
 from .protocol import (
     FAULTS,
@@ -111,14 +111,14 @@ class _Run:
         self._own = own
         self._holding: dict[tuple[str, bytes, int, tuple[int, ...]], asyncio.Task[None]] = {}
         self._connected: set[str] = set()
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks()
         self._log = RateLimitedLog()
         # Any user of this machine can connect to a loopback port, hence the password.
         login = f"site:{secrets.token_hex(16)}"
         self._authorization = b"Basic " + base64.b64encode(login.encode())
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.url = f"http://{login}@127.0.0.1:{self._listener.getsockname()[1]}"
-        self._start(serve(self._listener, self._serve_client))
+        self._tasks.start(serve(self._listener, self._serve_client))
 
     def use(self, tickets: Sequence[Ticket]) -> None:
         """Replace the tickets. Register anew only if a relay has something to learn from them."""
@@ -127,18 +127,12 @@ class _Run:
         for key in self._holding.keys() - wanted:
             self._holding.pop(key).cancel()
         for key in wanted - self._holding.keys():
-            self._holding[key] = self._start(self._hold(key[0]))
+            self._holding[key] = self._tasks.start(self._hold(key[0]))
 
     async def close(self) -> None:
         """End everything."""
         with self._listener:
-            await cancel(self._tasks)
-
-    def _start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        task = asyncio.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
+            await self._tasks.cancel()
 
     async def _hold(self, relay: str) -> None:
         """Stay registered at a relay, also across its restarts and if a connection is forgotten.
@@ -187,10 +181,10 @@ class _Run:
                         alarm.cancel()
                         await send(connection, Ping())
                     if isinstance(message, Call) and len(self._tasks) < MAX_ANSWERS:
-                        self._start(self._answer(Answer(self.tickets[relay], message.call)))
+                        self._tasks.start(self._answer(Answer(self.tickets[relay], message.call)))
                     await asyncio.sleep(0)  # a flood must not starve the peer
 
-        task = self._start(take_calls())
+        task = self._tasks.start(take_calls())
         task.add_done_callback(lambda _: connection.close())  # also if it never began
         task.add_done_callback(lambda _: is_lost.set())
         return task
