@@ -196,8 +196,15 @@ class TeleportationSearch(Decentralized):
                 policy,
                 evaluate=lambda _: self._evaluate_all(run, arguments, result),
             )
-        result.trials = tuple(trial for _, trial in self._trials)
-        return result
+        trials = tuple(trial for _, trial in self._trials)
+        evaluated = [metrics for trial in trials for metrics in trial.evaluate_metrics.values()]
+        metric = self._metric_name(evaluated[-1]) if evaluated else ""
+        best, _ = self._best()
+        return replace(result, num_active=best.num_active, metric=metric, trials=trials)
+
+    def _best(self) -> tuple[SearchCandidate, Trial]:
+        """Return the candidate of the current pass that was best in its latest evaluation."""
+        return min(self._trials, key=lambda pair: self._sort_key(pair[1]))
 
     def _sort_key(self, trial: Trial) -> float:
         """Return a sort key that is smallest for the best trial."""
@@ -241,20 +248,18 @@ class TeleportationSearch(Decentralized):
                 trial.value = math.nan
                 log(WARNING, "k=%d was not evaluated after round %d.", trial.num_active, last)
                 continue
-            result.metric = self._metric_name(metrics)
-            trial.value = float(str(metrics[result.metric]))
+            trial.value = float(str(metrics[self._metric_name(metrics)]))
             trial.evaluate_metrics[last] = metrics
             means[trial.num_active] = run.mean_model()
             arguments.log.add_candidate(last, trial.num_active, metrics)
         if last < arguments.num_rounds:
             return
-        candidate, trial = min(self._trials, key=lambda pair: self._sort_key(pair[1]))
+        candidate, trial = self._best()
         served = means.get(trial.num_active)
         if served is None:
             collect_mean(run, candidate.slots)
             served = run.mean_model()
-        result.num_active = candidate.num_active
-        result.slots = candidate.slots
+        result.slots = candidate.slots  # the verdict needs them before the run ends
         run.apply(Outcome(served=served, train_metrics=trial.train_metrics))
         if self.settings.fraction_evaluate > 0.0:
             run.apply(Outcome(evaluate_metrics=trial.evaluate_metrics))
