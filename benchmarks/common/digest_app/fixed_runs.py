@@ -12,6 +12,7 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid, ServerApp
 
 from flwr_gossip.clients import gossip_mod
+from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.strategies import Gossip, Teleportation
 
 NODES = 4
@@ -52,7 +53,7 @@ server = ServerApp()
 def gap(msg: Message, context: Context) -> tuple[np.ndarray, np.ndarray, MetricRecord]:
     """Return the model, its distance to the node's optimum, and the metrics."""
     node = int(context.node_config["partition-id"])
-    w = msg.content["arrays"]["w"].numpy()
+    w = from_record(msg.content["arrays"])["w"]
     away = (w - np.random.default_rng(node).random(SIZE, np.float32)) * np.float32(1 + node)
     return w, away, MetricRecord({"loss": float(np.mean(away**2)), "num-examples": 1 + node})
 
@@ -61,7 +62,7 @@ def gap(msg: Message, context: Context) -> tuple[np.ndarray, np.ndarray, MetricR
 def train(msg: Message, context: Context) -> Message:
     """Take one step towards the node's optimum, and count it."""
     w, away, metrics = gap(msg, context)
-    steps = msg.content["arrays"]["steps"].numpy() + 1
+    steps = from_record(msg.content["arrays"])["steps"] + 1
     arrays = ArrayRecord({"w": Array(w - np.float32(0.1) * away), "steps": Array(steps)})
     return Message(RecordDict({"arrays": arrays, "metrics": metrics}), reply_to=msg)
 
