@@ -34,6 +34,7 @@ def test_the_hospitals_gain_on_average(tmp_path: Path, monkeypatch: pytest.Monke
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:Starting with pandas version 4:Warning:lifelines")
 def test_the_common_model_is_that_of_a_cox_regression(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -32,7 +32,12 @@ from flwr_gossip.strategies.strategy import Decentralized
 from harness.machines import Machine, machines, why_not
 from source_tree import ROOT
 
-pytestmark = [pytest.mark.slow, pytest.mark.integration, pytest.mark.timeout(900)]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.integration,
+    pytest.mark.timeout(900),
+    pytest.mark.filterwarnings("ignore:Tip. In future versions of Ray:FutureWarning"),
+]
 
 REASON = why_not()
 NODES, ROUNDS = 9, 8
