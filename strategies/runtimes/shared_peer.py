@@ -28,7 +28,7 @@ _SEQUENTIAL_START_S = 2.0
 """Seconds that a client may take to start if earlier ones ended before its message was sent."""
 
 _CLOCK_START_S = 0.01
-"""The same with a simulated network, whose absences must not cost real time."""
+"""The same with a simulated network, whose offline nodes must not cost real time."""
 
 
 class SharedPeer(Runtime):
@@ -73,7 +73,7 @@ class SharedPeer(Runtime):
 
 
 class SimulatedNetwork(SharedPeer):
-    """A simulation whose times, traffic and absences are those of a :class:`.RunClock`.
+    """A simulation whose times, traffic and offline nodes are those of a :class:`.RunClock`.
 
     The clock decides on each round anew, so clients get one round at a time.
     """
