@@ -71,6 +71,7 @@ LIMITS = {
     FieldDescriptor.TYPE_SINT64: (-(2**63), 2**63 - 1),
     FieldDescriptor.TYPE_UINT64: (0, 2**64 - 1),
     FieldDescriptor.TYPE_INT32: (-(2**31), 2**31 - 1),
+    FieldDescriptor.TYPE_ENUM: (-(2**31), 2**31 - 1),
     FieldDescriptor.TYPE_UINT32: (0, 2**32 - 1),
     FieldDescriptor.TYPE_FIXED32: (0, 2**32 - 1),
 }
@@ -321,7 +322,7 @@ def shout(peer: Peer, rng: random.Random) -> str:
 
 def fuzz_service(peer: Peer, side: str, runs: int, rng: random.Random, report: Report) -> None:
     """Send ``runs`` inputs to all methods of the network or the local service."""
-    names = ("LocalPeer",) if side == "local" else ("Peer", "Relay")
+    names = ("LocalPeer", "Desks") if side == "local" else ("Peer", "Relay", "Orders")
     address = peer.address if side == "network" else peer.local
     methods = [
         (f"/{service.full_name}/{one.name}", one.client_streaming, one.input_type)

@@ -1,10 +1,12 @@
-"""Measure what one hostile member, or a stranger, can do to a run.
+"""Measure what a hostile member, a stranger or a man in the middle can do to a run.
 
 Seven nodes train in this process, each with a client thread and a gRPC peer on loopback.
 
 - *member*: from round 3 on, the peer of one node misbehaves towards the others.
 - *stranger*: another process attacks the port of one peer during the whole run, without a key. This
   peer has its own process too, whose memory is measured.
+- *middleman*: sits between the ServerApp and a peer in plain text, and forges, replays or withholds
+  orders or reports. Nothing is trained here: each of them must arrive once, unchanged and in order.
 
 A run is correct if
 
@@ -37,10 +39,11 @@ import numpy as np
 from rich.console import Console
 from rich.table import Table
 
-from common import hostile_strangers
 from common.apps import Calls, initial, local_update, play, quadratic_app, to_vector
-from common.hostile_members import BEHAVIOURS, HostilePeer
-from common.hostile_strangers import STRANGERS
+from common.attacks import strangers
+from common.attacks.members import BEHAVIOURS, HostilePeer
+from common.attacks.orders import MIDDLEMEN, problems_with
+from common.attacks.strangers import STRANGERS
 from common.offices import Office
 from common.reference import dense
 from common.workers import reset_peak
@@ -81,7 +84,13 @@ class Outcome:
 def run(
     behaviour: str, strategy: str, seed: int, peer_timeout_s: float = PEER_TIMEOUT_S
 ) -> Outcome:
-    """Run a strategy with a hostile member, or a stranger at one peer; ``seed`` draws the node."""
+    """Carry out one attack; ``seed`` draws the node that attacks or is attacked."""
+    if behaviour in MIDDLEMEN:
+        began = time.monotonic()
+        before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+        found = tuple(problems_with(behaviour, seed))
+        grown = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before
+        return Outcome(time.monotonic() - began, grown << 10, found)
     node = int(np.random.default_rng([seed, len(behaviour)]).integers(NODES))
     made = STRATEGIES[strategy](
         seed,
@@ -167,7 +176,7 @@ def used_request(peer: Peer) -> bytes:
 @contextmanager
 def stranger(behaviour: str, address: str, recorded: bytes) -> Iterator[list[str]]:
     """Attack the peer at ``address``; the list says at the end if the attack stopped early."""
-    command = [sys.executable, hostile_strangers.__file__, behaviour, address, recorded.hex()]
+    command = [sys.executable, strangers.__file__, behaviour, address, recorded.hex()]
     ended: list[str] = []
     with subprocess.Popen(
         command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
@@ -226,6 +235,7 @@ def main() -> None:
     table = Table("who", "behaviour", "correct", "median, s", "longest, s", "memory, MB")
     failed = False
     rows = [("member", name) for name in BEHAVIOURS] + [("stranger", name) for name in STRANGERS]
+    rows += [("middleman", name) for name in MIDDLEMEN]
     for who, name in [row for row in rows if options.only in " ".join(row)]:
         outcomes = []
         for seed in range(1 if options.quick else options.seeds):

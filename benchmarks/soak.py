@@ -30,8 +30,8 @@ import numpy as np
 from rich.console import Console
 from rich.table import Table
 
+from common.attacks.members import HostilePeer, any_behaviour
 from common.fault_stage import Fault, difference, initial, make_app, replay, staged
-from common.hostile_members import HostilePeer, any_behaviour
 from common.process_grid import Machine, ProcessGrid, machines, usage
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.strategies import Gossip, Teleportation

@@ -119,7 +119,11 @@ class Nat:
                 if self.is_down:
                     continue
                 host, port = self.target.rsplit(":", 1)
-                upstream = socket.create_connection((host, int(port)))
+                try:
+                    upstream = socket.create_connection((host, int(port)))
+                except ConnectionError:  # the target is restarting
+                    client.close()
+                    continue
                 self._sockets.append(upstream)
                 self._known |= {client, upstream}
                 for call in ((client, upstream, False), (upstream, client, True)):

@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from common.hostile_members import BEHAVIOURS
-from common.hostile_strangers import STRANGERS
+from common.attacks.members import BEHAVIOURS
+from common.attacks.orders import MIDDLEMEN
+from common.attacks.strangers import STRANGERS
 from hostile import STRATEGIES, run
 
 pytestmark = pytest.mark.usefixtures("running_clock")
@@ -53,3 +54,12 @@ def test_a_stranger_costs_no_model(behaviour: str) -> None:
     outcome = run(behaviour, strategy, seed, 2 * PEER_TIMEOUT_S)
     assert outcome.problems == ()
     assert outcome.grown_bytes < 200e6
+
+
+@pytest.mark.parametrize("behaviour", MIDDLEMEN)
+@pytest.mark.slow_but_first
+def test_a_man_in_the_middle_changes_no_order_and_no_report(
+    behaviour: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("flwr_gossip.server_free.peers.orders.stream.HEARTBEAT_S", 0.02)
+    assert run(behaviour, "ring", seed=len(behaviour)).problems == ()

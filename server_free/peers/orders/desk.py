@@ -56,7 +56,7 @@ class Desk:
         self._changed = threading.Condition()  # guards the next five
         self._orders: deque[Parcel] = deque()
         self._error: PeerError | None = None  # raised after the last order
-        self._is_open = False
+        self._is_open: bool = False
         self._is_called = False
         self._heard_at = time.monotonic()
         # The rest belongs to the loop.
@@ -69,8 +69,8 @@ class Desk:
             with self._loop.in_use() as thread, self._changed:
                 thread.loop.call_soon_threadsafe(self._sit_down, timeout_s)
                 self._changed.wait_for(lambda: self._is_open or self._error)
-            if self._error and not self._is_open:
-                raise self._error
+                if not self._is_open:
+                    self.next(0.0)  # raises the error
         except BaseException:
             self._loop.close(partial(self._leave, for_good=True))
             raise

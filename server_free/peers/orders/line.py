@@ -211,7 +211,11 @@ class OrderLine:
                 return
             if envelope is None:  # gRPC's result for bytes that it cannot parse
                 raise WireError("its peer sent an invalid message")
-            self._silent_s = 0.0
+            # The peer speaks for a client that is busy, but not for one that was never heard.
+            if self._last_told is not None and self._last_told is not Unanswered:
+                self._silent_s = 0.0
+            else:
+                self._note("its peer answers, but nothing arrives from its client")
             if envelope.sealed:
                 self._accept(envelope.sealed)
             elif envelope.notice == pb.JOINED:
@@ -226,6 +230,7 @@ class OrderLine:
         if accepted is None:
             return
         self.problem = ""
+        self._silent_s = 0.0
         if self._last_told is not Report:
             self._tell(Arrived(self._node))
         parcel = accepted.parcel

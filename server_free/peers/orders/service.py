@@ -220,7 +220,7 @@ class Switchboard(OrdersServicer, DesksServicer):
             return desk
         if len(visit.desk) != DESK_BYTES:
             raise ValueError(f"the name of a desk has {len(visit.desk)} bytes, not {DESK_BYTES}")
-        if len(self._desks) >= MAX_DESKS:
+        if sum(desk.outcome is None for desk in self._desks.values()) >= MAX_DESKS:
             raise MailboxFull(f"{MAX_DESKS} clients already wait for orders at this peer")
         try:
             name_of(visit.server)

@@ -16,7 +16,7 @@ import grpc
 from ...errors import PeerError
 from ...support.logs import brief
 from .. import peer_pb2 as pb
-from ..addresses import HostPort
+from ..addresses import HostPort, parse_host_port
 from ..client.channels import Target, open_node_channel, open_secure_channel
 from ..client.redial import ATTEMPT_S
 from ..peer_pb2_grpc import PeerStub
@@ -126,6 +126,7 @@ class Ways:
         await self._site.close()
 
     def _open(self, peer: PeerAddress, target: Target) -> Any:
+        parse_host_port(peer.address, "its address")  # gRPC would dial a Unix socket too
         if not peer.is_secure:
             return open_node_channel(target, None)
         trusted = (peer.certificate or peer.authority).encode() or system_roots()

@@ -194,6 +194,9 @@ class PeerHost(BaseHost):
         if self._loop is not None:
             raise PeerError("this peer host is already started")
         keep_free_memory()
+        # As Flower does. Otherwise gRPC logs each failed handshake: those of strangers, and those
+        # of a ServerApp that calls before the client has opened its desk.
+        os.environ.setdefault("GRPC_VERBOSITY", "error")
         self._loop = LoopThread.acquire()
         try:
             # Before the servers start: a reader that asked earlier would be told that its run is

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from common.hostile_members import BEHAVIOURS, HostilePeer
+from common.attacks.members import BEHAVIOURS, HostilePeer
 from flwr_gossip.server_free.peers.client.connect import PeerClient, connect
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import FetchTimeouts, Missing, ModelId, RunContext

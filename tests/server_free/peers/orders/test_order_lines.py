@@ -3,19 +3,41 @@
 from __future__ import annotations
 
 import os
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import AsyncExitStack, ExitStack, closing
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import grpc
+import numpy as np
 import pytest
 
+from common.attacks.orders import Middleman
 from common.offices import Office
+from common.tunnels import running_relay
+from flwr_gossip.server_free.errors import PeerError, PeerUnreachable, WireError
+from flwr_gossip.server_free.peers import peer_pb2 as pb
+from flwr_gossip.server_free.peers import wire
+from flwr_gossip.server_free.peers.addresses import HostPort
+from flwr_gossip.server_free.peers.client.connect import connect
+from flwr_gossip.server_free.peers.event_loop import LoopThread
+from flwr_gossip.server_free.peers.orders import line, stream, ways
 from flwr_gossip.server_free.peers.orders.desk import Desk, LeaseEnded
-from flwr_gossip.server_free.peers.orders.lines import Arrived, Gone, Lines, Report
+from flwr_gossip.server_free.peers.orders.invitation import Invitation, call_text
+from flwr_gossip.server_free.peers.orders.lines import Arrived, Gone, Lines, Report, Unanswered
 from flwr_gossip.server_free.peers.orders.ways import PeerAddress
-from flwr_gossip.server_free.peers.own_keys import make_key
+from flwr_gossip.server_free.peers.own_keys import make_key, name_of, sign
+from flwr_gossip.server_free.peers.peer_pb2_grpc import OrdersStub, PeerStub, RelayStub
 from flwr_gossip.server_free.peers.server.host import PeerHost
+from flwr_gossip.server_free.peers.tunnel import server, site
+from flwr_gossip.server_free.peers.types import WIRE_VERSION, ModelId, RunContext
+from flwr_gossip.server_free.reachability import Relayed
+from proxies import Nat, free_port
+
+pytestmark = pytest.mark.usefixtures("running_clock")
 
 LONGEST_S = 120.0
 NODE = 2**63 + 5
@@ -28,14 +50,49 @@ def stack() -> Iterator[ExitStack]:
         yield stack
 
 
+@pytest.fixture
+def hasty(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let a silence be noticed soon."""
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    monkeypatch.setattr(stream, "HEARTBEAT_S", 0.05)
+    monkeypatch.setattr(line, "TICK_S", 0.05)
+    monkeypatch.setattr(line, "REDIAL_S", 0.3)
+    monkeypatch.setattr(ways, "HEAD_START_S", 0.1)
+    monkeypatch.setattr(server, "PING_S", 0.1)
+    monkeypatch.setattr(site, "REDIAL_S", 0.5)
+
+
+class RestartingRelay:
+    """A relay behind a NAT, which all its callers pass."""
+
+    def __init__(self, stack: ExitStack, folder: Path) -> None:
+        self._folder = folder
+        self._loop = LoopThread.acquire()
+        self._running = AsyncExitStack()
+        self._address = HostPort("127.0.0.1", free_port())
+        stack.callback(self._loop.release)
+        stack.callback(lambda: self._loop.run(self._running.aclose()))
+        self.nat = stack.enter_context(closing(Nat(str(self._address))))
+        self.restart()
+
+    def restart(self) -> None:
+        async def restart() -> Any:
+            await self._running.aclose()
+            relay = running_relay(self._folder, address=self._address)
+            return await self._running.enter_async_context(relay)
+
+        self.tokens = {self.nat.address: self._loop.run(restart()).token}
+
+
 def address_of(host: PeerHost) -> PeerAddress:
     info = host.info
     return PeerAddress(info.address, info.certificate, info.tls, info.closed, info.authority)
 
 
-def open_line(stack: ExitStack, host: PeerHost, **options: Any) -> tuple[Lines, Desk]:
+def open_line(stack: ExitStack, host: PeerHost, at: str = "", **options: Any) -> tuple[Lines, Desk]:
     lines = stack.enter_context(Lines(make_key(), **{"silence_s": LONGEST_S, **options}))
-    desk = stack.enter_context(Desk(host.local_address, lines.invite(NODE, address_of(host))))
+    invitation = lines.invite(NODE, replace(address_of(host), address=at or host.address))
+    desk = stack.enter_context(Desk(host.local_address, invitation, return_s=LONGEST_S))
     assert lines.receive(LONGEST_S) == Arrived(NODE)
     return lines, desk
 
@@ -84,3 +141,235 @@ def test_a_lease_ends_after_its_orders_and_the_next_one_counts_anew(stack: ExitS
         with pytest.raises(LeaseEnded):
             second.next(LONGEST_S)
     assert lines.receive() is None
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("hasty")
+@pytest.mark.parametrize("keys", ["self-made", "issued"])
+@pytest.mark.parametrize("mishap", ["forget", "restart"])
+def test_a_site_without_an_open_port_is_reached_through_a_relay_that_fails(
+    stack: ExitStack, tmp_path: Path, keys: str, mishap: str
+) -> None:
+    relay, office = RestartingRelay(stack, tmp_path / "relay"), Office(tmp_path)
+    tls = office.issue("127.0.0.1", ca=office.ca) if keys == "issued" else None
+    host = stack.enter_context(PeerHost(own_key=tls is None, tls=tls))
+    lines, desk = open_line(stack, host, f"127.0.0.1:{free_port()}", tokens=relay.tokens)
+    exchange(lines, desk, LARGE, relay.restart if mishap == "restart" else relay.nat.forget)
+    assert (desk.next(0), lines.receive(0)) == (None, None)
+    assert relay.nat.forwarded > 4 * len(LARGE) and relay.nat.connections > 4
+
+
+@pytest.mark.usefixtures("hasty")
+def test_a_nat_that_forgets_in_the_middle_of_a_report_loses_nothing(stack: ExitStack) -> None:
+    host = stack.enter_context(PeerHost())
+    nat = stack.enter_context(closing(Nat(host.address)))
+    lines, desk = open_line(stack, host, nat.address)
+    nat.forget_after = len(LARGE) // 2
+    exchange(lines, desk, LARGE)
+    exchange(lines, desk, b"next")
+    assert nat.connections >= 2
+
+
+@pytest.mark.slow
+def test_a_peer_that_restarts_loses_nothing(stack: ExitStack, tmp_path: Path) -> None:
+    options = {"listen": f"127.0.0.1:{free_port()}", "own_key": str(tmp_path / "key")}
+    host = stack.enter_context(PeerHost(local=f"127.0.0.1:{free_port()}", **options))
+    lines, desk = open_line(stack, host)
+
+    def restart() -> None:
+        host.stop()
+        host.start()
+
+    exchange(lines, desk, LARGE, restart)
+    assert (desk.next(0), lines.receive(0)) == (None, None)
+
+
+def test_a_client_learns_that_its_peer_is_gone(stack: ExitStack) -> None:
+    host = stack.enter_context(PeerHost())
+    lines = stack.enter_context(Lines(make_key()))
+    invitation = lines.invite(NODE, address_of(host))
+    desk = stack.enter_context(Desk(host.local_address, invitation, return_s=0.1))
+    host.stop()
+    with pytest.raises(PeerUnreachable, match=r"own peer at .* does not answer"):
+        desk.next(LONGEST_S)
+    with pytest.raises(PeerUnreachable, match=r"own peer at .* does not answer"):
+        Desk(host.local_address, invitation, timeout_s=0.1)
+
+
+@pytest.mark.usefixtures("hasty")
+@pytest.mark.parametrize(
+    ("wrong", "why"),
+    [("port", "Connection refused"), ("key", "CERTIFICATE_VERIFY_FAILED"), ("form", "its address")],
+)
+def test_the_serverapp_says_why_it_cannot_call(stack: ExitStack, wrong: str, why: str) -> None:
+    host = stack.enter_context(PeerHost(own_key=True))
+    changes = {
+        "port": {"address": f"127.0.0.1:{free_port()}"},
+        "key": {"certificate": make_key()[1].decode()},
+        "form": {"address": host.local_address},
+    }
+    lines = stack.enter_context(Lines(make_key(), silence_s=0.1))
+    invitation = lines.invite(NODE, replace(address_of(host), **changes[wrong]))
+    desk = stack.enter_context(Desk(host.local_address, invitation))
+    assert isinstance(lines.receive(LONGEST_S), Unanswered)
+    for _ in range(int(LONGEST_S / 0.05)):
+        if why in lines.problem(NODE) or desk.wait_for_call(0.05):
+            break
+    assert why in lines.problem(NODE)
+    assert (desk.wait_for_call(0), lines.receive(0)) == (False, None)
+
+
+@pytest.mark.usefixtures("hasty")
+def test_a_line_on_which_all_reports_are_withheld_is_unanswered(stack: ExitStack) -> None:
+    host = stack.enter_context(PeerHost())
+    address = stack.enter_context(Middleman(host.address, lambda tap: [], False).listening())
+    lines = stack.enter_context(Lines(make_key(), silence_s=0.3))
+    desk = Desk(host.local_address, lines.invite(NODE, address))
+    assert desk.wait_for_call(LONGEST_S)
+    desk.report(0, b"", is_final=False)
+    assert isinstance(lines.receive(LONGEST_S), Unanswered)
+    assert not desk.close(timeout_s=0.1)
+
+
+def test_only_the_serverapp_is_put_through_and_no_call_twice(stack: ExitStack) -> None:
+    host = stack.enter_context(PeerHost())
+    listener = Middleman(host.address, lambda tap: tap.seen[-1:], True)
+    lines, desk = open_line(stack, host, stack.enter_context(listener.listening()).address)
+    recorded = listener.calls[-1]
+    renumbered = pb.DeskCall(protocol=WIRE_VERSION, desk=recorded.desk, attempt=10**9)
+    forged = pb.DeskCall(protocol=WIRE_VERSION, desk=recorded.desk, attempt=10**9)
+    renumbered.signature = recorded.signature
+    forged.signature = sign(make_key()[0], call_text(forged))
+    refusals = [
+        (recorded, "made before"),
+        (renumbered, "not from the ServerApp"),
+        (forged, "not from the ServerApp"),
+        (pb.DeskCall(protocol=WIRE_VERSION, desk=bytes(16)), "no client waits"),
+        (pb.DeskCall(desk=recorded.desk), "install the same version"),
+    ]
+    with grpc.insecure_channel(host.address, [("grpc.enable_http_proxy", 0)]) as channel:
+        for call, why in refusals:
+            with pytest.raises(grpc.RpcError, match=why):
+                next(OrdersStub(channel).Call(iter([pb.Envelope(call=call)]), timeout=LONGEST_S))
+    exchange(lines, desk, b"still there")
+
+
+def test_an_invitation_opens_one_desk(stack: ExitStack) -> None:
+    host = stack.enter_context(PeerHost())
+    invitation = stack.enter_context(Lines(make_key())).invite(NODE, address_of(host))
+    stack.enter_context(Desk(host.local_address, invitation))
+    with pytest.raises(PeerError, match="has been used"):
+        Desk(host.local_address, invitation)
+    with pytest.raises(WireError, match="invitation is malformed"):
+        Desk(host.local_address, invitation[:-1])
+    with pytest.raises(PeerError, match="certificate of the ServerApp is not valid"):
+        Desk(host.local_address, Invitation(bytes(16), bytes(32), "a CA", 1).encode())
+
+
+@pytest.mark.parametrize("numbers", [[2], [0], [1, 1]])
+def test_a_report_on_no_open_order_ends_the_line(stack: ExitStack, numbers: list[int]) -> None:
+    lines, desk = open_line(stack, stack.enter_context(PeerHost()))
+    lines.send(NODE, b"")
+    for number in numbers:
+        desk.report(number, b"")
+    *reports, last = (lines.receive(LONGEST_S) for _ in numbers)
+    assert reports == [Report(NODE, 1, b"", True)] * (len(numbers) - 1)
+    assert last.crashed and f"order {numbers[-1]}, which is not open" in last.reason
+    desk.close(timeout_s=0)
+
+
+def test_under_a_ca_the_serverapp_gets_no_model(stack: ExitStack, tmp_path: Path) -> None:
+    office, identity = Office(tmp_path), make_key()
+    host = stack.enter_context(PeerHost(tls=office.issue("127.0.0.1", ca=office.ca)))
+    # The ServerApp has the key of the run, and writes the addresses: here one with its own name.
+    listed = (host.address, *[f"{name_of(identity[1].decode())}:1"] * 2)
+    pairs = (Relayed(1, 2, 0),)
+    holder = RunContext("t", bytes(32), 0, "s", listed, relayed=pairs)
+    link = stack.enter_context(connect(host.local_address, holder))
+    link.publish(ModelId(1, 0, 0), {"w": np.ones(3)}, [1])
+    lines = stack.enter_context(Lines(identity))
+    stack.enter_context(Desk(host.local_address, lines.invite(NODE, address_of(host))))
+    credentials = grpc.ssl_channel_credentials(host.info.authority.encode(), *identity)
+    options = [("grpc.enable_http_proxy", 0)]
+    channel = stack.enter_context(grpc.secure_channel(host.address, credentials, options))
+    reader = replace(holder, node=1)
+    challenge = next(PeerStub(channel).Fetch(wire.fetch_request(reader, ModelId(1, 0, 0), 9)))
+    calls = [
+        (0, PeerStub(channel).Fetch),
+        (0, PeerStub(channel).Ask),
+        (2, RelayStub(channel).Fetch),
+    ]
+    for node, call in calls:
+        request = wire.fetch_request(reader, ModelId(1, 0, node), 9, challenge.challenge)
+        with pytest.raises(grpc.RpcError, match="that of a ServerApp, which gets no model"):
+            next(call(request, timeout=LONGEST_S))
+
+
+FORKING_CLIENT = """
+import multiprocessing, sys, threading
+from flwr_gossip.server_free.peers.orders.desk import Desk
+desk = Desk(sys.argv[1], bytes.fromhex(sys.argv[2]))
+def answer():
+    while True:
+        number, data = desk.next()
+        desk.report(number, data)
+threading.Thread(target=answer, daemon=True).start()
+for _ in range(10):
+    with multiprocessing.get_context("fork").Pool(2) as pool:
+        assert pool.map_async(abs, [-1, -2]).get(100) == [1, 2]
+    desk.report(0, b"forked", is_final=False)
+sys.stdin.read()
+"""
+
+
+@pytest.mark.slow
+def test_a_fork_is_no_crash_but_a_crash_is_noticed(stack: ExitStack) -> None:
+    host = stack.enter_context(PeerHost(own_key=True))
+    lines = stack.enter_context(Lines(make_key(), silence_s=LONGEST_S))
+    invitation = lines.invite(NODE, address_of(host))
+    command = [sys.executable, "-c", FORKING_CLIENT, host.local_address, invitation.hex()]
+    client = subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+    stack.enter_context(client)
+    stack.callback(client.kill)
+    assert lines.receive(LONGEST_S) == Arrived(NODE)
+    num_forks = 0
+    while num_forks < 10:
+        number = lines.send(NODE, LARGE)
+        while (event := lines.receive(LONGEST_S)) == Report(NODE, 0, b"forked", False):
+            num_forks += 1
+        assert event == Report(NODE, number, LARGE, True)
+    client.kill()
+    gone = lines.receive(LONGEST_S)
+    assert gone.crashed and "crashed or was killed" in gone.reason
+    assert client.stderr.read() == ""
+
+
+FORKING_SERVER = """
+import multiprocessing, sys
+from flwr_gossip.server_free.peers.orders.lines import Arrived, Lines, Report
+from flwr_gossip.server_free.peers.orders.ways import PeerAddress
+from flwr_gossip.server_free.peers.own_keys import make_key
+with Lines(make_key(), silence_s=100) as lines:
+    print(lines.invite(0, PeerAddress(*sys.argv[1:])).hex(), flush=True)
+    assert lines.receive(100) == Arrived(0)
+    for _ in range(5):
+        number = lines.send(0, b"order")
+        with multiprocessing.get_context("fork").Pool(2) as pool:
+            assert pool.map_async(abs, [-1, -2]).get(100) == [1, 2]
+        assert lines.receive(100) == Report(0, number, b"report", True)
+"""
+
+
+@pytest.mark.slow
+def test_the_serverapp_may_fork(stack: ExitStack) -> None:
+    host = stack.enter_context(PeerHost(own_key=True))
+    command = [sys.executable, "-c", FORKING_SERVER, host.address, host.info.certificate]
+    app = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+    stack.enter_context(app)
+    stack.callback(app.kill)
+    desk = stack.enter_context(Desk(host.local_address, bytes.fromhex(app.stdout.readline())))
+    for number in range(1, 6):
+        assert desk.next(LONGEST_S) == (number, b"order")
+        desk.report(number, b"report")
+    assert app.communicate(timeout=LONGEST_S) == ("", "")
+    assert app.returncode == 0

@@ -1,0 +1,1 @@
+"""Attacks on a run: by a member, by a stranger, and on the way of orders and reports."""
