@@ -5,7 +5,8 @@
     app = ClientApp(mods=[gossip_mod])
 
 The mod answers the messages of flwr-gossip's strategies and passes all others on. A message asks
-for the client's identity, for a segment of training rounds, or for an evaluation.
+for the client's identity, for a segment of training rounds, for an evaluation, or for a lease, in
+which further messages come through the client's peer.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from flwr.app import ConfigRecord, Context, Message, MessageType, RecordDict
 
 from ..server_free.errors import FlowerVersionError, GossipError, ModError, PlanMismatch
 from ..server_free.flower_internals import ClientAppCallable, Placement, find_placement
+from ..server_free.leases.messages import LeaseReply, LeaseRequest
 from ..server_free.messages import (
     MAX_SECONDS,
     RECORD,
@@ -41,6 +43,7 @@ from ..server_free.support.logs import log
 from ..server_free.support.versions import mixed_versions
 from ..server_free.unsupported import why_unsupported
 from .evaluation import run_evaluation
+from .lease import serve_lease
 from .segment import run_segment
 from .session import configured_peer
 from .user.adapters import adapter_for
@@ -92,8 +95,10 @@ def gossip_mod(msg: Message, ctxt: Context, call_next: ClientAppCallable) -> Mes
     An exception or an error reply of the train function costs that round, and becomes a one-line
     failure in the reply.
     """
-    earlier = take_calls(ctxt.state)  # before any code of the user could see them
     record = record_of(msg.content, RECORD, ConfigRecord) if msg.has_content() else None
+    if record is not None and record.get("kind") == LeaseRequest.KIND:
+        return _reply(msg, _lease(dict(record.items()), find_placement(), ctxt))
+    earlier = take_calls(ctxt.state)  # before any code of the user could see them
     if record is None:
         _log_if_other_strategy(msg)
         return call_next(msg, ctxt)
@@ -120,6 +125,17 @@ def gossip_mod(msg: Message, ctxt: Context, call_next: ClientAppCallable) -> Mes
     except GossipError as error:
         log(ERROR, "gossip_mod: %s", error)
         return _reply(msg, Report(failure=str(error)))
+
+
+def _lease(values: dict[str, Any], placement: Placement, ctxt: Context) -> LeaseReply:
+    """Give the app the messages that come through this client's peer, until the lease ends."""
+    if placement.app is None:
+        return LeaseReply(ending="uncalled", reason="its gossip_mod runs outside a ClientApp")
+    try:
+        request = read(LeaseRequest, values, SERVER)
+        return serve_lease(request, placement.app, ctxt, configured_peer(ctxt))
+    except GossipError as error:  # the next message comes through Flower, and reports it
+        return LeaseReply(ending="cut", reason=str(error))
 
 
 def _identify(values: dict[str, Any], placement: Placement, ctxt: Context) -> JoinReply:

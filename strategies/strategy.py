@@ -28,6 +28,7 @@ from ..server_free.plans import Plan
 from ..server_free.simulation.baselines.timing import paused_timing
 from ..server_free.support.logs import log
 from ..server_free.support.validation import check_int
+from .live.grid import leasing
 from .loop.contract import SegmentStrategy
 from .loop.evaluating import EvaluateFn, evaluate_at_server
 from .loop.segments import run_segments
@@ -143,7 +144,7 @@ class Decentralized(SegmentStrategy):
         should_stop: ShouldStop | None = None,
         on_round: OnRound | None = None,
     ) -> Iterator[StartArguments]:
-        """Check the arguments of ``start``, and hold the run's folder and checkpoint."""
+        """Check the arguments of ``start``, and hold the run's folder, checkpoint and leases."""
         num_rounds = check_int("num_rounds", num_rounds, least=0)
         check_arguments(
             grid,
@@ -173,6 +174,7 @@ class Decentralized(SegmentStrategy):
                 paused_timing(grid),
                 closing(recording),
                 open_checkpoint(settings, recording.folder) as checkpoint,
+                leasing(grid),
             ):
                 model = initial
                 if checkpoint and checkpoint.saved:

@@ -7,11 +7,13 @@ app applies it to the tensors of a Flower record, so ``reference.dense`` can rec
 from __future__ import annotations
 
 import copy
+import socket
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 from flwr.app import (
@@ -30,6 +32,9 @@ from numpy.typing import NDArray
 
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.flower_internals import ErrorCode, from_record
+from flwr_gossip.server_free.messages import JoinReply
+from flwr_gossip.server_free.peers.orders.desk import Desk
+from flwr_gossip.server_free.peers.orders.ways import PeerAddress
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import GossipResult
@@ -215,6 +220,34 @@ def over_grpc(hosts: Sequence[PeerHost]) -> dict[str, Any]:
         "max_workers": len(hosts),
         "node_config": lambda node: {"gossip-peer": hosts[node].local_address},
     }
+
+
+@contextmanager
+def by_flower() -> Iterator[None]:
+    """Let the runs in the block have no leases, so that the grid carries each order."""
+    with patch("flwr_gossip.strategies.runtimes.deployment.can_lease", return_value=False):
+        yield
+
+
+@contextmanager
+def unreachable_server(hosts: Sequence[PeerHost]) -> Iterator[None]:
+    """Let the ServerApp get a refusal when it calls these peers. Their clients give up soon."""
+    address_of, wait_for_call = PeerAddress.of, Desk.wait_for_call
+
+    def address(reply: JoinReply) -> PeerAddress:
+        real = address_of(reply)
+        is_cut_off = any(real.address == host.address for host in hosts)
+        return replace(real, address=refusing) if is_cut_off else real
+
+    def wait(desk: Desk, timeout_s: float) -> bool:
+        is_cut_off = any(desk._local == host.local_address for host in hosts)
+        return wait_for_call(desk, 0.2 if is_cut_off else timeout_s)
+
+    with socket.socket() as bound:
+        bound.bind(("127.0.0.1", 0))  # nobody else can take the port, and nobody listens
+        refusing = f"127.0.0.1:{bound.getsockname()[1]}"
+        with patch.object(PeerAddress, "of", address), patch.object(Desk, "wait_for_call", wait):
+            yield
 
 
 def deployed(

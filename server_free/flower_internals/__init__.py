@@ -21,6 +21,7 @@ from .mods import (
     message_with,
     mods_in,
     with_mods,
+    without_lifespan,
 )
 from .old_api import (
     after_fit,
@@ -35,6 +36,7 @@ from .old_api import (
     start_grid,
     workflow_tensors,
 )
+from .packed_messages import pack, unpack, unpack_reply
 from .record_contents import content_of, from_record, metrics_of, record_with, to_record
 from .run_config import flatten_dict, parse_config_args
 from .scripts import start_functions
@@ -69,6 +71,7 @@ __all__ = [
     "old_evaluation",
     "old_loops",
     "old_metrics_of",
+    "pack",
     "parse_config_args",
     "record_with",
     "running_server",
@@ -78,7 +81,10 @@ __all__ = [
     "start_grid",
     "to_record",
     "unavailable",
+    "unpack",
+    "unpack_reply",
     "warn_missing",
     "with_mods",
+    "without_lifespan",
     "workflow_tensors",
 ]

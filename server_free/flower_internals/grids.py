@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass, field
+from threading import Lock, get_ident
 from types import SimpleNamespace
 from typing import Any
 
@@ -77,23 +79,40 @@ def announced_replies(grid: Grid) -> Iterator[set[str]]:
     """
     announced: set[str] = set()
     client: Any = getattr(grid, "_runtime_client", None)
-    pull = getattr(client, "PullMessages", None)
-    if pull is None:
+    if getattr(client, "PullMessages", None) is None:
         if type(grid).__module__.startswith("flwr.") and not is_simulation(grid):
             warn_missing(f"{type(grid).__name__}._runtime_client.PullMessages", _BROKEN_UPLOADS)
         yield announced
         return
+    with _observing:
+        if not isinstance(client.PullMessages, _ObservedPull):
+            client.PullMessages = _ObservedPull(client.PullMessages)
+        observed = client.PullMessages
+        observed.by_thread[get_ident()] = announced
+    try:
+        yield announced
+    finally:
+        with _observing:
+            del observed.by_thread[get_ident()]
+            if not observed.by_thread:
+                client.PullMessages = observed.pull
 
-    def observed(*args: Any, **kwargs: Any) -> Any:
-        response = pull(*args, **kwargs)
+
+_observing = Lock()
+
+
+@dataclass(slots=True)
+class _ObservedPull:
+    """Stands in for the client's ``PullMessages``, which several threads may call at once."""
+
+    pull: Callable[..., Any]
+    by_thread: dict[int, set[str]] = field(default_factory=dict)
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        response = self.pull(*args, **kwargs)
+        announced = self.by_thread.get(get_ident(), set())
         try:
             announced.update(one.metadata.reply_to_message_id for one in response.messages_list)
         except AttributeError:
             warn_missing("PullMessages(...).messages_list", _BROKEN_UPLOADS)
         return response
-
-    client.PullMessages = observed
-    try:
-        yield announced
-    finally:
-        client.PullMessages = pull

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import sys
 from abc import ABCMeta
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from copy import copy
 from dataclasses import dataclass
 from functools import cache
 from inspect import getclosurevars
@@ -146,6 +147,17 @@ def message_with(content: RecordDict, metadata: Metadata) -> Message:
     """Return a message for a call of the app's function, with the metadata of one that arrived."""
     message: Message = Message(content=content, metadata=metadata)  # type: ignore[call-overload]
     return message
+
+
+def without_lifespan(app: ClientApp) -> ClientApp:
+    """Return a copy of an app for calls from within its own lifespan."""
+
+    def nothing(ctxt: Context) -> Iterator[None]:
+        yield
+
+    copied = copy(app)
+    copied.lifespan()(nothing)
+    return copied
 
 
 def mods_in(call_next: ClientAppCallable) -> list[Mod]:

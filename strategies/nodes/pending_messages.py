@@ -10,9 +10,11 @@ from flwr.app import Message
 from flwr.serverapp import Grid
 
 from ...server_free.flower_internals import announced_replies, unavailable
+from ..live.mailbox import mailbox_of
 
 _FAST_S, _SLOW_S = 0.02, 0.5
-"""Bounds of the polling interval, in seconds. It grows while no replies arrive."""
+"""Bounds of the polling interval, in seconds. It grows while no replies arrive. A reply that
+comes over a lease ends the interval at once."""
 
 _ONLINE_CHECK_S = 1.0
 """Seconds between two requests to Flower for the nodes that are online."""
@@ -32,6 +34,7 @@ class PendingMessages:
     grid: Grid
     messages: dict[str, Message] = field(default_factory=dict)
     _next_check: float = 0.0
+    _interim: list[Message] = field(default_factory=list)
 
     @property
     def node_ids(self) -> set[int]:
@@ -52,7 +55,12 @@ class PendingMessages:
     def forget(self, node_id: int) -> None:
         """Stop waiting for the replies of a node."""
         pending = self.messages.items()
-        self.messages = {id: one for id, one in pending if one.metadata.dst_node_id != node_id}
+        self._drop([id for id, one in pending if one.metadata.dst_node_id == node_id])
+
+    def take_interim(self) -> list[Message]:
+        """Return what the nodes have sent ahead of their replies, up to the last :meth:`pull`."""
+        interim, self._interim = self._interim, []
+        return interim
 
     def pull(self) -> list[Message]:
         """Return the replies that arrived since the last call."""
@@ -64,7 +72,8 @@ class PendingMessages:
             offline = [i for i, m in self.messages.items() if m.metadata.dst_node_id not in online]
             # A node may have replied just before it left: that reply counts, not the error.
             replies += self._take(offline)
-            replies += [unavailable(self.messages.pop(i)) for i in offline if i in self.messages]
+            replies += [unavailable(self.messages[i]) for i in offline if i in self.messages]
+            self._drop(offline)
         return replies
 
     def poll(self, timeout_s: float) -> Iterator[list[Message]]:
@@ -83,7 +92,16 @@ class PendingMessages:
             if now >= deadline:
                 return
             pause = _FAST_S if replies else min(_SLOW_S, pause * 1.3)
-            time.sleep(pause)
+            if mailbox := mailbox_of(self.grid):
+                mailbox.wait(self.messages.keys(), pause, interim=True)
+            else:
+                time.sleep(pause)
+
+    def _drop(self, message_ids: list[str]) -> None:
+        for message_id in message_ids:
+            self.messages.pop(message_id, None)
+        if mailbox := mailbox_of(self.grid):
+            mailbox.forget(message_ids)
 
     def _take(self, message_ids: Iterable[str]) -> list[Message]:
         wanted = list(message_ids)
@@ -91,6 +109,8 @@ class PendingMessages:
             return []
         with announced_replies(self.grid) as announced:
             pulled = list(self.grid.pull_messages(wanted))
+        if mailbox := mailbox_of(self.grid):  # after the replies, so that none is left behind
+            self._interim += mailbox.take_interim(wanted)
         replies = []
         for reply in pulled:
             message = self.messages.pop(reply.metadata.reply_to_message_id, None)

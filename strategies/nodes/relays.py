@@ -97,8 +97,7 @@ class Relays:
 def open_relays(addresses: Sequence[str], roster: Roster) -> Relays | None:
     """Return the relays of a deployment, or None if it names none.
 
-    Raises ``PlanError`` if a token is not found, and the errors of :func:`check_routes` and
-    :meth:`Relays.check`.
+    Raises ``PlanError`` if a token is not found, and the errors of :func:`check_routes`.
     """
     check_routes(addresses, {node: roster.members[node] for node in sorted(roster.live)})
     if not addresses and any(member.join_reply.closed for member in roster.members):
@@ -107,9 +106,7 @@ def open_relays(addresses: Sequence[str], roster: Roster) -> Relays | None:
     tokens = {one: find_token(one, n, len(addresses)) for n, one in enumerate(addresses)}
     if not tokens:
         return None
-    relays = Relays(roster, tokens)
-    relays.check()
-    return relays
+    return Relays(roster, tokens)
 
 
 def check_routes(relays: Collection[str], members: Mapping[int, Member]) -> None:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import math
+import os
+import socket
 from collections.abc import Sequence
 from logging import WARNING
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ...server_free.errors import GossipError, one_line
 from ...server_free.messages import SegmentRequest, WorkRequest
@@ -12,6 +15,9 @@ from ...server_free.peers.types import MAX_HOLD_S
 from ...server_free.plans import Plan
 from ...server_free.reachability import targets
 from ...server_free.support.logs import log
+from ..live.grid import open_leases
+from ..live.lease import Site
+from ..live.terms import Terms
 from ..nodes.connections import Pair
 from ..nodes.messenger import Answers
 from ..nodes.relays import Relays, open_relays
@@ -21,6 +27,9 @@ from ..run.order import Order, SegmentOrder
 from ..run.outcome import Outcome
 from ..run.spec import RunSpec
 from .runtime import START_S, PeerSetup, Runtime
+
+if TYPE_CHECKING:
+    from ..live.leases import Leases
 
 
 class Deployment(Runtime):
@@ -32,11 +41,41 @@ class Deployment(Runtime):
     def __init__(self, roster: Roster) -> None:
         self._roster = roster
         self._relays: Relays | None = None
+        self._leases: Leases | None = None
         self._num_orders = 0  # of those with a SegmentRequest
 
     def begin(self, spec: RunSpec, plan: Plan) -> Outcome:
-        """Check the relays; see :func:`.open_relays`."""
-        self._relays = open_relays(spec.settings.relay or (), self._roster)
+        """Ask for the leases, and check the relays; see :meth:`.Relays.check`."""
+        roster, settings = self._roster, spec.settings
+        self._relays = open_relays(settings.relay or (), roster)
+        if can_lease(roster):
+            tokens = self._relays.tokens if self._relays else {}
+            terms = Terms(spec.timeout_s, settings.peer_timeout, settings.rounds_per_message)
+            self._leases = open_leases(roster.grid, spec.identity, tokens, terms)
+        self._hold_leases()
+        if self._relays:
+            self._relays.check()
+        return Outcome()
+
+    @property
+    def all_live(self) -> bool:
+        """True if the orders of all live nodes go over leases."""
+        return all(map(self.is_live, self._roster.live))
+
+    @property
+    def lease_s(self) -> float:
+        """Seconds until the leases are due to end, between two rounds."""
+        return self._leases.left_s if self._leases else math.inf
+
+    def is_live(self, node: int) -> bool:
+        """Return whether the orders of a node go over a lease, which may still be starting."""
+        node_id = self._roster.members[node].node_id
+        return self._leases is not None and self._leases.is_live(node_id)
+
+    def start_segment(self, order: SegmentOrder) -> Outcome:
+        """Renew the leases if they are due: no round is at work now."""
+        if self._leases:
+            self._leases.begin_rounds(order.last - order.first + 1, self._sites())
         return Outcome()
 
     def begin_again(self, spec: RunSpec) -> None:
@@ -58,6 +97,7 @@ class Deployment(Runtime):
     ) -> dict[int, dict[str, Any]]:
         """Return for each node whom it probes, whom it cannot read, and its relays."""
         roster = self._roster
+        self._hold_leases()  # also for the nodes that have joined or returned
         if isinstance(order, SegmentOrder):
             self._num_orders += 1
         relaying = roster.connections.relays(roster.live)
@@ -92,6 +132,19 @@ class Deployment(Runtime):
             text = "The run stops only at the end of the segment, after round %d: %s."
             log(WARNING, text, request.last, one_line(error))
             return None
+
+    def _hold_leases(self) -> None:
+        if self._leases:
+            removed = [self._roster.members[node].node_id for node in self._roster.removed]
+            self._leases.hold(self._sites(), removed)
+
+    def _sites(self) -> dict[int, Site]:
+        """Return Flower node id -> site, for the live nodes."""
+        members = {node: self._roster.members[node] for node in sorted(self._roster.live)}
+        return {
+            one.node_id: Site(f"node {node} ({one.identity})", one.join_reply)
+            for node, one in members.items()
+        }
 
     def _to_probe(
         self, plan: Plan, order: Order, node: int, is_new: bool, relaying: dict[Pair, int]
@@ -135,6 +188,19 @@ class Deployment(Runtime):
             return loop.run(stop.run(peers, tickets))
         finally:
             loop.release()
+
+
+def can_lease(roster: Roster) -> bool:
+    """Return whether the ClientApps of all nodes can run at the same time.
+
+    Otherwise the first leases would keep the others from ever starting.
+    """
+    grid: Any = roster.grid
+    if hasattr(grid, "max_workers"):
+        return bool(grid.max_workers >= max(2, grid.num_nodes) and not grid.network)
+    here = socket.gethostname(), os.getpid()
+    replies = [member.join_reply for member in roster.members]
+    return not any(one.simulated or (one.host, one.process) == here for one in replies)
 
 
 def _start_s(spec: RunSpec) -> float:

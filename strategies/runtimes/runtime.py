@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
@@ -66,6 +67,20 @@ class Runtime(ABC):
         has_few_workers = place is Place.IN_PROCESS and self.sequential
         places = (place, Place.FEW_WORKERS) if has_few_workers else (place,)
         return (*places, Place.CLOCK) if self.network else places
+
+    @property
+    def all_live(self) -> bool:
+        """True if the orders of all live nodes go over leases."""
+        return False
+
+    @property
+    def lease_s(self) -> float:
+        """Seconds until the leases are due to end, between two rounds."""
+        return math.inf
+
+    def is_live(self, node: int) -> bool:
+        """Return whether the orders of a node go over a lease, which may still be starting."""
+        return False
 
     @abstractmethod
     def begin(self, spec: RunSpec, plan: Plan) -> Outcome:

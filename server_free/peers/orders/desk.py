@@ -81,6 +81,11 @@ class Desk:
         """Seconds since the ServerApp was last heard, or else since the desk was opened."""
         return time.monotonic() - self._heard_at
 
+    @property
+    def is_delivered(self) -> bool:
+        """True if the ServerApp has all reports so far."""
+        return self._stream.is_delivered
+
     def wait_for_call(self, timeout_s: float) -> bool:
         """Return whether the ServerApp has reached this desk, or does so in time."""
         with self._changed:

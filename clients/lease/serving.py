@@ -1,0 +1,124 @@
+"""Takes messages from the own peer and gives them to the ClientApp, until the lease ends."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from logging import ERROR, WARNING
+from typing import TYPE_CHECKING
+
+from flwr.app import Context, Error, Message, Metadata, RecordDict
+from flwr.clientapp import ClientApp
+
+from ...server_free.errors import GossipError, PeerError, one_line
+from ...server_free.flower_internals import (
+    ErrorCode,
+    message_with,
+    pack,
+    unpack,
+    without_lifespan,
+)
+from ...server_free.leases.messages import LeaseReply, LeaseRequest
+from ...server_free.support.logs import log
+
+if TYPE_CHECKING:
+    from ...server_free.peers.orders.desk import Desk
+
+_LOOK_S = 0.5
+"""Seconds between two looks at how long the ServerApp has been silent."""
+
+_in_work: dict[str, tuple[Desk, int]] = {}
+"""Message id -> the desk and the number of the messages of leases that this process is handling."""
+
+
+def has_lease(metadata: Metadata) -> bool:
+    """Return whether the message that is being handled has come over a lease."""
+    return metadata.message_id in _in_work
+
+
+def send_interim(metadata: Metadata, content: RecordDict) -> bool:
+    """Send records to the ServerApp ahead of the reply to a message; return False without a lease.
+
+    This does not wait. The records are lost if the connection breaks for good.
+    """
+    found = _in_work.get(metadata.message_id)
+    if found is None:
+        return False
+    desk, number = found
+    try:
+        desk.report(number, b"".join(pack(message_with(content, metadata))), is_final=False)
+    except PeerError:  # too much is waiting already
+        return False
+    return True
+
+
+def serve_lease(request: LeaseRequest, app: ClientApp, ctxt: Context, local: str) -> LeaseReply:
+    """Answer the messages that come through the peer at ``local``, and return how that ended."""
+    from ...server_free.peers.orders.desk import Desk  # runs in one process need no gRPC
+
+    with Desk(local, request.invitation, return_s=request.return_s) as desk:
+        if not desk.wait_for_call(request.call_s):
+            desk.close(0.0)
+            return LeaseReply(ending="uncalled")
+        # The lifespan was entered for the lease's own message, and is still open.
+        return _Lease(desk, without_lifespan(app), ctxt, request).serve()
+
+
+@dataclass(slots=True)
+class _Lease:
+    desk: Desk
+    app: ClientApp
+    ctxt: Context
+    request: LeaseRequest
+    _taken: int = 0
+    _reply: bytes = b""  # the last one, until the ServerApp has it
+
+    def serve(self) -> LeaseReply:
+        from ...server_free.peers.orders.desk import LeaseEnded
+
+        desk, silence_s = self.desk, self.request.silence_s
+        try:
+            while self._answer_next() or desk.silent_s < silence_s:
+                if desk.is_delivered:
+                    self._reply = b""
+            reason = f"the ServerApp has been silent for {silence_s:g} s"
+        except LeaseEnded:
+            reason = ""
+        except GossipError as error:
+            reason = one_line(error)
+        if reason:
+            log(WARNING, "gossip_mod: the lease ends, since %s", reason)
+        # Nobody listens any more, so a reply that is still on its way goes through Flower.
+        is_delivered = desk.close(0.0)
+        return LeaseReply(
+            ending="cut" if reason else "told",
+            reason=reason,
+            taken=self._taken,
+            reply=b"" if is_delivered else self._reply,
+        )
+
+    def _answer_next(self) -> bool:
+        """Answer a message if one comes soon, and return whether one did."""
+        order = self.desk.next(_LOOK_S)
+        if order is None:
+            return False
+        self._reply = b""  # the ServerApp sends a message only after the previous reply
+        number, message = order[0], unpack(order[1])
+        del order  # it may hold a model, which the app frees as soon as it can
+        self._taken = number
+        _in_work[message.metadata.message_id] = self.desk, number
+        try:
+            self._reply = b"".join(_reply_of(self.app, message, self.ctxt))
+        finally:
+            del _in_work[message.metadata.message_id]
+        self.desk.report(number, self._reply)
+        return True
+
+
+def _reply_of(app: ClientApp, message: Message, ctxt: Context) -> list[bytes]:
+    """Return the packed reply of the app. An exception becomes the same error as in Flower."""
+    try:
+        return pack(app(message, ctxt))
+    except Exception as error:
+        log(ERROR, "ClientApp raised an exception", exc_info=error)
+        reason = f"{type(error)}:<'{error}'>".encode(errors="backslashreplace").decode()
+        return pack(Message(Error(ErrorCode.CLIENT_APP_RAISED_EXCEPTION, reason), reply_to=message))

@@ -1,0 +1,63 @@
+"""The Flower message that begins a lease, and the reply that ends it."""
+
+from __future__ import annotations
+
+from typing import Any, ClassVar, Literal
+
+import msgspec
+
+from ..messages import Count, Payload, Seconds
+
+Ending = Literal["told", "uncalled", "cut"]
+"""The ServerApp has ended a lease, has never reached the client, or has lost it later."""
+
+
+class _Encoded(Payload, frozen=True, kw_only=True):
+    def _fields(self) -> dict[str, Any]:
+        return {"fields": msgspec.msgpack.encode(self)}
+
+
+class LeaseRequest(_Encoded, frozen=True, kw_only=True):
+    """Asks a client to take its further messages from its peer.
+
+    Attributes
+    ----------
+    invitation : bytes
+        The keys with which the client and the ServerApp find and trust each other.
+    call_s : float
+        Seconds for which the client waits for the ServerApp's first call.
+    silence_s : float
+        Seconds without a word from the ServerApp after which an idle client ends the lease.
+    return_s : float
+        Seconds for which the client's own peer may be away.
+    """
+
+    KIND: ClassVar[str] = "lease request"
+
+    invitation: bytes
+    call_s: Seconds
+    silence_s: Seconds
+    return_s: Seconds
+
+
+class LeaseReply(_Encoded, frozen=True, kw_only=True):
+    """Ends a lease.
+
+    Attributes
+    ----------
+    ending : Ending
+        The way in which it has ended.
+    reason : str
+        The client's error, if it had one.
+    taken : int
+        The number of messages that the client has taken. Later ones can be sent again.
+    reply : bytes
+        The packed reply to the last of them, if the ServerApp may not have it.
+    """
+
+    KIND: ClassVar[str] = "lease reply"
+
+    ending: Ending
+    reason: str = ""
+    taken: Count = 0
+    reply: bytes = b""

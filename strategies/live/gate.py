@@ -1,0 +1,63 @@
+"""The rule by which two runs on the same SuperNodes do not block each other.
+
+A SuperNode works for one run at a time. If each of two runs held half of the sites, their clients
+would wait for neighbours that never start. So a run sends nothing until all its leases have begun.
+If that takes long, it releases those that it has, and asks again after a random delay.
+"""
+
+from __future__ import annotations
+
+import random
+from dataclasses import dataclass, field
+from enum import Enum, auto
+
+PATIENCE_S = 20.0
+"""The first wait for the other leases is between this and twice as long; each further one doubles,
+since the others may only be slow to start."""
+
+
+class Step(Enum):
+    """The next step of a run whose leases are starting."""
+
+    WAIT = auto()
+    RELEASE = auto()
+    OPEN = auto()
+    """All leases have begun."""
+    GIVE_UP = auto()
+    """Go on without the missing leases: the messages of their nodes wait for them."""
+
+
+@dataclass(slots=True)
+class Gate:
+    """Holds back the messages of a run until the leases of the ``awaited`` nodes have begun."""
+
+    awaited: set[int]
+    longest_s: float
+    """The limit for all waits together, from the first lease that has begun."""
+    _patience_s: float = field(default_factory=lambda: PATIENCE_S)
+    _release_at: float | None = None
+    _give_up_at: float | None = None
+    # Not the global generator: the project's strategy samples with it, and two runs may seed alike.
+    _random: random.Random = field(default_factory=random.SystemRandom)
+
+    def step(self, now: float, num_begun: int, num_missing: int) -> Step:
+        """Return what to do, given how many of the awaited leases have begun."""
+        if not num_missing:
+            return Step.OPEN
+        if not num_begun:  # this run is in nobody's way
+            return Step.WAIT
+        if self._give_up_at is None:
+            self._give_up_at = now + self.longest_s
+        if self._release_at is None:
+            self._release_at = now + self._patience_s * self._random.uniform(1.0, 2.0)
+        if now >= self._give_up_at:
+            return Step.GIVE_UP
+        if now < self._release_at:
+            return Step.WAIT
+        self._release_at = None
+        self._patience_s *= 2
+        return Step.RELEASE
+
+    def delay_s(self) -> float:
+        """Return the seconds between a release and the next attempt."""
+        return PATIENCE_S * self._random.uniform(0.1, 0.4)

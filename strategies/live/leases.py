@@ -1,0 +1,322 @@
+"""The leases of a run: when they begin and end, and which way each message takes."""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from logging import DEBUG, INFO
+
+from flwr.app import ConfigRecord, Error, Message, MessageType, RecordDict
+
+from ...server_free.errors import GossipError, WireError
+from ...server_free.flower_internals import ErrorCode, unpack_reply
+from ...server_free.leases.messages import LeaseReply, LeaseRequest
+from ...server_free.messages import MAX_COUNT, MAX_SECONDS, MAX_TEXT, RECORD, read
+from ...server_free.peers.orders.lines import Arrived, Gone, Lines, Report
+from ...server_free.peers.orders.ways import PeerAddress
+from ...server_free.support.logs import brief, listed, log, warn_once
+from .gate import Gate, Step
+from .lease import Lease, Parcel, Phase, Site
+from .mailbox import Mailbox
+from .terms import LEASE_S, Terms
+
+_UNCALLED = (
+    "The ServerApp cannot call the peer of %s: %s. Flower's messages carry its orders "
+    "instead, which takes several seconds for each. Let the ServerApp's machine reach that port, "
+    "or start 'flwr-gossip relay' and give the strategy relay=\"HOST:PORT\"."
+)
+
+
+@dataclass(slots=True)
+class Leases:
+    """The state of all leases, by Flower node id. Any thread may call its methods.
+
+    None of them waits. What must be sent through Flower is left for :meth:`for_flower`.
+    """
+
+    lines: Lines
+    mailbox: Mailbox
+    terms: Terms
+    changed: threading.Event = field(default_factory=threading.Event)
+    """Set when there is something to send through Flower, or to expect from it."""
+    _lock: threading.RLock = field(default_factory=threading.RLock)
+    _leases: dict[int, Lease] = field(default_factory=dict)
+    _gate: Gate | None = None
+    _has_begun: bool = False
+    _due_at: float = math.inf
+    _num_rounds: int = 0  # of the current leases
+    _for_flower: list[Parcel] = field(default_factory=list)
+    _uncalled: dict[int, tuple[Site, float]] = field(default_factory=dict)  # with the time
+    _cut: set[int] = field(default_factory=set)  # their next message goes through Flower
+    _logged: set[str] = field(default_factory=set)
+
+    # ----- called by the run
+
+    def hold(self, sites: Mapping[int, Site], removed: Collection[int] = ()) -> None:
+        """Give a lease to each of the ``sites`` that can have one, and end those of ``removed``."""
+        with self._lock:
+            for node_id in self._leases.keys() & set(removed):
+                self._leases[node_id].expire(None)
+            for node_id, site in sites.items():
+                lease = self._leases.get(node_id)
+                if lease is None and self._may_lease(node_id, site):
+                    self._leases[node_id] = Lease(site)
+                    self.changed.set()
+                elif lease is not None and (lease.successor or lease).site.peer != site.peer:
+                    lease.expire(Lease(site))
+            if not self._has_begun:
+                self._has_begun = True
+                self._gate = Gate(set(sites), self.terms.longest_wait_s)
+            self._advance()
+
+    def begin_rounds(self, num_rounds: int, sites: Mapping[int, Site]) -> None:
+        """Renew all leases before these rounds, if that is due; only ``sites`` get a new one."""
+        with self._lock:
+            now, most = time.monotonic(), self.terms.num_rounds or math.inf
+            self._num_rounds += num_rounds
+            is_full = self._num_rounds > max(most, num_rounds)
+            if now < self._due_at and not is_full:
+                return
+            log(DEBUG, "The leases end, and new ones are asked for.")
+            self._num_rounds = num_rounds
+            self._due_at = math.inf
+            uncalled = self._uncalled.items()
+            self._uncalled = {id: one for id, one in uncalled if now - one[1] < LEASE_S}
+            for node_id, lease in self._leases.items():
+                if lease.phase is not Phase.ASKED or node_id not in sites:  # else it is still new
+                    lease.expire(Lease(sites[node_id]) if node_id in sites else None)
+            # A node that still works on an earlier message follows when it is done.
+            busy = {node_id for node_id, lease in self._leases.items() if lease.running}
+            self._gate = Gate(sites.keys() - busy, self.terms.longest_wait_s)
+            self.hold(sites)
+
+    def accept(self, node_id: int) -> bool:
+        """Return whether a message for this node goes over its lease."""
+        with self._lock:
+            self._cut.discard(node_id)
+            return node_id in self._leases
+
+    def send(self, parcel: Parcel) -> None:
+        """Send a message for which :meth:`accept` was true; its reply comes to the mailbox."""
+        node_id = parcel.bare.metadata.dst_node_id
+        with self._lock:
+            if lease := self._leases.get(node_id):
+                lease.waiting.append(parcel)
+                self._advance_one(node_id, lease)
+            else:  # it has just ended
+                self._for_flower.append(parcel)
+                self.changed.set()
+
+    def is_live(self, node_id: int) -> bool:
+        """Return whether the node has a lease, or will have one for its next message."""
+        with self._lock:
+            return node_id not in self._uncalled and node_id not in self._cut
+
+    @property
+    def left_s(self) -> float:
+        """Seconds until the leases are due."""
+        return min(self.terms.lease_s, max(0.0, self._due_at - time.monotonic()))
+
+    def end(self, kept: Collection[str]) -> None:
+        """End all leases. Only the messages with the ids ``kept`` are still answered."""
+        with self._lock:
+            self.mailbox.forget(self.mailbox.ids().difference(kept))
+            self._gate = None
+            for lease in self._leases.values():
+                lease.expire(None)
+            self._advance()
+            self.changed.set()
+
+    def nodes(self, only_idle: bool = False) -> set[int]:
+        """Return the nodes whose leases are not over."""
+        with self._lock:
+            return {id for id, one in self._leases.items() if not (only_idle and one.running)}
+
+    # ----- called by the threads of the keeper
+
+    @property
+    def is_changing(self) -> bool:
+        """True while leases begin or end."""
+        with self._lock:
+            return any(lease.is_changing for lease in self._leases.values())
+
+    def for_flower(self) -> tuple[list[Message], list[Parcel]]:
+        """Return the messages that begin leases now, and those that take Flower's way after all."""
+        with self._lock:
+            self._advance()
+            now, requests = time.monotonic(), []
+            for node_id, lease in self._leases.items():
+                if lease.phase is Phase.DUE and now >= lease.not_before:
+                    lease.phase = Phase.ASKED
+                    invitation = self.lines.invite(node_id, PeerAddress.of(lease.site.join_reply))
+                    requests.append(_request(node_id, invitation, self.terms))
+            parcels, self._for_flower = self._for_flower, []
+            return requests, [one for one in parcels if self.mailbox.is_wanted(one.id)]
+
+    def add_event(self, event: Arrived | Report | Gone) -> None:
+        """Take in what has come from a node's peer."""
+        with self._lock:
+            lease = self._leases.get(event.node)
+            if lease is None or lease.phase not in (Phase.ASKED, Phase.LIVE):
+                return
+            if isinstance(event, Arrived):
+                lease.phase = Phase.LIVE
+                self._advance()
+            elif isinstance(event, Gone):  # Flower's reply will say why
+                self._hang_up(event.node, lease)
+            elif lease.running and event.number == lease.num_sent:
+                asked = lease.running.bare
+                if event.is_final:
+                    lease.finish()
+                _deliver(self.mailbox, event.data, asked, event.is_final)
+                self._advance_one(event.node, lease)
+
+    def add_reply(self, reply: Message) -> None:
+        """Take in Flower's reply to the message of a lease, which is then over."""
+        node_id = reply.metadata.src_node_id
+        with self._lock:
+            lease = self._leases[node_id]
+            problem = self.lines.problem(node_id) if lease.phase is Phase.ASKED else ""
+            self.lines.end(node_id)
+            if reply.has_error():
+                _pass_on_error(self.mailbox, lease, reply.error)
+                self._remove(node_id, lease.successor)
+                return
+            told = _read_reply(reply)
+            _settle_running(self.mailbox, lease, told)
+            if told.ending == "uncalled":
+                self._uncalled[node_id] = lease.site, time.monotonic()
+                name = lease.site.name
+                why = brief(told.reason or problem or "no answer", MAX_TEXT)
+                if not lease.is_expired or lease.successor:
+                    warn_once(self._logged, name, _UNCALLED, name, why)
+            elif told.ending == "cut":
+                log(DEBUG, "The lease of %s has ended: %s", lease.site.name, brief(told.reason))
+                if not lease.waiting:  # if its peer is gone, a new lease would only delay the error
+                    self._cut.add(node_id)
+            self._remove(node_id, lease.successor if told.ending == "told" else None)
+
+    # ----- with the lock held
+
+    def _may_lease(self, node_id: int, site: Site) -> bool:
+        if node_id in self._uncalled and self._uncalled[node_id][0].peer != site.peer:
+            del self._uncalled[node_id]
+        return self.is_live(node_id)
+
+    def _advance(self) -> None:
+        if self._gate:
+            self._pass_gate(self._gate)
+        for node_id, lease in list(self._leases.items()):
+            self._advance_one(node_id, lease)
+
+    def _pass_gate(self, gate: Gate) -> None:
+        now = time.monotonic()
+        awaited = [self._leases[node_id] for node_id in gate.awaited & self._leases.keys()]
+        begun = [lease for lease in awaited if lease.has_begun]
+        missing = [lease.site.name for lease in awaited if not lease.has_begun]
+        step = gate.step(now, len(begun), len(missing))
+        if step is Step.RELEASE:
+            text = "No ClientApp has started yet on %s, which may work for another run. %s"
+            log(INFO, text, listed(missing), "The other nodes are released, and asked again.")
+            not_before = now + gate.delay_s()
+            for lease in begun:
+                lease.expire(Lease(lease.site, not_before))
+        elif step is not Step.WAIT:
+            if step is Step.GIVE_UP:
+                log(INFO, "The run begins its next round without waiting for %s.", listed(missing))
+            self._gate = None
+            self._due_at = now + self.terms.lease_s
+
+    def _advance_one(self, node_id: int, lease: Lease) -> None:
+        """End a lease or send its next message, if it is time for that."""
+        if lease.is_expired and lease.phase is Phase.DUE:
+            self._remove(node_id, lease.successor)
+        elif lease.phase is not Phase.LIVE or lease.running:
+            return
+        elif lease.is_expired:
+            self._hang_up(node_id, lease)
+        elif self._gate is None:
+            while lease.waiting and not self.mailbox.is_wanted(lease.waiting[0].id):
+                lease.waiting.popleft()
+            if lease.waiting:
+                self.lines.send(node_id, b"".join(lease.take_next().pieces))
+
+    def _hang_up(self, node_id: int, lease: Lease) -> None:
+        self.lines.end(node_id)
+        lease.phase = Phase.ENDED
+        self.changed.set()
+
+    def _remove(self, node_id: int, successor: Lease | None) -> None:
+        """Pass the waiting messages of a lease that is over on to the next one, or to Flower."""
+        waiting = self._leases.pop(node_id).waiting
+        if successor is None:
+            self._for_flower += waiting
+        else:
+            successor.waiting.extend(waiting)
+            self._leases[node_id] = successor
+        self.changed.set()
+
+
+def _request(node_id: int, invitation: bytes, terms: Terms) -> Message:
+    request = LeaseRequest(
+        invitation=invitation,
+        call_s=terms.call_s,
+        silence_s=terms.silence_s,
+        return_s=terms.peer_timeout_s,
+    )
+    content = RecordDict({RECORD: ConfigRecord(request.to_values())})
+    message = Message(content, node_id, MessageType.TRAIN)
+    # It must outlive all messages of its last round.
+    message.metadata.ttl = min(message.metadata.ttl + 16 * terms.timeout_s, MAX_SECONDS)
+    return message
+
+
+def _read_reply(reply: Message) -> LeaseReply:
+    """Return a node's last word. One that cannot be read counts as a lease that never began."""
+    record = reply.content.get(RECORD)
+    values = dict(record.items()) if isinstance(record, ConfigRecord) else {}
+    try:
+        return read(LeaseReply, values, "the node")
+    except GossipError as error:
+        # It may have taken any message, and none must run twice.
+        return LeaseReply(ending="uncalled", reason=str(error), taken=MAX_COUNT)
+
+
+def _deliver(mailbox: Mailbox, data: bytes, asked: Message, is_final: bool = True) -> None:
+    try:
+        reply = unpack_reply(data, asked)
+    except WireError as error:
+        mailbox.put_error(asked, Error(ErrorCode.UNKNOWN, f"its reply is invalid: {error}"))
+        return
+    if is_final or reply.has_content():
+        mailbox.put(reply, is_final)
+
+
+def _settle_running(mailbox: Mailbox, lease: Lease, told: LeaseReply) -> None:
+    """Answer the message that was running when a client ended its lease, or let it wait again."""
+    running = lease.finish()
+    if running is None:
+        return
+    if told.taken < lease.num_sent:
+        lease.waiting.appendleft(running)
+    elif told.reply:
+        _deliver(mailbox, told.reply, running.bare)
+    else:
+        reason = f"its reply was lost when its lease ended: {brief(told.reason, MAX_TEXT)}"
+        mailbox.put_error(running.bare, Error(ErrorCode.REPLY_MESSAGE_UNAVAILABLE, reason))
+
+
+def _pass_on_error(mailbox: Mailbox, lease: Lease, error: Error) -> None:
+    """Give the error of a lease's own message to those that would have got it without a lease."""
+    running = lease.finish()
+    if running is not None:
+        lease.waiting.appendleft(running)
+    if error.code == ErrorCode.NODE_UNAVAILABLE:
+        num_failed = len(lease.waiting)
+    else:  # a ClientApp that dies between two messages has lost nothing
+        num_failed = int(running is not None or (lease.num_sent == 0 and bool(lease.waiting)))
+    for _ in range(num_failed):
+        mailbox.put_error(lease.waiting.popleft().bare, error)

@@ -1,0 +1,148 @@
+"""The replies to the messages that go over leases, until their senders pull them."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Collection, Iterable
+from copy import copy
+from itertools import count
+from uuid import uuid4
+
+from flwr.app import ConfigRecord, Error, Message, RecordDict
+from flwr.serverapp import Grid
+
+from ...server_free.flower_internals import ErrorCode, message_with, set_message_id
+from ...server_free.messages import RECORD
+
+ATTRIBUTE = "_flwr_gossip_mailbox"
+"""The attribute of a grid whose messages go over leases."""
+
+_EXPIRED = "Error: Message Unavailable - The message has expired before its reply came."
+
+
+def mailbox_of(grid: Grid) -> Mailbox | None:
+    """Return the mailbox of a grid whose messages go over leases, else None."""
+    return getattr(grid, "__dict__", {}).get(ATTRIBUTE)
+
+
+class Mailbox:
+    """Open messages and their replies, by message id. Any thread may call its methods."""
+
+    def __init__(self) -> None:
+        self._changed = threading.Condition()
+        self._open: dict[str, Message] = {}  # without content; until the reply is pulled
+        self._of_project: set[str] = set()
+        self._replies: dict[str, Message] = {}
+        self._interim: dict[str, list[Message]] = {}
+        self._failure: BaseException | None = None
+        self._prefix = f"lease-{uuid4().hex}-"
+        self._numbers = count(1)
+
+    def new_id(self) -> str:
+        """Return an id that no other message has."""
+        return f"{self._prefix}{next(self._numbers)}"
+
+    def has_issued(self, message_id: str | None) -> bool:
+        """Return whether an id is one of :meth:`new_id`, which Flower does not know."""
+        return str(message_id).startswith(self._prefix)
+
+    def add(self, message: Message) -> Message:
+        """Expect a reply to a message, and return the message without its content."""
+        message_id = message.metadata.message_id
+        bare = message_with(RecordDict(), copy(message.metadata))
+        record = message.content.get(RECORD) if message.has_content() else None
+        with self._changed:
+            self._open[message_id] = bare
+            if not isinstance(record, ConfigRecord):
+                self._of_project.add(message_id)
+        return bare
+
+    def ids(self) -> set[str]:
+        """Return the messages whose replies have not been pulled."""
+        with self._changed:
+            return set(self._open)
+
+    def ids_of_project(self) -> set[str]:
+        """Return those of :meth:`ids` that the user's code has sent."""
+        with self._changed:
+            return set(self._of_project)
+
+    def is_wanted(self, message_id: str) -> bool:
+        """Return whether somebody may still wait for the reply to a message."""
+        with self._changed:
+            self._expire([message_id])
+            return message_id in self._open and message_id not in self._replies
+
+    def put(self, reply: Message, is_final: bool = True) -> None:
+        """Keep a reply and wake its sender. One that comes too late is dropped, as in Flower."""
+        asked = reply.metadata.reply_to_message_id
+        with self._changed:
+            if not self.is_wanted(asked):
+                return
+            if is_final:
+                self._replies[asked] = reply
+            else:
+                self._interim.setdefault(asked, []).append(reply)
+            self._changed.notify_all()
+
+    def put_error(self, asked: Message, error: Error) -> None:
+        """Keep an error as the reply to ``asked``."""
+        self.put(Message(error, reply_to=asked))
+
+    def fail(self, error: BaseException) -> None:
+        """Raise ``error`` in all who wait for replies, since none will come any more."""
+        with self._changed:
+            self._failure = error
+            self._changed.notify_all()
+
+    def take(self, message_ids: Collection[str]) -> list[Message]:
+        """Return the replies to these messages that have arrived; each only once."""
+        with self._changed:
+            self._expire(message_ids)
+            found = [self._replies.pop(one) for one in message_ids if one in self._replies]
+            if self._failure and message_ids and not found:
+                raise self._failure
+            for reply in found:
+                set_message_id(reply, self.new_id())
+                self._close(reply.metadata.reply_to_message_id)
+        return found
+
+    def take_interim(self, message_ids: Iterable[str]) -> list[Message]:
+        """Return the interim replies to these messages; each only once."""
+        with self._changed:
+            return [reply for one in message_ids for reply in self._interim.pop(one, ())]
+
+    def forget(self, message_ids: Iterable[str]) -> None:
+        """Drop all replies to these messages, and do not send those that still wait."""
+        with self._changed:
+            for message_id in message_ids:
+                self._close(message_id)
+                self._replies.pop(message_id, None)
+                self._interim.pop(message_id, None)
+
+    def wait(self, message_ids: Collection[str], timeout_s: float, interim: bool = False) -> None:
+        """Wait for a reply to one of these messages, or also for an ``interim`` one."""
+
+        def has_news() -> bool:
+            if interim and not self._interim.keys().isdisjoint(message_ids):
+                return True
+            return not self._replies.keys().isdisjoint(message_ids)
+
+        with self._changed:
+            self._changed.wait_for(has_news, timeout_s)
+
+    def _close(self, message_id: str) -> None:
+        self._open.pop(message_id, None)
+        self._of_project.discard(message_id)
+
+    def _expire(self, message_ids: Iterable[str]) -> None:
+        """Answer the messages whose time to live has passed, as the SuperLink does."""
+        now = time.time()
+        for message_id in message_ids:
+            asked = self._open.get(message_id)
+            if asked is None or message_id in self._replies:
+                continue
+            if asked.metadata.created_at + asked.metadata.ttl < now:
+                error = Error(ErrorCode.MESSAGE_UNAVAILABLE, _EXPIRED)
+                self._replies[message_id] = Message(error, reply_to=asked)

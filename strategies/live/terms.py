@@ -1,0 +1,42 @@
+"""The times of a run's leases."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+LEASE_S = 600.0
+"""Seconds after which the leases end, so that other runs get their turn, and Flower saves each
+node's ``Context.state``. New ones cost 6 to 10 s."""
+
+CALL_S = 10.0
+"""Seconds for which a client waits for the first call, unless ``peer_timeout`` is more."""
+
+
+@dataclass(frozen=True, slots=True)
+class Terms:
+    """The options of a run that decide about its leases."""
+
+    timeout_s: float
+    peer_timeout_s: float
+    num_rounds: int | None
+    """The option ``rounds_per_message``."""
+
+    @property
+    def lease_s(self) -> float:
+        """The length of a lease. Another run with the same timeout can wait for its end."""
+        return min(LEASE_S, self.timeout_s / 4)
+
+    @property
+    def longest_wait_s(self) -> float:
+        """The time for which messages are held back because other leases have not begun."""
+        return self.timeout_s / 4
+
+    @property
+    def call_s(self) -> float:
+        """The time for which a client waits for the ServerApp's first call."""
+        return max(CALL_S, self.peer_timeout_s)
+
+    @property
+    def silence_s(self) -> float:
+        """The time after which an idle client takes a silent ServerApp for gone."""
+        return 2 * self.call_s
