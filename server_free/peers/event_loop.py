@@ -138,6 +138,11 @@ class ForkSafeLoop:
             with self._lock:
                 self._calls -= 1
 
+    @property
+    def is_idle(self) -> bool:
+        """True if no thread is in the middle of a call."""
+        return self._calls == 0
+
     def run(self, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run ``call`` in the loop and return its result."""
         with self.in_use() as thread:

@@ -14,6 +14,7 @@ from ...errors import PeerUnreachable
 from ...support.platforms import check_peers_can_run
 from ..types import PeerInfo, RunContext
 from .interface import PeerClient as PeerClient
+from .spares import current_spares
 
 
 def connect(
@@ -28,7 +29,7 @@ def connect(
 
     Registers the training and its key there. If ``context.segment`` is not empty, the client also
     attaches to that segment: from then on the peer notices when this process ends, however it ends,
-    and can tell the nodes that wait for its models.
+    and can tell the nodes that wait for its models. See also :func:`.spares.keep_connections`.
 
     Parameters
     ----------
@@ -57,7 +58,7 @@ def connect(
     from .subprocess import PeerClientProcess
 
     kind = PeerClientProcess if overlaps else GrpcPeerClient
-    return kind(local, context, timeout_s=timeout_s, return_s=return_s)
+    return kind(local, context, timeout_s=timeout_s, return_s=return_s, spares=current_spares.get())
 
 
 def describe(local: str, *, timeout_s: float = 10.0) -> PeerInfo:

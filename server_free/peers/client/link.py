@@ -38,10 +38,12 @@ from .fetch import FetchState, Wanted
 from .interface import PeerClient
 from .local_peer import CLOSE_S, LocalPeerClient
 from .missing import MissingNodes
-from .node_peers import NodePeers
+from .node_peers import NodeConnections, NodePeers
 from .own_peer import OwnPeer, Registration
 from .receive import ReceiveWindow
+from .redial import RedialingChannel
 from .routes import DIAGNOSE_S
+from .spares import Spares
 
 T = TypeVar("T")
 LONG_WAIT_S = 1.0
@@ -70,6 +72,40 @@ def _ask_once(local: str, timeout_s: float, call: Callable[[LocalPeerClient], Aw
         loop.release()
 
 
+class _IdleConnections:
+    """The connections of a closed client of the peer at ``local``. A fork closes them."""
+
+    def __init__(self, local: str) -> None:
+        self.local = local
+        self._own: RedialingChannel | None = None
+        self._nodes: NodeConnections | None = None
+        self._loop = ForkSafeLoop(self._disconnect, lambda: None, CLOSE_S)
+
+    def keep(self, own: RedialingChannel | None, nodes: NodeConnections) -> None:
+        """Take over connections, in the loop."""
+        self._own = own
+        self._nodes = nodes
+
+    def watch_forks(self) -> None:
+        """Close the connections before a fork."""
+        suspend_during_forks(self._loop)
+
+    def hand_over(self) -> tuple[RedialingChannel | None, NodeConnections | None]:
+        """Give up the connections, in the loop."""
+        kept = self._own, self._nodes
+        self._own = self._nodes = None
+        return kept
+
+    def close(self) -> None:
+        """Close the connections that were not handed over, and release the loop."""
+        self._loop.close(self._disconnect)
+
+    async def _disconnect(self) -> None:
+        for one in self.hand_over():
+            if one is not None:
+                await one.close()
+
+
 class GrpcPeerClient(PeerClient):
     """A peer client over gRPC; see :class:`.connect.PeerClient`.
 
@@ -78,9 +114,16 @@ class GrpcPeerClient(PeerClient):
     """
 
     def __init__(
-        self, local: str, context: RunContext, *, timeout_s: float, return_s: float
+        self,
+        local: str,
+        context: RunContext,
+        *,
+        timeout_s: float,
+        return_s: float,
+        spares: Spares | None = None,
     ) -> None:
         self.context = context
+        self._spares = spares
         self._planned_last = context.last
         self._return_s = return_s
         self._bytes_published = 0
@@ -89,12 +132,31 @@ class GrpcPeerClient(PeerClient):
         self._fetches = FetchState(context, self._missing)
         self._peers = NodePeers(context, self._own, self._fetches)
         self._loop = ForkSafeLoop(self._disconnect, self._own.notify, 3 * CLOSE_S)
+        idle = spares.take(_IdleConnections) if spares else None
         try:
-            self._loop.run(self._own.connect)
+            self._loop.run(partial(self._connect, idle))
         except BaseException:
+            self._spares = None
             self.close()
             raise
+        finally:
+            if idle is not None:
+                idle.close()
         suspend_during_forks(self._loop)
+
+    async def _connect(self, idle: _IdleConnections | None) -> None:
+        is_same_peer = idle is not None and idle.local == self._own.address
+        own, nodes = idle.hand_over() if idle and is_same_peer else (None, None)
+        if own is not None:
+            self._own.adopt(own)
+        try:
+            await self._own.connect()
+        except BaseException:
+            if nodes is not None:
+                await nodes.close()
+            raise
+        if nodes is not None:  # only now are the own peer's keys and its gateway known
+            await self._peers.adopt(nodes)
 
     def publish(
         self, id: ModelId, model: Model, readers: Collection[int], *, keep: bool = False
@@ -189,10 +251,25 @@ class GrpcPeerClient(PeerClient):
         self._fetches.buffers.clear()
 
     def close(self, failure: str | None = None) -> None:
-        """Detach from the own peer and close all connections; further calls do nothing."""
-        if not self._loop.is_closed:
-            self._fetches.buffers.close()
+        """Detach from the own peer and give up all connections; further calls do nothing."""
+        if self._loop.is_closed:
+            return
+        self._fetches.buffers.close()
+        # Closing the channels is what ends the fetches of other threads.
+        if self._spares is None or failure is not None or not self._loop.is_idle:
             self._loop.close(partial(self._disconnect, failure, for_good=True))
+            return
+        idle = _IdleConnections(self._own.address)
+
+        async def hand_over() -> None:
+            own = await self._own.hand_over(None, for_good=True)
+            idle.keep(own, await self._peers.hand_over())
+
+        try:
+            self._loop.close(hand_over)
+        finally:
+            idle.watch_forks()
+            self._spares.put(idle)
 
     async def _disconnect(self, failure: str | None = None, *, for_good: bool = False) -> None:
         await self._own.disconnect(failure, for_good=for_good)

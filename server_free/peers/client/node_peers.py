@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Collection
-from dataclasses import replace
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, replace
 from functools import partial
 
 from ...arrays.models import Model
@@ -18,6 +18,26 @@ from .own_peer import OwnPeer
 from .probe import PROBE_S, Prober, with_proxy_note
 from .redial import RedialingChannel
 from .routes import DIRECT_S, RECONNECT_S, Routes
+
+
+@dataclass(frozen=True, slots=True)
+class NodeConnections:
+    """The channels of a closed client, and what it has learned about their peers.
+
+    ``owner`` is all that they depend on, apart from their targets. ``direct`` are the targets that
+    have passed the test of the direct way.
+    """
+
+    owner: object
+    channels: Mapping[Target, RedialingChannel]
+    direct: frozenset[Target]
+    challenges: Mapping[str, bytes]
+    small: frozenset[str]
+
+    async def close(self) -> None:
+        """Close the channels."""
+        for channel in self.channels.values():
+            await channel.close()
 
 
 class NodePeers:
@@ -123,6 +143,40 @@ class NodePeers:
             dial = partial(open_node_channel, target, self._own.registration.info.tls_files)
             self._channels[target] = RedialingChannel(dial)
         return self._channels[target]
+
+    async def adopt(self, earlier: NodeConnections) -> None:
+        """Take over the connections that this client would make in the same way; close the rest."""
+        direct = {target_of(self._context, node): node for node in self._nodes()}
+        gateway = self._own.registration.gateway
+        tunnels = {replace(one, gateway=gateway, node=node) for one, node in direct.items()}
+        is_same = earlier.owner == self._owner()
+        for target, channel in earlier.channels.items():
+            if is_same and (target in direct or target in tunnels) and channel.is_connected:
+                self._channels[target] = channel
+            else:
+                await channel.close()
+        if is_same:
+            proven = earlier.direct & self._channels.keys()
+            self._routes.trust(frozenset(direct[target] for target in proven))
+            self._fetches.challenges.update(earlier.challenges)
+            self._fetches.small.update(earlier.small)
+
+    async def hand_over(self) -> NodeConnections:
+        """Give up the connections without closing them. No request may be under way."""
+        await self._routes.cancel_tests()
+        channels, self._channels = self._channels, {}
+        direct = frozenset(target_of(self._context, node) for node in self._routes.direct)
+        fetches = self._fetches
+        return NodeConnections(
+            self._owner(), channels, direct, fetches.challenges, frozenset(fetches.small)
+        )
+
+    def _owner(self) -> object:
+        """Return the run and the own peer's keys, with which the channels are made."""
+        return self._context.training, self._context.key, self._own.registration.info
+
+    def _nodes(self) -> set[int]:
+        return set(range(len(self._context.addresses))) - self._context.members.removed
 
     async def disconnect(self) -> None:
         """Drop all that belongs to gRPC; a later request connects again."""

@@ -152,6 +152,10 @@ class OwnPeer:
             self._channel = RedialingChannel(partial(open_channel, self.address), redials=False)
         return self._channel
 
+    def adopt(self, channel: RedialingChannel) -> None:
+        """Use the channel of an earlier client of the same peer; call this before all else."""
+        self._channel = channel
+
     async def connect(self, failed: LocalPeerClient | None = None) -> LocalPeerClient:
         """Return a connection on which the client is attached; ``failed`` is one that has broken.
 
@@ -205,13 +209,19 @@ class OwnPeer:
 
     async def disconnect(self, failure: str | None = None, *, for_good: bool = False) -> None:
         """Detach and drop all that belongs to gRPC; unless ``for_good``, a call connects again."""
+        channel = await self.hand_over(failure, for_good=for_good)
+        if channel is not None:
+            await channel.close()
+
+    async def hand_over(self, failure: str | None, *, for_good: bool) -> RedialingChannel | None:
+        """Do the same as :meth:`disconnect`, but return the channel instead of closing it."""
         await self._notifications.finish(CLOSE_S)
         self._is_closed = for_good
         await self._watchers.cancel()
         if self._peer is not None:
             await self._peer.detach(failure)  # this also ends a wait that was announced
-        if self._channel is not None:
-            await self._channel.close()
+        channel = self._channel
         self._peer = None
         self._channel = None
         self._connecting = asyncio.Lock()  # a lock belongs to its loop, and a fork brings a new one
+        return channel

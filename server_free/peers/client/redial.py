@@ -107,6 +107,11 @@ class RedialingChannel:
             line.idle_since = time.monotonic()
             self._close_if_unused(line)
 
+    @property
+    def is_connected(self) -> bool:
+        """True if gRPC has a connection, which a NAT may have forgotten nonetheless."""
+        return bool(self.line.channel.get_state() == grpc.ChannelConnectivity.READY)
+
     async def close(self) -> None:
         """End all attempts and close all lines."""
         self._redials = False

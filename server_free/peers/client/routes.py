@@ -96,6 +96,16 @@ class Routes:
             target = await self.target(node)
         return None if self._is_direct.get(node) else await self.probe_peer(target, node)
 
+    @property
+    def direct(self) -> frozenset[int]:
+        """The nodes to which the direct way has worked."""
+        return frozenset(node for node, is_direct in self._is_direct.items() if is_direct)
+
+    def trust(self, nodes: frozenset[int]) -> None:
+        """Take the direct way to ``nodes`` without a test, since it is still connected."""
+        self._is_direct.update(dict.fromkeys(nodes, True))
+        self.indirect -= nodes
+
     async def cancel_tests(self) -> None:
         """End the tests of direct ways that are under way; they begin again when needed."""
         await cancel(self._tests.values())

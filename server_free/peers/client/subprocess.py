@@ -38,6 +38,7 @@ from ...support.platforms import process_bytes
 from ..types import FetchTimeouts, Missing, ModelId, PeerInfo, RunContext, SegmentEnded, Traffic
 from .interface import PeerClient
 from .link import GrpcPeerClient
+from .spares import Spares
 
 POLL_S = 0.2
 
@@ -63,21 +64,12 @@ class _Reply(msgspec.Struct):
     error: tuple[int, str] | None = None
 
 
-class PeerClientProcess(PeerClient):
-    """A :class:`.link.GrpcPeerClient` in a child process, which ends with this client or process.
+class _ChildProcess:
+    """The child, which serves one client after the other."""
 
-    Any thread may call :meth:`close`. The calls that are under way then raise ``PeerError``.
-    After that, ``peak_bytes`` is the most memory that the child has had.
-    """
-
-    peak_bytes = 0
-
-    def __init__(
-        self, local: str, context: RunContext, *, timeout_s: float, return_s: float
-    ) -> None:
-        self.context = context
+    def __init__(self) -> None:
         self._pid = os.getpid()
-        self._control, theirs = _socket_pair()
+        self.control, theirs = _socket_pair()
         with theirs:
             self._process = subprocess.Popen(
                 [sys.executable, "-P", "-m", __name__, str(self._pid)],
@@ -85,10 +77,54 @@ class PeerClientProcess(PeerClient):
                 env={**os.environ, "PYTHONPATH": os.pathsep.join(map(str, sys.path))},
                 start_new_session=True,  # after Ctrl-C it still has to tell the peer
             )
+
+    @property
+    def is_ours(self) -> bool:
+        """False in a forked worker, which must leave the child alone."""
+        return os.getpid() == self._pid
+
+    @property
+    def is_alive(self) -> bool:
+        """True until the child has ended."""
+        return self._process.poll() is None
+
+    def close(self) -> None:
+        """End the child."""
+        if self.is_ours:
+            self._process.kill()
+            self._process.wait()
+            self.control.close()
+
+
+class PeerClientProcess(PeerClient):
+    """A :class:`.link.GrpcPeerClient` in a child process, which ends with this client or process.
+
+    With ``spares``, the child is left to the next client instead. Any thread may call
+    :meth:`close`. The calls that are under way then raise ``PeerError``. After that, ``peak_bytes``
+    is the most memory that the child has had.
+    """
+
+    peak_bytes = 0
+
+    def __init__(
+        self,
+        local: str,
+        context: RunContext,
+        *,
+        timeout_s: float,
+        return_s: float,
+        spares: Spares | None = None,
+    ) -> None:
+        self.context = context
+        self._spares = spares
+        self._lock = threading.Lock()  # guards the next two
+        self._num_unanswered = 0  # also calls that were given up, on which the child may still work
+        self._is_closed = False
+        self._child = _spare_child(spares) or _ChildProcess()
         try:
             self._call("connect", local, context, timeout_s, return_s)
         except BaseException:
-            self._end()
+            self._child.close()
             raise
 
     def publish(
@@ -126,18 +162,22 @@ class PeerClientProcess(PeerClient):
         return self._traffic
 
     def close(self, failure: str | None = None) -> None:
-        """Detach from the own peer and end the child; further calls do nothing."""
-        if os.getpid() == self._pid:  # a forked worker must leave the child alone
-            try:
-                with suppress(PeerError):
-                    self._call("close", failure)
-            finally:
-                self._end()
-
-    def _end(self) -> None:
-        self._process.kill()
-        self._process.wait()
-        self._control.close()
+        """Detach from the own peer and give up the child; further calls do nothing."""
+        if not self._child.is_ours:
+            return
+        with self._lock:
+            was_closed, self._is_closed = self._is_closed, True
+        if was_closed:
+            return
+        try:
+            with suppress(PeerError):
+                self._call("close", failure)
+        finally:
+            # Ending the child is what ends the calls of other threads.
+            if self._spares is None or failure is not None or self._num_unanswered:
+                self._child.close()
+            else:
+                self._spares.put(self._child)
 
     def _call(self, name: str, *arguments: object, model: Model | None = None) -> Any:
         (result,) = self._results(name, arguments, 1, model)
@@ -146,11 +186,15 @@ class PeerClientProcess(PeerClient):
     def _results(
         self, name: str, arguments: object, count: int, model: Model | None = None
     ) -> Iterator[Any]:
+        with self._lock:
+            if self._is_closed and name != "close":  # the child may serve another client by now
+                raise PeerError("this peer client is closed; open another one with connect()")
+            self._num_unanswered += count
         mine, theirs = _socket_pair()
         try:
             with mine:
                 with theirs:
-                    socket.send_fds(self._control, [b"."], [theirs.fileno()])
+                    socket.send_fds(self._child.control, [b"."], [theirs.fileno()])
                 _send(mine, (name, arguments), model)
                 for _ in range(count):
                     yield self._result(*_receive(mine, _Reply))
@@ -161,6 +205,8 @@ class PeerClientProcess(PeerClient):
             ) from None
 
     def _result(self, reply: _Reply, model: Model | None) -> Any:
+        with self._lock:
+            self._num_unanswered -= 1
         if reply.state:
             last, self.info, self._traffic, self._missing = reply.state
             self.context = replace(self.context, last=min(last, self.context.last))
@@ -168,6 +214,14 @@ class PeerClientProcess(PeerClient):
         if reply.error:
             raise _ERRORS[reply.error[0]](reply.error[1])
         return reply.result if model is None else model
+
+
+def _spare_child(spares: Spares | None) -> _ChildProcess | None:
+    child = spares.take(_ChildProcess) if spares else None
+    if child is not None and not child.is_alive:
+        child.close()
+        return None
+    return child
 
 
 def _socket_pair() -> tuple[socket.socket, socket.socket]:
@@ -216,6 +270,9 @@ class _Child:
     link: GrpcPeerClient
     is_closed = False
 
+    def __init__(self) -> None:
+        self._spares = Spares()
+
     def answer(self, line: socket.socket) -> None:
         with line, suppress(OSError, EOFError):  # the parent no longer wants the answer
             try:
@@ -242,7 +299,10 @@ class _Child:
             yield from takewhile(lambda _: not self.is_closed, self.link.fetch_each(*arguments))
         elif name == "connect":
             local, context, timeout_s, return_s = arguments
-            self.link = GrpcPeerClient(local, context, timeout_s=timeout_s, return_s=return_s)
+            self.link = GrpcPeerClient(
+                local, context, timeout_s=timeout_s, return_s=return_s, spares=self._spares
+            )
+            self.is_closed = False
             yield None
         elif model is not None:
             id, readers, keep = arguments
