@@ -15,7 +15,8 @@ from scipy.stats import norm
 from flwr_gossip.clients.privacy import local_noise, total_epsilon
 from flwr_gossip.server_free.peers import auth as tokens
 from flwr_gossip.server_free.peers import wire
-from flwr_gossip.server_free.peers.server import limits, network_service
+from flwr_gossip.server_free.peers.orders import stream
+from flwr_gossip.server_free.peers.server import limits, mailbox, network_service
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.tls import check_files
 from flwr_gossip.server_free.peers.types import TlsFiles
@@ -83,6 +84,8 @@ def test_the_limits_are_those_of_the_code() -> None:
         == f"cut off after {network_service.WRITE_TIMEOUT_S:.0f} s"
     )
     assert (stated["log"], logs.PER_S) == (f"{logs.LINES} lines a minute", 60.0)
+    assert f"at most {mailbox.DEFAULT_MAX_BYTES >> 30} GiB" in MODEL
+    assert f"or {stream.MAX_WAITING} reports" in MODEL
     assert f"after every {tokens.REMEMBERED_NONCES:,} nonces" in MODEL
 
 
