@@ -110,8 +110,13 @@ class Crash(BaseException):
 class CrashingApp(ClientApp):
     """Answers a :class:`Crash` with an error reply, as a SuperNode does."""
 
+    on_message: Callable[[Message], object] | None = None
+    """Sees each message before the mods do, also those that come over a lease."""
+
     def __call__(self, message: Message, context: Context) -> Message:
         """Run the app."""
+        if self.on_message:
+            self.on_message(message)
         try:
             return super().__call__(message, context)
         except Crash as crash:

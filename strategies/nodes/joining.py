@@ -6,6 +6,7 @@ replies contain an identity, and the nodes are numbered 0..n-1 in the order of t
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -20,6 +21,7 @@ from ...server_free.messages import RECORD, JoinReply, JoinRequest, read
 from ...server_free.peers.addresses import parse_host_port
 from ...server_free.peers.own_keys import name_of
 from ...server_free.support.logs import WaitLog, brief, log, node_list
+from ..live.terms import LEASE_S
 from .client_errors import NO_MOD, at_first_contact
 from .pending_messages import PendingMessages
 
@@ -183,12 +185,15 @@ def _gather(
 ) -> tuple[list[Member], list[int]]:
     """Ask the nodes to join until none is missing, no more can connect, or time is up.
 
+    If the nodes that are missing are connected but silent, the wait is up to three times as long.
     Returns the members and the Flower node ids of the connected nodes that have not replied.
     """
     members: dict[int, Member] = {}
     pending, waiting = PendingMessages(grid), WaitLog()
     is_local = hasattr(grid, "num_nodes") or is_simulation(grid)
-    for replies in pending.poll(timeout_s):
+    deadline = time.monotonic() + timeout_s
+    # SuperNodes that another run has leased answer when that lease ends.
+    for replies in pending.poll(timeout_s if is_local else timeout_s + min(2 * timeout_s, LEASE_S)):
         for member in filter(None, map(read_join_reply, replies)):
             members[member.node_id] = member
         # In a simulation all nodes run the same app. Ask one first, so that a mistake in the app
@@ -200,6 +205,8 @@ def _gather(
         if not pending.messages and (missing <= 0 or is_full):
             break
         silent = sorted(pending.node_ids)
+        if not is_local and time.monotonic() >= deadline and not 0 < missing <= len(silent):
+            break
         names = f"; no reply yet from Flower node(s) {silent[:8]}" if silent else ""
         required = len(members) + max(missing, len(silent))
         waiting.update(f"{len(members)} of {required} nodes are ready{names}: still waiting")

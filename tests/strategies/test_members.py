@@ -50,13 +50,13 @@ class Sites(InProcessGrid):
             return own | (config or {}).get(node, {})
 
         app = quadratic_app(self.calls, before_train=before)
+        app.on_message = self.note
         super().__init__(app, len(hosts), max_workers=len(hosts), node_config=node_config)
 
-    def call(self, message):
+    def note(self, message):
         if "run" in (record := message.content.get(RECORD, {})):
             request = read_request(dict(record.items()))
             self.requests[request.node] = request
-        return super().call(message)
 
     def get_node_ids(self):
         ids = enumerate(super().get_node_ids())

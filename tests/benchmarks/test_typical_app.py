@@ -1,0 +1,54 @@
+"""The apps and the figures of ``benchmarks/typical_app.py``, in one process."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from importlib import import_module
+
+import numpy as np
+import pytest
+from flwr.app import Context, RecordDict
+from typer.testing import CliRunner
+
+import typical_app
+from flwr_gossip.clients.cli.app import app as command
+from flwr_gossip.server_free.simulation import InProcessGrid
+
+CASE = typical_app.Case(rounds=2, parameters=60, nodes=2, train_s=0.0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("variant", "module"), [("evaluate-fn", "message_api"), ("old-api", "old_api")]
+)
+def test_the_converted_app_has_the_numbers_of_fedavg(
+    variant, module, tmp_path, monkeypatch, caplog
+):
+    folder = typical_app.write_app(tmp_path, variant)
+    done = CliRunner().invoke(command, ["convert", str(folder), "--apply"])
+    assert done.exit_code == 0, done.output
+    monkeypatch.syspath_prepend(folder)
+    config = CASE.run_config(variant, tmp_path)
+    try:
+        apps = import_module(f"typical.{module}")
+        with InProcessGrid(apps.client_app, CASE.nodes, run_config=config) as grid:
+            apps.server_app(grid, Context(1, 1, {}, RecordDict(), config))
+    finally:
+        for name in [name for name in sys.modules if name.split(".")[0] == "typical"]:
+            del sys.modules[name]
+    figures = typical_app.noted_figures(tmp_path, CASE, began=0.0)
+    first, target = np.random.default_rng(0).random(dtype=np.float32), 101 / 201
+    assert figures["a weight of the result"] == pytest.approx(target + 0.81 * (first - target))
+    assert min(typical_app.logged_bytes(caplog.text)) > 4 * CASE.parameters
+    assert typical_app.table_of(CASE, figures, {variant: figures}).row_count == len(figures)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+def test_a_site_counts_with_its_children():
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child:
+        usage = typical_app.Usage([os.getpid()])
+        usage.sample()
+    assert child.pid in usage.seconds
+    assert usage.peak_bytes > 10**7
