@@ -70,13 +70,15 @@ def _fetch(session: Session, request: EvaluationRequest) -> _Fetched:
     """Return the mean model and pass it on if it is final, or else the mixed model of the slot."""
     exchange, layout = session.exchange, request.run.layout
     mean = exchange.fetch_mean(request.holders, request.round, request.digest, layout)
+    findings: Findings = frozenset()
     if mean is None:
-        model, _, findings = session.mixed_model(request.slot, request.round)
-        return _Fetched(model, bool(request.holders), findings)
+        mean, _, findings = session.mixed_model(request.slot, request.round)
+        if not request.run.ordered:
+            return _Fetched(mean, bool(request.holders), findings)
     if request.final_signature and not request.run.local:  # local: one peer for all
         about = final_metadata(request.save_as, request.round, request.final_signature)
         exchange.offer_final(layout.arranged(mean), about)
-    return _Fetched(mean)
+    return _Fetched(mean, findings=findings)
 
 
 def _save(

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
 
 from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 
@@ -40,14 +38,6 @@ class Instructions:
             given=record_of(content, GIVEN_RECORD, ArrayRecord),
             version=content[RECORD].get("version"),
         )
-
-    def train_config_of(self, round: int) -> Mapping[str, Any]:
-        """Return the config for the training of ``round``."""
-        return self.request.train_configs.get(round, self.config)
-
-    def evaluate_config_of(self, round: int) -> Mapping[str, Any]:
-        """Return the config for the evaluation after ``round``."""
-        return self.request.evaluate_configs.get(round, self.evaluate_config)
 
 
 def user_config(request: Request, content: RecordDict) -> ConfigRecord:

@@ -13,7 +13,8 @@ from flwr.app import ArrayRecord, MessageType, RecordDict
 from ..server_free.algorithms.weights_only import ClientAlgorithm
 from ..server_free.arrays.layouts import ArrayLayout
 from ..server_free.arrays.models import Model
-from ..server_free.arrays.weighting import examples_in
+from ..server_free.arrays.weighting import examples_in, is_examples
+from ..server_free.errors import ModelError
 from ..server_free.flower_internals import from_record
 from ..server_free.messages import Findings
 from .exchange import HalfStep, frozen_arrays
@@ -23,7 +24,7 @@ from .outcomes import Fault, TrainingOutcome, TrainReply
 from .privacy import PrivacyBudget
 from .user.adapters import views_of
 from .user.first_reply import NO_START, Calls, without_arrays
-from .user.records import join, records_of
+from .user.records import form_of, join, records_of
 from .user.trained import OtherShapes
 from .user.user_code import UserCode
 from .user.user_errors import fault_of
@@ -114,7 +115,7 @@ class LocalTrainer:
 
     def _content(self, told: Instructions, start: Start) -> RecordDict:
         kind, round = MessageType.TRAIN, start.round
-        config = told.train_config_of(round)
+        config = told.config
         if start.is_stand_in and told.given is not None:
             given = from_record(told.given)
             content = self.code.content(kind, round, config, given, ArrayLayout(), {})
@@ -138,7 +139,7 @@ class LocalTrainer:
         if code.private:
             model, own = code.private.separate(model)
         outcome = replace(self._completed(reply), travelled=tuple(returned.beside))
-        if options.weighted_by and not outcome.examples:  # whatever it has returned
+        if options.weighted_by and not outcome.examples and not self._may_count(model, start):
             return None, _without_examples(outcome, reply, start)
         self.check(join(model, returned.beside), "its trained model")
         if code.private:
@@ -147,16 +148,36 @@ class LocalTrainer:
         checksums = options.roles.watched_checksums(model)
         return trained, replace(outcome, names=returned.names, checksums=checksums)
 
+    def _may_count(self, model: Model, start: Start) -> bool:
+        """Return whether to publish a model without examples, as a strategy may give it a weight.
+
+        If the training has changed nothing, its start is published, which is the same.
+        """
+        if self.code.run.ordered is None:
+            return False
+        if all(np.array_equal(model[name], start.model[name]) for name in model):
+            return False
+        try:
+            self.check(model, "its trained model")
+        except ModelError:
+            return False
+        return True
+
     def _completed(self, reply: TrainReply) -> TrainingOutcome:
         """Return the outcome of a completed round, as far as it does not depend on the arrays."""
         adapter, run, content = self.code.adapter, self.code.run, reply.content
         metrics = adapter.metrics(content)
         key = run.options.weighted_by
+        if run.ordered and not is_examples(metrics.get(key)):
+            examples = 1.0  # the weights come with the order, and may rest on any metric
+        else:
+            examples = examples_in(metrics, key) if key else 0.0
         return TrainingOutcome(
             call_s=reply.call_s,
             metrics=metrics,
             records=adapter.records(content, content.keys()) if run.wants_train_records else {},
-            examples=examples_in(metrics, key) if key else 0.0,
+            form=form_of(content, run.options.travelling) if run.as_sent else None,
+            examples=examples,
         )
 
     def _with_other_shapes(

@@ -15,7 +15,14 @@ from flwr.app import Error, RecordDict
 from ..server_free.arrays.layouts import ArrayLayout, Names
 from ..server_free.arrays.models import Signature
 from ..server_free.backoff import Backoff
-from ..server_free.messages import Findings, MissingModel, PlainRecords, PrivacySpent, StaleModel
+from ..server_free.messages import (
+    Findings,
+    MissingModel,
+    PlainRecords,
+    PrivacySpent,
+    ReplyForm,
+    StaleModel,
+)
 from ..server_free.peers.types import Traffic
 from ..server_free.plans import Plan
 from ..server_free.reachability import Probed
@@ -59,6 +66,7 @@ class TrainingOutcome:
     fault: Fault | None = None
     metrics: Metrics | None = None  # None unless the round counts as completed
     records: PlainRecords = field(default_factory=dict)
+    form: ReplyForm | None = None
     examples: float = 0.0  # the model's weight, in a run that weights models
     names: Names | None = None  # those in the reply; None unless its model counts
     checksums: Mapping[str, int] = field(default_factory=dict)

@@ -56,6 +56,7 @@ def report_of(work: Work, usage: Usage, run: RunSetup) -> RecordDict:
         traceback=faults[0].traceback if faults else "",
         call_s=calls_s[-1] if calls_s else None,
         returned=newest.names,
+        form=trainings[max(completed)].form if completed else None,
         checksums=dict(newest.checksums),
         shapes=trainings[1].shapes if 1 in trainings else (),
         travelled=sorted({name for one in trainings.values() for name in one.travelled}),

@@ -121,7 +121,8 @@ def _work(node: Participant, told: Instructions) -> tuple[Work, dict[str, np.nda
 def _turns(session: Session, request: SegmentRequest) -> Iterator[tuple[int, int]]:
     """Yield this node's rounds with its slots; raises ``SegmentEnded`` after an early end."""
     for round in range(request.first, request.last + 1):
-        slot = session.plan.slot(request.node, round)
+        is_named = request.trains_slot >= 0
+        slot = request.trains_slot if is_named else session.plan.slot(request.node, round)
         if slot is not None:
             yield round, slot
         if round == session.link.context.last < request.last:

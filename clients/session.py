@@ -18,6 +18,7 @@ from ..server_free.errors import ModError, PeerError
 from ..server_free.flower_internals import from_record
 from ..server_free.messages import (
     INITIAL_RECORD,
+    UPLOAD_RECORD,
     Findings,
     Request,
     RunSetup,
@@ -30,7 +31,7 @@ from ..server_free.peers.types import INITIAL, PeerInfo, RunContext, SegmentEnde
 from ..server_free.plans import Plan
 from ..server_free.reachability import Probed
 from ..server_free.support.logs import log
-from .exchange import Exchange, Mixed, Notes
+from .exchange import Exchange, Mixed, Notes, Ordered
 from .outcomes import Usage
 from .user.records import record_of, split
 
@@ -147,11 +148,19 @@ def open_session(request: WorkRequest, msg: Message, ctxt: Context) -> Iterator[
         if initial is not None:
             link.publish(INITIAL, from_record(initial), ())
         del initial  # else this frame would keep the arrays in memory until the segment ends
+        upload = record_of(msg.content, UPLOAD_RECORD, ArrayRecord)
         msg.content = RecordDict()
         # In a simulation all nodes share one terminal, and the ServerApp logs what is missing.
         log_context = "" if run.local else f"run={ctxt.run_id} training={run.training}"
         exchange = Exchange(
-            plan, link, run.signature, run.options, log_context, bool(run.local), request.arrived
+            plan,
+            link,
+            run.signature,
+            run.options,
+            log_context,
+            bool(run.local),
+            request.arrived,
+            Ordered(run.ordered, from_record(upload) if upload else {}) if run.ordered else None,
         )
         algorithm = for_clients(plan.algorithm, run.options.roles)
         probed = _probe(link, request.probe) if request.probe else Probed()

@@ -169,7 +169,7 @@ def observe(
     model, findings = session.algorithm.model(state)
     sketches = {round: session.sketch(model)} if is_sketched else {}
     if is_due:
-        evaluation = code.evaluation(round, told.evaluate_config_of(round), model, layout, {})
+        evaluation = code.evaluation(round, told.evaluate_config, model, layout, {})
         return Observation(round, sketches, evaluation, findings=findings)
     return Observation(round, sketches, postponed=model if will_idle else None, findings=findings)
 
@@ -180,5 +180,5 @@ def evaluation_of(
     """Return the evaluation of the observed model; it is made now if it was postponed."""
     if observation.postponed is None:
         return observation.evaluation
-    config = told.evaluate_config_of(observation.round)
-    return code.evaluation(observation.round, config, observation.postponed, layout, {})
+    round, model = observation.round, observation.postponed
+    return code.evaluation(round, told.evaluate_config, model, layout, {})

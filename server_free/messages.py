@@ -28,6 +28,7 @@ from .compat.members import OldStaleModel
 from .errors import PlanError, PlanMismatch
 from .files import to_json
 from .membership import Membership
+from .ordered_models import ModelOrder
 from .plans import Plan, PlanContent
 from .reachability import Probed, RelayAccess, Relayed
 from .support.logs import brief
@@ -44,6 +45,9 @@ PRIVATE_RECORD = "flwr-gossip.private"
 
 GIVEN_RECORD = "flwr-gossip.given"
 """Key of the arrays that round 1 hands out, if others stand in for them in ``INITIAL_RECORD``."""
+
+UPLOAD_RECORD = "flwr-gossip.upload"
+"""Key of a model that the project's strategy has changed, in the message that delivers it."""
 
 FIRST_REPLY_RECORD = "flwr-gossip.first-reply"
 """Name of the kept calls of a first segment that may begin again, in the node's Flower context."""
@@ -74,6 +78,9 @@ OddMetrics = dict[str, dict[int, int | float | list[int | float]]]
 
 PlainRecords = dict[str, tuple[Literal["metrics", "config", "arrays"], dict[str, Any]]]
 """Key -> kind and values of a reply's records. An array is its dtype, shape, stype and data."""
+
+ReplyForm = tuple[str, tuple[tuple[str, str, tuple[Count, ...], Count], ...]]
+"""The key of a reply's model, and the name, dtype, shape and serialized size of each array."""
 
 MissingTable = tuple[list[str], list[tuple[int, int, int, int, int, str, Count, Count]]]
 """Texts, and a row for each :class:`MissingModel` whose last two fields are places in the texts."""
@@ -205,6 +212,8 @@ class RunSetup(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         Whether a ``client_fn`` gets its config without "server-round", and reports its results too.
     layout : ArrayLayout
         The form in which the user's functions get a model, as far as the ServerApp knows it.
+    ordered : ModelOrder, optional
+        The model to train, evaluate or return, in place of the one that the plan would mix.
     """
 
     training: str
@@ -226,6 +235,7 @@ class RunSetup(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     members: Membership = Membership()
     layout: ArrayLayout = ArrayLayout()
     discarded: str = ""
+    ordered: ModelOrder | None = None
 
     @cached_property
     def plan(self) -> Plan:
@@ -304,8 +314,8 @@ class SegmentRequest(Request, frozen=True, kw_only=True):
     the node that computes the mean (``offer``). That node gets the slots in ``average`` and returns
     the mean of their models. With ``offer``, it also offers the mean to all others.
 
-    A node that ``sits_out`` does not train, and its readers do without its models.
-    ``train_configs`` and ``evaluate_configs`` replace the config of the message in some rounds.
+    A node that ``sits_out`` does not train, and its readers do without its models. One that holds
+    several slots in a round gets a request for each, which names it in ``trains_slot``.
 
     ``max_epsilon`` is the option of the strategy, or 0 without a maximum.
     If all nodes get the same model in the end, ``final_key`` is the public key with which the
@@ -327,8 +337,7 @@ class SegmentRequest(Request, frozen=True, kw_only=True):
     offer: bool = False
     average: list[int] = []
     sits_out: bool = False
-    train_configs: dict[int, dict[str, Any]] = {}
-    evaluate_configs: dict[int, dict[str, Any]] = {}
+    trains_slot: int = -1
     max_epsilon: float = 0.0
     final_key: bytes = b""
 
@@ -646,6 +655,8 @@ class Report(Payload, frozen=False, kw_only=True):  # type: ignore[misc]
         The unchanged and tied arrays that the model of the segment's last round has left out.
     returned : Names, optional
         The names in the reply of the last training whose model counts; None if there was none.
+    form : ReplyForm, optional
+        That of the last completed training's reply, for a project's strategy.
     shapes : tuple of TensorSpec
         The arrays that the training of round 1 has returned, if they do not fit the initial ones
         and the run may follow them.
@@ -689,6 +700,7 @@ class Report(Payload, frozen=False, kw_only=True):  # type: ignore[misc]
     published: tuple[Count, Count] = (0, 0)
     omitted: list[str] = []
     returned: Names | None = None
+    form: ReplyForm | None = None
     shapes: Signature = ()
     checksums: dict[str, Count] = {}
     findings: dict[Finding, list[str]] = {}

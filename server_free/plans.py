@@ -24,13 +24,16 @@ from .algorithms import DSGD, Algorithm, get_algorithm, name_of, options_of
 from .errors import PlanError
 from .files import to_json
 from .migrations.formats import PLAN
-from .schedules import AllActive, Schedule, Teleport
+from .schedules import AllActive, Chosen, Schedule, Teleport, Turns
 from .support.validation import check_int
 from .topologies import Topology
 from .topologies.live import extended
 
 MAX_ELEMENTS = 1 << 16
 """Limit on the elements of all results in a cache; about 10 MB."""
+
+_WITH_NEWCOMERS = 2
+"""The first format that has ``joined``."""
 
 V = TypeVar("V", bound=Sized)
 
@@ -124,7 +127,7 @@ class Plan:
     topology : Topology
         Topology over the slots: ``topology.num_nodes == schedule.num_slots``.
     schedule : Schedule
-        ``AllActive`` or ``Teleport``.
+        ``AllActive``, ``Teleport`` or ``Chosen``.
     num_rounds : int
         Rounds of the whole run, 0 or more.
     live : tuple of (first round, tuple of nodes)
@@ -227,7 +230,7 @@ class Plan:
         schedule = self.schedule
         schedule = (
             replace(schedule, num_nodes=count)
-            if isinstance(schedule, Teleport)
+            if isinstance(schedule, Teleport | Chosen)
             else AllActive(count)
         )
         return replace(
@@ -239,15 +242,18 @@ class Plan:
         )
 
     def recent(self, round: int) -> Plan:
-        """Return this plan without the live lists that ended before ``round``.
+        """Return this plan without the live lists and the turns that ended before ``round``.
 
         The result is valid from ``round`` on only: it no longer knows the earlier live nodes.
         """
+        plan, schedule = self, self.schedule
+        if isinstance(schedule, Chosen) and (ended := schedule.place(round) - 1) > 0:
+            plan = replace(plan, schedule=replace(schedule, turns=schedule.turns[ended:]))
         place = bisect_right(self.live, round, key=itemgetter(0))
         if place < 3:
-            return self
+            return plan
         # The first round of the current list stays, since the topology over it begins there.
-        return replace(self, live=(self.live[0], *self.live[place - 1 :]))
+        return replace(plan, live=(self.live[0], *self.live[place - 1 :]))
 
     def active(self, round: int) -> tuple[int, ...]:
         """Return the active set A_t, slot -> node; ``VACANT`` marks a slot without a holder."""
@@ -265,7 +271,7 @@ class Plan:
         """
         if isinstance(self.schedule, AllActive):
             return bisect_right(self.live, round, key=itemgetter(0))
-        return round
+        return self.schedule.place(round) if isinstance(self.schedule, Chosen) else round
 
     def topology_in(self, round: int) -> tuple[Topology, int]:
         """Return the topology over the slots that have a holder in ``round``, and its own round.
@@ -274,7 +280,8 @@ class Plan:
         ``round``. Otherwise the topology is :func:`.topologies.restricted` to the others, and
         starts with the live list. The slots of nodes that join later do not count.
         """
-        place = bisect_right(self.live, round, key=itemgetter(0))
+        is_chosen = isinstance(self.schedule, Chosen)  # its vacant slots change in every round
+        place = 0 if is_chosen else bisect_right(self.live, round, key=itemgetter(0))
         if (found := self._cache.topologies.get(place)) is None:
             active = self.active(round) if place else ()
             held = [slot for slot, node in enumerate(active) if node != VACANT]
@@ -440,7 +447,9 @@ class Plan:
         """Return the plan as JSON; see :class:`PlanContent`."""
         text = to_json(PlanContent.of(self)).decode()
         # Earlier releases can read all other plans. These they would recompute wrongly.
-        return f'{{"format":{PLAN.number},{text[1:]}' if self.joined else text
+        if isinstance(self.schedule, Chosen):
+            return f'{{"format":{PLAN.number},{text[1:]}'
+        return f'{{"format":{_WITH_NEWCOMERS},{text[1:]}' if self.joined else text
 
     @staticmethod
     def from_json(text: str, algorithm: Algorithm | None = None) -> Plan:
@@ -456,6 +465,38 @@ class Plan:
             raise
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise PlanError(f"this is not a valid plan: {error}") from error
+
+
+def with_turn(plan: Plan, round: int, nodes: Sequence[int]) -> Plan:
+    """Return a plan of chosen nodes in which ``nodes`` hold the slots from ``round`` on."""
+    if not isinstance(plan.schedule, Chosen):
+        raise PlanError("the nodes of this plan are drawn, so nobody can choose them.")
+    schedule = plan.schedule.with_turn(round, nodes)
+    if schedule == plan.schedule:
+        return plan
+    return replace(plan, topology=_topology_for(plan, schedule.num_slots), schedule=schedule)
+
+
+def turns_of(plan: Plan) -> Turns:
+    """Return the active sets that were chosen; none if the plan draws them."""
+    return plan.schedule.turns if isinstance(plan.schedule, Chosen) else ()
+
+
+def with_turns(plan: Plan, turns: Turns) -> Plan:
+    """Return the plan with these active sets instead of its own, unless it draws them."""
+    if not isinstance(plan.schedule, Chosen):
+        return plan
+    schedule = replace(plan.schedule, turns=turns)
+    schedule.check()
+    return replace(plan, schedule=schedule)
+
+
+def has_repeats(plan: Plan, round: int) -> bool:
+    """Return whether a node holds several slots in ``round``."""
+    if not isinstance(plan.schedule, Chosen):
+        return False
+    nodes = _members(plan, round).nodes
+    return not all(map(lt, nodes, nodes[1:]))
 
 
 def _num_admitted(plan: Plan, round: int) -> int:
@@ -488,7 +529,8 @@ class PlanContent(msgspec.Struct):
     """A plan in the form in which it is sent and stored.
 
     A topology given by a formula is written as its spec, any other one as its ``rows``. ``lost``
-    lists the nodes that are not live from a round on, which are usually few.
+    lists the nodes that are not live from a round on, which are usually few. Only a plan of chosen
+    nodes has ``turns``.
     """
 
     topology: str
@@ -502,6 +544,7 @@ class PlanContent(msgspec.Struct):
     options: dict[str, Any] = {}
     robust: int = 0
     joined: tuple[int, ...] = ()
+    turns: Turns | msgspec.UnsetType = msgspec.UNSET
 
     @staticmethod
     def of(plan: Plan) -> PlanContent:
@@ -511,7 +554,7 @@ class PlanContent(msgspec.Struct):
             topology=plan.topology.spec,
             rows=plan.topology.payload.decode(),
             num_nodes=plan.num_nodes,
-            num_active=schedule.num_active if isinstance(schedule, Teleport) else None,
+            num_active=None if isinstance(schedule, AllActive) else schedule.num_slots,
             seed=schedule.seed if isinstance(schedule, Teleport) else 0,
             num_rounds=plan.num_rounds,
             lost=[(first, _complement(nodes, plan.num_nodes)) for first, nodes in plan.live],
@@ -519,12 +562,16 @@ class PlanContent(msgspec.Struct):
             options=options_of(plan.algorithm),
             robust=plan.robust,
             joined=plan.joined,
+            turns=schedule.turns if isinstance(schedule, Chosen) else msgspec.UNSET,
         )
 
     def to_plan(self, algorithm: Algorithm | None = None) -> Plan:
         """Return the plan, with ``algorithm`` if that is given; raises ``PlanError``."""
         schedule: Schedule = AllActive(self.num_nodes)
-        if self.num_active is not None:
+        if self.turns is not msgspec.UNSET:
+            schedule = Chosen(self.num_nodes, check_int("num_active", self.num_active), self.turns)
+            schedule.check()
+        elif self.num_active is not None:
             schedule = Teleport(self.num_nodes, self.num_active, seed=self.seed)
         if self.rows:
             topology = topologies.from_bytes(self.rows.encode())

@@ -7,15 +7,17 @@ Algorithm 1). The random numbers are those of :mod:`.support.rng`, which no libr
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
+from operator import itemgetter
 from typing import Protocol
 
 from .errors import PlanError
 from .support.rng import check_seed, sample
 from .support.validation import check_int
 
-__all__ = ["AllActive", "Schedule", "Teleport", "check_seed", "sample"]
+__all__ = ["AllActive", "Chosen", "Schedule", "Teleport", "check_seed", "sample"]
 
 
 class Schedule(Hashable, Protocol):
@@ -92,6 +94,53 @@ class Teleport:
         drawn = sample(self.seed, round, population, count, purpose="teleport")
         nodes = drawn if live is None else [live[index] for index in drawn]
         return (*nodes, *(-1 for _ in range(self.num_active - count)))
+
+
+Turns = tuple[tuple[int, tuple[int, ...]], ...]
+"""The first round of each active set, with that set; sorted by round."""
+
+
+@dataclass(frozen=True, slots=True)
+class Chosen:
+    """The nodes that a project's strategy has chosen, as far as the run has come.
+
+    A node that was chosen twice holds two slots. The latest active set also stands for the rounds
+    that nobody has chosen for yet.
+    """
+
+    num_nodes: int
+    num_slots: int
+    turns: Turns = ()
+
+    def place(self, round: int) -> int:
+        """Return the number of ``turns`` that have begun by ``round``."""
+        return bisect_right(self.turns, round, key=itemgetter(0))
+
+    def active(self, round: int, live: Sequence[int] | None = None) -> tuple[int, ...]:
+        """Return slot -> node; -1 marks a slot without a holder. Only live nodes are chosen."""
+        _check_round(round)
+        place = self.place(round)
+        nodes = self.turns[place - 1][1] if place else ()
+        return nodes + (-1,) * (self.num_slots - len(nodes))
+
+    def with_turn(self, round: int, nodes: Sequence[int]) -> Chosen:
+        """Return the schedule in which ``nodes`` are active from ``round`` on."""
+        turns = self.turns[: self.place(round - 1)]
+        if tuple(nodes) != (turns[-1][1] if turns else ()):
+            turns += ((round, tuple(nodes)),)
+        return Chosen(self.num_nodes, max(self.num_slots, len(nodes)), turns)
+
+    def check(self) -> None:
+        """Raise ``PlanError`` unless a run can have had these turns."""
+        before = 0
+        for first, nodes in self.turns:
+            is_known = all(-1 <= node < self.num_nodes for node in nodes)
+            if first <= before or len(nodes) > self.num_slots or not is_known:
+                raise PlanError(
+                    f"the nodes from round {first} on are {nodes!r:.100}, allowed are up to "
+                    f"{self.num_slots} of 0..{self.num_nodes - 1}, after round {before}."
+                )
+            before = first
 
 
 def _check_round(round: int) -> None:

@@ -25,6 +25,7 @@ from ..server_free.errors import GossipError, PlanError
 from ..server_free.flower_internals import from_record
 from ..server_free.options import Place, check_run, refuse
 from ..server_free.plans import Plan
+from ..server_free.schedules import Chosen
 from ..server_free.simulation.baselines.timing import paused_timing
 from ..server_free.support.logs import log
 from ..server_free.support.validation import check_int
@@ -255,7 +256,12 @@ class Decentralized(SegmentStrategy):
         plan = plan.with_newcomers(joined)
         if self.settings.compare != "none" and plan.num_rounds == 0 and not self.settings.rehearsal:
             raise PlanError("compare needs a run with 1 or more rounds; num_rounds is 0.")
-        return replace(plan, live=arguments.saved.state.plan.live) if arguments.saved else plan
+        if arguments.saved is None:
+            return plan
+        earlier = arguments.saved.state.plan
+        if isinstance(plan.schedule, Chosen):
+            plan = replace(plan, topology=earlier.topology, schedule=earlier.schedule)
+        return replace(plan, live=earlier.live)
 
     def _compare(self, run: TrainingRun, arguments: StartArguments) -> None:
         """Let each node train alone after the run, if the option ``compare`` asks for it."""

@@ -5,7 +5,16 @@ from __future__ import annotations
 from .averaging import HalfStep, Mixed, Published
 from .exchange import Exchange
 from .frozen import frozen_arrays
-from .mean import Mean
+from .mean import Mean, Ordered
 from .notes import Notes
 
-__all__ = ["Exchange", "HalfStep", "Mean", "Mixed", "Notes", "Published", "frozen_arrays"]
+__all__ = [
+    "Exchange",
+    "HalfStep",
+    "Mean",
+    "Mixed",
+    "Notes",
+    "Ordered",
+    "Published",
+    "frozen_arrays",
+]

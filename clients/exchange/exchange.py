@@ -21,7 +21,7 @@ from .averaging import Averaging, HalfStep, Mixed, Published
 from .bases import Bases
 from .fallback import Fallback
 from .fetcher import Fetcher, free_memory, initial_arrays
-from .mean import Mean, MeanExchange
+from .mean import Mean, MeanExchange, Ordered, OrderedExchange
 from .model_parts import ModelParts
 from .notes import NO_NOTES, Notes
 from .omissions import OmittingLink
@@ -51,6 +51,8 @@ class Exchange:
         Whether all nodes share one peer, so that they see the same models.
     arrived : Arrived, optional
         The models that a simulated network withholds, or replaces by older ones.
+    ordered : Ordered, optional
+        The model that takes the place of each mixed one.
     """
 
     def __init__(
@@ -62,6 +64,7 @@ class Exchange:
         log_context: str = "",
         is_simulated: bool = False,
         arrived: Arrived | None = None,
+        ordered: Ordered | None = None,
     ) -> None:
         self._plan = plan
         self._options = options
@@ -85,10 +88,16 @@ class Exchange:
         self._compressor = compressor = compressor_for(Codec(options.codec), options.seed, initial)
         self._bases = Bases(plan, link, timeouts, parts, roles)
         is_weighted = bool(options.weighted_by)
-        validator = ModelValidator(signature, compressor, roles, is_weighted, self._bases.named)
+        mean = ordered.order.model if ordered else None
+        validator = ModelValidator(
+            signature, compressor, roles, is_weighted, self._bases.named, mean
+        )
         self._validator = validator
         self._fetcher = fetcher = Fetcher(plan, node, link, timeouts, validator, parts, self._log)
         self._mean = MeanExchange(plan, link, timeouts, signature, options, fetcher, self._log)
+        self._ordered = None
+        if ordered:
+            self._ordered = OrderedExchange(ordered, plan, link, timeouts, fetcher, self._log)
 
         publisher = Publisher(plan, link, self._bases, parts, roles)
         fallback = Fallback(plan, link, timeouts, fetcher, arrived)
@@ -100,7 +109,7 @@ class Exchange:
             self._averaging = AllReduce(
                 plan, link, parts, options, compressor, fetcher, publisher, whole
             )
-        elif is_simulated and not arrived:
+        elif is_simulated and not (arrived or ordered):
             self._averaging = SharedMean(
                 plan, link, timeouts, options, compressor, fetcher, fallback, whole
             )
@@ -138,12 +147,10 @@ class Exchange:
 
         Round 0 stands for the initial arrays. ``trains`` says that this node trains the slot next.
         """
-        if round == 0:
-            mixed = Mixed(dict(self.initial()), next_round=1)
-        elif self._step:
-            mixed = self._step.after(slot, round, partial(self._average, slot, trains), trains)
+        if self._ordered:
+            mixed = self._ordered.model(round, trains, partial(self._computed, trains=True))
         else:
-            mixed = self._average(slot, trains, round)
+            mixed = self._computed(slot, round, together=trains, trains=trains)
         if trains:
             self._fetcher.remember(None)  # it is in the mixed model, and the training needs memory
             self._bases.begin(mixed.model if self._compressor.needs_base else None)
@@ -214,8 +221,16 @@ class Exchange:
         """See :meth:`.MeanExchange.offer_final`."""
         self._mean.offer_final(model, about)
 
-    def _average(self, slot: int, trains: bool, round: int) -> Mixed:
-        mixed = self._averaging.average(slot, round, trains)
+    def _computed(self, slot: int, round: int, together: bool, trains: bool) -> Mixed:
+        """Mix a round, ``together`` with the next holders of the other slots or alone."""
+        if round == 0:
+            return Mixed(dict(self.initial()), next_round=1)
+        if self._step:
+            return self._step.after(slot, round, partial(self._average, slot, together), trains)
+        return self._average(slot, together, round)
+
+    def _average(self, slot: int, together: bool, round: int) -> Mixed:
+        mixed = self._averaging.average(slot, round, together)
         self._missing += mixed.heard.missing
         return mixed
 

@@ -214,6 +214,21 @@ class Fetcher:
             return {}
         return found
 
+    def beside(self, id: ModelId, model: Model) -> Model | Missing:
+        """Return the valid arrays that are stored beside an ordered ``model``."""
+        found = self._link.fetch([id], without_waiting(self._timeouts))[0]
+        if isinstance(found, Missing):
+            return found
+        roles = self._validator.roles
+        main, state = split(found, self.plan.algorithm.own)
+        if main or not _fits(models.signature(join({}, state)), model, roles):
+            return Missing(id, "refused", "the arrays beside its model do not fit that model")
+        try:
+            roles.check_values(found, str(id))
+        except ModelError as error:
+            return Missing(id, "refused", str(error))
+        return found
+
     def own_start(self, slot: int, round: int) -> Model | None:
         """Return the start that this node has kept after ``round`` with overlap, if it has one."""
         if round == 0 or self.plan.active(round)[slot] != self.node:

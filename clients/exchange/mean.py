@@ -1,24 +1,30 @@
-"""The mean model: one node computes it for the ServerApp, and the others get it from that node."""
+"""The mean model: nodes compute it for the ServerApp, and the others get it from these."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from ...server_free.arrays.layouts import ArrayLayout
 from ...server_free.arrays.models import Model, Signature, content_digest, with_metadata
 from ...server_free.errors import PeerError
 from ...server_free.messages import ExchangeOptions
+from ...server_free.ordered_models import INITIAL_NUMBER, ModelOrder
 from ...server_free.peers.client.connect import PeerClient
 from ...server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId, final_id
 from ...server_free.plans import VACANT, Plan, Source
-from ...server_free.support.logs import RateLimitedLog, brief
-from .fetcher import Fetcher, free_memory
+from ...server_free.support.logs import RateLimitedLog, brief, node_list
+from ..user.records import travels_alone
+from .averaging import Mixed
+from .fetcher import Fetcher, free_memory, without_waiting
 from .frozen import frozen_in, only_rounded
 from .notes import Notes
 from .sums import Sum, new_mixture
 from .validator import Received
+
+_MOST_HOLDERS = 4
+"""Nodes that are asked for an ordered model before it counts as lost."""
 
 
 class Mean(NamedTuple):
@@ -113,3 +119,88 @@ class MeanExchange:
         free_memory(self.link, self.signature)  # the own peer is about to hold the most models
         id = ModelId(round, slot, self.link.context.node, kind)
         self.link.publish(id, message, (), keep=True)
+
+
+class Ordered(NamedTuple):
+    """The ServerApp's order for a model, and the arrays that it has sent with it, if any."""
+
+    order: ModelOrder
+    upload: Model
+
+
+@dataclass(frozen=True, slots=True)
+class OrderedExchange:
+    """Gets the model that the ServerApp has ordered, which is computed only if nobody has it."""
+
+    ordered: Ordered
+    plan: Plan
+    link: PeerClient
+    timeouts: FetchTimeouts
+    fetcher: Fetcher
+    log: RateLimitedLog
+
+    def model(self, round: int, trains: bool, compute: Callable[[int, int, bool], Mixed]) -> Mixed:
+        """Return the model for the work after ``round``; raises ``PeerError`` if it is lost.
+
+        ``compute`` mixes for a slot and a round, together with the other nodes or alone.
+        """
+        order, upload = self.ordered
+        is_keeper = self.link.context.node in order.keepers
+        last = round + trains  # of the order
+        mixed = self._fetched(last, with_records=trains or is_keeper) or self._computed(compute)
+        mixed = replace(mixed, model={**mixed.model, **upload}, next_round=round + 1)
+        if is_keeper:
+            self._store(mixed, order.upload or order.model.number, last)
+        return mixed
+
+    def _fetched(self, last: int, with_records: bool) -> Mixed | None:
+        """Return the model from the first node that delivers it."""
+        order, node = self.ordered.order, self.link.context.node
+        model, at_once = order.model, without_waiting(self.timeouts)
+        turn = node % max(1, len(model.holders))  # so that not all nodes ask the same one
+        holders = sorted(model.holders[turn:] + model.holders[:turn], key=lambda one: one != node)
+        sources = [(model.stored, holder, at_once) for holder in holders[:_MOST_HOLDERS]]
+        if node in order.parents:
+            sources.insert(0, (last, order.parents[node], self.timeouts))
+        for round, holder, timeouts in sources:
+            id = ModelId(round, model.number, holder, Kind.ORDERED)
+            answer = self._whole(id, timeouts, with_records)
+            if isinstance(answer, Mixed):
+                return answer
+            self.log.warning(f"gossip: no model from node {holder}: {brief(answer.reason, 300)}")
+        return None
+
+    def _whole(self, id: ModelId, timeouts: FetchTimeouts, with_records: bool) -> Mixed | Missing:
+        main = self.fetcher.fetch(id, timeouts)
+        if isinstance(main, Missing):
+            return main
+        beside: Model | Missing = {}
+        if with_records and main.notes.has_records:
+            beside = self.fetcher.beside(replace(id, kind=Kind.BESIDE), main.model)
+        if isinstance(beside, Missing):
+            return beside
+        return Mixed({**main.model, **beside}, next_round=0, notes=Notes(start=main.notes.start))
+
+    def _computed(self, compute: Callable[[int, int, bool], Mixed]) -> Mixed:
+        order, node = self.ordered.order, self.link.context.node
+        model = order.model
+        if model.number == INITIAL_NUMBER:
+            return compute(0, 0, False)
+        if not model.weights:
+            raise PeerError(
+                f"no node has delivered the model that the strategy has sent; it was at "
+                f"{node_list(model.holders)}. Check that this peer can reach theirs."
+            )
+        if node in order.averagers:
+            return compute(order.averagers.index(node), model.round, True)
+        own = self.plan.slot(node, model.round)
+        return compute(own if own in model.weights else min(model.weights), model.round, False)
+
+    def _store(self, mixed: Mixed, number: int, round: int) -> None:
+        main = {name: one for name, one in mixed.model.items() if travels_alone(name)}
+        beside = {name: one for name, one in mixed.model.items() if name not in main}
+        id = ModelId(round, number, self.link.context.node, Kind.ORDERED)
+        if beside:  # first, since its readers do not wait for it
+            self.link.publish(replace(id, kind=Kind.BESIDE), beside, (), keep=True)
+        notes = Notes(start=mixed.notes.start, has_records=bool(beside))
+        self.link.publish(id, notes.attached_to(main, ()), (), keep=True)

@@ -27,6 +27,7 @@ FROZEN = "frozen"
 INTEGERS = "integers"
 MISSING = "missing"
 NAMES = "names"
+RECORDS = "records"
 ROUND = "round"
 TIED = "tied"
 UNTRAINED = "untrained"
@@ -63,6 +64,8 @@ class Notes:
     """In a part: the ties of the whole model; see :mod:`.ties`."""
     has_integers: bool = False
     """In a part: whether the training has changed integers, which are in only one part."""
+    has_records: bool = False
+    """In an ordered model: whether further arrays are stored beside it."""
     missing_slots: tuple[int, ...] | None = None
     """In the average of a part: the slots whose models are not in it, sorted; None if unknown."""
 
@@ -92,6 +95,8 @@ class Notes:
             texts[TIED] = ",".join(f"{places[a]}={places[b]}" for a, b in self.tied.items())
         if self.has_integers:
             texts[INTEGERS] = "1"
+        if self.has_records:
+            texts[RECORDS] = "1"
         if self.missing_slots is not None:
             texts[ABSENT] = ",".join(map(str, self.missing_slots))
         return with_metadata(message, **texts) if texts else message
@@ -117,6 +122,7 @@ class Notes:
             missing=_missing(texts[MISSING], holder) if MISSING in texts else (),
             tied=_ties(texts[TIED], signature) if TIED in texts else {},
             has_integers=INTEGERS in texts,
+            has_records=RECORDS in texts,
             missing_slots=_slots(texts[ABSENT]) if ABSENT in texts else None,
         )
 

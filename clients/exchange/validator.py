@@ -20,6 +20,7 @@ from ...server_free.compression import (
 )
 from ...server_free.compression.encoding import rounded_names
 from ...server_free.errors import ModelError, WireError
+from ...server_free.ordered_models import ModelAtNodes
 from ...server_free.peers.types import FAILED, Kind, Missing, ModelId
 from ...server_free.support.logs import brief
 from ..user.records import split, travels_alone
@@ -75,6 +76,8 @@ class ModelValidator:
         Whether each model needs a number of examples.
     find_base : callable, optional
         :meth:`.Bases.named`. Without it, updates cannot be read.
+    mean : ModelAtNodes, optional
+        The mean that the ServerApp has ordered. Its weights replace the examples that nodes claim.
     """
 
     signature: Signature
@@ -82,6 +85,7 @@ class ModelValidator:
     roles: Roles = BY_NAME
     is_weighted: bool = False
     find_base: Callable[[str, int], Base] | None = None
+    mean: ModelAtNodes | None = None
 
     def accept(
         self, id: ModelId, answer: Model | Missing, part: Signature | None = None
@@ -101,6 +105,8 @@ class ModelValidator:
             text = brief(models.metadata_of(answer).get(EXAMPLES, ""), 32)
             reason = f"node {id.node} claims {text} examples, allowed are 0 to {MAX_EXAMPLES:g}"
             return Missing(id, "refused", reason)
+        if self.mean and (id.round, id.kind) == (self.mean.round, Kind.HALF_STEP):
+            notes = replace(notes, examples=self.mean.weights.get(id.slot, 0.0))
         if notes.failure is not None:
             return _unusable(id, FAILED, not_trained(id.node, notes.failure), notes)
         try:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
@@ -37,7 +37,9 @@ def adapter_for(placement: Placement, run: RunSetup) -> Adapter:
     growing = frozenset(run.options.roles.growing)
     if placement.legacy:
         return ClientFnAdapter(run.as_sent, growing)
-    return MessageApiAdapter(run.arrays_key, run.config_key, run.options.travelling, growing)
+    as_sent = run.ordered is not None  # else one config may serve many rounds
+    travelling = run.options.travelling
+    return MessageApiAdapter(run.arrays_key, run.config_key, travelling, growing, as_sent)
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,14 +47,14 @@ class MessageApiAdapter:
     """The adapter for Flower's message API.
 
     ``travelling`` are the names of the records that travel beside the model, and ``growing`` those
-    of the vectors that may have any length.
+    of the vectors that may have any length. With ``as_sent``, nothing is added to the config.
     """
 
     arrays_key: str = "arrays"
     config_key: str = "config"
     travelling: tuple[str, ...] = ()
     growing: frozenset[str] = frozenset()
-    as_sent: ClassVar[bool] = False
+    as_sent: bool = False
 
     def wrap(
         self, model: Model, beside: Mapping[str, Model], config: ConfigRecord, evaluating: bool

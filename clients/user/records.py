@@ -16,7 +16,8 @@ import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 
 from ...server_free.arrays.models import SEPARATOR, Model
-from ...server_free.messages import RECORD, PlainRecords
+from ...server_free.flower_internals import from_record
+from ...server_free.messages import RECORD, PlainRecords, ReplyForm
 
 R = TypeVar("R", ArrayRecord, ConfigRecord, MetricRecord)
 
@@ -68,6 +69,15 @@ def plain_records(content: RecordDict, without: Collection[str]) -> PlainRecords
             )
     is_usual = [(key, kind) for key, (kind, _) in found.items()] == [("metrics", "metrics")]
     return {} if is_usual else deepcopy(found)  # the function may go on using its lists
+
+
+def form_of(content: RecordDict, travelling: Collection[str]) -> ReplyForm | None:
+    """Return all that can be said about the model in a reply without one of its numbers."""
+    for key, record in records_of(content, ArrayRecord).items():
+        if key not in travelling:
+            arrays = from_record(record).items()
+            return key, tuple((n, a.dtype.name, a.shape, len(record[n].data)) for n, a in arrays)
+    return None
 
 
 def users_records(content: RecordDict, config_key: str) -> RecordDict:

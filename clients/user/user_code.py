@@ -63,7 +63,8 @@ class UserCode:
     def message(self, kind: str, round: int, content: RecordDict) -> Iterator[Message]:
         """Yield the message for one call. The caller must not keep ``content``, which is freed."""
         metadata = copy(self.metadata)
-        metadata.message_type = kind
+        if metadata.message_type.partition(".")[0] != kind:  # else it may name an action
+            metadata.message_type = kind
         metadata.group_id = self.adapter.group_id(round, metadata.group_id)
         msg = message_with(content, metadata)
         del content

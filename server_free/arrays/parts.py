@@ -11,15 +11,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import pairwise
-from typing import TYPE_CHECKING
 
 import numpy as np
 from numpy.typing import NDArray
 
+from ..plans import Plan, has_repeats
 from .models import Model, Signature, TensorSpec
-
-if TYPE_CHECKING:
-    from ..plans import Plan
 
 MIN_PART_BYTES = 1 << 14
 """Smaller parts are not worth the second transfer, which begins only after the first.
@@ -89,6 +86,8 @@ def group(plan: Plan, slot: int, round: int, model_bytes: int) -> tuple[int, ...
     parts would be too small. ``model_bytes`` is the size of a model before any compression.
     """
     if plan.robust or plan.algorithm.mixed or model_bytes < 3 * MIN_PART_BYTES:
+        return ()
+    if has_repeats(plan, round):  # a part is known by its node, and not by its slot
         return ()
     slots = plan.group(slot, round)
     return slots if model_bytes >= len(slots) * MIN_PART_BYTES else ()

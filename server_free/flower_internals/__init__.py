@@ -11,7 +11,7 @@ from __future__ import annotations
 from .bundles import app_files, bundled_names
 from .error_replies import ErrorCode, unavailable
 from .grids import announced_replies, empty_run, is_simulation, set_message_id, set_task_identity
-from .lookup import is_flowers, missing, warn_missing
+from .lookup import find_function, is_flowers, missing, warn_missing
 from .mods import (
     LOCAL_DP_MODS,
     ClientAppCallable,
@@ -55,6 +55,7 @@ __all__ = [
     "content_bytes",
     "content_of",
     "empty_run",
+    "find_function",
     "find_placement",
     "flatten_dict",
     "from_record",

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from functools import cache
 from importlib import import_module
+from inspect import isfunction, signature
 from logging import WARNING
-from types import ModuleType
+from types import FunctionType, ModuleType
 from typing import Any
 
 from flwr.app import Message
@@ -19,6 +20,7 @@ from ..support.versions import TESTED_FLOWER, flower_version, plugin_version
 _OLD_TYPES = ("flwr.common", "flwr.compat.common.typing")
 _OLD_ARRAYS = ("flwr.common", "flwr.compat.common.parameter")
 _OLD_STRATEGIES = ("flwr.server.strategy", "flwr.compat.server.strategy")
+_OLD_AVERAGING = ("flwr.server.strategy.aggregate", "flwr.compat.server.strategy.aggregate")
 _OLD_SERVER = ("flwr.server.server", "flwr.compat.server.server")
 _OLD_CLIENT_APP = ("flwr.client", "flwr.compat.client.app")
 
@@ -34,6 +36,9 @@ PLACES: dict[str, tuple[str, ...]] = {
     "bytes_to_ndarray": _OLD_ARRAYS,
     "ndarrays_to_parameters": _OLD_ARRAYS,
     "parameters_to_ndarrays": _OLD_ARRAYS,
+    "aggregate": _OLD_AVERAGING,
+    "aggregate_inplace": _OLD_AVERAGING,
+    "aggregate_arrayrecords": ("flwr.serverapp.strategy.strategy_utils",),
     "Strategy": _OLD_STRATEGIES,
     "FedAvg": _OLD_STRATEGIES,
     "FedProx": _OLD_STRATEGIES,
@@ -67,6 +72,12 @@ def find(name: str) -> Any:
         if found is not None:
             return found
     return None
+
+
+def find_function(name: str, parameters: list[str]) -> FunctionType | None:
+    """Return a function of Flower, unless it is gone or has other parameters now."""
+    found = find(name)
+    return found if isfunction(found) and list(signature(found).parameters) == parameters else None
 
 
 def require(name: str, feature: str) -> Any:

@@ -26,9 +26,9 @@ def metrics_of(content: RecordDict) -> dict[str, Any]:
     return {key: value for record in records for key, value in record.items()}
 
 
-def record_with(content: Any) -> ArrayRecord:
+def record_with(content: Any, kind: type[ArrayRecord] = ArrayRecord) -> ArrayRecord:
     """Return a record that keeps its arrays in the mapping ``content``, without reading it."""
-    record = ArrayRecord()
+    record = kind()
     record.__dict__[_content_attribute()] = content
     return record
 

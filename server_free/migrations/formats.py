@@ -122,5 +122,5 @@ PRIVACY_COUNT = Format("privacy count", 1, PeerError, unnumbered=_first)
 # These three state their number only from format 2 on. In a history it would be a new column for
 # users' own programs, and checkpoints identify a topology by the digest of its bytes.
 HISTORY = Format("history", 1, PlanError, unnumbered=_first)
-PLAN = Format("plan", 2, PlanError, {0: fields.plan_0_to_1, 1: dict}, fields.plan_number)
+PLAN = Format("plan", 3, PlanError, {0: fields.plan_0_to_1, 1: dict, 2: dict}, fields.plan_number)
 TOPOLOGY = Format("topology", 1, PlanError, unnumbered=_first)

@@ -49,6 +49,10 @@ class Kind(StrEnum):
     """The mixed model of a slot, for the node that computes the mean."""
     MEAN = "mean"
     """The mean of the mixed models."""
+    ORDERED = "ordered"
+    """A model that the ServerApp's orders refer to; the slot is its number."""
+    BESIDE = "beside"
+    """The records that travel with such a model, and the state of a server optimizer."""
     FINAL = "final"
     """The final model. It has round 0, so it does not become outdated, and absent nodes can
     ask for it without knowing after which round the run has ended."""

@@ -3,26 +3,32 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 from logging import INFO, WARNING
 from typing import Any
 from weakref import WeakSet
 
 from flwr.app import Message, RecordDict
 
+from ...server_free.algorithms import DSGD
 from ...server_free.algorithms.server_optimizers import FedAdagrad
 from ...server_free.arrays.layouts import DROP
 from ...server_free.arrays.weighting import EQUAL, EXAMPLES
+from ...server_free.compression import Codec
+from ...server_free.compression.codec import AUTO
 from ...server_free.errors import PlanError
+from ...server_free.messages import ReplyForm
 from ...server_free.options import refuse
 from ...server_free.plans import Plan
+from ...server_free.schedules import Chosen
 from ...server_free.support.logs import log
 from ...server_free.topologies import Topology, from_spec
 from ..gossip import Gossip
-from ..settings import Options
+from ..settings import Options, Settings
 from ..strategy import Decentralized
 from ..teleportation import Teleportation
-from .server_steps import server_optimizer
-from .traits import Traits
+from .server_steps import check_no_moments, server_optimizer
+from .traits import Setting, Traits
 
 _KEYS = ("weighted_by_key", "arrayrecord_key", "configrecord_key")
 _OF_THE_STRATEGY = (
@@ -32,6 +38,7 @@ _OF_THE_STRATEGY = (
     "evaluate_metrics_aggr_fn",
 )
 
+_COMPLETE = "complete"
 _MANY_NODES = 32
 _SPARSE = "base-graph:3"
 
@@ -40,7 +47,15 @@ _TRAINED: WeakSet[Any] = WeakSet()
 
 
 class Serverless(Decentralized):
-    """Gossip, or Teleportation if the project's strategy samples some of the nodes."""
+    """The plan and the options for one run of a project's strategy.
+
+    Attributes
+    ----------
+    optimizer : Algorithm, optional
+        The strategy's server optimizer, if the nodes take its steps.
+    planned_by : str
+        What decides on the mixing instead of the strategy; "" if it can order any mean.
+    """
 
     _reports_as_sent = True
     _replaces_server = True
@@ -52,32 +67,59 @@ class Serverless(Decentralized):
                 f"serverless(...) got {name}, but the strategy decides that: leave it out, and set "
                 f"it in {traits.name}(...)."
             )
-        self.optimizer = server_optimizer(traits)
+        optimizer = server_optimizer(traits)
+        for name in options.keys() & {"algorithm", "momentum"} if optimizer else ():
+            raise PlanError(
+                f"serverless(...) got {name}, but {traits.name} has an optimizer of its own: "
+                f"leave {name} out, or use FedAvg."
+            )
         # A node that may lie about its model may also lie about its examples.
-        weighting = EQUAL if options.get("robust") and not self.optimizer else EXAMPLES
+        weighting = EQUAL if options.get("robust") and not optimizer else EXAMPLES
         given: Any = {"weighting": weighting, **options}
         # Flower's adaptive optimizers keep the initial arrays and their order; all others follow.
-        if not options.get("unreturned") and not isinstance(self.optimizer, FedAdagrad):
+        if not options.get("unreturned") and not isinstance(optimizer, FedAdagrad):
             given["unreturned"] = DROP
         given["fraction_evaluate"] = float(traits.evaluates)
-        given |= {name: getattr(strategy, name) for name in _KEYS if not traits.is_old}
+        if traits.extends_fedavg and not traits.is_old:
+            given |= {name: getattr(strategy, name) for name in _KEYS}
+        self.planned_by = _why_planned(traits, topology, Settings.of(given))
+        # A subclass may use the optimizer's state, but only the nodes can keep it in a checkpoint.
+        needs_nodes = self.planned_by or options.get("checkpoint") or options.get("resume")
+        self.optimizer = optimizer if needs_nodes or not traits.overridden else None
         if self.optimizer:
-            for name in options.keys() & {"algorithm", "momentum"}:
-                raise PlanError(
-                    f"serverless(...) got {name}, but {traits.name} has an optimizer of its own: "
-                    f"leave {name} out, or use FedAvg."
-                )
+            check_no_moments(traits)
             given["algorithm"] = self.optimizer
         super().__init__(**given)
         self.traits = traits
-        self.selects = traits.selects
         self.trained: dict[int, dict[int, RecordDict]] = {}  # round -> node -> records
+        self.forms: dict[int, ReplyForm] = {}  # by node; both are those of the latest segment
         self._options: Options = given
         self._gossip = Gossip(topology, **given)
+        self._earlier: Plan | None = None
+
+    @property
+    def is_seeded(self) -> bool:
+        """True if the option ``seed`` draws the nodes instead of Flower's code."""
+        return "seed" in self._options
 
     def plan(self, num_nodes: int, num_rounds: int) -> Plan:
-        """Return the plan of Gossip or of Teleportation."""
-        return self._inner(num_nodes).plan(num_nodes, num_rounds)
+        """Return a plan of chosen nodes, or that of Gossip or Teleportation if it is known."""
+        if self._is_ordered():
+            slots = min(max(1, self.traits.num_trained(num_nodes)), num_nodes)
+            schedule = Chosen(num_nodes, slots)
+            topology = from_spec(_COMPLETE, slots)
+            return Plan(topology, schedule, num_rounds, algorithm=self.settings.method)
+        plan = self._inner(num_nodes).plan(num_nodes, num_rounds)
+        is_drawn = self.is_seeded or self.traits.setting.has_network or self.settings.rehearsal
+        if self._earlier:
+            is_drawn = not isinstance(self._earlier.schedule, Chosen)
+        if plan.has_idle_nodes and not is_drawn:
+            return replace(plan, schedule=Chosen(num_nodes, plan.num_slots))
+        return plan
+
+    def orders_models(self, plan: Plan) -> bool:
+        """Return whether the nodes do exactly what the strategy does in a run with this plan."""
+        return isinstance(plan.schedule, Chosen) and not self.planned_by
 
     def rehearsal_plan(self, num_nodes: int, num_rounds: int) -> Plan:
         """Return the plan in which Gossip or Teleportation rehearses."""
@@ -87,7 +129,9 @@ class Serverless(Decentralized):
         """Return whether new nodes join; by default they do, unless other options rule it out."""
         if "admit_new_nodes" in self._options:
             return self.settings.admit_new_nodes
-        topology = {} if plan.has_idle_nodes else {"topology": plan.topology}
+        topology = (
+            {} if plan.has_idle_nodes or self.orders_models(plan) else {"topology": plan.topology}
+        )
         try:
             refuse({**self.settings.changed(), **topology, "admit_new_nodes": True})
         except PlanError:
@@ -96,8 +140,16 @@ class Serverless(Decentralized):
 
     def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> Any:
         """Keep the nodes' records of each round for the project's strategy, and record them."""
-        self.trained = self._current.metrics_by_round(replies)
+        run = self._current
+        self.trained = run.metrics_by_round(replies)
+        reports = {node: one.report for node, one in run.answers.reports.items()}
+        self.forms = {node: one.form for node, one in reports.items() if one.form}
         return None, self._add_train_metrics(self.trained)
+
+    def add_round(self, round: int, records: dict[int, RecordDict]) -> None:
+        """Record the train metrics of one round."""
+        if records:
+            self._add_train_metrics({round: records})
 
     def describe(self) -> str:
         """Return one line about the strategy and the topology."""
@@ -105,9 +157,13 @@ class Serverless(Decentralized):
 
     def log_plan(self, plan: Plan) -> None:
         """Say how the nodes work, and with many of them what a sparser topology would save."""
-        count, inner = plan.num_nodes, self._inner(plan.num_nodes)
-        log(INFO, "It runs as %s: %s", type(inner).__name__, inner.describe())
-        is_dense = plan.topology.spec == "complete" and not plan.has_idle_nodes
+        count = plan.num_nodes
+        if self.orders_models(plan):
+            log(INFO, "The nodes do what %s decides in each round.", self.traits.name)
+        else:
+            inner = self._inner(count)
+            log(INFO, "It runs as %s: %s", type(inner).__name__, inner.describe())
+        is_dense = plan.topology.spec == _COMPLETE and not plan.has_idle_nodes
         if is_dense and count > _MANY_NODES and not self.optimizer:
             sparse = from_spec(_SPARSE, count)
             rounds = range(1, (sparse.period or 1) + 1)
@@ -123,6 +179,20 @@ class Serverless(Decentralized):
     def _evaluate_every(self, num_rounds: int) -> int:
         return self.settings.evaluate_every or 1
 
+    def _follow(self, earlier: Plan) -> None:
+        self._earlier = earlier
+        if not isinstance(earlier.schedule, Chosen):
+            self.planned_by = self.planned_by or "a checkpoint that was written in segments"
+
+    def _is_ordered(self) -> bool:
+        """Return whether the strategy gives an order for each step, and no plan does."""
+        traits = self.traits
+        if self.planned_by or self._earlier:
+            return not self.planned_by
+        is_drawn_anew = traits.samples and not (self.is_seeded and traits.num_trained(1 << 30))
+        has_code = traits.steers_training or traits.steers_evaluation
+        return has_code or is_drawn_anew or traits.may_discard
+
     def _inner(self, num_nodes: int) -> Decentralized:
         """Return the strategy that plans the run.
 
@@ -130,7 +200,8 @@ class Serverless(Decentralized):
         the model then, and those that it leaves out do not train.
         """
         num_active = self.traits.num_trained(num_nodes)
-        if self.selects or not 0 < num_active < num_nodes:
+        holds_all = not self._earlier.has_idle_nodes if self._earlier else self.traits.selects
+        if holds_all or not 0 < num_active < num_nodes:
             return self._gossip
         if self.settings.overlap:
             fraction = "fraction_fit" if self.traits.is_old else "fraction_train"
@@ -142,6 +213,24 @@ class Serverless(Decentralized):
         return Teleportation(num_active, self._gossip.topology, **self._options)
 
 
+def _why_planned(traits: Traits, topology: str | Topology, settings: Settings) -> str:
+    """Return what gives the nodes other models than a mean that all have; "" if nothing does."""
+    spec = topology if isinstance(topology, str) else topology.spec
+    causes = {
+        f"the topology {spec!r}": spec != _COMPLETE,
+        "the option robust": settings.robust,
+        "the option max_staleness": settings.max_staleness,
+        "the option overlap": settings.overlap,
+        "another algorithm than D-SGD": type(settings.method) is not DSGD,
+        f"the codec {settings.codec!r}": settings.codec != AUTO
+        and Codec(settings.codec).feeds_back,
+        f"weighting={EQUAL!r}": settings.weighting != EXAMPLES,
+        "a rehearsal": settings.rehearsal,
+        "a simulated network": traits.setting.has_network,
+    }
+    return next((cause for cause, applies in causes.items() if applies), "")
+
+
 class Facade:
     """Base class of what ``serverless`` returns: its attributes are those of the strategy."""
 
@@ -151,11 +240,11 @@ class Facade:
 
     def __init__(self, strategy: Any, topology: str | Topology, options: Options) -> None:
         vars(self).update(_strategy=strategy, _arguments=(topology, options))
-        Serverless(Traits.of(strategy), topology, options)  # reports mistakes at once
+        Serverless(Traits.of(strategy, Setting()), topology, options)  # reports mistakes at once
 
-    def _next_run(self) -> Serverless:
+    def _next_run(self, setting: Setting) -> Serverless:
         """Return the strategy for one run; the project may have changed attributes before it."""
-        run = Serverless(Traits.of(self._strategy), *self._arguments)
+        run = Serverless(Traits.of(self._strategy, setting), *self._arguments)
         if run.optimizer and self._strategy in _TRAINED:
             text = (
                 "%s is started again, but the state of its optimizer ended with the previous run, "

@@ -19,21 +19,19 @@ def serverless(
 ) -> Any:
     """Return a strategy that gives the result of ``strategy``, while the nodes do the averaging.
 
-    With all nodes, this is ``Gossip("complete", weighting="examples")``. If the strategy samples
-    nodes, it is weighted :class:`Teleportation`. The strategy's callbacks and methods are called in
-    each round, and the server fetches the mean model when one of them reads it.
+    The strategy runs as it is written: the nodes that it selects train with its configs, and they
+    compute the means that it asks for. The ServerApp fetches a mean only if code reads it.
 
     Parameters
     ----------
     strategy : Strategy
-        FedAvg, FedProx, FedAvgM, FedAdam, FedYogi or FedAdagrad of either of Flower's APIs, or an
-        object of a subclass that saves, logs or schedules.
+        Any strategy of either of Flower's APIs that does not need the numbers in a node's model.
     topology : str or Topology (default: "complete")
         A sparser topology needs fewer connections, but the nodes' models then differ.
     **options
         See :class:`Settings`. As with FedAvg, ``weighting`` is "examples" and ``evaluate_every``
         is 1 by default, and new nodes are admitted. Options that the strategy has itself are set
-        there.
+        there. With ``seed``, that seed draws the nodes instead of Python's ``random``.
 
     Returns
     -------
@@ -44,8 +42,8 @@ def serverless(
     Raises
     ------
     PlanError
-        If the strategy needs the models of single nodes. If its source does not show that, the
-        error comes in the round in which it reads one, drops a reply or changes the average.
+        If the strategy reads the numbers of a single node's model: at once for Flower's own
+        classes, and otherwise in the round in which it does, with the line.
 
     Examples
     --------

@@ -3,21 +3,29 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass
+from functools import partial
 from typing import Any
+from unittest.mock import patch
 
-from flwr.app import ArrayRecord, ConfigRecord, MetricRecord, RecordDict
+from flwr.app import ArrayRecord, ConfigRecord, MessageType, MetricRecord, RecordDict
 
 from ...server_free.errors import GossipError, PlanError
 from ...server_free.flower_internals import after_fit, old, old_evaluation, running_server
 from ...server_free.messages import OLD_METRICS, OLD_RESULT
-from ...server_free.support.logs import warn_once
 from ..results import GossipResult
-from .driven_run import DrivenRun, Replies
+from ..run.order import Header
+from .arrays.stand_ins import Method
+from .driven_run import DrivenRun
 from .facade import Facade
+from .rounds import Reply, Sent
+from .traits import Setting
 
 _TIMEOUT_S = 12 * 3600.0
 """Without a ``round_timeout``, Flower waits until its message expires."""
+
+_KEYS = ("arrays", "config")
+_NUMPY = "numpy.ndarray"
 
 _OK = old.Status(old.Code.OK, "Success")
 
@@ -28,7 +36,7 @@ class OldApiStrategy(Facade, old.Strategy):  # type: ignore[misc, name-defined]
     Flower's server calls its methods. After the run, ``gossip_result`` is a :class:`.GossipResult`.
     """
 
-    _run: _Run
+    _run: _Run | None = None
     gossip_result: GossipResult | None = None
 
     def initialize_parameters(self, client_manager: Any) -> Any:
@@ -37,46 +45,66 @@ class OldApiStrategy(Facade, old.Strategy):  # type: ignore[misc, name-defined]
         return self._strategy.initialize_parameters(client_manager=client_manager)
 
     def evaluate(self, server_round: int, parameters: Any) -> Any:
-        """Begin the run in round 0, and return the strategy's evaluation of the mean model."""
-        if server_round == 0:
-            self._open(parameters)
-        with self._run.rounds.guarded():
-            return self._run.evaluate(server_round, parameters)
+        """Return the strategy's evaluation of the model."""
+        run = self._running(parameters)
+        with run.driven.guarded():
+            return run.evaluate(server_round, parameters)
 
     def configure_fit(self, server_round: int, parameters: Any, client_manager: Any) -> Any:
         """Train a round, and return clients that have their results at hand."""
-        if "_run" not in vars(self):  # a Server of the project may skip the evaluation of round 0
-            self._open(parameters)
-        with self._run.rounds.guarded():
-            return self._run.ask(server_round, parameters, evaluating=False)
+        run = self._running(parameters)
+        with run.driven.guarded():
+            return run.ask(server_round, parameters, client_manager, evaluating=False)
 
     def aggregate_fit(self, server_round: int, results: Any, failures: Any) -> Any:
-        """Return the mean model and the strategy's metrics."""
-        with self._run.rounds.guarded():
-            return self._run.aggregate_fit(server_round, _in_order(results), failures)
+        """Return the next model and the strategy's metrics."""
+        run = self._running(None)
+        with run.driven.guarded():
+            return run.aggregate_fit(server_round, _as_sent(results), _in_order(failures))
 
     def configure_evaluate(self, server_round: int, parameters: Any, client_manager: Any) -> Any:
         """Evaluate at the nodes, and return clients that have their results at hand."""
-        with self._run.rounds.guarded():
-            asked = self._run.ask(server_round, parameters, evaluating=True)
+        run = self._running(parameters)
+        with run.driven.guarded():
+            asked = run.ask(server_round, parameters, client_manager, evaluating=True)
             if not asked:
-                self._run.rounds.end_round(server_round)
+                run.driven.end_round(server_round)
         return asked
 
     def aggregate_evaluate(self, server_round: int, results: Any, failures: Any) -> Any:
         """Return the strategy's loss and metrics."""
-        with self._run.rounds.guarded():
-            found = self._strategy.aggregate_evaluate(server_round, _in_order(results), failures)
-            self._run.rounds.end_round(server_round)
+        driven = self._running(None).driven
+        with driven.guarded():
+            results, failures = _as_sent(results), _in_order(failures)
+            found = self._strategy.aggregate_evaluate(server_round, results, failures)
+            driven.end_round(server_round)
         return found
 
-    def _open(self, parameters: Any) -> None:
-        object.__setattr__(self, "_run", _Run(DrivenRun(self._next_run())))
-        with self._run.rounds.guarded():
-            self._run.open(parameters, self._close)
+    def _running(self, parameters: Any) -> _Run:
+        """Return the run of the server that calls. Its first call with a model begins that run."""
+        server, config, grid = _running_server()
+        run = self._run
+        if run is not None and run.server is server and not run.driven.has_ended:
+            return run
+        has_own_manager = type(server.client_manager()) is not old.SimpleClientManager
+        setting = Setting(
+            has_own_server=has_own_manager
+            or type(server) is not old.Server
+            or server.strategy is not self,
+            has_own_manager=has_own_manager,
+            has_network=getattr(grid, "network", None) is not None,
+        )
+        run = _Run(
+            DrivenRun(self._next_run(setting)), server, grid, config.round_timeout or _TIMEOUT_S
+        )
+        object.__setattr__(self, "_run", run)
+        with run.driven.guarded():
+            run.open(parameters or server.parameters, config.num_rounds, partial(self._close, run))
+        return run
 
-    def _close(self) -> None:
-        object.__setattr__(self, "gossip_result", self._run.rounds.close())
+    def _close(self, run: _Run) -> None:
+        object.__setattr__(self, "_run", None)
+        object.__setattr__(self, "gossip_result", run.close())
 
 
 def _running_server() -> tuple[Any, Any, Any]:
@@ -89,206 +117,223 @@ def _running_server() -> tuple[Any, Any, Any]:
     return found
 
 
-class _Answered(old.GridClientProxy):  # type: ignore[misc, name-defined]
-    """A client whose reply has arrived already."""
+@dataclass(frozen=True)
+class _Answered:
+    """Stands for the ``proxy`` of a client whose reply has arrived already."""
 
+    proxy: Any
     place: int
-    reply: Any  # its result, or the reason why it has none
+    result: Any  # or the reason why it has none
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.proxy, name)
 
     def fit(self, *args: Any, **kwargs: Any) -> Any:
         """Return the result, or raise the client's error."""
-        if isinstance(self.reply, str):
-            raise GossipError(self.reply)
-        return self.reply
+        if isinstance(self.result, str):
+            raise _Failure(self.result, self.place)
+        return self.result
 
     evaluate = fit
 
 
-def _in_order(results: list[tuple[_Answered, Any]]) -> list[tuple[_Answered, Any]]:
-    """Return the results in the order of the nodes, and not in that of Flower's threads."""
-    return sorted(results, key=lambda pair: pair[0].place)
+class _Failure(GossipError):
+    """The failure of a client, whose message had this ``place``."""
+
+    def __init__(self, reason: str, place: int = 0) -> None:
+        super().__init__(reason)
+        self.place = place
+
+
+class _Sent:
+    """Stands for the instructions that a client has got already."""
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        raise PlanError(
+            f"a wrapper or a Server uses {name} of an instruction that serverless(...) has sent "
+            "already. Put serverless(...) around the outermost strategy."
+        )
+
+    def __setattr__(self, name: str, value: object) -> None:
+        getattr(self, name)
+
+
+def _as_sent(results: list[tuple[_Answered, Any]]) -> list[tuple[Any, Any]]:
+    """Return the results with the strategy's proxies, in its order and not that of the threads."""
+    return [(one.proxy, result) for one, result in sorted(results, key=lambda pair: pair[0].place)]
+
+
+def _in_order(failures: list[Any]) -> list[Any]:
+    return sorted(failures, key=lambda one: getattr(one, "place", 0))
 
 
 @dataclass
 class _Run:
-    """Translates between the calls of Flower's server and the ``rounds``."""
+    """Translates between the calls of Flower's ``server`` and the run."""
 
-    rounds: DrivenRun
-    server: Any = None
-    grid: Any = None
-    # Round and whether it is an evaluation -> the configs, which are asked for only once.
-    _configs: dict[tuple[int, bool], dict[int, RecordDict]] = field(default_factory=dict)
-    _warned: set[str] = field(default_factory=set)
+    driven: DrivenRun
+    server: Any
+    grid: Any
+    timeout_s: float
 
     @property
     def strategy(self) -> Any:
         """The project's strategy."""
-        return self.rounds.strategy.traits.strategy
+        return self.driven.strategy.traits.strategy
 
-    def open(self, parameters: Any, close: Callable[[], None]) -> None:
-        """Begin the run of the server that has called, and have it ``close`` the run at its end."""
-        self.server, config, self.grid = _running_server()
-        rounds, serverless = self.rounds, self.rounds.strategy
-        serverless.selects |= self._has_own_manager
-        own = "" if type(self.server) is old.Server else f"{type(self.server).__name__} is a Server"
-        evaluates = self.strategy.evaluate_fn or "evaluate" in serverless.traits.overridden
-        rounds.open(
+    def open(self, parameters: Any, num_rounds: int, close: Callable[[], None]) -> None:
+        """Begin the run, and have the server ``close`` it at its end."""
+        driven, strategy = self.driven, self.strategy
+        overridden = driven.strategy.traits.overridden
+        evaluates = getattr(strategy, "evaluate_fn", None) or "evaluate" in overridden
+        methods: dict[tuple[type, str], Method] = {(old.FedAvg, "configure_fit"): self._drawn}
+        driven.open(
             self.grid,
-            _stand_in(self),
-            own or ("it has its own ClientManager" if self._has_own_manager else ""),
-            self._config_of,
+            parameters.tensors,
+            methods,
             initial_arrays=ArrayRecord(old.parameters_to_ndarrays(parameters)),
-            num_rounds=config.num_rounds,
-            timeout=config.round_timeout or _TIMEOUT_S,
-            train_config=self._first_config(self.strategy.on_fit_config_fn),
-            evaluate_config=self._first_config(self.strategy.on_evaluate_config_fn),
+            num_rounds=num_rounds,
+            timeout=self.timeout_s,
+            train_config=self._first_config("on_fit_config_fn"),
+            evaluate_config=self._first_config("on_evaluate_config_fn"),
             evaluate_fn=self._evaluate_record if evaluates else None,
         )
-        if not rounds.is_open and rounds.result.arrays:  # the run to resume was complete
-            self.server.parameters = _parameters(rounds.result.arrays)
+        if not driven.is_open and driven.result.arrays:  # the run to resume was complete
+            self.server.parameters = _parameters(driven.result.arrays)
         after_fit(self.server, close)  # not after the last round: a Server may stop earlier
 
+    def close(self) -> GossipResult:
+        """End the run, and leave its final model in the server."""
+        is_trained = self.driven.is_open and self.driven.run.state.last
+        has_own = self.driven.strategy.traits.setting.has_own_server and is_trained
+        result = self.driven.close(self.server.parameters.tensors or None if has_own else None)
+        if is_trained and not has_own:
+            self.server.parameters = _parameters(result.arrays)
+        return result
+
     def evaluate(self, round: int, parameters: Any) -> Any:
-        """Return the strategy's evaluation of the mean model, and record it."""
-        if not self.rounds.has(round, evaluating=True):
+        """Return the strategy's evaluation of the model, and record it."""
+        if not self.driven.has(round, evaluating=True):
             return None
-        self.rounds.check_mean(parameters.tensors)
-        given = self.mean()
+        given = self._handed(parameters)
         found = self.strategy.evaluate(round, parameters=given)
-        self.rounds.check_mean(given.tensors)
+        if given is not parameters:
+            self.driven.rounds.for_loop(given.tensors)  # a change would be lost
+        elif round == self.driven.round and parameters is self.server.parameters:
+            self.driven.rounds.aggregated(parameters.tensors)  # it may have other tensors now
         if found is not None:
-            self.rounds.add_server_metrics(round, MetricRecord(old_evaluation(*found)))
+            self.driven.add_server_metrics(round, MetricRecord(old_evaluation(*found)))
         return found
 
-    def ask(self, round: int, parameters: Any, evaluating: bool) -> list[tuple[_Answered, Any]]:
+    def ask(self, round: int, parameters: Any, manager: Any, evaluating: bool) -> list[Any]:
         """Train or evaluate as the strategy configures it; return the clients that were asked."""
-        rounds = self.rounds
-        rounds.check_count(round)
-        if not rounds.has(round, evaluating):
+        driven = self.driven
+        driven.check_count(round)
+        if not driven.has(round, evaluating):
             return []
-        rounds.check_mean(parameters.tensors)
-        written = self._written(round, evaluating)
-        replies = (rounds.evaluate if evaluating else rounds.train)(round, written)
-        del self._configs[round, evaluating]
-        if not (replies or evaluating):  # the server would keep the mean of an earlier round
-            self.server.parameters = self.mean(for_flower=type(self.server) is old.Server)
-        return [(client, None) for client in self._clients(replies, evaluating)]
+        proxies, sent = self._configured(round, parameters, manager, evaluating)
+        if evaluating:
+            replies = driven.rounds.evaluate(sent, self.timeout_s) if sent else []
+        else:
+            replies = driven.train(round, sent, self.timeout_s)
+        pairs = enumerate(zip(proxies, replies, strict=True))
+        asked = [_Answered(proxy, place, _result(one)) for place, (proxy, one) in pairs if one]
+        if not (asked or evaluating):  # the server does not aggregate such a round
+            self.server.parameters = self._next_model(None) or self.server.parameters
+        return [(client, _Sent()) for client in asked]
 
     def aggregate_fit(self, round: int, results: list[Any], failures: list[Any]) -> Any:
-        """Return the mean model for Flower's server, and the strategy's metrics."""
-        has_trained = bool(results)
+        """Return the next model for Flower's server, and the strategy's metrics."""
         parameters, metrics = self.strategy.aggregate_fit(round, results, failures)
-        if has_trained or parameters:
-            self.rounds.models.check_mean(getattr(parameters, "tensors", None))
-        return self.mean(for_flower=type(self.server) is old.Server), metrics
+        return self._next_model(parameters), metrics
 
-    def mean(self, for_flower: bool = False) -> Any:
-        """Return the mean model as ``Parameters``."""
-        return old.Parameters(self.rounds.models.mean(for_flower), "numpy.ndarray")
+    def _next_model(self, parameters: Any) -> Any:
+        rounds = self.driven.rounds
+        tensors = rounds.aggregated(parameters.tensors if parameters else None)
+        if tensors is None:
+            return None
+        if parameters and tensors is parameters.tensors:
+            return parameters
+        has_own = self.driven.strategy.traits.setting.has_own_server  # which may keep it
+        return old.Parameters(rounds.for_project(tensors) if has_own else tensors, _NUMPY)
 
-    def warn_of_failures(self, round: int) -> None:
-        """Say once that a round counts although the strategy would have discarded it."""
-        text = (
-            "%s would discard round %d because of its failures, but the other nodes have averaged "
-            "their models already. Such rounds count, as with accept_failures=True."
-        )
-        warn_once(self._warned, "failures", text, self.rounds.strategy.traits.name, round)
+    def _handed(self, parameters: Any) -> Any:
+        tensors = self.driven.rounds.for_project(parameters.tensors)
+        return parameters if tensors is parameters.tensors else old.Parameters(tensors, _NUMPY)
 
-    @property
-    def _has_own_manager(self) -> bool:
-        return type(self.server.client_manager()) is not old.SimpleClientManager
+    def _configured(
+        self, round: int, parameters: Any, manager: Any, evaluating: bool
+    ) -> tuple[list[Any], list[Sent]]:
+        """Return the clients that the strategy chooses, and what it sends to each."""
+        driven, online = self.driven, self.grid.get_node_ids
+        method = self.strategy.configure_evaluate if evaluating else self.strategy.configure_fit
+        # The manager asks the grid before each of its answers.
+        with patch.object(self.grid, "get_node_ids", lambda: driven.node_ids(list(online()))):
+            given = self._handed(parameters)
+            pairs = list(method(server_round=round, parameters=given, client_manager=manager) or [])
+        header = Header(MessageType.EVALUATE if evaluating else MessageType.TRAIN, str(round))
+        contents = {id(ins.parameters.tensors): ins.parameters.tensors for _, ins in pairs}
+        models = {key: driven.rounds.for_loop(one) for key, one in contents.items()}
+        sent = [
+            Sent(
+                node_id=proxy.node_id,
+                model=models[id(ins.parameters.tensors)],
+                records=RecordDict({_KEYS[1]: ConfigRecord(dict(ins.config))}),
+                header=header,
+                keys=_KEYS,
+            )
+            for proxy, ins in pairs
+        ]
+        return [proxy for proxy, _ in pairs], sent
 
-    def _written(self, round: int, evaluating: bool) -> dict[int, RecordDict]:
-        """Return the config for each node that the strategy chooses."""
-        if (round, evaluating) not in self._configs:
-            manager = self.server.client_manager()
-            if not self._has_own_manager:  # Flower's would wait a day for an absent node
-                manager = old.SimpleClientManager()
-                for node_id in self.rounds.node_ids():
-                    manager.register(self.proxy(node_id))
-            method = self.strategy.configure_evaluate if evaluating else self.strategy.configure_fit
-            pairs = method(server_round=round, parameters=self.mean(), client_manager=manager) or []
-            for tensors in {
-                id(i.parameters.tensors): i.parameters.tensors for _, i in pairs
-            }.values():
-                self.rounds.check_mean(tensors)
-            self._configs[round, evaluating] = {
-                client.node_id: RecordDict({"config": ConfigRecord(dict(ins.config))})
-                for client, ins in pairs
-            }
-        return self._configs[round, evaluating]
+    def _drawn(
+        self,
+        original: Method,
+        strategy: Any,
+        server_round: int,
+        parameters: Any,
+        client_manager: Any,
+    ) -> Any:
+        """Return Flower's instructions; for other clients, if a seed draws from all of them."""
+        pairs = original(strategy, server_round, parameters, client_manager)
+        is_from_all = client_manager is self.server.client_manager()
+        if not (pairs and is_from_all) or self.driven.strategy.traits.setting.has_own_manager:
+            return pairs
+        node_ids = self.driven.drawn(server_round, len(pairs))
+        if node_ids is None:
+            return pairs
+        proxies = {proxy.node_id: proxy for proxy in client_manager.all().values()}
+        return [(proxies[node_id], pairs[0][1]) for node_id in node_ids if node_id in proxies]
 
-    def proxy(self, node_id: int, kind: Any = old.GridClientProxy) -> Any:
-        """Return Flower's representative of a node."""
-        return kind(node_id, self.grid, self.grid.run.run_id)
-
-    def _config_of(self, round: int, evaluating: bool) -> dict[str, Any]:
-        """Return the config of a later round. Without a subclass, all nodes get the same."""
-        contents = self._written(round, evaluating).values()
-        return next((dict(content["config"].items()) for content in contents), {})
-
-    def _first_config(self, function: Any) -> ConfigRecord:
+    def _first_config(self, name: str) -> ConfigRecord:
         """Return the config for a rehearsal and for training alone, which have only one."""
-        settings = self.rounds.strategy.settings
+        settings, strategy = self.driven.strategy.settings, self.strategy
         if not settings.rehearsal and settings.compare == "none":
             return ConfigRecord()
-        mu = (
-            {"proximal_mu": self.strategy.proximal_mu}
-            if isinstance(self.strategy, old.FedProx)
-            else {}
-        )
+        function = getattr(strategy, name, None)
+        mu = {"proximal_mu": strategy.proximal_mu} if isinstance(strategy, old.FedProx) else {}
         return ConfigRecord({**(function(1) if function else {}), **mu})
 
     def _evaluate_record(self, round: int, arrays: ArrayRecord) -> MetricRecord | None:
         found = self.strategy.evaluate(round, _parameters(arrays))
         return None if found is None else MetricRecord(old_evaluation(*found))
 
-    def _clients(self, replies: Replies, evaluating: bool) -> list[_Answered]:
-        clients = []
-        for node_id, reply in replies.items():
-            client = self.proxy(node_id, _Answered)
-            client.place = self.rounds.run.roster.node_of(node_id)
-            client.reply = reply if isinstance(reply, str) else self._result(reply, evaluating)
-            clients.append(client)
-        return clients
 
-    def _result(self, reply: RecordDict, evaluating: bool) -> Any:
-        """Return the result in a reply, or what is wrong with it."""
-        fields, metrics = (dict(reply.get(key, {}).items()) for key in (OLD_RESULT, OLD_METRICS))
-        count, loss = fields.get("num_examples"), fields.get("loss", None if evaluating else 0.0)
-        if not isinstance(count, int | float) or not isinstance(loss, int | float):
-            return "its reply has no number of examples or no loss: the ClientApp needs a client_fn"
-        if evaluating:
-            return old.EvaluateRes(_OK, loss, count, metrics)
-        sealed = old.Parameters(self.rounds.models.sealed(count), "numpy.ndarray")
-        return old.FitRes(_OK, sealed, count, metrics)
+def _result(reply: Reply) -> Any:
+    """Return the result in a reply, or what is wrong with it."""
+    if reply.records is None:
+        return reply.failure
+    records = reply.records
+    fields, metrics = (dict(records.get(key, {}).items()) for key in (OLD_RESULT, OLD_METRICS))
+    count, loss = fields.get("num_examples"), fields.get("loss", 0.0 if reply.trained else None)
+    if not isinstance(count, int | float) or not isinstance(loss, int | float):
+        return "its reply has no number of examples or no loss: the ClientApp needs a client_fn"
+    if reply.trained is None:
+        return old.EvaluateRes(_OK, loss, count, metrics)
+    return old.FitRes(_OK, old.Parameters(reply.trained.tensors, _NUMPY), count, metrics)
 
 
 def _parameters(arrays: ArrayRecord) -> Any:
-    return old.ndarrays_to_parameters(arrays.to_numpy_ndarrays())
-
-
-def _stand_in(run: _Run) -> type[Any]:
-    """Return the class that ``super()`` finds in place of Flower's during the run."""
-    rounds, traits = run.rounds, run.rounds.strategy.traits
-
-    def configure_fit(self: Any, server_round: int, parameters: Any, client_manager: Any) -> Any:
-        drawn = traits.averaging.configure_fit(self, server_round, parameters, client_manager)
-        node_ids = rounds.sampled(server_round, [client.node_id for client, _ in drawn])
-        if not rounds.run.state.plan.has_idle_nodes:
-            return drawn
-        return [(run.proxy(node_id), drawn[0][1]) for node_id in node_ids]
-
-    def aggregate_fit(self: Any, server_round: int, results: Any, failures: Any) -> Any:
-        rounds.models.check_replies((r.parameters.tensors, r.num_examples) for _, r in results)
-        if not results:
-            return None, {}
-        empty = old.Parameters([], "numpy.ndarray")
-        bare = [(client, replace(result, parameters=empty)) for client, result in results]
-        parameters, metrics = traits.averaging.aggregate_fit(self, server_round, bare, failures)
-        if parameters is None:
-            run.warn_of_failures(server_round)
-        return run.mean(), metrics
-
-    methods = {one.__name__: one for one in (configure_fit, aggregate_fit)}
-    return type(traits.base.__name__, (traits.base,), methods | rounds.models.optimizer_state())
+    return old.Parameters([array.data for array in arrays.values()], _NUMPY)

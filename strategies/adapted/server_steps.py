@@ -1,15 +1,31 @@
-"""The algorithms that take the steps of Flower's server optimizers at the nodes."""
+"""The steps of Flower's server optimizers, if the nodes take them."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import fields
+from functools import partial
+from typing import Any, NoReturn
+from unittest.mock import patch
 
 from ...server_free.algorithms import Algorithm
 from ...server_free.algorithms.server_optimizers import FedAdagrad, FedAdam, FedAvgM, FedYogi
 from ...server_free.errors import PlanError
+from .arrays.deferred import deferred, is_unread
+from .arrays.stand_ins import own_methods
+from .refusals import Refusals
 from .traits import Traits
 
 _BY_NAME = {kind.__name__: kind for kind in (FedAvgM, FedAdam, FedYogi, FedAdagrad)}
+
+_MOMENTS = ("momentum_vector", "m_t", "v_t")
+_STATE = ("current_arrays", "current_weights", *_MOMENTS)
+
+STEPS_AT_NODES = (
+    "The nodes take the steps of its optimizer, so they cannot follow. The ServerApp takes them "
+    "for a subclass that overrides a method, in a run without a checkpoint."
+)
 
 
 def server_optimizer(traits: Traits) -> Algorithm | None:
@@ -17,11 +33,41 @@ def server_optimizer(traits: Traits) -> Algorithm | None:
     strategy, kind = traits.strategy, _BY_NAME.get(traits.base.__name__)
     if kind is None or (kind is FedAvgM and not strategy.server_opt):
         return None
-    for name in ("momentum_vector", "m_t", "v_t"):
-        if vars(strategy).get(name):
+    found: Algorithm = kind(*(float(getattr(strategy, one.name)) for one in fields(kind)))
+    return found
+
+
+def check_no_moments(traits: Traits) -> None:
+    """Raise ``PlanError`` if the strategy's optimizer has taken steps before."""
+    for name in _MOMENTS:
+        moments = vars(traits.strategy).get(name)
+        if not is_unread(moments) and moments:
             raise PlanError(
                 f"this {traits.name} has moments in {name} already, but the nodes begin with zero. "
                 "Pass a new strategy object; to continue a run, use checkpoint= and resume=."
             )
-    found: Algorithm = kind(*(float(getattr(strategy, one.name)) for one in fields(kind)))
-    return found
+
+
+@contextmanager
+def without_steps(traits: Traits, refusals: Refusals) -> Iterator[None]:
+    """Let the strategy only average during the block, and stop code that reads its state."""
+    names = (
+        ("configure_fit", "aggregate_fit")
+        if traits.is_old
+        else ("configure_train", "aggregate_train")
+    )
+    methods = {(traits.base, name): partial(_average, traits, name) for name in names}
+    with ExitStack() as stack:
+        stack.enter_context(own_methods(traits.strategy, methods))
+        for name in vars(traits.strategy).keys() & _STATE:
+            sealed = deferred(None, partial(_refuse, refusals, name), traits.is_old)
+            stack.enter_context(patch.object(traits.strategy, name, sealed))
+        yield
+
+
+def _average(traits: Traits, name: str, _: object, *args: Any, **kwargs: Any) -> Any:
+    return getattr(traits.averaging, name)(*args, **kwargs)
+
+
+def _refuse(refusals: Refusals, name: str) -> NoReturn:
+    refusals.refuse(f"reads its optimizer's {name}", 0, STEPS_AT_NODES)

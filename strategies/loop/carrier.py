@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from flwr.app import ConfigRecord, Message, MessageType, RecordDict
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from ...server_free.arrays.layouts import ArrayLayout
 from ...server_free.arrays.weighting import EXAMPLES
@@ -20,17 +20,19 @@ from ...server_free.messages import (
     MAX_SECONDS,
     PRIVATE_RECORD,
     RECORD,
+    UPLOAD_RECORD,
     EvaluationRequest,
     ExchangeOptions,
     RunSetup,
     SegmentRequest,
     WorkRequest,
 )
+from ...server_free.ordered_models import ModelOrder
 from ...server_free.peers.late_models import signed_text
-from ...server_free.plans import Plan, PlanContent
+from ...server_free.plans import Plan, PlanContent, with_turn
 from ..nodes.messenger import Answers, Meanwhile, Messenger
 from ..nodes.roster import Roster
-from ..run.order import EvaluationOrder, Order, SegmentOrder, UserRecords
+from ..run.order import EvaluationOrder, Header, Order, SegmentOrder, UserRecords
 from ..run.spec import RunSpec
 from ..runtimes.runtime import Runtime
 
@@ -71,11 +73,11 @@ class MessageCarrier:
             requests = self._segment_requests(order, sorted(nodes), records, briefing, further)
             last, expected_s = order.last, order.expected_s
         else:
-            requests = self._evaluation_requests(order, nodes, briefing, further)
+            requests = self._evaluation_requests(order, nodes, records, briefing, further)
             last, expected_s = order.round, 0.0
         outgoing = [(request, self._message(request, records, spec)) for request in requests]
         self._started.update(nodes)
-        return self.messenger.exchange(outgoing, last, expected_s, meanwhile)
+        return self.messenger.exchange(outgoing, last, expected_s, meanwhile, records.timeout_s)
 
     def start_anew(self, nodes: Collection[int]) -> None:
         """Treat the next message of each of these nodes as its first one."""
@@ -90,7 +92,7 @@ class MessageCarrier:
         further: dict[int, dict[str, Any]],
     ) -> list[WorkRequest]:
         spec = briefing.spec
-        run = self._setup(briefing, order.first)
+        run = self._setup(briefing, order.first, order.model, records)
         segment = secrets.token_hex(4)
         final_key = b""
         if order.signs_final_model:
@@ -106,8 +108,6 @@ class MessageCarrier:
                 digest=briefing.plan.digest(node, order.first, order.last),
                 max_epsilon=spec.settings.max_epsilon or 0.0,
                 final_key=final_key,
-                train_configs=records.train_configs,
-                evaluate_configs=records.evaluate_configs,
                 **asdict(order.tasks[node]),
                 **further.get(node, {}),
             )
@@ -118,10 +118,11 @@ class MessageCarrier:
         self,
         order: EvaluationOrder,
         nodes: list[int],
+        records: UserRecords,
         briefing: Briefing,
         further: dict[int, dict[str, Any]],
     ) -> list[WorkRequest]:
-        run = self._setup(briefing, order.round)
+        run = self._setup(briefing, order.round, order.model, records)
         signature = b""
         if order.is_signed:  # for the nodes that come back after the end
             text = signed_text(order.save_as, order.round, order.digest)
@@ -141,7 +142,9 @@ class MessageCarrier:
             for node in nodes
         ]
 
-    def _setup(self, briefing: Briefing, round: int) -> RunSetup:
+    def _setup(
+        self, briefing: Briefing, round: int, ordered: ModelOrder | None, records: UserRecords
+    ) -> RunSetup:
         """Return the part of the requests about ``round`` that is the same for all nodes."""
         spec, settings = briefing.spec, briefing.spec.settings
         peers = self.runtime.peer_setup(spec)
@@ -165,11 +168,17 @@ class MessageCarrier:
             frozenset(self.roster.removed),
             peers.server_certificate,
         )
+        plan, layout = briefing.plan.recent(round - _LOOK_BACK), briefing.layout
+        if ordered:
+            layout = replace(layout, names=ordered.model.names)
+        if ordered and ordered.averagers:  # the next holder of a slot averages its part
+            plan = with_turn(plan, ordered.model.round + 1, ordered.averagers)
+        arrays_key, config_key = _keys(records, spec)
         return RunSetup(
             training=spec.training,
             discarded=spec.discarded,
             key=spec.key,
-            plan_content=PlanContent.of(briefing.plan.recent(round - _LOOK_BACK)),
+            plan_content=PlanContent.of(plan),
             options=options,
             addresses=peers.addresses,
             members=members,
@@ -177,13 +186,14 @@ class MessageCarrier:
             resumed=spec.resumed,
             run_no=spec.run_no,
             signature=spec.signature,
-            arrays_key=settings.arrayrecord_key,
-            config_key=settings.configrecord_key,
-            lost=self.roster.absent(),
+            arrays_key=arrays_key,
+            config_key=config_key,
+            lost=dict.fromkeys(records.late, "it has not replied in time") | self.roster.absent(),
             wants_train_records=spec.as_sent or settings.train_metrics_aggr_fn is not None,
             wants_evaluate_records=spec.as_sent or spec.wants_evaluate_records,
             as_sent=spec.as_sent,
-            layout=briefing.layout,
+            layout=layout,
+            ordered=ordered,
             measures=peers.measures,
         )
 
@@ -195,6 +205,8 @@ class MessageCarrier:
                 content[INITIAL_RECORD] = spec.initial.shared
             if spec.initial.private:
                 content[PRIVATE_RECORD] = spec.initial.private
+        if records.upload is not None:
+            content[UPLOAD_RECORD] = records.upload
         if isinstance(request, SegmentRequest):
             if request.evaluate_after or request.evaluate_idle:
                 content[EVALUATION_RECORD] = spec.evaluate_config
@@ -203,7 +215,9 @@ class MessageCarrier:
         # Flower passes an evaluation only to an app that has an evaluate function.
         evaluates = isinstance(request, EvaluationRequest) and request.evaluate
         message_type = MessageType.EVALUATE if evaluates else MessageType.TRAIN
-        message = Message(content, self.roster.members[request.node].node_id, message_type)
+        header = records.headers.get(request.node, Header(message_type, ""))
+        node_id = self.roster.members[request.node].node_id
+        message = Message(content, node_id, header.message_type, group_id=header.group_id)
         # Flower drops a message, and its reply, when its time to live has passed.
         message.metadata.ttl = max(message.metadata.ttl, min(2.0 * spec.timeout_s, MAX_SECONDS))
         return message
@@ -211,9 +225,13 @@ class MessageCarrier:
 
 def _user_content(node: int, records: UserRecords, spec: RunSpec) -> RecordDict:
     """Return the records for a node's function. Its model comes from the other nodes."""
-    settings = spec.settings
+    arrays_key, config_key = _keys(records, spec)
     if records.by_node is None or node not in records.by_node:
-        return RecordDict({settings.configrecord_key: records.config})
+        return RecordDict({config_key: records.config})
     own = dict(records.by_node[node].items())
-    own.pop(settings.arrayrecord_key, None)
-    return RecordDict({settings.configrecord_key: ConfigRecord(), **own})
+    own.pop(arrays_key, None)
+    return RecordDict({config_key: ConfigRecord(), **own})
+
+
+def _keys(records: UserRecords, spec: RunSpec) -> tuple[str, str]:
+    return records.keys or (spec.settings.arrayrecord_key, spec.settings.configrecord_key)

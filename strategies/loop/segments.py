@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from itertools import islice
@@ -122,17 +122,31 @@ class SegmentLoop:
         order = run.planner.next_order(run.spec, run.state, policy)
         records = configure(order)  # what the user's code writes for each node
         order = order.only(records.by_node)
-        run.journal(order)
-        answers, wall_s = run.train(order, records, self.is_stop_requested)
-        self._count_failures(order, answers)
-        self._adapt(order, answers, wall_s)
-        evaluations = self._aggregate(order, answers)
+        answers = self.carry_out(order, records)
+        self.strategy.aggregate_train(order.first, list(answers.replies.values()))
+        self.check_nodes()
+        evaluations = evaluated_within(run, order)
+        for evaluated in evaluations:
+            add_evaluation(self.strategy, run, evaluated)
         if self.pauses:
             mix_again(run, with_mean=policy.fetches_mean or run.state.is_over)
+        self.end_training()
+        self.check_exchange()
+        return evaluations
+
+    def carry_out(self, order: SegmentOrder, records: UserRecords) -> Answers:
+        """Journal an order for rounds, have it carried out, and apply what the answers tell."""
+        self.run.journal(order)
+        answers, wall_s = self.run.train(order, records, self.is_stop_requested)
+        self._count_failures(order, answers)
+        self._adapt(order, answers, wall_s)
+        return answers
+
+    def end_training(self) -> None:
+        """Tell the records that the rounds so far have their metrics."""
+        run = self.run
         log(DEBUG, "[ROUND %d/%d]", run.state.last, run.state.plan.num_rounds)
         run.apply(Outcome(is_trained=True, failures=run.roster.take_failures()))
-        self._check_exchange()
-        return evaluations
 
     def complete(self, is_done: bool = False) -> None:
         """End the run if that is asked for, and have the segment logged, recorded and saved."""
@@ -165,7 +179,7 @@ class SegmentLoop:
     def _count_failures(self, order: SegmentOrder, answers: Answers) -> None:
         run, state, retries = self.run, self.run.state, self.run.planner.retries
         if order.first == run.spec.resumed + 1:
-            _check_resumed(run, answers)
+            check_resumed(run, answers, held_slots(state.plan, order.first))
         if not retries.has_trained:
             _check_travelling(run, answers)
         run.apply(Outcome(failing=retries.add_segment(state.plan, state.failing, answers)))
@@ -181,10 +195,9 @@ class SegmentLoop:
             measured = run.runtime.measured(answers, run.codecs)
             run.apply(Outcome(codecs=run.codecs.update(last + 1, measured)))
 
-    def _aggregate(self, order: SegmentOrder, answers: Answers) -> list[Evaluated]:
-        """Let the strategy add the segment's metrics; raise ``NoNodesLeft`` if none can go on."""
+    def check_nodes(self) -> None:
+        """Raise ``NoNodesLeft`` if no node can go on."""
         run, state, retries = self.run, self.run.state, self.run.planner.retries
-        self.strategy.aggregate_train(order.first, list(answers.replies.values()))
         if retries.is_hopeless(state.failing):
             # If no node has ever trained, later rounds only repeat its first failure.
             run.roster.give_up(by_first_failure=not retries.has_trained)
@@ -192,12 +205,8 @@ class SegmentLoop:
             # The initial arrays must not pass for what such a node achieves by itself.
             run.roster.leave_out([node for node, one in state.failing.items() if one.since == 1])
         run.roster.check_alive()
-        evaluations = evaluated_within(run, order)
-        for evaluated in evaluations:
-            add_evaluation(self.strategy, run, evaluated)
-        return evaluations
 
-    def _check_exchange(self) -> None:
+    def check_exchange(self) -> None:
         """Raise ``PeerUnreachable`` if the run is over and has exchanged no model; warn before.
 
         Until then, the nodes may still get a connection.
@@ -236,9 +245,12 @@ class SegmentLoop:
         if not run.spec.settings.rehearsal:
             log(INFO, "Stopping early after round %d", state.last)
         run.apply(Outcome(plan=replace(state.plan, num_rounds=state.last)))
+        if run.spec.orders_models:  # the strategy has evaluated, and decides on the final model
+            self.evaluate(self.policy)
+            return
         if state.result.served_round < state.last or holder_leaves(run):
             mix_again(run, with_mean=True)
-        self._check_exchange()
+        self.check_exchange()
         if is_shared(run.spec, state.plan) or run.roster.saving or not is_evaluated:
             self.evaluate(self.policy)
 
@@ -279,16 +291,16 @@ def _evaluate(hooks: Hooks, policy: Policy) -> None:
     evaluate_at_server(run, hooks.arguments.evaluate_fn, is_due)
 
 
-def _check_resumed(run: TrainingRun, answers: Answers) -> None:
+def check_resumed(run: TrainingRun, answers: Answers, readers: Collection[int]) -> None:
     """Raise ``CheckpointError`` if no peer has a model of the round to resume from.
 
-    ``answers`` are those to the run's first segment. If some models are missing, the others replace
-    them, as in any round. If all are missing, the run would silently start again from the initial
-    arrays.
+    ``answers`` are those to the first order in which the slots ``readers`` have mixed that round.
+    If some models are missing, the others replace them, as in any round. If all are missing, the
+    run would silently start again from the initial arrays.
     """
     resumed = run.spec.resumed
     reset = {one.reader_slot for one in answers.missing if one.used == FROM_SCRATCH}
-    if not resumed or not reset.issuperset(held_slots(run.state.plan, resumed + 1)):
+    if not (resumed and reset and reset.issuperset(readers)):
         return
     advice = "Restore the folder 'peer' in the checkpoint from a copy, or start a new run."
     if run.runtime.deployed:

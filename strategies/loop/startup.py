@@ -50,6 +50,7 @@ class RunKind:
     counts_idle: bool = True
     """True if the metrics include the older models of idle nodes."""
     asks_for_sketches: bool = True
+    orders_models: bool = False
     admits: bool | None = None
     """Replaces the option ``admit_new_nodes``."""
     records: Sequence[RunObserver] = ()
@@ -161,6 +162,7 @@ def _specification(strategy: SegmentStrategy, arguments: StartArguments, kind: R
         has_common_model=kind.has_common_model,
         wants_evaluate_records=_reads_evaluations(strategy),
         as_sent=strategy._reports_as_sent,
+        orders_models=kind.orders_models,
     )
     if checkpoint is None or saved is None:
         return spec

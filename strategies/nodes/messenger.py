@@ -99,10 +99,12 @@ class Messenger:
         last: int,
         expected_s: float,
         meanwhile: Meanwhile,
+        own_timeout_s: float | None = None,
     ) -> Answers:
         """Send messages about the rounds up to ``last``, each with its request.
 
-        A node that does not reply is absent from then on. The log says nothing of a wait until
+        A node that does not reply is absent from then on, unless it has only missed the
+        ``own_timeout_s`` of a project's strategy. The log says nothing of a wait until
         ``expected_s`` have passed.
         """
         roster = self.roster
@@ -110,16 +112,21 @@ class Messenger:
         messages = [message for _, message in outgoing]
         inbox = _Inbox(roster, requests, last, self.known_missing)
         sent_bytes = sum(content_bytes(message.content) for message in messages)
-        why_silent = dict.fromkeys(requests, f"no reply within timeout={self.timeout_s:g} s")
+        timeout_s = self.timeout_s if own_timeout_s is None else own_timeout_s
+        too_late = f"no reply within timeout={timeout_s:g} s"
+        why_silent = dict.fromkeys(requests, too_late)
         pending = PendingMessages(roster.grid)
         for message in pending.push(messages):
             why_silent[roster.node_of(message.metadata.dst_node_id)] = _REFUSED
-        self._wait(pending, inbox, expected_s, meanwhile)
+        self._wait(pending, inbox, timeout_s, expected_s, meanwhile)
         shapes = inbox.close()
         dead = roster.reported_dead()
-        for node in requests:
-            if node not in inbox.replies:
-                roster.mark_absent(node, dead.get(node, why_silent[node]))
+        for node in (one for one in requests if one not in inbox.replies):
+            reason = dead.get(node, why_silent[node])
+            if own_timeout_s is not None and reason == too_late:
+                roster.record_failure(node, reason)
+            else:
+                roster.mark_absent(node, reason)
         roster.log_exchange()
         return Answers(
             last=inbox.last,
@@ -133,12 +140,17 @@ class Messenger:
         )
 
     def _wait(
-        self, pending: PendingMessages, inbox: _Inbox, expected_s: float, meanwhile: Meanwhile
+        self,
+        pending: PendingMessages,
+        inbox: _Inbox,
+        timeout_s: float,
+        expected_s: float,
+        meanwhile: Meanwhile,
     ) -> None:
         """Pass replies to the ``inbox`` until all are there, or no more can be expected."""
         waiting = WaitLog(expected_s)
         give_up_at = math.inf
-        for replies in pending.poll(self.timeout_s):
+        for replies in pending.poll(timeout_s):
             for reply in replies:
                 inbox.add(reply)
                 waiting.restart()

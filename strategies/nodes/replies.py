@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from logging import WARNING
 from typing import Any
 
@@ -16,7 +17,7 @@ from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
 from numpy.typing import NDArray
 
 from ...server_free.arrays.layouts import check_names, check_shapes
-from ...server_free.arrays.models import Model, signature
+from ...server_free.arrays.models import Model, TensorSpec, signature
 from ...server_free.arrays.sketches import NUM_BUCKETS
 from ...server_free.errors import GossipError, ModError, PlanError, one_line
 from ...server_free.flower_internals import from_record
@@ -26,6 +27,7 @@ from ...server_free.messages import (
     MissingModel,
     OddMetrics,
     PlainRecords,
+    ReplyForm,
     Report,
     RunSetup,
     SegmentRequest,
@@ -112,6 +114,9 @@ def read_reply(request: WorkRequest, content: RecordDict) -> Reported:
                 raise ValueError(f"{stale} is impossible in the rounds of its request")
         name = "returned"
         check_names(report.returned or (), request.run.signature)
+        name = "form"
+        if report.form:
+            _check_form(report.form)
         name = "shapes"
         if report.shapes:  # the ServerApp makes several copies of such a model
             check_shapes(report.shapes, machine_bytes() // 4)
@@ -129,6 +134,12 @@ def read_reply(request: WorkRequest, content: RecordDict) -> Reported:
     lines = report.traceback.splitlines()[:_MOST_LINES]
     report.traceback = "\n".join(brief(line.expandtabs(4), _MOST_CHARACTERS) for line in lines)
     return Reported(request, report, missing, sketches, model, trained, evaluated)
+
+
+@lru_cache(maxsize=4)  # all nodes usually report the same one
+def _check_form(form: ReplyForm) -> None:
+    shapes = tuple(TensorSpec(name, shape, dtype) for name, dtype, shape, _ in form[1])
+    check_shapes(shapes, machine_bytes())
 
 
 def _rounds(request: WorkRequest) -> range:

@@ -47,7 +47,7 @@ class OrderPlanner:
         if quorum_of(spec):
             able -= state.result.without_budget
         # A node that trains alone keeps its slot, or it would evaluate another node's model.
-        if plan.topology.spec != "alone":
+        if plan.topology.spec != "alone" and not spec.orders_models:
             able = self.retries.without_paused(state.failing, able, first, plan.num_rounds)
         online = set(self.runtime.online(plan, first, able))
         new = plan.with_live(first, online)

@@ -34,7 +34,7 @@ from ...server_free.files import (
 )
 from ...server_free.flower_internals import from_record
 from ...server_free.migrations.formats import CHECKPOINT
-from ...server_free.plans import Plan
+from ...server_free.plans import Plan, turns_of, with_turns
 from ...server_free.runs.writer import RunFolder
 from ...server_free.support.logs import log
 from ...server_free.support.versions import plugin_version
@@ -135,8 +135,7 @@ class Checkpoint:
                 raise OSError(f"the nodes' models could not be saved in {self.folder}")
             if outcome.served:
                 self._write_model(mean_file(outcome.served.round), outcome.served.arrays)
-            plan_json = plan.to_json() if plan and plan is not self._plan else ""
-            self._append(SavedSegment.of(last, outcome, plan_json))
+            self._append(self._segment(last, outcome, plan))
         except OSError as error:
             text = "could not write the checkpoint after round %d, so it stays at round %d: %s"
             log(WARNING, text, last, self.round, error)
@@ -147,6 +146,15 @@ class Checkpoint:
         self._plan = plan
         if outcome.served:  # only now that the journal names the new model can the old one go
             self._delete_means_except(outcome.served.round)
+
+    def _segment(self, last: int, outcome: Outcome, plan: Plan | None) -> SavedSegment:
+        """Return the line of a segment, with only those parts of the plan that are new."""
+        if plan is None or plan is self._plan:
+            return SavedSegment.of(last, outcome, "")
+        turns = tuple(turn for turn in turns_of(plan) if turn[0] > self.round)
+        rest = with_turns(plan, ())
+        is_known = turns and self._plan is not None and rest == with_turns(self._plan, ())
+        return SavedSegment.of(last, outcome, "" if is_known else rest.to_json(), turns)
 
     def _delete_means_except(self, kept: int) -> None:
         for path in self.folder.glob(mean_file("*")):

@@ -19,8 +19,10 @@ from ...server_free.arrays.layouts import Names
 from ...server_free.backoff import Backoff
 from ...server_free.messages import JoinReply, MissingModel, PrivacySpent, StaleModel
 from ...server_free.migrations.formats import CHECKPOINT
+from ...server_free.ordered_models import ModelAtNodes
 from ...server_free.plans import Plan
 from ...server_free.runs.verdict import Verdict
+from ...server_free.schedules import Turns
 from ..results import METRICS, NodeEvaluation, TrafficTotal, storable
 from ..run.order import SegmentOrder, Task
 from ..run.outcome import Members, Outcome, SegmentEnd, ServedModel
@@ -85,7 +87,7 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
 
     last: int
     plan: str = ""
-    """Left out if it has not changed, since it can be large."""
+    """Left out if it has not changed, since it can be large. It has no ``turns``."""
     served_slots: tuple[int, ...] = ()
     served_round: int = 0
     digest: str = ""
@@ -107,9 +109,12 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
     failing: dict[int, Backoff] = {}
     names: Names | None = None
     reshaped: Reshaped | None = None
+    turns: Turns = ()
+    """The active sets that a project's strategy has chosen since the line before."""
+    current: ModelAtNodes | None = None
 
     @staticmethod
-    def of(last: int, outcome: Outcome, plan: str) -> SavedSegment:
+    def of(last: int, outcome: Outcome, plan: str, turns: Turns = ()) -> SavedSegment:
         """Return the stored form of all outcomes of the segment that ends with round ``last``."""
         failures: dict[int, list[str]] = {}
         for node, reason in outcome.failures:
@@ -142,6 +147,8 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
             failing=dict(outcome.failing or {}),
             names=outcome.names,
             reshaped=outcome.reshaped,
+            turns=turns,
+            current=outcome.current,
         )
 
     def outcome(self) -> Outcome:
@@ -175,6 +182,7 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
             failing=self.failing,
             names=self.names,
             reshaped=self.reshaped,
+            current=self.current,
         )
 
 

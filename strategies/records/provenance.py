@@ -92,7 +92,7 @@ class Provenance:
         result = state.result
         verdict = Verdict(num_compared=num_compared)
         if spec.has_final_model or isinstance(result, SearchResult):
-            reached, left_out = self._reached(state)
+            reached, left_out = self._reached(spec, state)
             layout = state.layout(spec)
             initial = content_digest(layout.arranged(from_record(spec.initial.shared)))
             has_missing = any(one.holder != one.reader for one in result.missing_models)
@@ -110,12 +110,13 @@ class Provenance:
         tally = _missing_rounds(state.plan, state.last, result.missing_models, failed)
         return tally.added_to(verdict, state.last)
 
-    def _reached(self, state: RunState) -> tuple[set[int], set[int]]:
+    def _reached(self, spec: RunSpec, state: RunState) -> tuple[set[int], set[int]]:
         """Return the nodes whose training is in the final model, and those whose is not."""
         result, firsts = state.result, state.first_trained
         trained = {node: round for node, round in firsts.items() if round > 0}
         reached: set[int] = set()
-        for round, nodes in _contributors(state.plan, result):
+        contributors = _delivered if spec.orders_models else _contributors
+        for round, nodes in contributors(state.plan, result):
             begun = (node for node in nodes if trained.get(node, round + 1) <= round)
             reached.update(node for node in begun if (node, round) not in self._skipped)
             if len(reached) == len(trained):  # usually after the last round alone
@@ -175,6 +176,17 @@ def _missing_rounds(
             tally.add(nodes | absent)
         tally.add(absent, end - first - len(reported))
     return tally
+
+
+def _delivered(plan: Plan, result: GossipResult) -> Iterator[tuple[int, list[int]]]:
+    """Yield each round, the last first, with the nodes whose models of it have arrived.
+
+    Whether a project's strategy has given them a weight is its own affair.
+    """
+    missing = {(one.round, one.holder) for one in result.missing_models}
+    for round in range(result.served_round, 0, -1):
+        nodes = (node for node in plan.active(round) if node != VACANT)
+        yield round, [node for node in nodes if (round, node) not in missing]
 
 
 def _contributors(plan: Plan, result: GossipResult) -> Iterator[tuple[int, list[int]]]:

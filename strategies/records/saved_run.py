@@ -17,7 +17,7 @@ from ...server_free.arrays.serialization import decode
 from ...server_free.errors import CheckpointError, ModelError, PeerError, WireError
 from ...server_free.files import Record
 from ...server_free.flower_internals import from_record, to_record
-from ...server_free.plans import Plan
+from ...server_free.plans import Plan, with_turns
 from ...server_free.support.logs import log
 from ..nodes.connections import Connections
 from ..nodes.joining import Member, reassemble
@@ -128,6 +128,7 @@ def read_run(folder: Path, records: Sequence[Record]) -> SavedRun:
     plan_json, run_no = head.plan, 0
     unfinished = None
     outcomes = []
+    turns: list[tuple[int, tuple[int, ...]]] = []
     for entry in msgspec.convert(others, list[Entry], str_keys=True):
         if isinstance(entry, Resumption):
             run_no = entry.run_no
@@ -136,12 +137,13 @@ def read_run(folder: Path, records: Sequence[Record]) -> SavedRun:
         elif isinstance(entry, SavedSegment):
             outcomes.append(entry.outcome())
             plan_json = entry.plan or plan_json
+            turns += entry.turns
             unfinished = None
         else:
             outcomes.append(Outcome(members=entry))
     outcome = merged(outcomes)
 
-    plan = Plan.from_json(plan_json)
+    plan = with_turns(Plan.from_json(plan_json), tuple(turns))
     # Nodes may have joined for a segment that has no outcome.
     plan = plan.with_newcomers((outcome.members or Members()).joined[len(plan.joined) :])
     initial = _read_model(folder / INITIAL)

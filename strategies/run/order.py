@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import NamedTuple
 
 import msgspec
-from flwr.app import ConfigRecord, RecordDict
+from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 from msgspec.structs import replace
+
+from ...server_free.ordered_models import ModelOrder
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,6 +53,7 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     offer: bool = False
     average: list[int] = []
     sits_out: bool = False
+    trains_slot: int = -1
 
 
 class SegmentOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, tag="segment"):
@@ -74,6 +77,8 @@ class SegmentOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     """The nodes with a new peer, which the others probe."""
     expected_s: float = 0.0
     """The expected wall time until all replies are there; 0 if it is unknown."""
+    model: ModelOrder | None = None
+    """The model of the training or of the tasks, if the plan does not decide on it."""
 
     @staticmethod
     def after(round: int, tasks: dict[int, Task], probed: Collection[int] = ()) -> SegmentOrder:
@@ -120,6 +125,8 @@ class EvaluationOrder(
     """True if that mean is the final model, which the nodes pass on."""
     save_as: str = ""
     """The name of the strategy, if nodes save the model."""
+    model: ModelOrder | None = None
+    """The model to evaluate, if the plan does not decide on it."""
 
     @staticmethod
     def of_slots(round: int, slots: Mapping[int, int]) -> EvaluationOrder:
@@ -144,6 +151,13 @@ class EvaluationOrder(
 Order = SegmentOrder | EvaluationOrder
 
 
+class Header(NamedTuple):
+    """The metadata that code of the user has given a message."""
+
+    message_type: str
+    group_id: str
+
+
 @dataclass(frozen=True, slots=True)
 class UserRecords:
     """The records that the user's functions get with an order. They are not stored."""
@@ -152,7 +166,12 @@ class UserRecords:
     """The config of all nodes that have no records of their own."""
     by_node: Mapping[int, RecordDict] | None = None
     """The records that code of the user has written. If given, only these nodes work."""
-    train_configs: dict[int, dict[str, Any]] = field(default_factory=dict)
-    """Round -> the config that replaces ``config`` in it."""
-    evaluate_configs: dict[int, dict[str, Any]] = field(default_factory=dict)
-    """The same for the evaluations within a segment."""
+    headers: Mapping[int, Header] = field(default_factory=dict)
+    keys: tuple[str, str] | None = None
+    """Those of the model and of the config, if they are not the ones in the settings."""
+    upload: ArrayRecord | None = None
+    """A model that this code has changed, in the form in which nodes exchange it."""
+    timeout_s: float | None = None
+    """The deadline of this code. As in Flower, a node that misses it is asked again next time."""
+    late: frozenset[int] = frozenset()
+    """The nodes that have missed it in the round whose models are read."""

@@ -17,6 +17,7 @@ from flwr.app import ArrayRecord, MetricRecord
 from ...server_free.arrays.layouts import Names
 from ...server_free.backoff import Backoff
 from ...server_free.messages import JoinReply, MissingModel, PrivacySpent, Report, StaleModel
+from ...server_free.ordered_models import ModelAtNodes
 from ...server_free.plans import Plan
 from ...server_free.reachability import Unreachable
 from ...server_free.runs.rows import DevicesRow, Metrics
@@ -90,6 +91,8 @@ class Outcome:
 
     # Models
     served: ServedModel | None = None
+    current: ModelAtNodes | None = None
+    """The model with which a project's strategy goes on after the last round."""
     reshaped: Reshaped | None = None
     names: Names | None = None
     """Those of the :class:`.ArrayLayout`."""

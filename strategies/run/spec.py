@@ -59,6 +59,8 @@ class RunSpec:
     """True if code of the user reads the replies of the evaluate function."""
     as_sent: bool = False
     """As in :class:`.RunSetup`."""
+    orders_models: bool = False
+    """True if a project's strategy decides who trains which model, and which mean is computed."""
 
     key: bytes = field(default_factory=lambda: secrets.token_bytes(32), repr=False)
     """The key from which clients make the tokens for models. It is new for every run."""

@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from flwr.app import ArrayRecord
 from msgspec.structs import replace
 
 from ...server_free.arrays.layouts import ArrayLayout, Names
 from ...server_free.backoff import Backoff
+from ...server_free.ordered_models import ModelAtNodes
 from ...server_free.plans import Plan
 from ..results import GossipResult
 from .outcome import Members, Outcome
@@ -33,6 +35,7 @@ class RunState:
     reshaped: Reshaped | None = None
     mean_bytes: int | None = None
     """The size of the latest mean model between nodes."""
+    current: ModelAtNodes | None = None
 
     @property
     def is_over(self) -> bool:
@@ -46,6 +49,10 @@ class RunState:
     def sent_bytes(self, spec: RunSpec) -> int:
         """Return the size of the mean model between nodes, or without one that of a whole model."""
         return spec.model_bytes if self.mean_bytes is None else self.mean_bytes
+
+    def show(self, arrays: ArrayRecord) -> None:
+        """Put a model into the result that is fetched only if a callback reads it."""
+        self.result.arrays = arrays
 
     def apply(self, outcome: Outcome) -> None:
         """Change the state and the result as the outcome says."""
@@ -61,6 +68,8 @@ class RunState:
             self.failing = outcome.failing
         if outcome.names is not None:
             self.names = outcome.names
+        if outcome.current is not None:
+            self.current = outcome.current
         if outcome.reshaped is not None:
             self.reshaped = outcome.reshaped
         if outcome.served is not None:

@@ -204,7 +204,7 @@ def test_a_proxy_with_other_parameters_is_an_error(hide):
     changed = SimpleNamespace(GridClientProxy=lambda node_id, grid: None)
     hide(moved={lookup.PLACES["GridClientProxy"][0]: changed})
     with pytest.raises(FlowerVersionError) as caught:
-        serverless(old_strategies.FedAvg())
+        _ = internals.old.GridClientProxy
     assert_explains(caught.value, "old API", "GridClientProxy(node_id, grid, run_id)")
 
 

@@ -30,7 +30,7 @@ from flwr_gossip.server_free.flower_internals import start_grid
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import InProcessGrid, Network, OnlineTrace
 from flwr_gossip.server_free.simulation.baselines.flower_loops import recorded_starts
-from flwr_gossip.server_free.simulation.baselines.patches import wrapped
+from flwr_gossip.server_free.support.patching import wrapped
 from source_tree import ROOT, module_name, source_files
 
 MAIN = [

@@ -76,6 +76,7 @@ NESTED: dict[str, Any] = {
     "PrivacySpent | None": PrivacySpent({"Opacus": 1.0}, {"Opacus": 1e-5}, 3),
     "Arrived | None": Arrived(3, {1: "lost"}, {2: 1}, (2, 0)),
     "Seconds | None": 0.25,
+    "ReplyForm | None": ("arrays", (("w", "float32", (2, 3), 152),)),
     "Names | None": (("_module.w", "w"),),
     "dict[str, Count]": {"steps": 7},
     "dict[Finding, list[str]]": {"kept positive": ["gain"]},

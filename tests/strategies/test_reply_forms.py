@@ -11,6 +11,7 @@ from flwr.common import ndarrays_to_parameters
 from flwr.server import ServerAppComponents, ServerConfig
 from flwr.server import strategy as old
 from flwr.serverapp import ServerApp
+from flwr.serverapp.exception import InconsistentMessageReplies
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM
 from safetensors.numpy import load_file
 
@@ -210,8 +211,11 @@ def test_a_node_with_other_arrays_is_named(caplog):
     def update(given, node, round, state):
         return {"head.w" if node == 2 else "body.w": np.full(3, 2.0)}
 
-    assert list(final(serverless(FedAvg(**QUIET)), update, LAYERS)) == ["body.w"]
+    assert list(final(Gossip("complete", unreturned="drop"), update, LAYERS)) == ["body.w"]
     assert caplog.text.count("node 2 returns other arrays") == 1
+    for strategy in (FedAvg(**QUIET), serverless(FedAvg(**QUIET))):
+        with pytest.raises(InconsistentMessageReplies):
+            final(strategy, update, LAYERS)
 
 
 @pytest.mark.parametrize("note", ["[", '[["a", "no"]]', '[["a", "head.w"], ["a", "body.w"]]'])

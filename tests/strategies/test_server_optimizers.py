@@ -192,7 +192,7 @@ def test_only_nodes_that_lack_the_state_fetch_it(project, fraction, monkeypatch)
         return kept_by(self, slot, round, mixed)
 
     monkeypatch.setattr(Fetcher, "kept_by", noting)
-    result = project.start(serverless(make("FedAvgM", fraction_train=fraction)))
+    result = project.start(serverless(make("FedAvgM", fraction_train=fraction), seed=0))
     assert set(fetched) == (set() if fraction == 1 else {None})
     assert_like_flower(project, result, "FedAvgM")
 

@@ -11,7 +11,6 @@ from flwr.serverapp.strategy import FedAvg, FedMedian, FedProx, Result
 from flower_projects import EVERYWHERE, INITIAL, SIZES, Project, assert_close
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.strategies import GossipResult, serverless
-from flwr_gossip.strategies.adapted import traits
 from report_pages import page_of
 
 HISTORIES = ("train_metrics_clientapp", "evaluate_metrics_clientapp", "evaluate_metrics_serverapp")
@@ -252,18 +251,19 @@ def test_kept_messages_and_arguments_have_the_model_of_their_round():
         assert_close(found.content["arrays"], wanted.content["arrays"])
 
 
-@pytest.mark.parametrize("when", [2, 5])
-def test_a_change_of_the_mean_in_place_stops_the_run(when):
+@EVERYWHERE
+@pytest.mark.parametrize("when", [0, 2, 5])
+def test_a_change_of_the_mean_in_place_counts(when, over_peers):
     def shrink(round, arrays):
         if round == when:
             arrays["0"] = Array(0.5 * arrays["0"].numpy())
 
-    with pytest.raises(PlanError, match=f"changes or replaces the averaged model in round {when}"):
-        Project().start(serverless(FedAvg()), evaluate_fn=shrink)
+    ours = Project(over_peers=over_peers).start(serverless(FedAvg()), evaluate_fn=shrink)
+    assert_same(ours, Project().start(FedAvg(), evaluate_fn=shrink))
 
 
 def look(self, replies, proceed):
-    replies[0].content["arrays"].to_numpy_ndarrays()
+    np.linalg.norm(replies[0].content["arrays"].to_numpy_ndarrays()[0])
 
 
 def look_quietly(self, replies, proceed):
@@ -284,31 +284,79 @@ def scale(self, replies, proceed):
     return arrays, metrics
 
 
+def drop(self, replies, proceed):
+    return proceed(replies[1:])
+
+
+def repeat(self, replies, proceed):
+    return proceed([*replies, replies[2]])
+
+
+def discard(self, replies, proceed):
+    return None, proceed(replies)[1]
+
+
+def read_and_discard(self, replies, proceed):
+    proceed(replies)[0].to_numpy_ndarrays()
+    return None, None
+
+
+def doing(deed, rounds=(3,)):
+    class Deviating(FedAvg):
+        def aggregate_train(self, server_round, replies):
+            def proceed(replies):
+                return super(Deviating, self).aggregate_train(server_round, replies)
+
+            replies = sorted(replies, key=lambda one: one.content["about"]["site"])
+            return deed(self, replies, proceed) if server_round in rounds else proceed(replies)
+
+    return Deviating()
+
+
+@EVERYWHERE
+@pytest.mark.parametrize("deed", [drop, repeat, reweigh, scale, discard, read_and_discard])
+def test_the_nodes_follow_another_aggregation(deed, over_peers):
+    rounds = (1, 3, 4)
+    ours = Project(over_peers=over_peers).start(serverless(doing(deed, rounds)))
+    assert_same(ours, Project().start(doing(deed, rounds)))
+    assert not ours.problems()
+
+
+@pytest.mark.parametrize("deed", [look, look_quietly])
+def test_reading_a_single_model_stops_the_run_and_names_the_line(deed):
+    seen, line = [], look.__code__.co_firstlineno + 1
+    text = rf"reads the arrays of a single node in round 3 \(.*test_serverless.py:{line}\)"
+    with pytest.raises(PlanError, match=text):
+        Project().start(serverless(doing(deed)), evaluate_fn=lambda round, _: seen.append(round))
+    assert seen == [0, 1, 2]
+
+
 @pytest.mark.parametrize(
     ("deed", "text"),
     [
-        (look, "reads the arrays of a single node in round 3"),
-        (look_quietly, "reads the arrays of a single node in round 3"),
-        (lambda self, replies, proceed: proceed(replies[1:]), "averages only 3 of 4 replies"),
-        (reweigh, "changes the arrays or the weights"),
-        (scale, "changes or replaces the averaged model in round 3"),
-        (lambda self, replies, proceed: (None, proceed(replies)[1]), "changes or replaces"),
+        (drop, "averages only 3 of 4 replies"),
+        (reweigh, "changes the weights"),
+        (scale, "changes or replaces the averaged model"),
     ],
 )
-def test_another_aggregation_stops_the_run_even_if_its_source_hides_it(deed, text, monkeypatch):
-    class Hidden(FedAvg):
-        def aggregate_train(self, server_round, replies):
-            def proceed(replies):
-                return super(Hidden, self).aggregate_train(server_round, replies)
+def test_a_sparse_topology_cannot_follow_another_aggregation(deed, text):
+    with pytest.raises(PlanError, match=f"{text}.* in round 3. With the topology 'ring'"):
+        Project().start(serverless(doing(deed), topology="ring"))
 
-            return deed(self, replies, proceed) if server_round == 3 else proceed(replies)
 
-    monkeypatch.setattr(traits, "check_live", lambda kind: None)
-    seen, strategy = [], Hidden()
-    with pytest.raises(PlanError, match=text):
-        Project().start(serverless(strategy), evaluate_fn=lambda round, _: seen.append(round))
-    assert seen == [0, 1, 2]
-    assert type(strategy) is Hidden
+def test_with_a_sparse_topology_a_change_in_place_stops_the_run():
+    def shrink(round, arrays):
+        if round == 2:
+            arrays["0"] = Array(0.5 * arrays["0"].numpy())
+
+    with pytest.raises(PlanError, match="changes or replaces the averaged model in round 2"):
+        Project().start(serverless(FedAvg(), topology="ring"), evaluate_fn=shrink)
+
+
+def test_with_a_sparse_topology_a_discarded_round_counts_after_a_warning(caplog):
+    ours = Project().start(serverless(doing(discard, (2, 3)), topology="ring"))
+    assert_close(ours.arrays, Project().start(serverless(FedAvg(), topology="ring")).arrays)
+    assert sum("discards round 2" in line for line in caplog.messages) == 1
 
 
 @pytest.mark.parametrize(
@@ -354,9 +402,9 @@ def test_a_resumed_run_calls_the_code_only_for_its_own_rounds(fraction, tmp_path
             raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        Project().start(serverless(make(), checkpoint=tmp_path), evaluate_fn=interrupt)
-    strategy, whole = make(), Project().start(serverless(make()))
-    resumed = Project().start(serverless(strategy, resume=tmp_path))
+        Project().start(serverless(make(), seed=3, checkpoint=tmp_path), evaluate_fn=interrupt)
+    strategy, whole = make(), Project().start(serverless(make(), seed=3))
+    resumed = Project().start(serverless(strategy, seed=3, resume=tmp_path))
     assert list(strategy.saved) == [3, 4, 5]
     assert_close(resumed.arrays, whole.arrays)
     assert list(resumed.train_metrics_clientapp) == [1, 2, 3, 4, 5]

@@ -9,7 +9,6 @@ from flwr.server.strategy import FaultTolerantFedAvg, FedAvg, FedProx, Krum
 from flower_projects import EVERYWHERE, INITIAL, SIZES, Project, assert_close
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.strategies import serverless
-from flwr_gossip.strategies.adapted import traits
 
 
 def schedule(round):
@@ -217,37 +216,31 @@ def test_the_server_gets_the_final_model_of_a_complete_checkpoint(tmp_path):
     assert_close(Project().serve(serverless(FedAvg(), resume=tmp_path))[0], trained)
 
 
-def test_an_evaluation_that_replaces_the_parameters_stops_the_run():
-    class Zeroing(FedAvg):
+def test_an_evaluation_may_replace_the_parameters():
+    class Halving(FedAvg):
         def evaluate(self, server_round, parameters):
-            parameters.tensors = ndarrays_to_parameters([0 * one for one in INITIAL]).tensors
+            halves = [one / 2 for one in parameters_to_ndarrays(parameters)]
+            parameters.tensors = ndarrays_to_parameters(halves).tensors
 
-    with pytest.raises(PlanError, match="changes or replaces"):
-        Project().serve(serverless(Zeroing()))
-
-
-def test_a_round_that_flower_would_discard_counts_after_a_warning(caplog):
-    project = Project(failures=frozenset({(1, 2), (1, 4)}))
-    ours, _ = project.serve(serverless(FedAvg(accept_failures=False, **CALLBACKS)))
-    assert_close(ours, project.serve(FedAvg(**CALLBACKS))[0])
-    assert sum("would discard round 2" in line for line in caplog.messages) == 1
+    assert_same(Project().serve(serverless(Halving())), Project().serve(Halving()))
 
 
-@pytest.mark.parametrize(
-    ("change", "text"),
-    [
-        (lambda results: [*results, parameters_to_ndarrays(results[0][1].parameters)], "reads"),
-        (lambda results: results[:2], "averages only 2 of 4 replies"),
-    ],
-)
-def test_another_aggregation_stops_the_run(change, text, monkeypatch):
-    class Hidden(FedAvg):
+@EVERYWHERE
+@pytest.mark.parametrize("failing", [(2, 4), (1, 2, 5)])
+def test_flower_discards_a_round_with_failures(failing, over_peers):
+    failures = frozenset((1, round) for round in failing)
+    project = Project(failures=failures, over_peers=over_peers)
+    ours = project.serve(serverless(FedAvg(accept_failures=False, **CALLBACKS)))
+    assert_same(ours, Project(failures=failures).serve(FedAvg(accept_failures=False, **CALLBACKS)))
+
+
+def test_reading_a_single_model_stops_the_run():
+    class Comparing(FedAvg):
         def aggregate_fit(self, server_round, results, failures):
-            return super().aggregate_fit(server_round, change(results), failures)
+            self.largest = parameters_to_ndarrays(results[0][1].parameters)[0].max()
 
-    monkeypatch.setattr(traits, "check_live", lambda kind: None)
-    with pytest.raises(PlanError, match=text):
-        Project().serve(serverless(Hidden()))
+    with pytest.raises(PlanError, match=r"reads the arrays .*test_serverless_old_api.py"):
+        Project().serve(serverless(Comparing()))
 
 
 def test_other_strategies_and_other_servers_are_refused():

@@ -1,5 +1,6 @@
 """The codecs that send updates: their numbers, their traffic, and readers that lack the base."""
 
+import random
 from contextlib import ExitStack
 from dataclasses import replace
 
@@ -115,6 +116,7 @@ def test_a_node_that_was_idle_fetches_the_base_once():
 @pytest.mark.parametrize("fraction_train", [1.0, 0.5])
 def test_serverless_takes_the_codec(fraction_train):
     def trained(codec):
+        random.seed(1)
         strategy = FedAvg(fraction_train=fraction_train, fraction_evaluate=0.0)
         return run(serverless(strategy, codec=codec), nodes=6)[0]
 

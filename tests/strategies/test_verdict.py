@@ -298,14 +298,18 @@ def test_rounds_that_are_planned_without_a_failed_node_lack_its_model(tmp_path: 
     assert odd_nodes_text(read_all([tmp_path / "run"])[0], "loss") == "node 2 failed"
 
 
-def test_nodes_that_the_strategy_does_not_select_are_not_missing(tmp_path: Path) -> None:
+@pytest.mark.parametrize("topology", ["complete", "ring"])
+def test_nodes_that_the_strategy_does_not_select_are_not_missing(
+    tmp_path: Path, topology: str
+) -> None:
     class Selecting(FedAvg):
         def _construct_messages(self, record: Any, node_ids: Any, message_type: str) -> Any:
             chosen = sorted(node_ids)[record["config"]["server-round"] % 2 :: 2]
             return super()._construct_messages(record, chosen, message_type)
 
-    result = run(serverless(Selecting(), folder=tmp_path / "run"), rounds=6)
-    assert result.missing_models and result.verdict.incomplete_rounds == 0
+    result = run(serverless(Selecting(), topology=topology, folder=tmp_path / "run"), rounds=6)
+    assert bool(result.missing_models) == (topology == "ring")  # there, all nodes hold a slot
+    assert result.verdict.incomplete_rounds == 0
     (reading,) = read_all([tmp_path / "run"])
     assert (str(reading.verdict), problems([reading])) == ("", [])
 

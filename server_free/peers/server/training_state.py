@@ -352,7 +352,9 @@ class TrainingState:
         # The rounds of faster nodes on this peer would push them out before their node reads them.
         is_shared = any(one.newest for other, one in self._nodes.items() if other != node)
         for id, held in self._rounds.get(round, {}).items():
-            if id.node == node and held.keep and not is_shared:
+            # If the strategy discards the next round, the nodes need an ordered model again.
+            is_ordered = id.kind in (Kind.ORDERED, Kind.BESIDE)
+            if id.node == node and held.keep and not (is_shared or is_ordered):
                 held.keep = False
                 held.readers = set(readers) - {node}
         between = (Kind.MIXED, Kind.MEAN)

@@ -122,6 +122,8 @@ def _timed(timing: ServerTiming, loop: Callable[[], Any], kind: type) -> Any:
 
 def _start(start: Callable[..., Any], strategy: Any, *args: Any, **kwargs: Any) -> Any:
     arguments = (*args, *kwargs.values())
+    if any(records_itself(type(one)) for one in arguments):  # the grid of serverless(...)
+        return start(strategy, *args, **kwargs)
     given = dict(zip([*_START][1:], args, strict=False)) | kwargs
     with recorded_server(
         _grid_to_record(arguments),

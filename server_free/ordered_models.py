@@ -1,0 +1,39 @@
+"""The model that an order is about, if a project's strategy decides on it and not the plan."""
+
+from __future__ import annotations
+
+import msgspec
+
+from .arrays.layouts import Names
+
+INITIAL_NUMBER = 0
+
+
+class ModelAtNodes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A model that the nodes have, or can compute. The default is the initial model."""
+
+    number: int = INITIAL_NUMBER
+    """Tells the models of a training apart."""
+    round: int = 0
+    weights: dict[int, float] = {}
+    """Slot -> the weight of its trained model of ``round``; empty unless this is their mean."""
+    holders: tuple[int, ...] = ()
+    """The nodes whose peers have it. Without any, it is computed."""
+    stored: int = 0
+    """The round under which they have stored it."""
+    names: Names = ()
+    """Those of its :class:`.ArrayLayout`."""
+
+
+class ModelOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Tells the nodes of an order how they get its model, and which of them keep it."""
+
+    model: ModelAtNodes = ModelAtNodes()
+    averagers: tuple[int, ...] = ()
+    """Slot -> the node that averages its part, or -1. Empty if one node computes the whole mean."""
+    parents: dict[int, int] = {}
+    """Node -> the node of the same order that passes the model on to it."""
+    keepers: frozenset[int] = frozenset()
+    """They store the model under the last round of the order."""
+    upload: int = 0
+    """If set, the arrays in the message replace the model's, and the result has this number."""

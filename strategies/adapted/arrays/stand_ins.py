@@ -1,0 +1,168 @@
+"""The functions of Flower that work differently while ``serverless`` runs a strategy.
+
+They differ only for sealed arrays, or for that strategy object. So the object keeps its class, and
+it does not matter whether it calls them through ``super()``, a wrapped strategy or an import.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import Any
+from unittest.mock import patch
+
+import numpy as np
+from flwr.app import Array, RecordDict
+
+from ....server_free.flower_internals import find_function, old, record_with
+from ....server_free.support.patching import Undo, entered, shared, wrapped
+from .sealed import SealedTensor, TrainedModels, is_sealed, whole_reply
+from .sums import SumOfReplies
+
+Method = Callable[..., Any]
+"""Is called as ``method(original, strategy, *args, **kwargs)``."""
+
+_methods: list[tuple[object, type, str, Method]] = []
+
+
+@contextmanager
+def sealed_arrays_in_flower(is_old: bool) -> Iterator[None]:
+    """Let Flower's functions take sealed arrays during the block.
+
+    The averaging functions could do without: their sums would be fetched at once.
+    """
+    averaging: dict[str, tuple[list[str], Method]] = {
+        "aggregate_arrayrecords": (["records", "weighting_metric_name"], _aggregate_records)
+    }
+    with ExitStack() as stack:
+        stack.enter_context(wrapped(Array.numpy, _numpy))  # type: ignore[arg-type]
+        if is_old:
+            stack.enter_context(wrapped(old.bytes_to_ndarray, _to_ndarray))
+            averaging = {
+                "aggregate": (["results"], _aggregate),
+                "aggregate_inplace": (["results"], _aggregate_inplace),
+                "ndarrays_to_parameters": (["ndarrays"], _to_parameters),
+            }
+        for name, (parameters, wrapper) in averaging.items():
+            if function := find_function(name, parameters):
+                stack.enter_context(wrapped(function, wrapper))
+        yield
+
+
+@contextmanager
+def own_methods(strategy: object, methods: Mapping[tuple[type, str], Method]) -> Iterator[None]:
+    """Replace methods of Flower's classes during the block, for one object."""
+    with ExitStack() as stack:
+        for (kind, name), method in methods.items():
+            stack.enter_context(entered(_methods, (strategy, kind, name, method)))
+            stack.enter_context(shared((kind, name), partial(_patch_method, kind, name)))
+        yield
+
+
+def _patch_method(kind: type, name: str) -> Undo:
+    original = getattr(kind, name)
+
+    def dispatch(self: object, *args: Any, **kwargs: Any) -> Any:
+        for strategy, owner, its_name, method in list(_methods):
+            if strategy is self and (owner, its_name) == (kind, name):
+                return method(original, self, *args, **kwargs)
+        return original(self, *args, **kwargs)
+
+    dispatch.__wrapped__ = original  # type: ignore[attr-defined]  # for its signature
+    undo = ExitStack()
+    undo.enter_context(patch.object(kind, name, dispatch))
+    return undo.close
+
+
+def _numpy(original: Method, array: Array) -> Any:
+    data: object = array.data
+    return SumOfReplies.of(data) if isinstance(data, SealedTensor) else original(array)
+
+
+def _to_ndarray(original: Method, tensor: Any) -> Any:
+    return SumOfReplies.of(tensor) if is_sealed(tensor) else original(tensor)
+
+
+def _aggregate_records(
+    original: Method, records: list[RecordDict], weighting_metric_name: str
+) -> Any:
+    """Return Flower's mean of the replies, which nobody computes unless it is needed."""
+    weighted = []
+    for record in records:
+        arrays = [item for one in record.array_records.values() for item in one.items()]
+        reply = whole_reply(array.data for _, array in arrays)
+        if reply is None or any(name != array.data.spec.name for name, array in arrays):  # type: ignore[attr-defined]
+            return original(records, weighting_metric_name)
+        metrics = next(iter(record.metric_records.values()))
+        weighted.append((reply, metrics[weighting_metric_name]))
+    found = _weights(weighted)
+    if found is None:
+        return original(records, weighting_metric_name)
+    return record_with(found[0].mean(found[1]))
+
+
+def _aggregate_inplace(original: Method, results: Sequence[Any]) -> Any:
+    found = _weights([(whole_reply(r.parameters.tensors), r.num_examples) for _, r in results])
+    return original(results) if found is None else _mean_arrays(*found)
+
+
+def _aggregate(original: Method, results: Sequence[Any]) -> Any:
+    found = _weights([(_reply_in(arrays), count) for arrays, count in results])
+    return original(results) if found is None else _mean_arrays(*found)
+
+
+def _to_parameters(original: Method, ndarrays: Any) -> Any:
+    """Return a mean of Flower's that nobody has touched without computing it."""
+    first = ndarrays[0] if type(ndarrays) is list and ndarrays else None
+    if type(first) is not SumOfReplies or not first.is_mean or not _is_model(ndarrays):
+        return original(ndarrays)
+    if not all(one.weights is first.weights for one in ndarrays):
+        return original(ndarrays)
+    if not np.isclose(sum(first.weights.values()), 1.0, rtol=1e-12, atol=0):
+        return original(ndarrays)
+    return old.Parameters(first.models.mean(first.weights), "numpy.ndarray")
+
+
+def _weights(
+    weighted: Sequence[tuple[tuple[TrainedModels, int] | None, Any]],
+) -> tuple[TrainedModels, dict[int, float]] | None:
+    """Return the round and the weights of whole replies; None if there is anything else."""
+    weights: dict[int, float] = {}
+    rounds = set()
+    for reply, weight in weighted:
+        if reply is None:
+            return None
+        rounds.add(reply[0])
+        weights[reply[1]] = weights.get(reply[1], 0.0) + float(weight)
+    return (rounds.pop(), weights) if len(rounds) == 1 else None
+
+
+def _mean_arrays(models: TrainedModels, weights: dict[int, float]) -> list[SumOfReplies]:
+    total = sum(weights.values())
+    shares = {place: weight / total for place, weight in weights.items()}
+    specs = (tensor.spec for tensor in models.tensors(max(shares, key=shares.__getitem__)))
+    return [
+        SumOfReplies(models, spec, shares, np.result_type(spec.dtype, 1.0), is_mean=True)
+        for spec in specs
+    ]
+
+
+def _reply_in(arrays: Sequence[Any]) -> tuple[TrainedModels, int] | None:
+    """Return the round and the place of a reply, if these are all its arrays, unchanged."""
+    if type(arrays) is not list or not _is_model(arrays):
+        return None
+    place = next(iter(arrays[0].weights))
+    return (arrays[0].models, place) if all(a.weights == {place: 1.0} for a in arrays) else None
+
+
+def _is_model(arrays: list[Any]) -> bool:
+    """Return whether these are sums of one round, one for each array of its model."""
+    if not arrays or not all(type(one) is SumOfReplies for one in arrays):
+        return False
+    models, weights = arrays[0].models, arrays[0].weights
+    if not weights or not all(one.models is models and one.offset is None for one in arrays):
+        return False
+    place = max(weights, key=weights.__getitem__)
+    wanted = [(name, np.result_type(dtype, 1.0)) for name, dtype, _, _ in models.forms[place][1]]
+    return [(one.spec.name, np.result_type(one.dtype, 1.0)) for one in arrays] == wanted

@@ -1,0 +1,60 @@
+"""Tells which model a strategy means by the arrays that it sends or returns."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+from ....server_free.flower_internals import content_of
+from ....server_free.ordered_models import ModelAtNodes
+from ..arrays.deferred import Deferred, content_in, deferred, has_numbers_of, is_unread, record_of
+from .model_store import ModelRef, ModelStore
+from .uploads import shared_form
+
+
+@dataclass
+class KnownModels:
+    """Translates between contents and the models of a store."""
+
+    store: ModelStore
+    _recent: list[ModelRef] = field(default_factory=list)  # a content may be a copy of these
+
+    def __post_init__(self) -> None:
+        whole = content_of(self.store.run.spec.initial.whole)
+        self._initial = self.store.add(ModelAtNodes(), record_of(whole))
+
+    def content(self, ref: ModelRef, is_old: bool) -> Any:
+        """Return a model for code of the project."""
+        return deferred(ref, partial(self._load, ref, is_old), is_old)
+
+    def ref_of(self, content: Any) -> ModelRef:
+        """Return the model in a content; raises ``ModelError`` if the nodes cannot have it."""
+        own = content.model if isinstance(content, Deferred) else None
+        if isinstance(own, ModelRef) and is_unread(content):
+            return own
+        run, records = self.store.run, self.store.records
+        record = record_of(content)
+        # Once zeros stand in for the initial arrays, only round 1 can get the real ones.
+        has_initial = not (run.spec.initial.layout.has_stand_ins and run.state.last)
+        for ref in [own, *reversed(self._recent), self._initial if has_initial else None]:
+            if (
+                isinstance(ref, ModelRef)
+                and ref in records
+                and has_numbers_of(record, records[ref])
+            ):
+                return ref
+        shared_form(record, run.spec.initial, run.state.names)
+        self._recent.append(self.store.add(None, record))
+        return self._recent[-1]
+
+    def begin_round(self, sent: Sequence[ModelRef]) -> None:
+        """Forget all but the models that are trained now, and fetch those that code has kept."""
+        self._recent = list(sent)
+        self.store.fetch_kept(without=sent)
+        self._recent = [ref for ref in sent if ref in self.store.records]
+
+    def _load(self, ref: ModelRef, is_old: bool) -> Any:
+        self._recent.append(ref)
+        return content_in(self.store.record(ref), is_old)

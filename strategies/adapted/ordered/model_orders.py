@@ -1,0 +1,83 @@
+"""Decides which nodes compute, keep and pass on a model that a strategy has chosen."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from ....server_free.ordered_models import ModelAtNodes, ModelOrder
+from ....server_free.plans import VACANT, has_repeats
+from ...loop.training_run import TrainingRun
+
+_KEEPERS = 3
+"""Nodes that keep the start of a training, for the case that the strategy discards the round."""
+
+_MOST_VACANT = 2
+"""Each node averages the parts of failed ones itself, which costs it one model for each."""
+
+
+@dataclass(frozen=True, slots=True)
+class LastRound:
+    """The latest round in which nodes have trained."""
+
+    round: int = 0
+    before: int = 0
+    """The one before it."""
+    averagers: tuple[int, ...] = ()
+    """Slot -> its node, or ``VACANT`` if it has failed; empty once the parts have been averaged."""
+    late: frozenset[int] = frozenset()
+
+
+def is_concurrent(run: TrainingRun) -> bool:
+    """Return whether the nodes of an order can wait for each other, and gain by sharing work."""
+    return run.runtime.deployed and not run.runtime.sequential
+
+
+def averagers_of(run: TrainingRun, model: ModelAtNodes, last: LastRound) -> tuple[int, ...]:
+    """Return slot -> the node that averages its part; nothing if one node is to do it all."""
+    is_newest = model.weights and model.round == last.round and not model.holders
+    if not (is_newest and is_concurrent(run) and run.spec.allows_parts):
+        return ()
+    if has_repeats(run.state.plan, model.round):
+        return ()
+    averagers = tuple(node if node in run.roster.live else VACANT for node in last.averagers)
+    vacant = averagers.count(VACANT)
+    return averagers if vacant <= _MOST_VACANT and vacant < len(averagers) else ()
+
+
+def order_for(
+    run: TrainingRun,
+    model: ModelAtNodes,
+    nodes: Sequence[int],
+    trains: bool,
+    averagers: tuple[int, ...] = (),
+) -> ModelOrder:
+    """Return the order by which ``nodes`` get a model from its holders, or from the averagers."""
+    have = set(averagers or model.holders) - {VACANT}
+    parents: dict[int, int] = {}
+    if is_concurrent(run):
+        others = [node for node in nodes if node not in have]
+        parents = _tree(sorted(have), others, has_it=not averagers)
+    keepers = set(parents.values())
+    if trains:
+        keepers.update(nodes[:_KEEPERS])
+    elif run.runtime.deployed:  # most will train it next
+        keepers.update(node for node in nodes if node not in model.holders)
+    return ModelOrder(model=model, averagers=averagers, parents=parents, keepers=frozenset(keepers))
+
+
+def kept(model: ModelAtNodes, keepers: Collection[int], round: int) -> ModelAtNodes:
+    """Return the model after ``keepers`` have stored it under a round."""
+    if not keepers:
+        return model
+    earlier = model.holders if model.stored == round else ()
+    return replace(model, holders=tuple(sorted({*earlier, *keepers})), stored=round)
+
+
+def _tree(sources: list[int], others: list[int], has_it: bool) -> dict[int, int]:
+    """Return node -> the node that it waits for, so that each sends the model at most twice."""
+    senders = [*sources, *others]
+    direct = 2 * len(sources) if has_it else 0
+    return {node: senders[place // 2] for place, node in enumerate(others) if place >= direct}

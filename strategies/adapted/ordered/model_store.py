@@ -1,0 +1,247 @@
+"""The models of a run whose strategy decides on them: where each one is, and how it gets elsewhere.
+
+A mean is computed once, when nodes or the ServerApp first need it. Peers keep a model only for a
+round, so the ServerApp fetches those that the strategy keeps for longer.
+"""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field
+from dataclasses import replace as with_fields
+from itertools import count
+from logging import INFO
+from weakref import WeakKeyDictionary
+
+from flwr.app import ArrayRecord
+from msgspec.structs import replace
+
+from ....server_free.arrays.layouts import Names
+from ....server_free.arrays.models import Model
+from ....server_free.errors import PeerError
+from ....server_free.flower_internals import to_record
+from ....server_free.ordered_models import INITIAL_NUMBER, ModelAtNodes, ModelOrder
+from ....server_free.plans import VACANT
+from ....server_free.support.logs import log, size_text
+from ...loop.segments import check_resumed
+from ...loop.training_run import TrainingRun
+from ...nodes.messenger import Answers
+from ...run.order import SegmentOrder, Task, UserRecords
+from ..arrays.sealed import Weights
+from .model_orders import LastRound, averagers_of, kept, order_for
+from .uploads import shared_form
+
+_MAX_TRIES = 3
+"""How many nodes are asked for a model if each of them fails."""
+
+_NUMBERS_PER_RUN = 10**9
+
+
+class ModelRef:
+    """Stands for one model. The store forgets that model once nothing refers to this object."""
+
+
+@dataclass
+class ModelStore:
+    """The models of one run; ``name`` is that of the strategy."""
+
+    run: TrainingRun
+    name: str
+    last: LastRound = field(default_factory=LastRound)
+    fetched: set[int] = field(default_factory=set)
+    """The rounds after which the ServerApp has got a model."""
+    records: WeakKeyDictionary[ModelRef, ArrayRecord] = field(default_factory=WeakKeyDictionary)
+    """The models that the ServerApp has."""
+    _at_nodes: WeakKeyDictionary[ModelRef, ModelAtNodes] = field(default_factory=WeakKeyDictionary)
+    _newest: ModelAtNodes = field(default_factory=ModelAtNodes)  # the latest one that nodes stored
+    _has_uploaded: bool = False
+
+    def __post_init__(self) -> None:
+        spec = self.run.spec
+        self._numbers = count(spec.run_no * _NUMBERS_PER_RUN + 1)
+        self.last = LastRound(round=spec.resumed, before=spec.resumed)
+
+    def add(self, at_nodes: ModelAtNodes | None, record: ArrayRecord | None = None) -> ModelRef:
+        """Return a model that the nodes have, or the ServerApp, or both."""
+        ref = ModelRef()
+        if at_nodes is not None:
+            self._at_nodes[ref] = at_nodes
+        if record is not None:
+            self.records[ref] = record
+        return ref
+
+    def add_mean(self, round: int, weights: Weights, names: Names) -> ModelRef:
+        """Return the mean of the trained models of a round, by slot."""
+        number = next(self._numbers)
+        return self.add(
+            ModelAtNodes(number=number, round=round, weights=dict(weights), names=names)
+        )
+
+    def add_round(self, round: int, averagers: tuple[int, ...], late: frozenset[int]) -> None:
+        """Take note of a round that nodes have trained."""
+        self.last = LastRound(round, self.last.round, averagers, late)
+
+    def record(self, ref: ModelRef) -> ArrayRecord:
+        """Return a model as the strategy gets it; raises ``PeerError`` if no node delivers it."""
+        if ref not in self.records:
+            model = self._settle(ref, collect=True)
+            initial = self.run.spec.initial
+            layout = replace(initial.layout, names=self._at_nodes[ref].names)
+            self.records[ref] = to_record(layout.arranged(initial.completed(model)))
+            self.fetched.add(self.run.state.last)
+        return self.records[ref]
+
+    def is_initial(self, ref: ModelRef) -> bool:
+        """Return whether this is the initial model."""
+        return ref in self._at_nodes and self._at_nodes[ref].number == INITIAL_NUMBER
+
+    def fetch_kept(self, without: Collection[ModelRef]) -> None:
+        """Fetch the models that code still refers to, unless they are among ``without``."""
+        for generation in (0, 1):  # Flower's records form cycles, which are young
+            if all(ref in self.records or ref in without for ref in self._at_nodes):
+                return
+            gc.collect(generation)
+        for ref in [one for one in self._at_nodes if one not in without]:
+            self.record(ref)
+
+    def make_ready(self, ref: ModelRef, nodes: Sequence[int], trains: bool) -> tuple[int, ...]:
+        """Let nodes store a model for an order, unless those of the order can average it at once.
+
+        Returns these averagers. A training needs the model until its round has ended.
+        """
+        if self.is_at_nodes(ref):
+            model = self._at_nodes[ref]
+            averagers = averagers_of(self.run, model, self.last)
+            if trains:
+                can_average = averagers == tuple(nodes)  # they must keep their slots
+            else:
+                can_average = set(averagers) - {VACANT} <= set(nodes)
+            if averagers and can_average:
+                return averagers
+            is_stored = bool(self._holders(model)) and (
+                model.stored >= self.last.round or not trains
+            )
+            if is_stored or model.number == INITIAL_NUMBER:
+                return ()
+        self._settle(ref, collect=False)
+        return ()
+
+    def order(
+        self, ref: ModelRef, nodes: Sequence[int], trains: bool, averagers: tuple[int, ...] = ()
+    ) -> ModelOrder:
+        """Return how ``nodes`` get a model for which :meth:`make_ready` was called."""
+        model = self._at_nodes[ref]
+        if model.number == INITIAL_NUMBER:
+            return ModelOrder()
+        model = replace(model, holders=self._holders(model))
+        return order_for(self.run, model, nodes, trains, averagers)
+
+    def add_answers(self, ref: ModelRef, order: ModelOrder, answers: Answers) -> None:
+        """Take note of the nodes that have stored a model in an order."""
+        if order.averagers:  # a peer takes no other average of the same round
+            self.last = with_fields(self.last, averagers=())
+        keepers = order.keepers & answers.replies.keys() & self.run.roster.live
+        self._at_nodes[ref] = kept(self._at_nodes[ref], keepers, answers.last)
+        if keepers:
+            self._newest = self._at_nodes[ref]
+
+    def secured(self, ref: ModelRef) -> ModelAtNodes:
+        """Return a model as a run that resumes after the last round can find it."""
+        last, model = self.run.state.last, self._at_nodes.get(ref)
+        if model and model.weights and model.round == last:
+            return replace(model, holders=(), stored=0)
+        if model is None or (model.number != INITIAL_NUMBER and model.stored != last):
+            self._settle(ref, collect=False)
+        return replace(self._at_nodes[ref], weights={})
+
+    def _holders(self, model: ModelAtNodes) -> tuple[int, ...]:
+        """Return the nodes that still have a model."""
+        if model.stored < self.last.before:
+            return ()
+        return tuple(node for node in model.holders if node in self.run.roster.live)
+
+    def is_at_nodes(self, ref: ModelRef) -> bool:
+        """Return whether the nodes have a model or can compute it."""
+        model = self._at_nodes.get(ref)
+        if model is None:
+            return False
+        can_compute = bool(model.weights) and model.round >= self.last.round
+        return model.number == INITIAL_NUMBER or can_compute or bool(self._holders(model))
+
+    def _settle(self, ref: ModelRef, collect: bool) -> Model:
+        """Have a model stored under the last round, and return it if it is to be collected."""
+        tried: set[int] = set()
+        for _ in range(_MAX_TRIES):
+            if self.is_at_nodes(ref):
+                order, upload = self._own_order(ref, tried), None
+            elif ref in self.records:
+                order, upload = self._upload_order(ref, tried)
+            else:
+                break
+            if not order.keepers:
+                break
+            sender = self.run.planner.averagers(sorted(order.keepers))[0]
+            answers = self._carry_out(order, sender if collect else None, upload)
+            tried.add(sender)
+            if upload is not None and sender not in self.run.roster.live:
+                del self._at_nodes[ref]
+                continue
+            self.add_answers(ref, order, answers)
+            reported = answers.reports.get(sender)
+            if reported and not reported.report.failure and (reported.model or not collect):
+                return reported.model or {}
+        self.run.roster.check_alive()
+        raise PeerError(
+            f"{self.name} needs a model after round {self.run.state.last}, but no node has "
+            "delivered it; the log says why."
+        )
+
+    def _own_order(self, ref: ModelRef, tried: set[int]) -> ModelOrder:
+        """Return the order for a model that the nodes have or can compute."""
+        model = self._at_nodes[ref]
+        model = replace(model, holders=self._holders(model))
+        if averagers := averagers_of(self.run, model, self.last):
+            keepers = frozenset(averagers) - {VACANT}
+            return ModelOrder(model=model, averagers=averagers, keepers=keepers)
+        active = self.run.state.plan.active(model.round) if model.weights else ()
+        preferred = model.holders or [active[slot] for slot in model.weights]
+        return ModelOrder(model=model, keepers=self._fittest(preferred, tried))
+
+    def _upload_order(self, ref: ModelRef, tried: set[int]) -> tuple[ModelOrder, ArrayRecord]:
+        """Return the order that gives a model of the ServerApp to one node, and that model."""
+        spec = self.run.spec
+        shared = shared_form(self.records[ref], spec.initial, self.run.state.names)
+        source = ModelAtNodes()
+        if spec.settings.travelling:  # these records go on from the latest model
+            source = replace(self._newest, holders=self._holders(self._newest))
+        number = next(self._numbers)
+        self._at_nodes[ref] = ModelAtNodes(number=number, names=shared.names)
+        if not self._has_uploaded:
+            self._has_uploaded = True
+            text = (
+                "%s sends a model that the nodes do not have. Each such model costs the server %s."
+            )
+            log(INFO, text, self.name, size_text(spec.model_bytes))
+        keepers = self._fittest(self.run.state.plan.active(max(1, self.last.round)), tried)
+        return ModelOrder(model=source, keepers=keepers, upload=number), to_record(shared.model)
+
+    def _fittest(self, preferred: Collection[int], tried: set[int]) -> frozenset[int]:
+        """Return the one node that is asked next, or none."""
+        able = self.run.roster.live - tried
+        timely = able - self.last.late
+        nodes = timely.intersection(preferred) or timely or able
+        return frozenset(self.run.planner.averagers(sorted(nodes))[:1])
+
+    def _carry_out(
+        self, model: ModelOrder, sender: int | None, upload: ArrayRecord | None
+    ) -> Answers:
+        run = self.run
+        tasks = {node: Task(slot=0, collect=node == sender) for node in sorted(model.keepers)}
+        order = replace(SegmentOrder.after(run.state.last, tasks), model=model)
+        records = UserRecords(run.spec.train_config, upload=upload, late=self.last.late)
+        answers = run.carry_out(order, records)
+        run.discard_models()
+        if run.state.last == run.spec.resumed:
+            check_resumed(run, answers, readers=())
+        return answers

@@ -1,0 +1,280 @@
+"""Rounds in which the nodes do exactly what a project's strategy does: one order for each step."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
+from weakref import WeakValueDictionary
+
+from flwr.app import ConfigRecord, RecordDict
+from msgspec import structs
+
+from ....server_free.arrays.layouts import Names
+from ....server_free.errors import ModelError
+from ....server_free.flower_internals import record_with
+from ....server_free.messages import ReplyForm
+from ....server_free.plans import VACANT, with_turn
+from ...loop.evaluating import Evaluated, add_evaluation, evaluate_at_nodes
+from ...loop.preparation import readmit
+from ...loop.segments import SegmentLoop
+from ...loop.training_run import TrainingRun
+from ...nodes.messenger import Answers
+from ...run.order import EvaluationOrder, EvaluationTask, Task, UserRecords
+from ...run.outcome import Outcome
+from ..arrays.sealed import TrainedModels, Weights, shares_of
+from ..facade import Serverless
+from ..refusals import Refusals
+from ..rounds import Reply, Sent, records_of
+from ..server_steps import STEPS_AT_NODES
+from .ending import save_at_nodes, served_model
+from .known_models import KnownModels
+from .model_store import ModelRef, ModelStore
+
+_Means = WeakValueDictionary[Hashable, ModelRef]
+"""The means of one round, by their shares."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Wave:
+    """The messages of one order: each for another node, and all with the same model."""
+
+    model: ModelRef
+    places: dict[int, int]
+    """Node -> the place of its message among all that were sent."""
+
+    def records(self, sent: Sequence[Sent], timeout_s: float) -> UserRecords:
+        """Return the records of these messages."""
+        own = records_of({node: sent[place] for node, place in self.places.items()})
+        return replace(own, timeout_s=timeout_s)
+
+
+class OrderedRounds:
+    """See :class:`.Rounds`; ``initial`` is the content of the initial model."""
+
+    def __init__(
+        self, strategy: Serverless, loop: SegmentLoop, refusals: Refusals, initial: Any
+    ) -> None:
+        self._strategy = strategy
+        self._run = run = loop.run
+        self._loop = loop
+        self._refusals = refusals
+        self._is_old = strategy.traits.is_old
+        self._store = ModelStore(run, strategy.traits.name)
+        self._known = KnownModels(self._store)
+        self._trained: TrainedModels | None = None
+        self._is_complete = True
+        self._current = initial  # the model that Flower's loop holds
+        self._latest: Any = (
+            None  # that of a project's own loop: the one that was sent or averaged last
+        )
+        self._outdated: Any = (
+            None  # the initial model, while the loop still holds it after a resume
+        )
+        if run.state.current is not None:
+            self._current = self._known.content(self._store.add(run.state.current), self._is_old)
+            self._outdated = initial
+
+    @property
+    def fetched(self) -> set[int]:
+        """The rounds after which the ServerApp has got a model."""
+        return self._store.fetched
+
+    def train(self, round: int, sent: Sequence[Sent], timeout_s: float) -> list[Reply | None]:
+        """Let exactly these nodes train, each as often as it was asked."""
+        run, store = self._run, self._store
+        if self._trained:
+            self._trained.close()
+        self._trained = None
+        waves = self._waves(sent, round, trains=True)
+        self._latest = sent[0].model if sent else self._latest
+        self._known.begin_round([wave.model for wave in waves])
+        turn = sorted((node, place) for wave in waves for node, place in wave.places.items())
+        nodes = [node for node, _ in turn]
+        slots = {place: slot for slot, (_, place) in enumerate(turn)}
+
+        fused = [store.make_ready(w.model, nodes if len(waves) == 1 else (), True) for w in waves]
+        run.apply(Outcome(plan=with_turn(run.state.plan, round, nodes)))
+        order = run.planner.next_order(run.spec, run.state, self._loop.policy)
+        self._is_complete = False
+        trained: dict[int, tuple[RecordDict, ReplyForm]] = {}
+        late: set[int] = set()
+        for wave, averagers in zip(waves, fused, strict=True):
+            model = store.order(wave.model, list(wave.places), True, averagers)
+            tasks = {node: Task(trains_slot=slots[place]) for node, place in wave.places.items()}
+            own = structs.replace(order, tasks=tasks, model=model)
+            answers = self._loop.carry_out(own, wave.records(sent, timeout_s))
+            store.add_answers(wave.model, model, answers)
+            trained |= {tasks[n].trains_slot: one for n, one in _trained(run, answers).items()}
+            late |= _silent(answers)
+        if waves:
+            averagers = tuple(n if slot in trained else VACANT for slot, n in enumerate(nodes))
+            store.add_round(round, averagers, frozenset(late))
+        else:
+            self._loop.carry_out(structs.replace(order, tasks={}), UserRecords(ConfigRecord()))
+        self._strategy.add_round(round, {slot: one[0] for slot, one in sorted(trained.items())})
+        self._loop.check_nodes()
+        self._loop.end_training()
+        self._loop.check_exchange()
+
+        forms = {slot: form for slot, (_, form) in trained.items()}
+        order_mean = partial(self._order_mean, round, run.state.names, WeakValueDictionary())
+        models = self._trained = TrainedModels(round, forms, order_mean, self._refusals)
+        return [
+            Reply.of(trained[slots[place]][0], models, slots[place])
+            if slots.get(place) in trained
+            else Reply.failed(run.roster, one.node_id, late)
+            for place, one in enumerate(sent)
+        ]
+
+    def evaluate(self, sent: Sequence[Sent], timeout_s: float) -> list[Reply | None]:
+        """Let exactly these nodes evaluate."""
+        run, store, round = self._run, self._store, self._run.state.last
+        if run.state.is_over:
+            readmit(run)  # a removed node must not get the final model
+        records: dict[int, RecordDict] = {}
+        late: set[int] = set()
+        everyone = Evaluated(round, {}, {})
+        for wave in self._waves(sent, round, trains=False):
+            nodes = list(wave.places)
+            model = store.order(
+                wave.model, nodes, False, store.make_ready(wave.model, nodes, False)
+            )
+            tasks = dict.fromkeys(nodes, EvaluationTask(slot=0))
+            order = EvaluationOrder(round=round, tasks=tasks, model=model)
+            own = replace(wave.records(sent, timeout_s), late=store.last.late)
+            evaluated = evaluate_at_nodes(run, order, own)
+            store.add_answers(wave.model, model, run.answers)
+            for node, reported in run.answers.reports.items():
+                if not reported.report.failure:
+                    records[wave.places[node]] = evaluated.replies[node].content
+            late |= _silent(run.answers)
+            replies, metrics = (
+                everyone.replies | evaluated.replies,
+                everyone.metrics | evaluated.metrics,
+            )
+            everyone = Evaluated(round, replies, metrics)
+        if everyone.replies:
+            add_evaluation(self._strategy, run, everyone)
+        run.roster.check_alive()
+        return [
+            Reply.of(records[place])
+            if place in records
+            else Reply.failed(run.roster, one.node_id, late)
+            for place, one in enumerate(sent)
+        ]
+
+    def for_project(self, model: Any) -> Any:
+        """Return the loop's own model, so that changes in place count as with a server."""
+        return self._current if model is self._outdated else model
+
+    def for_loop(self, model: Any) -> Any:
+        """Return the model as it is."""
+        return model
+
+    def aggregated(self, model: Any | None) -> Any | None:
+        """Note the model that the loop goes on with, which may be any."""
+        self._latest = None
+        if model is not None:
+            self._current, self._outdated = model, None
+        return model
+
+    def complete(self, is_done: bool = False) -> None:
+        """Have the round logged and saved, unless that was done; perhaps end the run."""
+        state = self._run.state
+        if self._is_complete and (state.is_over or not is_done):
+            return
+        self._is_complete = True
+        if self._latest is not None:
+            self._current, self._latest = self._latest, None
+        if self._run.checkpoint:
+            ref = self._ref_of(self._current, state.last)
+            self._run.apply(Outcome(current=self._store.secured(ref)))
+        if state.is_over:
+            self.finish()
+        elif self._loop.arguments.should_stop or self._loop.arguments.on_round:
+            with suppress(ModelError):  # it may get the nodes' form only when it is sent
+                current = self._known.content(self._known.ref_of(self._current), is_old=False)
+                state.show(record_with(current))
+        self._loop.complete(is_done)
+
+    def finish(self) -> None:
+        """Fetch the final model, and let the nodes save it."""
+        run = self._run
+        readmit(run)
+        ref = self._ref_of(self._current, run.state.last)
+        run.apply(Outcome(served=served_model(self._store, ref)))
+        self._loop.check_exchange()
+        save_at_nodes(self._store, ref, type(self._strategy).__name__)
+
+    def close(self, final: Any | None) -> None:
+        """End the run with this model, or with the current one."""
+        if final is not None and final is not self._outdated:
+            with suppress(ModelError):  # the sites keep the model that they know
+                self._known.ref_of(final)
+                self._current, self._latest = final, None
+        self.complete(is_done=True)
+        self._fetch_kept()
+
+    def rescue(self) -> None:
+        """Fetch the models that code of the project has kept, before its error ends the run."""
+        self._fetch_kept()
+        if self._run.state.last:
+            ref = self._known.ref_of(self._current if self._latest is None else self._latest)
+            self._run.apply(Outcome(served=served_model(self._store, ref)))
+
+    def _fetch_kept(self) -> None:
+        if self._trained:
+            self._trained.close()
+        self._store.fetch_kept(without=())
+
+    def _waves(self, sent: Sequence[Sent], round: int, trains: bool) -> list[_Wave]:
+        """Divide the messages for live nodes into as few orders as possible."""
+        run, roster = self._run, self._run.roster
+        if trains and any(roster.node_of(one.node_id) < 0 for one in sent):  # it has just come
+            readmit(run)
+            run.apply(Outcome(plan=run.planner.next_plan(run.spec, run.state)))
+        contents = {id(one.model): one.model for one in sent}
+        refs = {key: self._ref_of(content, round) for key, content in contents.items()}
+        if (
+            trains
+            and self._strategy.optimizer
+            and not all(map(self._store.is_at_nodes, refs.values()))
+        ):
+            self._refusals.refuse("changes or replaces the averaged model", round, STEPS_AT_NODES)
+        waves: dict[Hashable, list[_Wave]] = {}
+        for node, place in sorted((roster.node_of(one.node_id), p) for p, one in enumerate(sent)):
+            if node in roster.live:
+                ref = refs[id(sent[place].model)]
+                alike = waves.setdefault((ref, sent[place].keys), [])
+                if all(node in wave.places for wave in alike):
+                    alike.append(_Wave(ref, {}))
+                next(wave for wave in alike if node not in wave.places).places[node] = place
+        return [wave for alike in waves.values() for wave in alike]
+
+    def _ref_of(self, content: Any, round: int) -> ModelRef:
+        try:
+            return self._known.ref_of(content)
+        except ModelError as error:
+            deed = "goes on with a model that the nodes cannot take"
+            self._refusals.refuse(deed, round, f"The reason: {str(error).rstrip('.')}.")
+
+    def _order_mean(self, round: int, names: Names, means: _Means, weights: Weights) -> Any:
+        key = shares_of(weights)
+        ref = means.get(key) or self._store.add_mean(round, weights, names)
+        means[key] = ref
+        self._latest = self._known.content(ref, self._is_old)
+        return self._latest
+
+
+def _trained(run: TrainingRun, answers: Answers) -> dict[int, tuple[RecordDict, ReplyForm]]:
+    """Return node -> the records and the form of its reply, for those that have trained."""
+    by_node = run.metrics_by_round(answers.replies.values()).get(answers.last, {})
+    forms = {node: answers.reports[node].report.form for node in by_node}
+    return {node: (by_node[node], form) for node, form in forms.items() if form}
+
+
+def _silent(answers: Answers) -> set[int]:
+    return set(answers.asked) - answers.replies.keys()
