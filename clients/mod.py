@@ -97,7 +97,7 @@ def gossip_mod(msg: Message, ctxt: Context, call_next: ClientAppCallable) -> Mes
     """
     record = record_of(msg.content, RECORD, ConfigRecord) if msg.has_content() else None
     if record is not None and record.get("kind") == LeaseRequest.KIND:
-        return _reply(msg, _lease(dict(record.items()), find_placement(), ctxt))
+        return _reply(msg, _lease(dict(record.items()), msg.content, find_placement(), ctxt))
     earlier = take_calls(ctxt.state)  # before any code of the user could see them
     if record is None:
         _log_if_other_strategy(msg)
@@ -127,13 +127,15 @@ def gossip_mod(msg: Message, ctxt: Context, call_next: ClientAppCallable) -> Mes
         return _reply(msg, Report(failure=str(error)))
 
 
-def _lease(values: dict[str, Any], placement: Placement, ctxt: Context) -> LeaseReply:
+def _lease(
+    values: dict[str, Any], content: RecordDict, placement: Placement, ctxt: Context
+) -> LeaseReply:
     """Give the app the messages that come through this client's peer, until the lease ends."""
     if placement.app is None:
         return LeaseReply(ending="uncalled", reason="its gossip_mod runs outside a ClientApp")
     try:
         request = read(LeaseRequest, values, SERVER)
-        return serve_lease(request, placement.app, ctxt, configured_peer(ctxt))
+        return serve_lease(request, content, placement.app, ctxt, configured_peer(ctxt))
     except GossipError as error:  # the next message comes through Flower, and reports it
         return LeaseReply(ending="cut", reason=str(error))
 

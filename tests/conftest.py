@@ -137,6 +137,12 @@ def patient_probes(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(f"flwr_gossip.server_free.peers.client.{name}", 60.0)
 
 
+@pytest.fixture
+def impatient_clients(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let Flower's messages take over soon from a lease that the ServerApp cannot call."""
+    monkeypatch.setattr("flwr_gossip.strategies.live.terms.Terms.call_s", 0.3)
+
+
 @pytest.fixture(autouse=True)
 def _same_log_level() -> Iterator[None]:
     """Restore the level of Flower's logger, which ``flwr-gossip simulate --quiet`` changes."""

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from logging import ERROR, WARNING
 from typing import TYPE_CHECKING
 
-from flwr.app import Context, Error, Message, Metadata, RecordDict
+from flwr.app import ConfigRecord, Context, Error, Message, Metadata, RecordDict
 from flwr.clientapp import ClientApp
 
 from ...server_free.errors import GossipError, PeerError, one_line
@@ -18,6 +18,9 @@ from ...server_free.flower_internals import (
     without_lifespan,
 )
 from ...server_free.leases.messages import LeaseReply, LeaseRequest
+from ...server_free.messages import INITIAL_RECORD
+from ...server_free.peers.client.connect import describe
+from ...server_free.peers.client.spares import keep_connections
 from ...server_free.support.logs import log
 
 if TYPE_CHECKING:
@@ -51,16 +54,24 @@ def send_interim(metadata: Metadata, content: RecordDict) -> bool:
     return True
 
 
-def serve_lease(request: LeaseRequest, app: ClientApp, ctxt: Context, local: str) -> LeaseReply:
-    """Answer the messages that come through the peer at ``local``, and return how that ended."""
+def serve_lease(
+    request: LeaseRequest, attached: RecordDict, app: ClientApp, ctxt: Context, local: str
+) -> LeaseReply:
+    """Answer the messages that come through the peer at ``local``, and return how that ended.
+
+    The initial arrays are taken out of ``attached``, the content of the lease's own message.
+    """
     from ...server_free.peers.orders.desk import Desk  # runs in one process need no gRPC
 
-    with Desk(local, request.invitation, return_s=request.return_s) as desk:
+    info = describe(local, timeout_s=request.return_s)
+    if (info.address, info.certificate) != (request.address, request.certificate):
+        return LeaseReply(ending="cut", reason="its peer has another address or key now")
+    with Desk(local, request.invitation, return_s=request.return_s) as desk, keep_connections():
         if not desk.wait_for_call(request.call_s):
             desk.close(0.0)
             return LeaseReply(ending="uncalled")
         # The lifespan was entered for the lease's own message, and is still open.
-        return _Lease(desk, without_lifespan(app), ctxt, request).serve()
+        return _Lease(desk, without_lifespan(app), ctxt, request, attached).serve()
 
 
 @dataclass(slots=True)
@@ -69,6 +80,7 @@ class _Lease:
     app: ClientApp
     ctxt: Context
     request: LeaseRequest
+    attached: RecordDict
     _taken: int = 0
     _reply: bytes = b""  # the last one, until the ServerApp has it
 
@@ -105,6 +117,9 @@ class _Lease:
         number, message = order[0], unpack(order[1])
         del order  # it may hold a model, which the app frees as soon as it can
         self._taken = number
+        if isinstance(message.content.get(INITIAL_RECORD), ConfigRecord):
+            del message.content[INITIAL_RECORD]  # else Flower warns of the other type
+            message.content[INITIAL_RECORD] = self.attached.pop(INITIAL_RECORD)
         _in_work[message.metadata.message_id] = self.desk, number
         try:
             self._reply = b"".join(_reply_of(self.app, message, self.ctxt))

@@ -20,10 +20,15 @@ class _Encoded(Payload, frozen=True, kw_only=True):
 class LeaseRequest(_Encoded, frozen=True, kw_only=True):
     """Asks a client to take its further messages from its peer.
 
+    Its message may also have ``INITIAL_RECORD``. A peer takes large messages slowly on far links,
+    so the one that needs these arrays then has an empty ``ConfigRecord`` in their place.
+
     Attributes
     ----------
     invitation : bytes
         The keys with which the client and the ServerApp find and trust each other.
+    address, certificate : str
+        Those of the peer that the ServerApp calls.
     call_s : float
         Seconds for which the client waits for the ServerApp's first call.
     silence_s : float
@@ -35,6 +40,8 @@ class LeaseRequest(_Encoded, frozen=True, kw_only=True):
     KIND: ClassVar[str] = "lease request"
 
     invitation: bytes
+    address: str
+    certificate: str
     call_s: Seconds
     silence_s: Seconds
     return_s: Seconds

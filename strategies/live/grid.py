@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING, Any
 from flwr.app import Message
 from flwr.serverapp import Grid
 
-from ...server_free.flower_internals import pack, set_message_id
+from ...server_free.flower_internals import set_message_id
+from ...server_free.messages import RECORD
 from ...server_free.peers.tunnel.tickets import Token
 from ...server_free.support.platforms import machine_bytes
 from .lease import Parcel
@@ -87,8 +88,9 @@ class LiveGrid:
     def _send(self, message: Message) -> str:
         message_id = self._mailbox.new_id()
         set_message_id(message, message_id)
-        pieces = pack(message)
-        self.leases.send(Parcel(self._mailbox.add(message), pieces))
+        parcel = Parcel.of(message)
+        self._mailbox.add(parcel.bare, is_of_project=RECORD not in message.content)
+        self.leases.send(parcel)
         return message_id
 
     def pull_messages(

@@ -3,20 +3,26 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Sequence
+from copy import copy
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import NamedTuple
 
-from flwr.app import Message
+from flwr.app import ArrayRecord, ConfigRecord, Message, MessageType, RecordDict
 
-from ...server_free.messages import JoinReply
+from ...server_free.flower_internals import message_with, pack
+from ...server_free.leases.messages import LeaseRequest
+from ...server_free.messages import INITIAL_RECORD, MAX_SECONDS, RECORD, JoinReply
+from .terms import Terms
 
 
 class Site(NamedTuple):
-    """A node's name for the log, and its reply to the join request."""
+    """A node's name for the log, its reply to the join request, and the arrays that it lacks."""
 
     name: str
     join_reply: JoinReply
+    initial: ArrayRecord | None = None
 
     @property
     def peer(self) -> tuple[str, str]:
@@ -25,10 +31,25 @@ class Site(NamedTuple):
 
 
 class Parcel(NamedTuple):
-    """A message for a node: without its content, and packed."""
+    """A message for a node: without its content, and packed.
+
+    If it has ``initial`` arrays, ``short`` is packed without them; see :class:`.LeaseRequest`.
+    """
 
     bare: Message
     pieces: list[bytes]
+    initial: object = None
+    short: Sequence[bytes] = ()
+
+    @classmethod
+    def of(cls, message: Message) -> Parcel:
+        """Return the message as it is now."""
+        parcel = cls(message_with(RecordDict(), copy(message.metadata)), pack(message))
+        if INITIAL_RECORD not in message.content:
+            return parcel
+        content = RecordDict({**message.content, INITIAL_RECORD: ConfigRecord()})
+        short = pack(message_with(content, message.metadata))
+        return parcel._replace(initial=message.content[INITIAL_RECORD], short=short)
 
     @property
     def id(self) -> str:
@@ -77,11 +98,33 @@ class Lease:
         self.is_expired = True
         self.successor = successor
 
-    def take_next(self) -> Parcel:
-        """Return the first waiting message, which is now the running one."""
-        self.running = self.waiting.popleft()
+    def request(self, node_id: int, invitation: bytes, terms: Terms) -> Message:
+        """Return the Flower message that begins the lease."""
+        address, certificate = self.site.peer
+        request = LeaseRequest(
+            invitation=invitation,
+            address=address,
+            certificate=certificate,
+            call_s=terms.call_s,
+            silence_s=terms.silence_s,
+            return_s=terms.peer_timeout_s,
+        )
+        content = RecordDict({RECORD: ConfigRecord(request.to_values())})
+        if self.site.initial is not None:
+            content[INITIAL_RECORD] = self.site.initial
+        message = Message(content, node_id, MessageType.TRAIN)
+        # It must outlive all messages of its last round.
+        message.metadata.ttl = min(message.metadata.ttl + 16 * terms.timeout_s, MAX_SECONDS)
+        return message
+
+    def take_next(self) -> bytes:
+        """Return the first waiting message for the peer; it is now the running one."""
+        parcel = self.running = self.waiting.popleft()
         self.num_sent += 1
-        return self.running
+        if parcel.initial is None or parcel.initial is not self.site.initial:
+            return b"".join(parcel.pieces)
+        self.site = self.site._replace(initial=None)  # the client gives its copy away
+        return b"".join(parcel.short)
 
     def finish(self) -> Parcel | None:
         """Return the running message, which no longer is."""

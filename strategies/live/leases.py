@@ -9,12 +9,12 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from logging import DEBUG, INFO
 
-from flwr.app import ConfigRecord, Error, Message, MessageType, RecordDict
+from flwr.app import ConfigRecord, Error, Message
 
 from ...server_free.errors import GossipError, WireError
 from ...server_free.flower_internals import ErrorCode, unpack_reply
-from ...server_free.leases.messages import LeaseReply, LeaseRequest
-from ...server_free.messages import MAX_COUNT, MAX_SECONDS, MAX_TEXT, RECORD, read
+from ...server_free.leases.messages import LeaseReply
+from ...server_free.messages import MAX_COUNT, MAX_TEXT, RECORD, read
 from ...server_free.peers.orders.lines import Arrived, Gone, Lines, Report
 from ...server_free.peers.orders.ways import PeerAddress
 from ...server_free.support.logs import brief, listed, log, warn_once
@@ -152,7 +152,7 @@ class Leases:
                 if lease.phase is Phase.DUE and now >= lease.not_before:
                     lease.phase = Phase.ASKED
                     invitation = self.lines.invite(node_id, PeerAddress.of(lease.site.join_reply))
-                    requests.append(_request(node_id, invitation, self.terms))
+                    requests.append(lease.request(node_id, invitation, self.terms))
             parcels, self._for_flower = self._for_flower, []
             return requests, [one for one in parcels if self.mailbox.is_wanted(one.id)]
 
@@ -242,7 +242,7 @@ class Leases:
             while lease.waiting and not self.mailbox.is_wanted(lease.waiting[0].id):
                 lease.waiting.popleft()
             if lease.waiting:
-                self.lines.send(node_id, b"".join(lease.take_next().pieces))
+                self.lines.send(node_id, lease.take_next())
 
     def _hang_up(self, node_id: int, lease: Lease) -> None:
         self.lines.end(node_id)
@@ -258,20 +258,6 @@ class Leases:
             successor.waiting.extend(waiting)
             self._leases[node_id] = successor
         self.changed.set()
-
-
-def _request(node_id: int, invitation: bytes, terms: Terms) -> Message:
-    request = LeaseRequest(
-        invitation=invitation,
-        call_s=terms.call_s,
-        silence_s=terms.silence_s,
-        return_s=terms.peer_timeout_s,
-    )
-    content = RecordDict({RECORD: ConfigRecord(request.to_values())})
-    message = Message(content, node_id, MessageType.TRAIN)
-    # It must outlive all messages of its last round.
-    message.metadata.ttl = min(message.metadata.ttl + 16 * terms.timeout_s, MAX_SECONDS)
-    return message
 
 
 def _read_reply(reply: Message) -> LeaseReply:

@@ -5,15 +5,13 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Collection, Iterable
-from copy import copy
 from itertools import count
 from uuid import uuid4
 
-from flwr.app import ConfigRecord, Error, Message, RecordDict
+from flwr.app import Error, Message
 from flwr.serverapp import Grid
 
-from ...server_free.flower_internals import ErrorCode, message_with, set_message_id
-from ...server_free.messages import RECORD
+from ...server_free.flower_internals import ErrorCode, set_message_id
 
 ATTRIBUTE = "_flwr_gossip_mailbox"
 """The attribute of a grid whose messages go over leases."""
@@ -47,16 +45,12 @@ class Mailbox:
         """Return whether an id is one of :meth:`new_id`, which Flower does not know."""
         return str(message_id).startswith(self._prefix)
 
-    def add(self, message: Message) -> Message:
-        """Expect a reply to a message, and return the message without its content."""
-        message_id = message.metadata.message_id
-        bare = message_with(RecordDict(), copy(message.metadata))
-        record = message.content.get(RECORD) if message.has_content() else None
+    def add(self, bare: Message, is_of_project: bool) -> None:
+        """Expect a reply to a message, which is given without its content."""
         with self._changed:
-            self._open[message_id] = bare
-            if not isinstance(record, ConfigRecord):
-                self._of_project.add(message_id)
-        return bare
+            self._open[bare.metadata.message_id] = bare
+            if is_of_project:
+                self._of_project.add(bare.metadata.message_id)
 
     def ids(self) -> set[str]:
         """Return the messages whose replies have not been pulled."""

@@ -39,4 +39,4 @@ class Terms:
     @property
     def silence_s(self) -> float:
         """The time after which an idle client takes a silent ServerApp for gone."""
-        return 2 * self.call_s
+        return 2 * max(CALL_S, self.peer_timeout_s)

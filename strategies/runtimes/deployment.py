@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import os
 import socket
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from logging import WARNING
 from typing import TYPE_CHECKING, Any
 
@@ -52,7 +52,7 @@ class Deployment(Runtime):
             tokens = self._relays.tokens if self._relays else {}
             terms = Terms(spec.timeout_s, settings.peer_timeout, settings.rounds_per_message)
             self._leases = open_leases(roster.grid, spec.identity, tokens, terms)
-        self._hold_leases()
+        self._hold_leases(spec, started=())
         if self._relays:
             self._relays.check()
         return Outcome()
@@ -97,7 +97,7 @@ class Deployment(Runtime):
     ) -> dict[int, dict[str, Any]]:
         """Return for each node whom it probes, whom it cannot read, and its relays."""
         roster = self._roster
-        self._hold_leases()  # also for the nodes that have joined or returned
+        self._hold_leases(spec, started)  # also for the nodes that have joined or returned
         if isinstance(order, SegmentOrder):
             self._num_orders += 1
         relaying = roster.connections.relays(roster.live)
@@ -133,10 +133,15 @@ class Deployment(Runtime):
             log(WARNING, text, request.last, one_line(error))
             return None
 
-    def _hold_leases(self) -> None:
-        if self._leases:
-            removed = [self._roster.members[node].node_id for node in self._roster.removed]
-            self._leases.hold(self._sites(), removed)
+    def _hold_leases(self, spec: RunSpec, started: Collection[int]) -> None:
+        """Give leases to the nodes that have none; the ``started`` ones have the initial arrays."""
+        if self._leases is None:
+            return
+        members, sites = self._roster.members, self._sites()
+        for node in self._roster.live.difference(started):
+            node_id = members[node].node_id
+            sites[node_id] = sites[node_id]._replace(initial=spec.initial.shared)
+        self._leases.hold(sites, [members[node].node_id for node in self._roster.removed])
 
     def _sites(self) -> dict[int, Site]:
         """Return Flower node id -> site, for the live nodes."""

@@ -43,6 +43,7 @@ from flwr_gossip.server_free.peers.types import RunContext
 from flwr_gossip.server_free.report import page, read_all
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
+from flwr_gossip.strategies.live import terms
 from flwr_gossip.strategies.nodes.joining import Member, assemble
 from flwr_gossip.strategies.nodes.relays import Relays, open_relays
 from flwr_gossip.strategies.nodes.roster import Roster
@@ -408,12 +409,14 @@ def test_a_relay_that_is_down_is_named(
         relay.stop()
 
     monkeypatch.setattr(Relays, "check", stop_afterwards)
+    monkeypatch.setattr(terms, "CALL_S", 1.0)  # the leases end with the relay
     strategy = Gossip(relay=relay.address, unreachable="refuse", peer_timeout=0.5)
     with pytest.raises(PeerUnreachable, match=f"no-relay .*the relay {relay.address}: .*refused"):
         deployed(strategy, sites(start, 0, 2), None, ROUNDS)
 
 
 @pytest.mark.parametrize("wrong", ["port", "secret", "pin"])
+@pytest.mark.usefixtures("impatient_clients")
 def test_a_relay_that_the_sites_cannot_use_is_refused_before_round_1(
     relay: TappedRelay, start: Start, monkeypatch: pytest.MonkeyPatch, wrong: str
 ) -> None:
@@ -495,6 +498,7 @@ def test_closed_sites_on_several_machines_need_a_relay(start: Start) -> None:
             open_relays((), Roster(grid, members))
 
 
+@pytest.mark.usefixtures("impatient_clients")
 def test_without_a_relay_a_closed_port_names_the_option_and_the_proxy(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:

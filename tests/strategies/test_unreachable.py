@@ -127,6 +127,7 @@ def test_a_relay_loses_nothing(strategy: Decentralized, hosts: list[PeerHost]) -
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("impatient_clients")
 def test_a_node_that_nobody_reaches_has_no_relay(caplog: pytest.LogCaptureFixture) -> None:
     nobody = f"127.0.0.1:{free_port()}"
     strategy = Gossip("ring", fraction_evaluate=0.0, peer_timeout=1.0, unreachable="relay")

@@ -18,6 +18,7 @@ from flwr.clientapp import ClientApp
 
 from common.apps import (
     TIMEOUT_S,
+    CrashingApp,
     initial,
     local_update,
     over_grpc,
@@ -27,9 +28,10 @@ from common.apps import (
     unreachable_server,
 )
 from common.reference import dense
+from flwr_gossip.clients import gossip_mod
 from flwr_gossip.clients.lease import has_lease, send_interim
 from flwr_gossip.server_free.flower_internals import ErrorCode
-from flwr_gossip.server_free.messages import RECORD
+from flwr_gossip.server_free.messages import INITIAL_RECORD, RECORD
 from flwr_gossip.server_free.peers.orders import lines
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
@@ -100,6 +102,28 @@ def test_one_message_carries_a_whole_run_and_the_grid_is_restored(caplog) -> Non
     assert result.traffic.bytes_through_server > 3 * 2 * 1000
     assert not [record for record in caplog.records if record.levelname == "WARNING"]
     assert not [one for one in threading.enumerate() if one.name == "flwr-gossip-leases"]
+
+
+def test_the_initial_arrays_come_with_the_lease_and_are_not_kept(monkeypatch) -> None:
+    sizes, attached, send = [], [], lines.Lines.send
+    monkeypatch.setattr(lines.Lines, "send", lambda *a: sizes.append(len(a[2])) or send(*a))
+    app = CrashingApp(mods=[gossip_mod])
+    app.on_message = lambda message: attached.append(message)
+
+    @app.train()
+    def unchanged(msg: Message, ctxt: Context) -> Message:
+        assert not any(INITIAL_RECORD in one.content for one in attached)
+        metrics = MetricRecord({"num-examples": 1})
+        content = RecordDict({"arrays": msg.content["arrays"], "metrics": metrics})
+        return Message(content, reply_to=msg)
+
+    model = np.arange(100_000.0)
+    with peers(1) as hosts, Flower(app, 1, **over_grpc(hosts) | {"max_workers": 2}) as grid:
+        strategy = Gossip("complete", min_available_nodes=1, fraction_evaluate=0.0)
+        result = strategy.start(grid, ArrayRecord([model]), 1, TIMEOUT_S)
+    np.testing.assert_array_equal(result.arrays.to_numpy_ndarrays(), [model])
+    assert 0 < max(sizes) < 10_000
+    assert result.traffic.bytes_through_server > 2 * model.nbytes
 
 
 def test_messages_of_the_project_reach_its_functions_with_their_mods_and_context() -> None:
