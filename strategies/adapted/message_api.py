@@ -262,6 +262,7 @@ def _start(
     grid: StrategyGrid,
     original: Method,
     strategy: Strategy,
+    /,
     *args: Any,
     **kwargs: Any,
 ) -> Result:
