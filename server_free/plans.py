@@ -412,7 +412,9 @@ class Plan:
 
     def next_holder(self, slot: int, round: int) -> int:
         """Return the node that holds ``slot`` in the next round; ``VACANT`` if there is none."""
-        return self.active(round + 1)[slot] if round < self.num_rounds else VACANT
+        # Chosen nodes share the average of the last round too.
+        has_next = round < self.num_rounds or isinstance(self.schedule, Chosen)
+        return self.active(round + 1)[slot] if has_next else VACANT
 
     def holders_before(self, slot: int, round: int, reach: int) -> tuple[tuple[int, int], ...]:
         """Return (round, holder) of ``slot`` for ``reach`` rounds before ``round``, latest first.

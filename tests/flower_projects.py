@@ -1,5 +1,6 @@
 """One small deterministic project in both of Flower's APIs, to run with and without a server."""
 
+from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 
@@ -32,11 +33,15 @@ class Project:
     rounds: int = 5
     failures: frozenset = frozenset()  # of (node, round)
     over_peers: bool = False
+    initial: list = field(default_factory=lambda: INITIAL)
+    hosts: list | None = None  # peers of the test's own
+    before_train: Callable = lambda node, round: None
     calls: list = field(default_factory=list)
     messages: int = 0
 
     def train(self, arrays, node, round, config):
         self.calls.append(("train", round, node, dict(config)))
+        self.before_train(node, round)
         if (node, round) in self.failures:
             raise RuntimeError("the disk is gone")
         rate = config.get("rate", 0.3) + config.get("proximal_mu", config.get("proximal-mu", 0.0))
@@ -57,7 +62,7 @@ class Project:
         """Run a strategy of the Message API, and return its result."""
         with ExitStack() as stack:
             grid = self._grid(stack, self._message_app())
-            return strategy.start(grid, ArrayRecord(INITIAL), self.rounds, **arguments)
+            return strategy.start(grid, ArrayRecord(self.initial), self.rounds, **arguments)
 
     def serve(self, strategy, server=Server, manager=SimpleClientManager):
         """Run a strategy of the old API, and return the final arrays and the history."""
@@ -73,8 +78,8 @@ class Project:
 
     def _grid(self, stack, app):
         project, options = self, {"max_workers": 1}
-        if self.over_peers:
-            options = over_grpc(stack.enter_context(peers(self.num_nodes)))
+        if self.over_peers or self.hosts:
+            options = over_grpc(self.hosts or stack.enter_context(peers(self.num_nodes)))
 
         class Counting(InProcessGrid):
             def call(self, message):
@@ -107,6 +112,11 @@ class Project:
             }
             return Message(RecordDict(records), reply_to=message)
 
+        @app.query()
+        def query(message, context):
+            about = MetricRecord({"size": SIZES[context.node_config["partition-id"] % 6]})
+            return Message(RecordDict({"about": about}), reply_to=message)
+
         @app.evaluate()
         def evaluate(message, context):
             given = read(message, context)
@@ -120,7 +130,7 @@ class Project:
 
         class Client(NumPyClient):
             def get_parameters(self, config):
-                return INITIAL
+                return project.initial
 
             def fit(self, parameters, config):
                 trained = project.train(parameters, node, config.get("round", 0), config)

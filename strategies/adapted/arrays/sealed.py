@@ -7,6 +7,7 @@ run, so its code never sees a made-up model.
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, NoReturn
@@ -22,6 +23,10 @@ from .deferred import record_of
 
 Weights = Mapping[int, float]
 """The place of a reply in its round -> its weight."""
+
+
+_HEADER_BYTES = sys.getsizeof([]) - [].__sizeof__()
+"""``sys.getsizeof`` adds these for the garbage collector, but not to the size of ``bytes``."""
 
 
 class Spec(NamedTuple):
@@ -109,7 +114,7 @@ class SealedTensor:
         return self.spec.nbytes
 
     def __sizeof__(self) -> int:
-        return b"".__sizeof__() + len(self)
+        return sys.getsizeof(b"") + len(self) - _HEADER_BYTES
 
     def __copy__(self, memo: object = None) -> SealedTensor:
         return self

@@ -1,0 +1,213 @@
+"""A strategy may add up the sealed arrays of its replies with numpy, but not look at one."""
+
+import copy
+import io
+import pickle
+import sys
+from functools import reduce
+
+import numpy as np
+import pytest
+from flwr.app import ArrayRecord
+from flwr.common import ndarrays_to_parameters, parameters_to_ndarrays
+from flwr.server import strategy as old_strategies
+from flwr.server.strategy.aggregate import aggregate, aggregate_inplace
+from flwr.serverapp.strategy import FedAvg
+
+from flower_projects import Project, assert_close
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.strategies import serverless
+
+
+def layers(models):
+    return zip(*models, strict=True)
+
+
+def with_sum(models, sizes, start):
+    return [
+        sum(n * a for n, a in zip(sizes, one, strict=True)) / sum(sizes) for one in layers(models)
+    ]
+
+
+def with_average(models, sizes, start):
+    return [np.average(one, axis=0, weights=sizes) for one in layers(models)]
+
+
+def with_mean(models, sizes, start):
+    return [np.mean(list(one), axis=0) for one in layers(models)]
+
+
+def with_numpy_sum(models, sizes, start):
+    return [np.sum(one, axis=0) / len(one) for one in layers(models)]
+
+
+def in_place(models, sizes, start):
+    total = [np.zeros_like(one) for one in models[0]]
+    for model, size in zip(models, sizes, strict=True):
+        for own, one in zip(total, model, strict=True):
+            own += one * (size / sum(sizes))
+    return total
+
+
+def into_zeros(models, sizes, start):
+    total = [np.zeros_like(one) for one in start]
+    for model in models:
+        for place, one in enumerate(model):
+            total[place] += one / len(models)
+    return total
+
+
+def of_updates(models, sizes, start):
+    updates = [[new - old for new, old in zip(one, start, strict=True)] for one in models]
+    steps = [reduce(np.add, one) / len(one) for one in layers(updates)]
+    return [old + 1.5 * np.clip(step, -0.3, 0.3) for old, step in zip(start, steps, strict=True)]
+
+
+def by_layer(models, sizes, start):
+    return [with_sum(models[1:], sizes[1:], start)[0], with_mean(models, sizes, start)[1]]
+
+
+def of_copies(models, sizes, start):
+    narrow = [[one.astype(np.float64).copy() for one in model] for model in copy.deepcopy(models)]
+    return aggregate(list(zip(narrow, sizes, strict=True)))
+
+
+def message_api(rule):
+    class ByHand(FedAvg):
+        def configure_train(self, server_round, arrays, config, grid):
+            self.start_arrays = arrays.to_numpy_ndarrays()
+            return super().configure_train(server_round, arrays, config, grid)
+
+        def aggregate_train(self, server_round, replies):
+            contents = sorted((one.content for one in replies), key=lambda c: c["about"]["site"])
+            models = [one["arrays"].to_numpy_ndarrays() for one in contents]
+            sizes = [one["train-metrics"]["num-examples"] for one in contents]
+            return ArrayRecord(rule(models, sizes, self.start_arrays)), None
+
+    return ByHand()
+
+
+def old_api(rule):
+    class ByHand(old_strategies.FedAvg):
+        def configure_fit(self, server_round, parameters, client_manager):
+            self.start_arrays = parameters_to_ndarrays(parameters)
+            return super().configure_fit(server_round, parameters, client_manager)
+
+        def aggregate_fit(self, server_round, results, failures):
+            results = sorted((one for _, one in results), key=lambda one: one.metrics["site"])
+            models = [parameters_to_ndarrays(one.parameters) for one in results]
+            sizes = [one.num_examples for one in results]
+            return ndarrays_to_parameters(rule(models, sizes, self.start_arrays)), {}
+
+    return ByHand()
+
+
+RULES = [
+    with_sum,
+    with_average,
+    with_mean,
+    with_numpy_sum,
+    in_place,
+    into_zeros,
+    of_updates,
+    by_layer,
+    of_copies,
+]
+
+
+@pytest.mark.parametrize("rule", RULES)
+def test_a_weighted_mean_is_that_of_a_server(rule):
+    project = Project(rounds=3)
+    ours = project.start(serverless(message_api(rule)))
+    assert_close(ours.arrays, project.start(message_api(rule)).arrays)
+    assert_close(project.serve(serverless(old_api(rule)))[0], project.serve(old_api(rule))[0])
+
+
+def test_a_mean_that_the_nodes_have_is_not_sent_to_them_again(caplog):
+    caplog.set_level("INFO", logger="flwr")
+    Project(rounds=3).start(serverless(message_api(with_sum)))
+    assert "sends a model" not in caplog.text
+    Project(rounds=3).start(serverless(message_api(of_updates)))
+    assert caplog.text.count("ByHand sends a model that the nodes do not have") == 1
+
+
+def into_an_alias(models):
+    total = np.zeros(models[0][0].shape)
+    for model in models:
+        np.add(total, model[0], out=total)
+
+
+@pytest.mark.parametrize(
+    "look",
+    [
+        lambda models: np.median([one[0] for one in models], axis=0),
+        lambda models: np.mean([one[0] for one in models]),
+        lambda models: np.stack([one[0] for one in models]),
+        lambda models: np.abs(models[0][0] - models[1][0]),
+        lambda models: models[0][0] * models[1][0],
+        lambda models: models[0][0] * np.ones((2, 3)),
+        lambda models: (1.0 * models[0][0] + 0.0 * models[1][0]).sum(),
+        lambda models: np.isnan(models[0][0]),
+        lambda models: np.array(models[0][0]),
+        lambda models: models[0][0][0],
+        lambda models: models[0][0].flatten(),
+        lambda models: pickle.dumps(models),
+        lambda models: np.save(io.BytesIO(), models[0][0]),
+        into_an_alias,
+    ],
+)
+def test_any_other_use_of_the_numbers_is_refused(look):
+    strategy = serverless(message_api(lambda models, *_: look(models)))
+    with pytest.raises(PlanError, match=r"single nodes? .*in round 1 \(.*test_means_by_hand.py:"):
+        Project(rounds=1).start(strategy)
+
+
+def with_replies(use):
+    class Using(old_strategies.FedAvg):
+        def aggregate_fit(self, server_round, results, failures):
+            results = sorted(results, key=lambda one: one[1].metrics["site"])
+            self.found = use(results)
+            return super().aggregate_fit(server_round, results, failures)
+
+    return Using()
+
+
+@pytest.mark.parametrize(
+    "use",
+    [
+        lambda results: [len(one) for one in results[0][1].parameters.tensors],
+        lambda results: [sys.getsizeof(one) for one in results[0][1].parameters.tensors],
+        lambda results: [
+            (one.shape, one.dtype, one.size, one.nbytes, len(one), np.shape(one))
+            for one in parameters_to_ndarrays(results[0][1].parameters)
+        ],
+        lambda results: [round(float(one.sum()), 9) for one in aggregate_inplace(results[1:])],
+    ],
+)
+def test_sizes_and_means_are_known(use):
+    ours, theirs = with_replies(use), with_replies(use)
+    Project(rounds=1).serve(serverless(ours))
+    Project(rounds=1).serve(theirs)
+    assert ours.found == theirs.found
+
+
+@pytest.mark.parametrize("use", [io.BytesIO, bytes, lambda one: one.hex()])
+def test_the_bytes_of_a_reply_are_refused(use):
+    strategy = with_replies(lambda results: use(results[0][1].parameters.tensors[0]))
+    with pytest.raises(PlanError, match="reads the arrays of a single node"):
+        Project(rounds=1).serve(serverless(strategy))
+
+
+def test_a_mean_that_is_read_only_later_is_still_there():
+    def keeping(kept):
+        def rule(models, sizes, start):
+            kept.append(with_sum(models[:2], sizes[:2], start))
+            return with_sum(models, sizes, start)
+
+        return message_api(rule)
+
+    ours, theirs = [], []
+    Project(rounds=4).start(serverless(keeping(ours)))
+    Project(rounds=4).start(keeping(theirs))
+    for found, wanted in zip(ours, theirs, strict=True):
+        assert_close([np.asarray(one) for one in found], wanted)

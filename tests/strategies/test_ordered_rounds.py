@@ -1,0 +1,316 @@
+"""The nodes compute, keep and pass on the models that a project's strategy decides on."""
+
+import pickle
+import random
+import threading
+from contextlib import ExitStack
+
+import numpy as np
+import pytest
+from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
+from flwr.serverapp.strategy import FedAdam, FedAvg, Strategy
+from safetensors.numpy import load_file
+
+from common.apps import by_flower
+from flower_projects import EVERYWHERE, Project, assert_close
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.peers.server.host import PeerHost
+from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.runs.saved_models import list_models
+from flwr_gossip.strategies import serverless
+
+pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")
+
+LARGE = [np.linspace(-1.0, 1.0, 30_000), np.zeros(2)]
+"""Large enough to be averaged in parts."""
+LARGE_BYTES = 240_000
+
+
+def read(round, arrays):
+    return MetricRecord({"first": float(arrays["0"].numpy()[0].sum())})
+
+
+def both(make, over_peers=False, options=None, start=None, **project):
+    """Return the results without and with a server, after checking that their models agree."""
+    random.seed(5)
+    theirs = Project(**project).start(make(), **start or {})
+    random.seed(5)
+    strategy = serverless(make(), **options or {})
+    ours = Project(over_peers=over_peers, **project).start(strategy, **start or {})
+    assert_close(ours.arrays, theirs.arrays)
+    wanted = {t: pytest.approx(dict(one)) for t, one in theirs.evaluate_metrics_clientapp.items()}
+    assert {t: dict(one) for t, one in ours.evaluate_metrics_clientapp.items()} == wanted
+    return ours, theirs
+
+
+class Eventful(FedAvg):
+    """Discards round 2, changes the mean of round 3, skips round 4 and reweights round 5."""
+
+    def configure_train(self, server_round, arrays, config, grid):
+        messages = super().configure_train(server_round, arrays, config, grid)
+        return [] if server_round == 4 else messages
+
+    def aggregate_train(self, server_round, replies):
+        for reply in (one for one in replies if server_round == 5 and not one.has_error()):
+            reply.content["train-metrics"]["num-examples"] = 1
+        arrays, metrics = super().aggregate_train(server_round, replies)
+        if server_round == 3:
+            arrays["0"] = Array(0.5 * arrays["0"].numpy())
+        return (None if server_round == 2 else arrays), metrics
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("carrier", [ExitStack, by_flower], ids=["live", "messages"])
+@pytest.mark.parametrize("fraction_evaluate", [0.0, 1.0])
+def test_each_mean_is_computed_once(fraction_evaluate, carrier):
+    with carrier():
+        ours, _ = both(
+            lambda: FedAvg(fraction_evaluate=fraction_evaluate),
+            over_peers=True,
+            start={"evaluate_fn": read},
+            initial=LARGE,
+        )
+    # In parts, each of four nodes fetches 1.5 models in a round.
+    assert 5 * 6 <= ours.traffic.bytes_between_clients / LARGE_BYTES < 5 * 6.1
+    assert 4 + 5 <= ours.traffic.bytes_through_server / LARGE_BYTES < 4 + 5 + 1
+
+
+@pytest.mark.slow
+def test_a_mean_that_no_code_reads_stays_at_the_nodes():
+    class Logging(FedAvg):
+        def aggregate_train(self, server_round, replies):
+            self.sizes = [one.content["arrays"].count_bytes() for one in replies]
+            return super().aggregate_train(server_round, replies)
+
+    ours, _ = both(lambda: Logging(fraction_evaluate=0.0), over_peers=True, initial=LARGE)
+    assert ours.traffic.bytes_between_clients / LARGE_BYTES < 5 * 6.1
+    assert ours.traffic.bytes_through_server / LARGE_BYTES < 4 + 1 + 1  # the first and the last
+
+
+@EVERYWHERE
+@pytest.mark.parametrize("fractions", [(1.0, 0.0), (0.3, 1.0), (0.5, 0.3)], ids=str)
+def test_large_models_follow_every_decision(fractions, over_peers):
+    def make():
+        return Eventful(fraction_train=fractions[0], fraction_evaluate=fractions[1])
+
+    failures = frozenset({(1, 3), (2, 5), (0, 6)})
+    ours, _ = both(make, over_peers, num_nodes=7, rounds=7, initial=LARGE, failures=failures)
+    assert Plan.from_json(ours.plan.to_json()) == ours.plan
+
+
+@EVERYWHERE
+def test_a_node_trains_as_often_as_it_is_asked(over_peers):
+    class Repeating(FedAvg):
+        def configure_train(self, server_round, arrays, config, grid):
+            messages = list(super().configure_train(server_round, arrays, config, grid))
+            for rate in (0.1, 0.6)[: server_round % 3]:
+                own = type(config)({**config, "rate": rate})
+                content = RecordDict({"arrays": arrays, "config": own})
+                messages.append(Message(content, min(grid.get_node_ids()), "train"))
+            return messages
+
+    both(Repeating, over_peers, initial=LARGE)
+
+
+@EVERYWHERE
+def test_groups_of_nodes_may_have_models_of_their_own(over_peers):
+    class Clusters(FedAvg):
+        def __init__(self):
+            super().__init__()
+            self.models = {}
+
+        def configure_train(self, server_round, arrays, config, grid):
+            config["server-round"] = server_round
+            self.groups = {id: place % 2 for place, id in enumerate(sorted(grid.get_node_ids()))}
+            contents = ({"arrays": self.models.get(g, arrays)} for g in self.groups.values())
+            pairs = zip(contents, self.groups, strict=True)
+            return [Message(RecordDict({**c, "config": config}), id, "train") for c, id in pairs]
+
+        def aggregate_train(self, server_round, replies):
+            for group in (0, 1):
+                own = [one for one in replies if self.groups[one.metadata.src_node_id] == group]
+                self.models[group], _ = super().aggregate_train(server_round, own)
+            return super().aggregate_train(server_round, replies)
+
+    both(Clusters, over_peers, initial=LARGE)
+
+
+@EVERYWHERE
+def test_a_wrapper_runs_as_written_and_its_queries_reach_the_nodes(over_peers):
+    class Largest(Strategy):
+        def __init__(self):
+            self.inner = FedAvg()
+
+        def configure_train(self, server_round, arrays, config, grid):
+            asked = [Message(RecordDict(), id, "query") for id in grid.get_node_ids()]
+            replies = grid.send_and_receive(asked)
+            large = {r.metadata.src_node_id for r in replies if r.content["about"]["size"] > 20}
+            messages = self.inner.configure_train(server_round, arrays, config, grid)
+            return [one for one in messages if one.metadata.dst_node_id in large]
+
+        def aggregate_train(self, *arguments):
+            return self.inner.aggregate_train(*arguments)
+
+        def configure_evaluate(self, *arguments):
+            return self.inner.configure_evaluate(*arguments)
+
+        def aggregate_evaluate(self, *arguments):
+            return self.inner.aggregate_evaluate(*arguments)
+
+        def summary(self):
+            pass
+
+    both(Largest, over_peers, rounds=3)
+
+
+class Decaying(FedAdam):
+    def aggregate_train(self, server_round, replies):
+        self.eta *= 0.8
+        found = super().aggregate_train(server_round, replies)
+        self.saved = pickle.dumps((self.m_t, self.eta))
+        return found
+
+
+@EVERYWHERE
+def test_a_subclass_of_an_optimizer_has_its_state(over_peers):
+    both(lambda: Decaying(fraction_train=0.5), over_peers)
+
+
+def test_with_a_checkpoint_the_nodes_have_that_state(tmp_path):
+    class Looking(FedAdam):
+        def aggregate_train(self, server_round, replies):
+            self.seen = len(self.m_t or ())
+
+    with pytest.raises(PlanError, match=r"reads its optimizer's m_t.*without a checkpoint"):
+        Project().start(serverless(Looking(), checkpoint=tmp_path))
+
+
+@pytest.mark.parametrize("last", [1, 2, 3, 4, 5])
+@pytest.mark.parametrize("killed", [False, True], ids=["ended", "killed"])
+def test_a_run_resumes_with_the_model_of_its_strategy(last, killed, tmp_path):
+    def interrupt(round, arrays):
+        if round > last:
+            raise KeyboardInterrupt
+
+    first = serverless(Eventful(), checkpoint=tmp_path)
+    if killed:
+        with pytest.raises(KeyboardInterrupt):
+            Project(rounds=6).start(first, evaluate_fn=interrupt)
+    else:
+        Project(rounds=last).start(first)
+    project = Project(rounds=6)
+    ours = project.start(serverless(Eventful(), resume=tmp_path))
+    assert min(project.asked("evaluate")) == last + 1
+    assert_close(ours.arrays, Project(rounds=6).start(Eventful()).arrays)
+    assert [len(set(ours.plan.active(t)) - {-1}) for t in range(1, 7)] == [4, 4, 4, 0, 4, 4]
+
+
+@pytest.mark.slow
+def test_a_late_node_costs_only_its_reply():
+    is_over = threading.Event()
+
+    def hold(node, round):
+        if (node, round) == (2, 2):
+            is_over.wait()
+
+    class Noting(FedAvg):
+        def aggregate_train(self, server_round, replies):
+            counts.append(len(replies))
+            is_over.set() if server_round == 2 else None
+            return super().aggregate_train(server_round, replies)
+
+    counts = []
+    project = Project(rounds=4, over_peers=True, initial=LARGE, before_train=hold)
+    ours = project.start(serverless(Noting()), timeout=4)
+    theirs = Project(rounds=4, initial=LARGE, failures=frozenset({(2, 2)})).start(FedAvg())
+    assert counts == [4, 3, 4, 4]
+    assert_close(ours.arrays, theirs.arrays)
+    assert ours.failures == {2: ["no reply within timeout=4 s"]}
+
+
+@pytest.mark.slow
+def test_the_sites_save_the_model_that_the_strategy_returns(tmp_path):
+    class Best(FedAvg):
+        def start(self, grid, initial_arrays, num_rounds):
+            seen = {}
+            result = super().start(grid, initial_arrays, num_rounds, evaluate_fn=seen.__setitem__)
+            result.arrays = seen[2]
+            return result
+
+    with ExitStack() as stack:
+        folders = [tmp_path / str(node) for node in range(4)]
+        hosts = [stack.enter_context(PeerHost(save_models=str(one))) for one in folders]
+        ours = Project(hosts=hosts).start(serverless(Best()))
+    assert_close(ours.arrays, Project(rounds=2).start(FedAvg()).arrays)
+    for folder in folders:
+        ((path, info),) = list_models(folder).items()
+        assert info.digest == ours.digest
+        assert_close([load_file(path)[name] for name in ("0", "1")], ours.arrays)
+
+
+def test_should_stop_sees_the_metrics_and_the_model_of_the_strategy(caplog):
+    def worst(records, key):
+        return MetricRecord({"worst": max(one["metrics"]["loss"] for one in records)})
+
+    def should_stop(round, result):
+        seen.append((result.evaluate_metrics_clientapp[round]["worst"], result.arrays))
+        return round == 2
+
+    seen = []
+    caplog.set_level("INFO", logger="flwr")
+    strategy = serverless(FedAvg(evaluate_metrics_aggr_fn=worst))
+    ours = Project().start(strategy, should_stop=should_stop)
+    assert "[ROUND 4/5]" not in caplog.text
+    for rounds, (metric, arrays) in enumerate(seen, start=1):
+        theirs = Project(rounds=rounds).start(FedAvg(evaluate_metrics_aggr_fn=worst))
+        assert metric == pytest.approx(theirs.evaluate_metrics_clientapp[rounds]["worst"])
+        assert_close(arrays, theirs.arrays)
+    assert_close(ours.arrays, theirs.arrays)
+
+
+def test_a_model_with_other_arrays_is_refused():
+    class Growing(FedAvg):
+        def aggregate_train(self, server_round, replies):
+            arrays, metrics = super().aggregate_train(server_round, replies)
+            return ArrayRecord([*arrays.to_numpy_ndarrays(), np.zeros(1)]), metrics
+
+    with pytest.raises(PlanError, match="it has an array '2', which the nodes' models lack"):
+        Project().start(serverless(Growing()))
+
+
+def test_a_loop_outside_start_is_stopped_before_it_sends_a_model():
+    with pytest.raises(PlanError, match="around the outermost strategy"):
+        serverless(FedAvg()).configure_train(1, ArrayRecord(), None, None)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"codec": "update:int8"}, {"codec": "fp16"}, {"codec": "auto"}, {"private": ["1"]}],
+    ids=lambda options: "-".join(map(str, *options.items())),
+)
+@EVERYWHERE
+def test_options_work_with_every_decision(options, over_peers):
+    def run(wrap, **project):
+        random.seed(1)
+        return Project(rounds=6, initial=LARGE, **project).start(
+            wrap(Eventful(fraction_train=0.75))
+        )
+
+    ours = run(lambda strategy: serverless(strategy, **options), over_peers=over_peers)
+    theirs = run(lambda strategy: strategy)
+    np.testing.assert_allclose(ours.arrays["0"].numpy(), theirs.arrays["0"].numpy(), atol=0.01)
+    assert not ours.missing_models
+
+
+@EVERYWHERE
+def test_on_a_sparse_topology_flower_draws_the_nodes_too(over_peers):
+    def trained(wrap, **options):
+        random.seed(2)
+        project = Project(num_nodes=6, **options)
+        project.start(wrap(FedAvg(fraction_train=0.7)))
+        return project.asked("train")
+
+    on_ring = trained(
+        lambda one: serverless(one, topology="ring", weighting="equal"), over_peers=over_peers
+    )
+    assert on_ring == trained(lambda one: one)
