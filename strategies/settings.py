@@ -163,10 +163,10 @@ class Settings:
         A SuperNode that connects during the run takes part from the next segment on, and starts
         from its neighbours' models. :func:`serverless` admits it by default, as FedAvg does.
     rounds_per_message : int, optional
-        Rounds that one Flower message asks for. Default: as many as take about a minute, or up to
-        ten if messages are slow. With more
-        rounds there are fewer messages, but metrics arrive later. A message should take less than
-        half of ``timeout``, since its last models are not waited for much longer.
+        Rounds that one message asks for. On real machines, a ClientApp then also ends after so many
+        rounds. Default: as many as take about a minute, or up to ten if messages are slow. With
+        more rounds there are fewer messages, but metrics arrive later. A message should take less
+        than half of ``timeout``, since its last models are not waited for much longer.
     fetch_models : int, optional
         Number of slots whose models are averaged. The mean is the final model and the one that
         ``evaluate_fn`` gets. Default: all slots. One node fetches their models and sends
@@ -178,7 +178,7 @@ class Settings:
     peer_timeout : float (default: 10.0)
         Seconds without a heartbeat after which a node's model counts as missing.
     join_timeout : float (default: 300.0)
-        Seconds to wait for ``min_available_nodes``.
+        Seconds to wait for ``min_available_nodes``; up to three times as long for busy SuperNodes.
     weighting : str (default: "equal")
         With "examples", each model counts by the metric ``weighted_by_key`` of its training, and
         ``Gossip("complete")`` is FedAvg. It needs a symmetric topology, in Teleportation
@@ -220,7 +220,7 @@ class Settings:
         their first round. ``"report"`` lists the pairs in the log and in ``result.unreachable``,
         and trains without the models between them. ``"refuse"`` raises ``PeerUnreachable`` before
         round 1. ``"relay"`` sends the models through the peer of a third node that both can reach,
-        and which sees them. The last two need an additional Flower message per node, and
+        and which sees them. The last two need an additional message per node, and
         ``"relay"`` tests all pairs. For sites without an open port, use the option ``relay``.
     relay : str or sequence of str, optional
         ``"HOST:PORT"`` of a ``flwr-gossip relay``, or several: a list, or separated by commas.

@@ -94,9 +94,9 @@ class Decentralized(SegmentStrategy):
             The model from which all slots start. In a deployment it is sent to each node
             once, and again if the node returns after a failure.
         num_rounds : int (default: 3)
-            Rounds of local training and exchange. One Flower message can ask for many of them.
+            Rounds of local training and exchange. One message can ask for many of them.
         timeout : float (default: 3600)
-            Seconds to wait for the replies to one Flower message.
+            Seconds to wait for the replies to one message.
         train_config, evaluate_config : ConfigRecord, optional
             Passed to the train and evaluate functions, with "server-round" set to the round.
         evaluate_fn : callable, optional

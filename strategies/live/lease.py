@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import NamedTuple
 
-from flwr.app import ArrayRecord, ConfigRecord, Message, MessageType, RecordDict
+from flwr.app import ArrayRecord, ConfigRecord, Message, MessageType, Metadata, RecordDict
 
 from ...server_free.flower_internals import message_with, pack
 from ...server_free.leases.messages import LeaseRequest
@@ -82,6 +82,7 @@ class Lease:
     """True if it ends as soon as no message is running."""
     successor: Lease | None = None
     """The lease that follows. Without one, the waiting messages go through Flower."""
+    _asked: Metadata | None = None
 
     @property
     def has_begun(self) -> bool:
@@ -98,7 +99,7 @@ class Lease:
         self.is_expired = True
         self.successor = successor
 
-    def request(self, node_id: int, invitation: bytes, terms: Terms) -> Message:
+    def ask(self, node_id: int, invitation: bytes, terms: Terms) -> Message:
         """Return the Flower message that begins the lease."""
         address, certificate = self.site.peer
         request = LeaseRequest(
@@ -115,7 +116,14 @@ class Lease:
         message = Message(content, node_id, MessageType.TRAIN)
         # It must outlive all messages of its last round.
         message.metadata.ttl = min(message.metadata.ttl + 16 * terms.timeout_s, MAX_SECONDS)
+        self.phase = Phase.ASKED
+        self._asked = message.metadata  # the grid gives it an id
         return message
+
+    def is_ended_by(self, reply: Message) -> bool:
+        """Return whether this is the reply to the message of :meth:`ask`."""
+        asked = self._asked
+        return asked is not None and asked.message_id == reply.metadata.reply_to_message_id
 
     def take_next(self) -> bytes:
         """Return the first waiting message for the peer; it is now the running one."""

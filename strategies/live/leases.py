@@ -29,6 +29,8 @@ _UNCALLED = (
     "or start 'flwr-gossip relay' and give the strategy relay=\"HOST:PORT\"."
 )
 
+_ABANDONED = LeaseReply(ending="cut", reason="the node is absent", taken=MAX_COUNT)
+
 
 @dataclass(slots=True)
 class Leases:
@@ -56,10 +58,21 @@ class Leases:
     # ----- called by the run
 
     def hold(self, sites: Mapping[int, Site], removed: Collection[int] = ()) -> None:
-        """Give a lease to each of the ``sites`` that can have one, and end those of ``removed``."""
+        """Give a lease to each of the ``sites`` that can have one.
+
+        Other nodes keep a lease that works, unless they are ``removed``.
+        """
         with self._lock:
-            for node_id in self._leases.keys() & set(removed):
-                self._leases[node_id].expire(None)
+            for node_id in self._leases.keys() - sites.keys():
+                lease = self._leases[node_id]
+                if lease.phase is not Phase.LIVE or self.lines.problem(node_id):
+                    # Flower may have lost the lease's message or its reply. The requests to join
+                    # again must not wait behind that.
+                    self.lines.end(node_id)
+                    _settle_running(self.mailbox, lease, _ABANDONED)
+                    self._remove(node_id, None)
+                elif node_id in removed:
+                    lease.expire(None)
             for node_id, site in sites.items():
                 lease = self._leases.get(node_id)
                 if lease is None and self._may_lease(node_id, site):
@@ -83,7 +96,7 @@ class Leases:
             log(DEBUG, "The leases end, and new ones are asked for.")
             self._num_rounds = num_rounds
             self._due_at = math.inf
-            uncalled = self._uncalled.items()
+            uncalled = self._uncalled.items()  # they are tried again now and then
             self._uncalled = {id: one for id, one in uncalled if now - one[1] < LEASE_S}
             for node_id, lease in self._leases.items():
                 if lease.phase is not Phase.ASKED or node_id not in sites:  # else it is still new
@@ -103,7 +116,8 @@ class Leases:
         """Send a message for which :meth:`accept` was true; its reply comes to the mailbox."""
         node_id = parcel.bare.metadata.dst_node_id
         with self._lock:
-            if lease := self._leases.get(node_id):
+            lease = self._leases.get(node_id)
+            if lease is not None:
                 lease.waiting.append(parcel)
                 self._advance_one(node_id, lease)
             else:  # it has just ended
@@ -150,9 +164,8 @@ class Leases:
             now, requests = time.monotonic(), []
             for node_id, lease in self._leases.items():
                 if lease.phase is Phase.DUE and now >= lease.not_before:
-                    lease.phase = Phase.ASKED
                     invitation = self.lines.invite(node_id, PeerAddress.of(lease.site.join_reply))
-                    requests.append(lease.request(node_id, invitation, self.terms))
+                    requests.append(lease.ask(node_id, invitation, self.terms))
             parcels, self._for_flower = self._for_flower, []
             return requests, [one for one in parcels if self.mailbox.is_wanted(one.id)]
 
@@ -178,7 +191,9 @@ class Leases:
         """Take in Flower's reply to the message of a lease, which is then over."""
         node_id = reply.metadata.src_node_id
         with self._lock:
-            lease = self._leases[node_id]
+            lease = self._leases.get(node_id)
+            if lease is None or not lease.is_ended_by(reply):  # it was abandoned
+                return
             problem = self.lines.problem(node_id) if lease.phase is Phase.ASKED else ""
             self.lines.end(node_id)
             if reply.has_error():

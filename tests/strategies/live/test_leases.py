@@ -363,6 +363,36 @@ def test_messages_to_a_supernode_that_goes_offline_get_an_error() -> None:
         train(grid, 1, ask)
 
 
+@pytest.mark.slow
+def test_a_node_returns_although_flower_has_lost_the_message_of_its_lease(monkeypatch) -> None:
+    monkeypatch.setattr(terms.Terms, "longest_wait_s", 0.1)
+    monkeypatch.setattr("flwr_gossip.strategies.runtimes.deployment.START_S", 0.1)
+    monkeypatch.setattr("flwr_gossip.strategies.nodes.messenger._GRACE_S", 0.1)
+
+    class Lossy(Flower):
+        lost = ""
+
+        def _push(self, messages: Any) -> list[str]:
+            ids = []
+            for message in messages:
+                is_lease = message.content[RECORD]["kind"] == LEASE
+                if is_lease and message.metadata.dst_node_id == self.ids[1] and not self.lost:
+                    self.lost = message.metadata.message_id
+                else:
+                    super()._push([message])
+                ids.append(message.metadata.message_id)
+            return ids
+
+    def is_back(round: int, result: GossipResult) -> bool:
+        return grid.carried[1][LEASE] > 0
+
+    with deployment(quadratic_app(), kind=Lossy) as grid:
+        strategy = Gossip("complete", peer_timeout=1.0, evaluate_every=1, fraction_evaluate=0.0)
+        result = strategy.start(grid, initial("float64"), 500, TIMEOUT_S, should_stop=is_back)
+    assert list(result.failures) == [1]
+    assert result.plan.active(result.plan.num_rounds) == (0, 1)
+
+
 @pytest.mark.parametrize("max_workers", [1, 2])
 @pytest.mark.slow_but_first
 def test_a_grid_with_fewer_workers_than_nodes_has_no_leases(max_workers: int) -> None:

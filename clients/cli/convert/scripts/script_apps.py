@@ -67,7 +67,7 @@ client_app = scripts.client_app(mods=[gossip_mod])
 '''
 _RESTARTS = (
     "`flwr-gossip simulate` keeps each client for the whole run. With `flwr run`, a node runs this "
-    "script again in each new process (on a SuperNode, for each message), so the client loses what "
+    "script again in each new process (on a SuperNode, for each lease), so the client loses what "
     "it keeps between rounds, such as an optimizer's state. Addresses and certificates in the "
     "scripts are not used."
 )
