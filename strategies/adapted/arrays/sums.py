@@ -42,7 +42,7 @@ class SumOfReplies(NDArrayOperatorsMixin):
         self.dtype = dtype
         self.offset = offset
         self.is_mean = is_mean  # Flower has averaged these replies, even if there is only one
-        if len(weights) > 1 and not is_mean:
+        if len(weights) > 1 or _is_mean(self):
             models.sums[id(self)] = self
 
     @staticmethod
@@ -102,6 +102,9 @@ class SumOfReplies(NDArrayOperatorsMixin):
         return array.copy() if copy else array
 
     def __array_ufunc__(self, ufunc: np.ufunc, method: str, *inputs: Any, **kwargs: Any) -> Any:
+        for one in inputs:
+            if type(one) is SumOfReplies and one.is_mean:  # it is complete, and code changes it
+                one.numbers()
         is_plain = method == "__call__" and kwargs.keys() <= {"out"}
         found = _linear(ufunc, inputs) if is_plain else None
         if found is None:
@@ -113,6 +116,9 @@ class SumOfReplies(NDArrayOperatorsMixin):
             raise TypeError(f"Cannot cast ufunc output from {found.dtype} to {out.dtype}")
         if type(out) is SumOfReplies:
             out.__init__(found.models, found.spec, found.weights, out.dtype, found.offset)  # type: ignore[misc]
+            return out
+        if len(found.weights) == len(found.models.forms) and _is_mean(found):  # no term is to come
+            out[...] = found.numbers()
             return out
         # The caller of += goes on with the result. Any other holder of the array would miss the
         # term, so it is made unusable.
