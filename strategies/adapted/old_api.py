@@ -166,7 +166,9 @@ def _as_sent(results: list[tuple[_Answered, Any]]) -> list[tuple[Any, Any]]:
 
 
 def _in_order(failures: list[Any]) -> list[Any]:
-    return sorted(failures, key=lambda one: getattr(one, "place", 0))
+    """Return the failures in the strategy's order, with the class that Flower's proxies raise."""
+    failures = sorted(failures, key=lambda one: getattr(one, "place", 0))
+    return [ValueError(*one.args) if isinstance(one, _Failure) else one for one in failures]
 
 
 @dataclass
