@@ -63,9 +63,12 @@ class UserCode:
     def message(self, kind: str, round: int, content: RecordDict) -> Iterator[Message]:
         """Yield the message for one call. The caller must not keep ``content``, which is freed."""
         metadata = copy(self.metadata)
-        if metadata.message_type.partition(".")[0] != kind:  # else it may name an action
+        is_asked = metadata.message_type.partition(".")[0] == kind
+        if not is_asked:  # else it may name an action
             metadata.message_type = kind
-        metadata.group_id = self.adapter.group_id(round, metadata.group_id)
+        # A server that evaluates before it trains counts that to the next round.
+        if not (is_asked and kind == MessageType.EVALUATE and metadata.group_id):
+            metadata.group_id = self.adapter.group_id(round, metadata.group_id)
         msg = message_with(content, metadata)
         del content
         try:
