@@ -361,6 +361,19 @@ def test_a_script_replaces_an_app_that_does_not_exist(tmp_path, server, files):
     assert any("scripts become the app" in note for note in conversion.notes)
 
 
+DROPS = """\
+class Punctual(FedAvg):
+    def aggregate_train(self, number, replies):
+        kept = [one for one in replies if not one.content["metrics"]["late"]]
+        return super().aggregate_train(number, kept)
+strategy = Punctual(fraction_evaluate=0)"""
+COUNTS = """\
+class Metered(FedAvg):
+    def aggregate_train(self, number, replies):
+        replies = list(replies)
+        print("bytes:", sum(r.content["arrays"].count_bytes() for r in replies))
+        return super().aggregate_train(number, replies)
+strategy = Metered(fraction_evaluate=0)"""
 RENAMES = """\
 class Announcing(FedAvg):
     def start(self, network, initial_arrays, num_rounds):
@@ -373,9 +386,11 @@ strategy = Announcing(fraction_evaluate=0)"""
     ("body", "says"),
     [
         ("strategy = FedAvg(fraction_evaluate=0)", ["[array([3.])]"]),
+        (DROPS, ["[array([4.])]"]),
+        (COUNTS, ["bytes: 411", "[array([3.])]"]),
         (RENAMES, ["here we go", "[array([3.])]"]),
     ],
-    ids=["plain", "renames"],
+    ids=["plain", "drops", "counts", "renames"],
 )
 def test_a_strategy_of_the_project_runs_as_before(tmp_path, body, says):
     """Node 0 has no examples, and node 1 is late."""
