@@ -118,7 +118,7 @@ class Session:
     def usage(self, has_failed: bool) -> Usage:
         """Return the totals after the session; the peer of a failed one may not answer."""
         usage = Usage(self.exchange.traffic, self.exchange.missing, self.probed)
-        if self.run.local or has_failed:
+        if self.run.local or has_failed or not self.run.measures_peer:
             return usage
         try:
             peer_memory = describe(self.peer, timeout_s=2.0).memory

@@ -204,8 +204,8 @@ class RunSetup(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         Keys of the ArrayRecord and the ConfigRecord that the user's functions expect.
     lost : dict of int to str
         Node -> reason, of the nodes that are considered dead and not waited for.
-    measures : bool
-        Whether the client reports its :class:`Measured` times.
+    measures, measures_peer : bool
+        Whether the client reports its :class:`Measured` times, and with them its peer's memory.
     wants_train_records, wants_evaluate_records : bool
         Whether the client reports the records that these functions return, for code of the user.
     as_sent : bool
@@ -229,6 +229,7 @@ class RunSetup(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     config_key: str
     lost: dict[int, str]
     measures: bool
+    measures_peer: bool = False
     wants_train_records: bool = False
     wants_evaluate_records: bool = False
     as_sent: bool = False

@@ -195,6 +195,7 @@ class MessageCarrier:
             layout=layout,
             ordered=ordered,
             measures=peers.measures,
+            measures_peer=settings.rehearsal,
         )
 
     def _message(self, request: WorkRequest, records: UserRecords, spec: RunSpec) -> Message:

@@ -46,8 +46,8 @@ from .routes import DIAGNOSE_S
 from .spares import Spares
 
 T = TypeVar("T")
-LONG_WAIT_S = 1.0
-"""A wait of this length is announced to the own peer."""
+SHORT_WAIT_S, LONG_WAIT_S = 0.1, 1.0
+"""A wait is announced to the own peer after a fifth of its ceiling, within these bounds."""
 
 
 def describe_peer(local: str, timeout_s: float) -> PeerInfo:
@@ -200,7 +200,8 @@ class GrpcPeerClient(PeerClient):
 
     async def _fetch(self, wanted: Wanted, timeouts: FetchTimeouts) -> Model | Missing:
         # Shorter waits are part of every round and not worth a call.
-        with self._own.waiting(after_s=min(LONG_WAIT_S, timeouts.ceiling_s / 5)):
+        after_s = min(LONG_WAIT_S, max(SHORT_WAIT_S, timeouts.ceiling_s / 5))
+        with self._own.waiting(after_s):
             return await self._peers.fetch(wanted, timeouts)
 
     def begin(self, round: int) -> None:

@@ -116,9 +116,9 @@ class LocalService(LocalPeerServicer):
             request.run_no,
             request.checkpoint,
             request.num_slots,
-            await in_thread(partial(_checked, request.members)),
         )
-        await in_thread(register)  # it may read models from disk, while heartbeats must go on
+        # It checks certificates and may read models from disk, while heartbeats must go on.
+        await in_thread(lambda: register(_checked(request.members)))
         if request.training != self._latest:
             self._latest, self._peak_bytes = request.training, 0
         self._relay_pairs.add(request.training, relayed)
