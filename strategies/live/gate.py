@@ -8,6 +8,7 @@ If that takes long, it releases those that it has, and asks again after a random
 from __future__ import annotations
 
 import random
+import threading
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
@@ -34,6 +35,9 @@ class Gate:
     awaited: set[int]
     longest_s: float
     """The limit for all waits together, from the first lease that has begun."""
+    deadline: float
+    """The time at which the wait ends even if none has."""
+    opened: threading.Event = field(default_factory=threading.Event)
     _patience_s: float = field(default_factory=lambda: PATIENCE_S)
     _release_at: float | None = None
     _give_up_at: float | None = None
@@ -44,6 +48,8 @@ class Gate:
         """Return what to do, given how many of the awaited leases have begun."""
         if not num_missing:
             return Step.OPEN
+        if now >= self.deadline:
+            return Step.GIVE_UP
         if not num_begun:  # this run is in nobody's way
             return Step.WAIT
         if self._give_up_at is None:

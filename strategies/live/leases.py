@@ -17,7 +17,7 @@ from ...server_free.leases.messages import LeaseReply
 from ...server_free.messages import MAX_COUNT, MAX_TEXT, RECORD, read
 from ...server_free.peers.orders.lines import Arrived, Gone, Lines, Report
 from ...server_free.peers.orders.ways import PeerAddress
-from ...server_free.support.logs import brief, listed, log, warn_once
+from ...server_free.support.logs import WaitLog, brief, listed, log, warn_once
 from .gate import Gate, Step
 from .lease import Lease, Parcel, Phase, Site
 from .mailbox import Mailbox
@@ -29,6 +29,8 @@ _UNCALLED = (
     "or start 'flwr-gossip relay' and give the strategy relay=\"HOST:PORT\"."
 )
 
+_LOOK_S = 0.5
+
 _ABANDONED = LeaseReply(ending="cut", reason="the node is absent", taken=MAX_COUNT)
 
 
@@ -36,7 +38,7 @@ _ABANDONED = LeaseReply(ending="cut", reason="the node is absent", taken=MAX_COU
 class Leases:
     """The state of all leases, by Flower node id. Any thread may call its methods.
 
-    None of them waits. What must be sent through Flower is left for :meth:`for_flower`.
+    Only :meth:`wait_for_turn` waits. What goes through Flower is left for :meth:`for_flower`.
     """
 
     lines: Lines
@@ -82,16 +84,16 @@ class Leases:
                     lease.expire(Lease(site))
             if not self._has_begun:
                 self._has_begun = True
-                self._gate = Gate(set(sites), self.terms.longest_wait_s)
+                self._gate = _gate_for(set(sites), self.terms)
             self._advance()
 
     def begin_rounds(self, num_rounds: int, sites: Mapping[int, Site]) -> None:
         """Renew all leases before these rounds, if that is due; only ``sites`` get a new one."""
         with self._lock:
             now, most = time.monotonic(), self.terms.num_rounds or math.inf
+            is_new = self._num_rounds == 0
             self._num_rounds += num_rounds
-            is_full = self._num_rounds > max(most, num_rounds)
-            if now < self._due_at and not is_full:
+            if is_new or (now < self._due_at and self._num_rounds <= most):
                 return
             log(DEBUG, "The leases end, and new ones are asked for.")
             self._num_rounds = num_rounds
@@ -103,8 +105,21 @@ class Leases:
                     lease.expire(Lease(sites[node_id]) if node_id in sites else None)
             # A node that still works on an earlier message follows when it is done.
             busy = {node_id for node_id, lease in self._leases.items() if lease.running}
-            self._gate = Gate(sites.keys() - busy, self.terms.longest_wait_s)
+            self._gate = _gate_for(sites.keys() - busy, self.terms)
             self.hold(sites)
+
+    def wait_for_turn(self) -> None:
+        """Wait until the leases have begun, so that this time counts toward no order's timeout."""
+        waiting = WaitLog()
+        while True:
+            gate = self._gate
+            if gate is None or gate.opened.wait(_LOOK_S):
+                return
+            self.mailbox.check()
+            with self._lock:
+                names = [one.site.name for one in self._leases.values() if not one.has_begun]
+            text = f"the SuperNodes may work for another run: still waiting for {listed(names)}"
+            waiting.update(text)
 
     def accept(self, node_id: int) -> bool:
         """Return whether a message for this node goes over its lease."""
@@ -243,6 +258,7 @@ class Leases:
             if step is Step.GIVE_UP:
                 log(INFO, "The run begins its next round without waiting for %s.", listed(missing))
             self._gate = None
+            gate.opened.set()
             self._due_at = now + self.terms.lease_s
 
     def _advance_one(self, node_id: int, lease: Lease) -> None:
@@ -273,6 +289,10 @@ class Leases:
             successor.waiting.extend(waiting)
             self._leases[node_id] = successor
         self.changed.set()
+
+
+def _gate_for(node_ids: set[int], terms: Terms) -> Gate:
+    return Gate(node_ids, terms.longest_wait_s, time.monotonic() + terms.turn_s)
 
 
 def _read_reply(reply: Message) -> LeaseReply:

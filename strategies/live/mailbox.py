@@ -88,15 +88,19 @@ class Mailbox:
         """Raise ``error`` in all who wait for replies, since none will come any more."""
         with self._changed:
             self._failure = error
-            self._changed.notify_all()
+
+    def check(self) -> None:
+        """Raise the error of :meth:`fail`, if there was one."""
+        if self._failure:
+            raise self._failure
 
     def take(self, message_ids: Collection[str]) -> list[Message]:
         """Return the replies to these messages that have arrived; each only once."""
         with self._changed:
             self._expire(message_ids)
             found = [self._replies.pop(one) for one in message_ids if one in self._replies]
-            if self._failure and message_ids and not found:
-                raise self._failure
+            if message_ids and not found:
+                self.check()
             for reply in found:
                 set_message_id(reply, self.new_id())
                 self._close(reply.metadata.reply_to_message_id)

@@ -23,13 +23,18 @@ class Terms:
 
     @property
     def lease_s(self) -> float:
-        """The length of a lease. Another run with the same timeout can wait for its end."""
-        return min(LEASE_S, self.timeout_s / 4)
+        """The length of a lease."""
+        return LEASE_S
 
     @property
     def longest_wait_s(self) -> float:
-        """The time for which messages are held back because other leases have not begun."""
-        return self.timeout_s / 4
+        """The time for which a run waits for the other leases once the first has begun."""
+        return max(self.timeout_s / 4, LEASE_S / 4)
+
+    @property
+    def turn_s(self) -> float:
+        """The time for which a run waits for its leases at all."""
+        return self.timeout_s + LEASE_S
 
     @property
     def call_s(self) -> float:

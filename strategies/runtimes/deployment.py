@@ -45,7 +45,7 @@ class Deployment(Runtime):
         self._num_orders = 0  # of those with a SegmentRequest
 
     def begin(self, spec: RunSpec, plan: Plan) -> Outcome:
-        """Ask for the leases, and check the relays; see :meth:`.Relays.check`."""
+        """Wait for the leases, and check the relays; see :meth:`.Relays.check`."""
         roster, settings = self._roster, spec.settings
         self._relays = open_relays(settings.relay or (), roster)
         if can_lease(roster):
@@ -76,6 +76,7 @@ class Deployment(Runtime):
         """Renew the leases if they are due: no round is at work now."""
         if self._leases:
             self._leases.begin_rounds(order.last - order.first + 1, self._sites())
+            self._leases.wait_for_turn()
         return Outcome()
 
     def begin_again(self, spec: RunSpec) -> None:
@@ -142,6 +143,7 @@ class Deployment(Runtime):
             node_id = members[node].node_id
             sites[node_id] = sites[node_id]._replace(initial=spec.initial.shared)
         self._leases.hold(sites, [members[node].node_id for node in self._roster.removed])
+        self._leases.wait_for_turn()
 
     def _sites(self) -> dict[int, Site]:
         """Return Flower node id -> site, for the live nodes."""

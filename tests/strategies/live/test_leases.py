@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import threading
+import time
 import weakref
 from collections import Counter
 from collections.abc import Iterator
@@ -30,12 +31,14 @@ from common.apps import (
 from common.reference import dense
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.clients.lease import has_lease, send_interim
+from flwr_gossip.server_free.errors import RosterError
 from flwr_gossip.server_free.flower_internals import ErrorCode
 from flwr_gossip.server_free.messages import INITIAL_RECORD, RECORD
 from flwr_gossip.server_free.peers.orders import lines
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
 from flwr_gossip.strategies.live import gate, terms
+from flwr_gossip.strategies.nodes.joining import assemble
 from flwr_gossip.strategies.nodes.pending_messages import PendingMessages
 
 pytestmark = pytest.mark.usefixtures("running_clock")
@@ -387,7 +390,7 @@ def test_a_node_returns_although_flower_has_lost_the_message_of_its_lease(monkey
         return grid.carried[1][LEASE] > 0
 
     with deployment(quadratic_app(), kind=Lossy) as grid:
-        strategy = Gossip("complete", peer_timeout=1.0, evaluate_every=1, fraction_evaluate=0.0)
+        strategy = Gossip("complete", peer_timeout=1.0, rounds_per_message=2, fraction_evaluate=0.0)
         result = strategy.start(grid, initial("float64"), 500, TIMEOUT_S, should_stop=is_back)
     assert list(result.failures) == [1]
     assert result.plan.active(result.plan.num_rounds) == (0, 1)
@@ -446,8 +449,52 @@ def test_two_runs_that_hold_one_site_each_take_turns(monkeypatch, caplog) -> Non
     assert "without waiting for" not in caplog.text
 
 
+def test_the_wait_for_a_lease_counts_toward_no_timeout(monkeypatch) -> None:
+    pushed, push = [], PendingMessages.push
+    monkeypatch.setattr(PendingMessages, "push", lambda *a: pushed.extend(a[1]) or push(*a))
+
+    class Busy(Flower):
+        def call(self, message: Message) -> Message:
+            if message.content[RECORD]["kind"] == LEASE:
+                early.extend(one for one in pushed if one.content[RECORD]["kind"] == SEGMENT)
+                pushed.clear()
+            return super().call(message)
+
+    def forget() -> None:
+        pushed.clear()
+
+    early: list[Message] = []
+    with deployment(quadratic_app(), kind=Busy) as grid:
+        assert_exact(train(grid, meanwhile=forget, rounds_per_message=1))
+    assert grid.carried == [{JOIN: 1, LEASE: 2}] * 2
+    assert not early
+
+
+def test_a_new_run_waits_longer_for_nodes_that_are_connected_but_busy(monkeypatch) -> None:
+    now = [0.0]
+
+    class SuperLink:
+        """Its nodes answer after a lease of another run. Each request to it takes 100 s."""
+
+        def __init__(self, grid: InProcessGrid, busy_s: float) -> None:
+            self.grid, self.until = grid, now[0] + busy_s
+            self.push_messages, self.get_node_ids = grid.push_messages, grid.get_node_ids
+
+        def pull_messages(self, message_ids: list[str]) -> Any:
+            now[0] += 100.0
+            return self.grid.pull_messages(message_ids) if now[0] > self.until else []
+
+    monkeypatch.setattr(time, "monotonic", lambda: now[0])
+    monkeypatch.setattr(time, "sleep", lambda seconds: None)
+    with InProcessGrid(quadratic_app(), 2) as grid:
+        assert len(assemble(SuperLink(grid, terms.LEASE_S), 2, timeout_s=300.0)) == 2
+        with pytest.raises(RosterError, match="connected but silent"):
+            assemble(SuperLink(grid, 1200.0), 2, timeout_s=300.0)
+
+
 def test_the_gate_releases_less_and_less_often_and_gives_up_in_the_end() -> None:
-    one = gate.Gate({1, 2}, longest_s=900.0)
+    one = gate.Gate({1, 2}, longest_s=900.0, deadline=8000.0)
+    assert one.step(8000.0, num_begun=0, num_missing=2) is gate.Step.GIVE_UP
     assert one.step(5000.0, num_begun=0, num_missing=2) is gate.Step.WAIT
     steps = {now: one.step(6000.0 + now, 1, 1) for now in range(901)}
     releases = [now for now, step in steps.items() if step is gate.Step.RELEASE]
