@@ -83,6 +83,8 @@ class Clients:
         recipe = self.recipe
         round = config.get("server-round") or config["round"]
         fails_alone = recipe.failures == kind and recipe.happens("failure", node, round)
+        if (kind, round) == ("train", 1):  # if all fail at once, serverless ends the run
+            fails_alone &= recipe.selection == "all" and node > 0
         fails_with_all = (recipe.failures, kind, round) == ("whole round", "train", 2)
         if fails_alone or fails_with_all:
             raise RuntimeError("the disk is gone")

@@ -88,7 +88,11 @@ class Decisions:
         is_worst = [loss > worst - MARGIN for _, _, loss in reports]
         match recipe.replies:
             case "drop":
-                return [pair for pair in weights if not is_worst[pair[0]]]
+                kept = [pair for pair in weights if not is_worst[pair[0]]]
+                # Arithmetic on the only reply that is left would read a single node's model.
+                return (
+                    weights if len(kept) == 1 and recipe.mean not in ("super", "helper") else kept
+                )
             case "repeat":
                 return weights + [pair for pair in weights if is_worst[pair[0]]]
             case "reweight":
@@ -103,6 +107,7 @@ class Decisions:
         total = sum(weights)
         layers = list(zip(*models, strict=True))
         if self.recipe.mean == "average":
+            weights = np.array(weights, self.recipe.dtype)
             return [np.average(layer, axis=0, weights=weights) for layer in layers]
         if self.recipe.mean == "updates":
             mean = [array.copy() for array in sent]

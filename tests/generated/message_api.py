@@ -245,9 +245,9 @@ def run(decisions, grid, adapt):
 
     recipe = decisions.recipe
     result = adapt(_strategy(decisions)).start(
-        grid,
-        as_record(initial_model(recipe)),
-        recipe.rounds,
+        grid=grid,
+        initial_arrays=as_record(initial_model(recipe)),
+        num_rounds=recipe.rounds,
         train_config=ConfigRecord({"epochs": 1}),
         evaluate_fn=evaluate_fn if recipe.evaluate_fn else None,
     )

@@ -82,6 +82,8 @@ def draw(seed):
     unused = set(_ONLY_IN["message" if recipe.api == "old" else "old"])
     if recipe.shape == "flower":
         unused |= values.keys() - _WITHOUT_SUBCLASS
+    if recipe.base == "FedAdam":  # it turns a model into float64, which has a test of its own
+        unused.add("dtype")
     if recipe.shape == "direct":
         unused.add("base")
     elif recipe.base in OPTIMIZERS:

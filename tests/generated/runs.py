@@ -7,7 +7,7 @@ from contextlib import ExitStack
 
 import numpy as np
 
-from common.apps import over_grpc, peers
+from common.apps import by_flower, over_grpc, peers
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import serverless
@@ -47,6 +47,8 @@ def observe(recipe, carrier):
         if carrier in ("peers", "messages"):
             options = over_grpc(stack.enter_context(peers(recipe.nodes)))
             options["max_workers"] *= recipe.nodes  # a message that waits holds up no other node
+        if carrier == "messages":
+            stack.enter_context(by_flower())
         grid = stack.enter_context(SuperNodes(app, recipe.nodes, **options))
         random.seed(recipe.seed)
         try:
