@@ -8,6 +8,15 @@ from .arrays.layouts import Names
 
 INITIAL_NUMBER = 0
 
+KEEPERS = 3
+"""Nodes that keep the start of a training, for the case that the strategy discards the round."""
+
+MOST_VACANT = 2
+"""Each node averages the parts of failed ones itself, which costs it one model for each."""
+
+MOST_HOLDERS = 4
+"""Nodes that are asked for an ordered model before it counts as lost."""
+
 
 class ModelAtNodes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A model that the nodes have, or can compute. The default is the initial model."""
@@ -37,3 +46,10 @@ class ModelOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """They store the model under the last round of the order."""
     upload: int = 0
     """If set, the arrays in the message replace the model's, and the result has this number."""
+
+
+def passing_tree(sources: list[int], others: list[int], has_it: bool) -> dict[int, int]:
+    """Return node -> the node that it waits for, so that each sends the model at most twice."""
+    senders = [*sources, *others]
+    direct = 2 * len(sources) if has_it else 0
+    return {node: senders[place // 2] for place, node in enumerate(others) if place >= direct}

@@ -10,7 +10,7 @@ from ...server_free.arrays.layouts import ArrayLayout
 from ...server_free.arrays.models import Model, Signature, content_digest, with_metadata
 from ...server_free.errors import PeerError
 from ...server_free.messages import ExchangeOptions
-from ...server_free.ordered_models import INITIAL_NUMBER, ModelOrder
+from ...server_free.ordered_models import INITIAL_NUMBER, MOST_HOLDERS, ModelOrder
 from ...server_free.peers.client.connect import PeerClient
 from ...server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId, final_id
 from ...server_free.plans import VACANT, Plan, Source
@@ -22,9 +22,6 @@ from .frozen import frozen_in, only_rounded
 from .notes import Notes
 from .sums import Sum, new_mixture
 from .validator import Received
-
-_MOST_HOLDERS = 4
-"""Nodes that are asked for an ordered model before it counts as lost."""
 
 
 class Mean(NamedTuple):
@@ -159,7 +156,7 @@ class OrderedExchange:
         model, at_once = order.model, without_waiting(self.timeouts)
         turn = node % max(1, len(model.holders))  # so that not all nodes ask the same one
         holders = sorted(model.holders[turn:] + model.holders[:turn], key=lambda one: one != node)
-        sources = [(model.stored, holder, at_once) for holder in holders[:_MOST_HOLDERS]]
+        sources = [(model.stored, holder, at_once) for holder in holders[:MOST_HOLDERS]]
         if node in order.parents:
             sources.insert(0, (last, order.parents[node], self.timeouts))
         for round, holder, timeouts in sources:

@@ -7,15 +7,15 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from ....server_free.ordered_models import ModelAtNodes, ModelOrder
+from ....server_free.ordered_models import (
+    KEEPERS,
+    MOST_VACANT,
+    ModelAtNodes,
+    ModelOrder,
+    passing_tree,
+)
 from ....server_free.plans import VACANT, has_repeats
 from ...loop.training_run import TrainingRun
-
-_KEEPERS = 3
-"""Nodes that keep the start of a training, for the case that the strategy discards the round."""
-
-_MOST_VACANT = 2
-"""Each node averages the parts of failed ones itself, which costs it one model for each."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +44,7 @@ def averagers_of(run: TrainingRun, model: ModelAtNodes, last: LastRound) -> tupl
         return ()
     averagers = tuple(node if node in run.roster.live else VACANT for node in last.averagers)
     vacant = averagers.count(VACANT)
-    return averagers if vacant <= _MOST_VACANT and vacant < len(averagers) else ()
+    return averagers if vacant <= MOST_VACANT and vacant < len(averagers) else ()
 
 
 def order_for(
@@ -59,10 +59,10 @@ def order_for(
     parents: dict[int, int] = {}
     if is_concurrent(run):
         others = [node for node in nodes if node not in have]
-        parents = _tree(sorted(have), others, has_it=not averagers)
+        parents = passing_tree(sorted(have), others, has_it=not averagers)
     keepers = set(parents.values())
     if trains:
-        keepers.update(nodes[:_KEEPERS])
+        keepers.update(nodes[:KEEPERS])
     elif run.runtime.deployed:  # most will train it next
         keepers.update(node for node in nodes if node not in model.holders)
     return ModelOrder(model=model, averagers=averagers, parents=parents, keepers=frozenset(keepers))
@@ -74,10 +74,3 @@ def kept(model: ModelAtNodes, keepers: Collection[int], round: int) -> ModelAtNo
         return model
     earlier = model.holders if model.stored == round else ()
     return replace(model, holders=tuple(sorted({*earlier, *keepers})), stored=round)
-
-
-def _tree(sources: list[int], others: list[int], has_it: bool) -> dict[int, int]:
-    """Return node -> the node that it waits for, so that each sends the model at most twice."""
-    senders = [*sources, *others]
-    direct = 2 * len(sources) if has_it else 0
-    return {node: senders[place // 2] for place, node in enumerate(others) if place >= direct}

@@ -141,7 +141,7 @@ class ModelStore:
         """Take note of the nodes that have stored a model in an order."""
         if order.averagers:  # a peer takes no other average of the same round
             self.last = with_fields(self.last, averagers=())
-        keepers = order.keepers & answers.replies.keys() & self.run.roster.live
+        keepers = order.keepers & answers.reports.keys() & self.run.roster.live
         self._at_nodes[ref] = kept(self._at_nodes[ref], keepers, answers.last)
         if keepers:
             self._newest = self._at_nodes[ref]
