@@ -38,6 +38,7 @@ class Project:
     before_train: Callable = lambda node, round: None
     calls: list = field(default_factory=list)
     messages: int = 0
+    simulated: dict = field(default_factory=dict)  # the grid's network and max_seconds
 
     def train(self, arrays, node, round, config):
         self.calls.append(("train", round, node, dict(config)))
@@ -77,7 +78,7 @@ class Project:
         return common.parameters_to_ndarrays(one.parameters), fitted[0][0]
 
     def _grid(self, stack, app):
-        project, options = self, {"max_workers": 1}
+        project, options = self, {"max_workers": 1, **self.simulated}
         if self.over_peers or self.hosts:
             options = over_grpc(self.hosts or stack.enter_context(peers(self.num_nodes)))
 

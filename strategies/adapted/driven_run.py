@@ -150,7 +150,7 @@ class DrivenRun:
         wanted = self.strategy.traits.least_nodes if self.strategy.traits.extends_fedavg else 0
         if not run.spec.orders_models:
             wanted = max(wanted, len(members) - len(roster.removed))
-        return offered + away[: max(0, wanted - len(offered))]
+        return run.runtime.offered(offered + away[: max(0, wanted - len(offered))])
 
     def drawn(self, round: int, count: int) -> list[int] | None:
         """Return the nodes that a seed draws instead of ``count`` that Flower's code has drawn."""

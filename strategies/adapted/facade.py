@@ -163,6 +163,9 @@ class Serverless(Decentralized):
         else:
             inner = self._inner(count)
             log(INFO, "It runs as %s: %s", type(inner).__name__, inner.describe())
+            if plan.has_idle_nodes and self.traits.setting.has_network and not self.is_seeded:
+                text = "With %s on a simulated network, a seed draws the nodes instead of %s."
+                log(INFO, text, self.planned_by, self.traits.name)
         is_dense = plan.topology.spec == _COMPLETE and not plan.has_idle_nodes
         if is_dense and count > _MANY_NODES and not self.optimizer:
             sparse = from_spec(_SPARSE, count)
@@ -226,7 +229,6 @@ def _why_planned(traits: Traits, topology: str | Topology, settings: Settings) -
         and Codec(settings.codec).feeds_back,
         f"weighting={EQUAL!r}": settings.weighting != EXAMPLES,
         "a rehearsal": settings.rehearsal,
-        "a simulated network": traits.setting.has_network,
     }
     return next((cause for cause, applies in causes.items() if applies), "")
 

@@ -272,7 +272,10 @@ class _Run:
         driven, online = self.driven, self.grid.get_node_ids
         method = self.strategy.configure_evaluate if evaluating else self.strategy.configure_fit
         # The manager asks the grid before each of its answers.
-        with patch.object(self.grid, "get_node_ids", lambda: driven.node_ids(list(online()))):
+        with (
+            patch.object(self.grid, "get_node_ids", lambda: driven.node_ids(list(online()))),
+            driven.run.runtime.waiting_in(self.server.client_manager()),
+        ):
             given = self._handed(parameters)
             pairs = list(method(server_round=round, parameters=given, client_manager=manager) or [])
         header = Header(MessageType.EVALUATE if evaluating else MessageType.TRAIN, str(round))

@@ -101,7 +101,7 @@ def open_run(
         earlier = Outcome()
     store = checkpoint.folder / "peer" if checkpoint else None
     max_seconds = getattr(grid, "max_seconds", None)
-    clock = ClockOptions(policy.by_round, arguments.recording.has_folders, max_seconds)
+    clock = ClockOptions(policy, kind.orders_models, arguments.recording.has_folders, max_seconds)
     with open_runtime(roster, plan, from_record(spec.initial.shared), store, clock) as runtime:
         arguments.check_options(*runtime.places)
         beginning = merged([Outcome(plan=plan), reopened(state), runtime.begin(spec, plan)])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from logging import INFO
 
 from flwr.app import Message
@@ -104,7 +105,8 @@ class TrainingRun:
         saved = self.checkpoint.round if self.checkpoint else -1
         layout = self.state.layout(self.spec)
         briefing = Briefing(self.spec, self.state.plan, layout, self.codecs.current, saved)
-        answers = self.carrier.carry_out(order, records, briefing, meanwhile)
+        send = partial(self.carrier.carry_out, briefing=briefing, meanwhile=meanwhile)
+        answers = self.runtime.carry_out(self.state.plan, order, records, send)
         self.answers = answers
         self.collected = self.collected.after(order, answers)
         outcome = self.accounting.outcome(self.spec, self.state, order, answers)

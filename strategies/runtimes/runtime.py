@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import Any
 
@@ -15,13 +16,16 @@ from ...server_free.simulation.network.networks import Network
 from ..nodes.messenger import Answers
 from ..planning.codec_choice import CodecChoice
 from ..results import TrafficTotal
-from ..run.order import Order, SegmentOrder
+from ..run.order import Order, SegmentOrder, UserRecords
 from ..run.outcome import Outcome
 from ..run.spec import RunSpec
 from ..run.state import RunState
 
 START_S = 120.0
 """Seconds that a client may take to start: it must receive the message and start a process."""
+
+Send = Callable[[Order, UserRecords], Answers]
+"""Gives an order to its nodes, and returns their answers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,7 +116,19 @@ class Runtime(ABC):
         """Return whether a node takes part for ``slot`` in the exchange after the last round."""
         return True
 
+    def offered(self, node_ids: list[int]) -> list[int]:
+        """Return those of Flower's node ids that a project's strategy may choose from now."""
+        return node_ids
+
+    def waiting_in(self, manager: Any) -> AbstractContextManager[object]:
+        """Return the block in which a client manager of the old API may wait for nodes."""
+        return nullcontext()
+
     # ----- its messages
+
+    def carry_out(self, plan: Plan, order: Order, records: UserRecords, send: Send) -> Answers:
+        """Return the answers to an order, as far as they reach the ServerApp."""
+        return send(order, records)
 
     @abstractmethod
     def peer_setup(self, spec: RunSpec) -> PeerSetup:

@@ -19,7 +19,7 @@ from ..nodes.joining import check_keys
 from ..nodes.roster import Roster
 from .deployment import Deployment
 from .runtime import Runtime
-from .shared_peer import SharedPeer, SimulatedNetwork
+from .shared_peer import OrderedNetwork, SharedPeer, SimulatedNetwork
 from .simulated_time import ClockOptions
 
 
@@ -41,7 +41,10 @@ def open_runtime(
     with _shared_peer(grid, kind, store) as host:
         if kind == "sharded":
             _check_memory(plan.num_slots, initial, host.max_bytes)
-        if network := getattr(grid, "network", None):
+        network = getattr(grid, "network", None)
+        if network and clock.orders_models:
+            yield OrderedNetwork(kind, host, network, clock, roster)
+        elif network:
             yield SimulatedNetwork(kind, host, network, clock)
         else:
             concurrent = kind == "in-process" and getattr(grid, "max_workers", 1) >= plan.num_nodes

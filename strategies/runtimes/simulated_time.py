@@ -11,29 +11,23 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from math import ceil, inf, nan
-
-import numpy as np
-from flwr.app import Message, MetricRecord
+from math import ceil, inf
 
 from ...server_free import overlap_advice
-from ...server_free.arrays.models import num_bytes
 from ...server_free.arrays.weighting import EXAMPLES
-from ...server_free.compression import Codec, coded_bytes
-from ...server_free.compression.choco import WHOLE_EVERY
-from ...server_free.compression.codec import AUTO, NONE
+from ...server_free.compression.codec import NONE
 from ...server_free.errors import NoNodesLeft, PlanError
-from ...server_free.flower_internals import from_record
-from ...server_free.messages import Measured, Report
+from ...server_free.messages import Measured
 from ...server_free.options import Place
 from ...server_free.peers.types import ModelId
 from ...server_free.plans import VACANT, Plan
 from ...server_free.runs.devices import DeviceStates
-from ...server_free.simulation.network.app_timeline import AppTimeline, Cost, Costs, Played
+from ...server_free.simulation.network.app_timeline import AppTimeline, Costs, Played
+from ...server_free.simulation.network.leases import LeaseTimes
 from ...server_free.simulation.network.networks import Network
 from ...server_free.simulation.network.replay import replayed_advice
-from ...server_free.simulation.warm_up import WarmUp, call_of
 from ...server_free.support.logs import warn_once
+from ..live.terms import Terms
 from ..nodes.messenger import Answers
 from ..planning.mean_model import held_slots, spread
 from ..planning.scheduler import SegmentScheduler
@@ -43,6 +37,7 @@ from ..run.outcome import Outcome, SimulatedRound, merged
 from ..run.spec import RunSpec
 from ..run.state import RunState
 from .deliveries import Deliveries, is_online
+from .round_costs import RoundCosts
 
 MAX_NEIGHBOURS = 256
 """Limit of the models that a node mixes on average. The clock's work grows with their square."""
@@ -52,8 +47,9 @@ MAX_NEIGHBOURS = 256
 class ClockOptions:
     """The properties of a run that matter only on a simulated network."""
 
-    by_round: bool
-    """True if code of the user configures each round, so that each costs a Flower message."""
+    policy: Policy
+    """The one under which a deployment would give its orders."""
+    orders_models: bool
     is_recorded: bool
     """True if the states of the devices are collected."""
     max_seconds: float | None
@@ -181,9 +177,9 @@ class RunClock:
         self._options = options
         self._allows_stale = spec.settings.max_staleness > 0
         self._depends_on_time = network.availability is not None or self._allows_stale
-        self._round_costs = _RoundCosts(network, spec)
+        self._round_costs = RoundCosts(network, spec)
         self._costs = Costs(plan.num_nodes, self._round_costs.guess())
-        self._segments = DeploymentSegments(spec, plan.num_rounds, network, options.by_round)
+        self._segments = DeploymentSegments(spec, plan.num_rounds, network, options.policy.by_round)
         self._ahead: AppTimeline | None = None
         self._behind: AppTimeline | None = None
         self._behind_first = 0
@@ -323,7 +319,7 @@ class RunClock:
         """Play the timeline ahead anew from round ``first`` on."""
         if first == 1:
             self._segments = DeploymentSegments(
-                self.spec, self._plan.num_rounds, self.network, self._options.by_round
+                self.spec, self._plan.num_rounds, self.network, self._options.policy.by_round
             )
         earlier = self._ahead
         self._ahead = self._timeline(self._segments.last_round, self._segments.exist)
@@ -409,61 +405,11 @@ class RunClock:
                 )
 
 
-class _RoundCosts:
-    """Turns the nodes' reports into the costs of their trainings and transfers."""
-
-    def __init__(self, network: Network, spec: RunSpec) -> None:
-        self._spec = spec
-        self._codec = Codec(NONE if spec.settings.codec == AUTO else spec.settings.codec)
-        self._initial = from_record(spec.initial.shared)
-        self._compute_per = network.compute_per
-        self._unit = Network(compute_per=network.compute_per)  # its times are the costs' amounts
-        self._warm_up = WarmUp()
-
-    def guess(self) -> Cost:
-        """Return the cost to expect before any training.
-
-        With no time for the first training, all nodes that can finish it are asked to.
-        """
-        coded = coded_bytes(self._initial, self._codec.quantizer, self._spec.initial.roles)
-        return Cost(float(self._compute_per == "call"), coded, 0, self._spec.model_bytes)
-
-    def reported(self, answers: Answers, mean_bytes: int, ends_segment: bool) -> dict[int, Cost]:
-        """Return node -> the cost of the round that it reports."""
-        round = answers.last
-        calls = {
-            node: call_of(answers.replies[node])._replace(seconds=one.report.call_s)
-            for node, one in answers.reports.items()
-            if one.report.call_s is not None and self._compute_per == "measured"
-        }
-        seconds = self._warm_up.discounted(calls)
-        # With one round per message, clients never send differences. In a deployment they do.
-        differs = self._codec.feeds_back and round % WHOLE_EVERY != 0 and not ends_segment
-        costs = {}
-        for node, reported in answers.reports.items():
-            report = reported.report
-            amount = self._amount(round, node, report, answers.replies[node], seconds.get(node, 0))
-            model_bytes, slot_bytes = report.published
-            if differs:
-                model_bytes = self._as_difference(model_bytes, set(report.omitted))
-            costs[node] = Cost(amount, model_bytes, slot_bytes, mean_bytes)
-        return costs
-
-    def _amount(
-        self, round: int, node: int, report: Report, reply: Message, call_s: float
-    ) -> float:
-        """Return the amount of a training, in the unit of the network's ``compute_per``."""
-        if report.call_s is None:
-            return 0.0
-        metrics = reply.content.metric_records.get("metrics", MetricRecord())
-        # A training that has failed reports no examples.
-        examples = metrics.get(self._spec.settings.weighted_by_key, nan) if report.rounds else 0
-        return float(self._unit.training_seconds(np.array([node]), round, examples, call_s).item())
-
-    def _as_difference(self, model_bytes: int, omitted: set[str]) -> int:
-        sent = {name: one for name, one in self._initial.items() if name not in omitted}
-        coded = coded_bytes(sent, self._codec.quantizer, self._spec.initial.roles)
-        return model_bytes * coded // max(1, num_bytes(sent))
+def lease_times(spec: RunSpec) -> LeaseTimes:
+    """Return the times of the leases that a deployment of this run would have."""
+    settings = spec.settings
+    terms = Terms(spec.timeout_s, settings.peer_timeout, settings.rounds_per_message)
+    return LeaseTimes(terms.lease_s, terms.num_rounds)
 
 
 def _timeline_maker(spec: RunSpec) -> Callable[..., AppTimeline]:

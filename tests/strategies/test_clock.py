@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import random
 import time
 from dataclasses import replace
 from pathlib import Path
@@ -63,6 +64,7 @@ def run(
 ) -> GossipResult:
     options = {"network": network, **grid}
     arrays = arrays or initial("float64")
+    random.seed(0)  # Flower's strategies draw their nodes with it
     return play(strategy, app or quadratic_app(), nodes, rounds, arrays, grid=options)
 
 
@@ -140,7 +142,7 @@ class Steering(FedAvg):
         (lambda: Gossip("ring"), 3),  # two rounds, then a minute of them
         (lambda: Gossip("ring", rounds_per_message=2), 5),
         (lambda: serverless(FedAvg()), 3),
-        (lambda: serverless(Steering()), 10),
+        (lambda: serverless(Steering()), 1),
     ],
 )
 @pytest.mark.slow_but_first

@@ -12,7 +12,7 @@ from ...errors import PlanError
 from ...flower_internals import content_bytes, is_protocol_step, metrics_of, unavailable
 from ...support.logs import log, warn_once
 from ..network.networks import Network
-from ..network.server_clock import RoundTrip, ServerClock
+from ..network.server_clock import RoundTrip, ServerClock, warn_of_waiting
 from ..warm_up import WarmUp, call_of
 
 TOO_LATE = "it was too late"
@@ -157,13 +157,7 @@ class RoundTrips:
             log(INFO if self.seconds else WARNING, text, self._max_seconds)
         if self.seconds:
             log(INFO, "Simulated time: %s s", f"{self.seconds:,.2f}")
-        if self.clock.waited_s:
-            text = (
-                "The server waited %s simulated seconds for more nodes to come online, while "
-                "Gossip goes on with those that are. To compare them, lower the strategy's minimum "
-                "numbers of nodes, such as min_available_nodes and min_train_nodes."
-            )
-            log(WARNING, text, f"{self.clock.waited_s:,.0f}")
+        warn_of_waiting(self.clock.waited_s)
 
     def _note_time(self) -> None:
         self.seconds = self.clock.now

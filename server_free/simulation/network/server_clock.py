@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from logging import WARNING
 from math import inf
 
 import numpy as np
 
 from ...errors import NoNodesLeft
+from ...support.logs import log
 from .clock import Clock
 from .distributions import Bools, Ints
 from .jobs import Job, Node, Round, Transfer
@@ -17,6 +19,9 @@ from .server_link import ServerFlows
 
 TIMEOUT_S = 10.0
 """Seconds until a lost transfer or an offline node is given up: Gossip's ``peer_timeout``."""
+
+LOST_MESSAGE, LOST_REPLY = "the message was lost", "its reply was lost"
+OFFLINE = "the node is offline"
 
 _NODE_POLL_S = 3.0
 """The interval at which a SuperNode asks for messages."""
@@ -58,8 +63,8 @@ class RoundTrip:
     failure: str = ""
 
 
-class ServerClock(Clock):
-    """Plays exchanges, and calls ``on_end`` with each when the server has its reply or gives up.
+class WaitingClock(Clock):
+    """A clock with a server, which lets time pass while it waits for replies or for nodes.
 
     Methods that let time pass raise :class:`OutOfTime` instead of going beyond ``max_seconds``.
     """
@@ -69,27 +74,79 @@ class ServerClock(Clock):
         network: Network,
         num_nodes: int,
         max_seconds: float,
-        on_end: Callable[[RoundTrip], None],
+        on_job_end: Callable[[Job], None],
     ) -> None:
-        super().__init__(network, TIMEOUT_S, self._upload)
+        super().__init__(network, TIMEOUT_S, on_job_end)
         rate = network.server_bytes_per_s or inf
-        self._server = Node(-1, rate, rate)
-        self.flows = ServerFlows(self._server)
+        self.network = network
+        self.num_nodes = num_nodes
         self.is_out_of_time = False
         self.waited_s = 0.0  # for more nodes, while some were online
-        self._network = network
+        self._server = Node(-1, rate, rate)
         self._max_seconds = max_seconds
-        self._on_end = on_end
         self._devices = self.nodes.get(range(num_nodes))
         self._online, self._until = np.ones(num_nodes, np.bool_), np.zeros(num_nodes)
         self._round = 1  # counts the calls of send, for the random numbers
+
+    def run_until(self, deadline: float, is_done: Callable[[], object] = bool) -> None:
+        """Advance to the ``deadline``, or to the first event after which ``is_done`` is true."""
+        while not is_done():
+            time = min(self._next_time(), deadline)
+            if time > self._max_seconds:
+                self.is_out_of_time = True
+                raise OutOfTime
+            self.advance_to(time)
+            if time == deadline:
+                return
+
+    def online(self, time_s: float) -> Bools:
+        """Return which nodes are online at a time, not before that of the last call."""
+        if (due := np.flatnonzero(self._until <= time_s)).size:
+            self._online[due], self._until[due] = self.network.online(due, time_s)
+        return self._online
+
+    def await_nodes(self, wanted: int) -> None:
+        """Advance until this many nodes are online; raise ``NoNodesLeft`` if they do not come."""
+        time = self.now
+        for _ in range(_MAX_POLLS):
+            if time > self._max_seconds and self._round > 1:
+                self.run_until(time)  # raises OutOfTime
+            if time == inf:
+                break
+            if self.online(time).sum() >= wanted:
+                began = self.now
+                self.run_until(time)
+                self.waited_s += (time - began) * (wanted > 1)
+                return
+            time = max(time + 1.0, float(self._until.min()))  # Flower looks once a second
+        how_long = "again" if time == inf else f"in the next {time - self.now:,.0f} s"
+        raise NoNodesLeft(
+            f"after {self.now:,.0f} simulated seconds the server waits for more nodes, but "
+            f"{wanted} of {len(self._devices)} are never online at once {how_long}. Lower the "
+            "strategy's minimum numbers of nodes."
+        )
+
+
+class ServerClock(WaitingClock):
+    """Plays exchanges, and calls ``on_end`` with each when the server has its reply or gives up."""
+
+    def __init__(
+        self,
+        network: Network,
+        num_nodes: int,
+        max_seconds: float,
+        on_end: Callable[[RoundTrip], None],
+    ) -> None:
+        super().__init__(network, num_nodes, max_seconds, self._upload)
+        self.flows = ServerFlows(self._server)
+        self._on_end = on_end
         # By the server's job, which reads both transfers, and by the node's.
         self._exchanges: dict[Job, tuple[RoundTrip, float]] = {}
 
     def lost(self, nodes: Ints) -> tuple[Bools, Bools]:
         """Return which downloads and which uploads of the next call of :meth:`send` fail."""
         server = np.full(len(nodes), len(self._devices))
-        lost = self._network.lost
+        lost = self.network.lost
         return lost(server, nodes, self._round), lost(nodes, server, self._round)
 
     def send(self, exchanges: Sequence[RoundTrip]) -> None:
@@ -97,7 +154,7 @@ class ServerClock(Clock):
         if self.is_out_of_time:
             raise OutOfTime
         exchanges = sorted(exchanges, key=lambda one: one.node)
-        network, server = self._network, self._server
+        network, server = self.network, self._server
         nodes = np.array([one.node for one in exchanges], np.int64)
         examples, measured = np.array([(one.examples, one.measured_s) for one in exchanges]).T
         seconds = network.training_seconds(nodes, self._round, examples, measured).tolist()
@@ -139,8 +196,8 @@ class ServerClock(Clock):
     def mark_missing(self, transfer: Transfer, reason: str) -> None:
         """Give up an exchange."""
         exchange, _ = self._exchanges.pop(transfer.reader)
-        what = "its reply" if transfer.receiver is self._server else "the message"
-        exchange.failure = f"{what} was lost" if reason == "lost" else "the node is offline"
+        lost = LOST_REPLY if transfer.receiver is self._server else LOST_MESSAGE
+        exchange.failure = lost if reason == "lost" else OFFLINE
         self._on_end(exchange)
 
     def _upload(self, job: Job) -> None:
@@ -151,40 +208,13 @@ class ServerClock(Clock):
         else:
             self.mark_missing(exchange.transfers[1], "sender offline")
 
-    def run_until(self, deadline: float, is_done: Callable[[], object] = bool) -> None:
-        """Advance to the ``deadline``, or to the first event after which ``is_done`` is true."""
-        while not is_done():
-            time = min(self._next_time(), deadline)
-            if time > self._max_seconds:
-                self.is_out_of_time = True
-                raise OutOfTime
-            self.advance_to(time)
-            if time == deadline:
-                return
 
-    def online(self, time_s: float) -> Bools:
-        """Return which nodes are online at a time, not before that of the last call."""
-        if (due := np.flatnonzero(self._until <= time_s)).size:
-            self._online[due], self._until[due] = self._network.online(due, time_s)
-        return self._online
-
-    def await_nodes(self, wanted: int) -> None:
-        """Advance until this many nodes are online; raise ``NoNodesLeft`` if they do not come."""
-        time = self.now
-        for _ in range(_MAX_POLLS):
-            if time > self._max_seconds and self._round > 1:
-                self.run_until(time)  # raises OutOfTime
-            if time == inf:
-                break
-            if self.online(time).sum() >= wanted:
-                began = self.now
-                self.run_until(time)
-                self.waited_s += (time - began) * (wanted > 1)
-                return
-            time = max(time + 1.0, float(self._until.min()))  # Flower looks once a second
-        how_long = "again" if time == inf else f"in the next {time - self.now:,.0f} s"
-        raise NoNodesLeft(
-            f"after {self.now:,.0f} simulated seconds the server waits for more nodes, but "
-            f"{wanted} of {len(self._devices)} are never online at once {how_long}. Lower the "
-            "strategy's minimum numbers of nodes."
+def warn_of_waiting(waited_s: float) -> None:
+    """Warn if a strategy has waited for more nodes while some were online."""
+    if waited_s:
+        text = (
+            "The server waited %s simulated seconds for more nodes to come online, while "
+            "Gossip goes on with those that are. To compare them, lower the strategy's minimum "
+            "numbers of nodes, such as min_available_nodes and min_train_nodes."
         )
+        log(WARNING, text, f"{waited_s:,.0f}")

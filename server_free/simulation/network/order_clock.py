@@ -1,0 +1,367 @@
+"""The clock of a run in which a strategy orders each step: averaging, training, and collecting.
+
+The steps follow each other, as the orders of a deployment do. An order and its report follow the
+rules of :mod:`.server_clock`, with the same random numbers, so the same nodes fail as with a
+server. A transfer of a model that is lost is repeated after the timeout.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from math import ceil, inf, isnan
+from statistics import fmean
+from typing import NamedTuple
+
+import numpy as np
+
+from ...errors import NoNodesLeft
+from ...ordered_models import KEEPERS, MOST_HOLDERS, passing_tree
+from .jobs import Job, Node, Round, Transfer
+from .networks import Network
+from .server_clock import LOST_MESSAGE, LOST_REPLY, OFFLINE, WaitingClock
+
+SERVER = -1
+
+_MAX_TRIES = 20
+"""Limit of the attempts at a transfer, and at a step whose nodes all go offline."""
+
+_DRAWS_PER_TRY, _DRAWS_PER_STEP = 1 << 26, 1 << 20
+"""Added to a round, so that repeated transfers and its other steps get other random numbers."""
+
+
+class Move(NamedTuple):
+    """A transfer to make; one end may be ``SERVER``."""
+
+    sender: int
+    receiver: int
+    size: int
+
+
+class Turn(NamedTuple):
+    """A node's training: the bytes of its order, its seconds, and the bytes of its report."""
+
+    order_bytes: int
+    seconds: float
+    report_bytes: int
+
+
+class Mean(NamedTuple):
+    """The work of averaging.
+
+    Attributes
+    ----------
+    sizes : mapping of node to int
+        The trained models that count, with their bytes.
+    averagers : sequence of int
+        The nodes that share the work; empty if one node does it all.
+    num_parts : int
+        The parts of a model, also those of nodes that have failed; 0 if models are sent whole.
+    """
+
+    sizes: Mapping[int, int]
+    averagers: Sequence[int]
+    num_parts: int
+
+
+class Averaged(NamedTuple):
+    """The nodes that have a mean, those whose models it lacks, and a model's usual transfer."""
+
+    holders: frozenset[int]
+    missing: frozenset[int]
+    transfer_s: float
+
+
+class Trained(NamedTuple):
+    """The outcome of an order to train.
+
+    ``failures`` is node -> why it has no report. The ``started`` nodes got the model, and the
+    ``keepers`` still have it afterwards.
+    """
+
+    failures: dict[int, str]
+    late: frozenset[int]
+    started: frozenset[int]
+    keepers: frozenset[int]
+
+
+class TransferClock(WaitingClock):
+    """Plays transfers and trainings, and tells each caller whether its work was done.
+
+    ``on_end`` gets each transfer and each job when it has ended.
+    """
+
+    def __init__(
+        self, network: Network, num_nodes: int, on_end: Callable[[Transfer | Job], None]
+    ) -> None:
+        super().__init__(network, num_nodes, inf, self._job_ended)
+        self._on_end = on_end
+        self._waiting: dict[Job, Callable[[Transfer], None]] = {}  # by the reader of a transfer
+        self._working: dict[Job, Callable[[bool], None]] = {}
+
+    def move(
+        self,
+        moves: Sequence[Move],
+        round: int,
+        then: Callable[[Move, Transfer], None],
+        *,
+        repeats: bool = True,
+        is_near: bool = False,
+        tries: int = 0,
+    ) -> None:
+        """Begin transfers, and give each to ``then`` at its end; a failed one has a ``reason``.
+
+        The server adds no latency if it ``is_near``.
+        """
+        if not moves:
+            return
+        senders, receivers, _ = np.array(moves, np.int64).T
+        draw = round + tries * _DRAWS_PER_TRY
+        latency = np.zeros(len(moves))
+        direct = np.minimum(senders, receivers) != SERVER
+        latency[direct] = self.network.latency(senders[direct], receivers[direct], draw)
+        devices = np.maximum(senders, receivers)[~direct]
+        latency[~direct] = 0.0 if is_near else self.network.server_latency(devices, draw)
+        # In the random numbers, the server comes after the nodes.
+        ends = np.stack([senders, receivers]) % (self.num_nodes + 1)
+        lost = self.network.lost(ends[0], ends[1], draw)
+
+        def ended(move: Move, transfer: Transfer) -> None:
+            if transfer.reason == "lost" and repeats and tries < _MAX_TRIES:
+                self.move([move], round, then, tries=tries + 1)
+            else:
+                then(move, transfer)
+
+        for move, seconds, fails in zip(moves, latency.tolist(), lost.tolist(), strict=True):
+            sender, receiver = self._node(move.sender), self._node(move.receiver)
+            reader = Job(self.rounds[0], 0, receiver, 0.0)
+            size = move.size + self.network.overhead_bytes
+            self._waiting[reader] = partial(ended, move)
+            self.fetch(Transfer(sender, receiver, size, reader, 0, latency=seconds, fails=fails))
+
+    def lost_orders(self, nodes: Sequence[int], round: int) -> set[int]:
+        """Return the nodes whose orders to train in a round will be lost."""
+        indices = np.array(nodes, np.int64)
+        lost = self.network.lost(np.full_like(indices, self.num_nodes), indices, round)
+        return set(indices[lost].tolist())
+
+    def move_all(self, moves: Iterable[Move], round: int) -> dict[Move, Transfer]:
+        """Play transfers until all have ended, and return them. Those within a node are free."""
+        wanted = [move for move in moves if move.sender != move.receiver]
+        ended: list[tuple[Move, Transfer]] = []
+        self.move(wanted, round, lambda move, transfer: ended.append((move, transfer)))
+        self.run_until(inf, lambda: len(ended) == len(wanted))
+        return dict(ended)
+
+    def work(self, node: int, seconds: float, then: Callable[[bool], None]) -> None:
+        """Let a node train, after its earlier jobs."""
+        round = Round(0)
+        round.add(0, self._devices[node], seconds)
+        job = round.jobs.pop(0)
+        self._working[job] = then
+        if not job.pending:
+            self.schedule(job)
+
+    def await_any(self, nodes: Collection[int], what: str) -> list[int]:
+        """Advance until some of these nodes, which have ``what``, are online, and return those."""
+        indices = np.array(sorted(nodes), np.int64)
+        online, until = self.network.online(indices, self.now)
+        while not online.any():
+            if until.min() == inf:
+                raise NoNodesLeft(f"every node that has {what} is offline for good.")
+            self.run_until(float(until.min()))
+            online, until = self.network.online(indices, self.now)
+        return indices[online].tolist()  # type: ignore[no-any-return]
+
+    def arrive(self, transfer: Transfer) -> None:
+        """End a transfer."""
+        transfer.arrived = self.now
+        self._on_end(transfer)
+        self._waiting.pop(transfer.reader)(transfer)
+
+    def mark_missing(self, transfer: Transfer, reason: str) -> None:
+        """End a transfer that has failed."""
+        transfer.reason = reason
+        self._on_end(transfer)
+        self._waiting.pop(transfer.reader)(transfer)
+
+    def _node(self, index: int) -> Node:
+        return self._server if index == SERVER else self._devices[index]
+
+    def _job_ended(self, job: Job) -> None:
+        self._on_end(job)
+        self._working.pop(job)(bool(job.trained))
+
+
+def signal(clock: TransferClock, nodes: Collection[int], round: int) -> None:
+    """Let an order or a report without any content travel between the server and each node."""
+    latency = clock.network.server_latency(np.array(sorted(nodes), np.int64), round)
+    clock.run_until(clock.now + float(latency.max(initial=0.0)))
+
+
+def average(clock: TransferClock, mean: Mean, round: int) -> Averaged:
+    """Order the mean of a round's models, and play until nodes have it."""
+    for _ in range(_MAX_TRIES):
+        online = clock.await_any(mean.sizes, f"a model of round {round}")
+        averagers = mean.averagers or online[:1]
+        signal(clock, averagers, round)
+        averaged = _average_once(clock, mean._replace(averagers=averagers), round)
+        if averaged.holders and len(averaged.missing) < len(mean.sizes):
+            return averaged
+    raise NoNodesLeft(f"the nodes never stay online long enough to average round {round}.")
+
+
+def _average_once(clock: TransferClock, mean: Mean, round: int) -> Averaged:
+    parts = {node: ceil(size / (mean.num_parts or 1)) for node, size in mean.sizes.items()}
+    moves = (Move(node, to, size) for node, size in parts.items() for to in mean.averagers)
+    first = clock.move_all(moves, round)
+    gone = _at_fault(first)
+    holders = [node for node in mean.averagers if node not in gone]
+    second: dict[Move, Transfer] = {}
+    if mean.num_parts:
+        # Each node averages the parts of failed ones itself, from all models.
+        num_vacant = mean.num_parts - len(holders)
+        sizes = {node: num_vacant * size for node, size in parts.items() if node not in gone}
+        averages = ceil(fmean(parts.values()))
+        sizes |= {node: sizes.get(node, 0) + averages for node in holders}
+        moves = (Move(node, to, size) for node, size in sizes.items() if size for to in holders)
+        second = clock.move_all(moves, round + _DRAWS_PER_STEP)
+    return Averaged(
+        holders=frozenset(holders) - _at_fault(second),
+        missing=frozenset(gone & parts.keys()),
+        transfer_s=_usual_s(first) + _usual_s(second),
+    )
+
+
+def collect(clock: TransferClock, holders: Collection[int], size: int, round: int) -> None:
+    """Play until the server has a model from one of its holders, which have the order for it."""
+    for tries in range(_MAX_TRIES):
+        sender = clock.await_any(holders, f"the model after round {round}")[0]
+        draw = round + (tries + 1) * _DRAWS_PER_STEP
+        if not _at_fault(clock.move_all([Move(sender, SERVER, size)], draw)):
+            return
+    raise NoNodesLeft(f"no node stays online long enough to send the model of round {round}.")
+
+
+def upload(clock: TransferClock, nodes: Collection[int], size: int, round: int) -> int:
+    """Play until one of these nodes has a model from the server, and has said so; return it."""
+    for tries in range(_MAX_TRIES):
+        receiver = clock.await_any(nodes, f"a turn in round {round}")[0]
+        draw = round + (tries + 1) * _DRAWS_PER_STEP
+        if not _at_fault(clock.move_all([Move(SERVER, receiver, size)], draw)):
+            signal(clock, [receiver], round)
+            return receiver
+    raise NoNodesLeft(f"no node stays online long enough to get the model of round {round}.")
+
+
+@dataclass
+class Training:
+    """One order to train: each node gets the order, then the model, trains, and reports.
+
+    Without ``holders``, the nodes have the model already.
+    """
+
+    clock: TransferClock
+    round: int
+    turns: Mapping[int, Turn]
+    holders: Sequence[int]
+    model_bytes: int
+    _failures: dict[int, str] = field(default_factory=dict)
+    _reported: set[int] = field(default_factory=set)
+    _got: set[int] = field(default_factory=set)
+    _children: dict[int, list[int]] = field(default_factory=dict)  # they wait for this node
+
+    def __post_init__(self) -> None:
+        others = sorted(self.turns.keys() - set(self.holders)) if self.holders else []
+        self._parents = passing_tree(list(self.holders), others, has_it=True)
+
+    def play(self, timeout_s: float, is_briefed: bool) -> Trained:
+        """Play until all nodes have reported or are given up, or until the timeout.
+
+        If it ``is_briefed``, the order came with that to average, so its latency has passed.
+        """
+        clock, turns = self.clock, self.turns
+        orders = [Move(SERVER, node, turn.order_bytes) for node, turn in sorted(turns.items())]
+        clock.move(orders, self.round, self._ordered, repeats=False, is_near=is_briefed)
+        clock.run_until(
+            clock.now + timeout_s, lambda: len(self._reported) + len(self._failures) == len(turns)
+        )
+        late = turns.keys() - self._reported - self._failures.keys()
+        keepers = self._got & {*sorted(turns)[:KEEPERS], *self._parents.values()}
+        return Trained(
+            dict(self._failures), frozenset(late), frozenset(self._got), frozenset(keepers)
+        )
+
+    def _ordered(self, move: Move, transfer: Transfer) -> None:
+        node = move.receiver
+        parent = self._parents.get(node)
+        if transfer.reason:
+            self._fail(node, LOST_MESSAGE if transfer.reason == "lost" else OFFLINE)
+        elif not self.holders or node in self.holders:
+            self._train(node)
+        elif parent in self.turns and parent not in self._got and parent not in self._failures:
+            self._children.setdefault(parent, []).append(node)
+        else:
+            self._fetch(node, self._sources(node))
+
+    def _sources(self, node: int) -> list[int]:
+        """Return the nodes that ``node`` asks for the model, in the order of a real client."""
+        turn = node % len(self.holders)
+        sources = [*self.holders[turn:], *self.holders[:turn]][:MOST_HOLDERS]
+        parent = self._parents.get(node)
+        return [parent, *sources] if parent in self._got else sources
+
+    def _fetch(self, node: int, sources: list[int]) -> None:
+        def ended(_: Move, transfer: Transfer) -> None:
+            if not transfer.reason:
+                self._train(node)
+            elif transfer.reason == "receiver offline":
+                self._fail(node, OFFLINE)
+            elif sources[1:]:
+                self._fetch(node, sources[1:])
+            else:
+                self._fail(node, "the nodes that have the model are offline")
+
+        move = Move(sources[0], node, self.model_bytes)
+        self.clock.move([move], self.round + 2 * _DRAWS_PER_STEP, ended)
+
+    def _train(self, node: int) -> None:
+        self._got.add(node)
+        self._release_children(node)
+        self.clock.work(node, self.turns[node].seconds, partial(self._report, node))
+
+    def _report(self, node: int, has_trained: bool) -> None:
+        def ended(_: Move, transfer: Transfer) -> None:
+            if transfer.reason:
+                self._fail(node, LOST_REPLY if transfer.reason == "lost" else OFFLINE)
+            else:
+                self._reported.add(node)
+
+        if has_trained:
+            report = Move(node, SERVER, self.turns[node].report_bytes)
+            self.clock.move([report], self.round, ended, repeats=False)
+        else:
+            self._fail(node, OFFLINE)
+
+    def _fail(self, node: int, reason: str) -> None:
+        self._failures[node] = reason
+        self._release_children(node)
+
+    def _release_children(self, node: int) -> None:
+        for child in self._children.pop(node, ()):
+            self._fetch(child, self._sources(child))
+
+
+def _at_fault(ended: Mapping[Move, Transfer]) -> set[int]:
+    """Return the nodes at which transfers have failed."""
+    return {
+        move.receiver if transfer.reason == "receiver offline" else move.sender
+        for move, transfer in ended.items()
+        if transfer.reason
+    }
+
+
+def _usual_s(ended: Mapping[Move, Transfer]) -> float:
+    times = [one.arrived - one.began for one in ended.values()]
+    return fmean([seconds for seconds in times if not isnan(seconds)] or [0.0])

@@ -1,0 +1,434 @@
+"""Charges the orders of a project's strategy on a simulated network, as a deployment works on them.
+
+The clients run at once, and their replies count only if they arrive on the clock, as with a server.
+One simulated node computes each mean and hands it to all. The clock keeps its own account of where
+a deployment would have each model, and moves it only when a training or the ServerApp needs it.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field, replace
+from math import inf
+
+import numpy as np
+from flwr.app import Message, MetricRecord, RecordDict
+from msgspec import structs
+
+from ...server_free.arrays import parts
+from ...server_free.errors import NoNodesLeft, PlanError
+from ...server_free.flower_internals import content_bytes, unavailable
+from ...server_free.messages import OTHER_MODELS, Measured, MissingModel
+from ...server_free.ordered_models import INITIAL_NUMBER, MOST_HOLDERS, MOST_VACANT, ModelAtNodes
+from ...server_free.plans import VACANT, Plan, has_repeats
+from ...server_free.runs.devices import DeviceStates
+from ...server_free.simulation.network import order_clock
+from ...server_free.simulation.network.description import add_work
+from ...server_free.simulation.network.jobs import Job, Transfer
+from ...server_free.simulation.network.leases import LeaseTimes
+from ...server_free.simulation.network.networks import Network
+from ...server_free.simulation.network.order_clock import (
+    SERVER,
+    Averaged,
+    Mean,
+    Trained,
+    Training,
+    TransferClock,
+    Turn,
+)
+from ...server_free.simulation.network.server_clock import warn_of_waiting
+from ..nodes.messenger import Answers
+from ..nodes.roster import Roster
+from ..results import TrafficTotal
+from ..run.order import Order, SegmentOrder, UserRecords
+from ..run.outcome import Outcome, SimulatedRound
+from ..run.spec import RunSpec
+from .round_costs import RoundCosts
+from .runtime import Send
+from .simulated_time import MAX_NEIGHBOURS, ClockOptions, lease_times
+
+_THIS_MEAN, _NEXT_MEAN = -1, -2
+"""The numbers of models that the clock only tries out."""
+
+_REAL_TIMEOUT_S = 12 * 3600.0
+"""The strategy's timeout counts simulated seconds, so it must not end a real wait."""
+
+
+@dataclass
+class Whereabouts:
+    """The state of a simulated deployment: which nodes have which model, and its leases.
+
+    Models are known by their number.
+    """
+
+    clock: TransferClock
+    leases: LeaseTimes
+    holders: dict[int, frozenset[int]] = field(default_factory=dict)
+    at_server: set[int] = field(default_factory=set)
+    started: set[int] = field(default_factory=set)
+    """The nodes that have the initial model."""
+    averaging: frozenset[int] = frozenset()
+    """The nodes that have just averaged. A deployment gives them their next task in that order."""
+
+    def fork(self) -> Whereabouts:
+        """Return a copy with a clock of its own, to try out further steps."""
+        clock = TransferClock(self.clock.network, self.clock.num_nodes, lambda _: None)
+        clock.now = self.clock.now
+        copies = dict(self.holders), set(self.at_server), set(self.started)
+        return Whereabouts(clock, self.leases, *copies, self.averaging)
+
+    def average(self, number: int, mean: Mean, round: int) -> Averaged:
+        """Let the nodes compute a mean."""
+        self._report_averaging(round)
+        averaged = order_clock.average(self.clock, mean, round)
+        self.holders[number] = self.averaging = averaged.holders
+        return averaged
+
+    def collect(self, number: int, size: int, round: int) -> None:
+        """Bring a model to the server."""
+        if number == INITIAL_NUMBER or number in self.at_server:
+            return
+        holders = self.holders[number]
+        if self.averaging != holders:
+            self._report_averaging(round)
+            order_clock.signal(self.clock, sorted(holders)[:1], round)
+        self.averaging = frozenset()
+        order_clock.collect(self.clock, holders, size, round)
+        self.at_server.add(number)
+
+    def renew(self, round: int) -> None:
+        """Pay for a Flower message if the leases are due before a round."""
+        clock = self.clock
+        if self.leases.is_due(round, clock.now):
+            clock.run_until(clock.now + clock.network.message_s)
+            self.leases = self.leases.renewed(round, clock.now)
+
+    def train(
+        self, number: int, turns: Mapping[int, Turn], size: int, round: int, timeout_s: float
+    ) -> Trained:
+        """Let nodes train a model of ``size`` bytes."""
+        is_briefed = self.averaging == turns.keys()
+        if not is_briefed:
+            self._report_averaging(round)
+        self.averaging = frozenset()
+        holders = self._sources(number, turns, size, round)
+        first = {n: one for n, one in turns.items() if n not in self.started}
+        first = {n: one._replace(order_bytes=one.order_bytes + size) for n, one in first.items()}
+        training = Training(self.clock, round, {**turns, **first}, holders, size)
+        trained = training.play(timeout_s, is_briefed)
+        self.started |= trained.started
+        if holders:
+            self.holders[number] = trained.keepers or frozenset(holders)
+        return trained
+
+    def _sources(self, number: int, nodes: Collection[int], size: int, round: int) -> list[int]:
+        """Return the holders of a model, once some are online; none for the initial model."""
+        if number == INITIAL_NUMBER:
+            return []
+        clock = self.clock
+        holders = sorted(self.holders.get(number, ()))
+        if number in self.at_server and not clock.online(clock.now)[holders].any():
+            return [order_clock.upload(clock, nodes, size, round)]
+        online = clock.await_any(holders, f"the model for round {round}")
+        return holders if len(online) + MOST_HOLDERS > len(holders) else online
+
+    def _report_averaging(self, round: int) -> None:
+        order_clock.signal(self.clock, self.averaging, round)
+        self.averaging = frozenset()
+
+
+class Traffic:
+    """Counts the transfers of a clock, and notes the work of the devices in ``states``."""
+
+    def __init__(self, states: DeviceStates | None) -> None:
+        self.states = states
+        self._between = self._through = 0
+        self._sent: Counter[int] = Counter()
+        self._received: Counter[int] = Counter()
+
+    def add(self, ended: Transfer | Job) -> None:
+        """Count a transfer or a training that has ended."""
+        if isinstance(ended, Job):
+            if self.states:
+                add_work(self.states, [ended], [])
+            return
+        if self.states:
+            add_work(self.states, [], [ended])
+        if SERVER in (ended.sender.node, ended.receiver.node):
+            self._through += ended.sent
+        elif ended.sent:
+            self._between += ended.sent
+            self._sent[ended.sender.node] += ended.sent
+            self._received[ended.receiver.node] += 0 if ended.reason else ended.sent
+
+    def totals(self) -> TrafficTotal:
+        """Return the traffic so far."""
+        return TrafficTotal(self._between, self._through)
+
+    def close_round(self, seconds: float) -> SimulatedRound:
+        """Return the totals so far, with the nodes' bytes since the last call."""
+        row = SimulatedRound(seconds, self._between, self._through, self._received, self._sent)
+        self._sent, self._received = Counter(), Counter()
+        return row
+
+
+@dataclass(slots=True)
+class _Round:
+    """The trainings of a round: each node's turn, and slot -> the bytes of its reported model."""
+
+    number: int = 0
+    turns: dict[int, Turn] = field(default_factory=dict)
+    sizes: dict[int, int] = field(default_factory=dict)
+    is_shared: bool = False
+    """True once its nodes have averaged together, which they can do only once."""
+    timeout_s: float = inf
+
+
+class OrderClock:
+    """The clock of one run whose strategy orders each step."""
+
+    def __init__(
+        self, network: Network, spec: RunSpec, roster: Roster, options: ClockOptions
+    ) -> None:
+        num_nodes = len(roster.members)
+        self.spec = spec
+        self._network = network
+        self._roster = roster
+        self._max_seconds = options.max_seconds or inf
+        states = DeviceStates(num_nodes, network.online) if options.is_recorded else None
+        self._traffic = Traffic(states)
+        self.clock = TransferClock(network, num_nodes, self._traffic.add)
+        self.clock.run_until(network.message_s)  # the message that asks the nodes who they are
+        self._where = Whereabouts(self.clock, lease_times(spec))
+        self._costs = RoundCosts(network, spec)
+        self._round = _Round()
+        self._plan: Plan | None = None
+        self._lacking: dict[int, set[int]] = {}  # model -> the slots that its mean lacks
+        self._rows = {0: SimulatedRound(0.0, 0, 0)}
+        self._closed = 0
+        self._missing: list[MissingModel] = []
+        self._transfer_s = 0.0
+        self._latest = INITIAL_NUMBER  # the model that was trained or averaged last
+
+    def begin_again(self, spec: RunSpec) -> None:
+        """Go on with the model that the first training has returned."""
+        self.spec = spec
+
+    def carry_out(self, plan: Plan, order: Order, records: UserRecords, send: Send) -> Answers:
+        """Have an order carried out by ``send``, and return the answers that arrive in time."""
+        self._plan = plan
+        real = records
+        if records.timeout_s is not None:
+            real = replace(records, timeout_s=max(records.timeout_s, _REAL_TIMEOUT_S))
+        if order.model is None:
+            return send(order, real)
+        model = self._as_averaged(plan, order.model.model)
+        order = structs.replace(order, model=structs.replace(order.model, model=model))
+        if isinstance(order, SegmentOrder) and order.has_rounds:
+            return self._train(order, model.number, records, lambda own: send(own, real))
+        if order.model and order.model.upload:
+            self._where.at_server.add(order.model.upload)
+        elif isinstance(order, SegmentOrder) and any(one.collect for one in order.tasks.values()):
+            self._where.collect(model.number, self.spec.model_bytes, order.last)
+        return send(order, real)
+
+    def take(self) -> Outcome:
+        """Return the totals, with the rounds and the missing models since the last call."""
+        rows, missing = self._rows, tuple(self._missing)
+        self._rows, self._missing = {}, []
+        return Outcome(
+            simulated_rounds=rows,
+            simulated_seconds=self.clock.now,
+            traffic=self._traffic.totals(),
+            missing_models=missing,
+        )
+
+    def measured(self) -> list[Measured]:
+        """Return the time of the slowest training and that of a transfer, to choose a codec."""
+        if not (self._transfer_s and self._round.turns):
+            return []
+        training_s = max(turn.seconds for turn in self._round.turns.values())
+        return [Measured(rounds_s=[training_s], links={0: (1, self._transfer_s)})]
+
+    def is_out_of_time(self) -> bool:
+        """Return whether one more round like the last, with its mean at the server, is too late.
+
+        Raises ``PlanError`` if not even the first round fits.
+        """
+        if self._max_seconds == inf or not self._round.turns:
+            return False
+        if self._round.number == 1 and (end_s := self._end_s(more=False)) > self._max_seconds:
+            raise PlanError(
+                f"max_seconds is {self._max_seconds!r}, but the first round takes {end_s:.4g} "
+                "simulated seconds, with collecting the mean; allowed is that time or more."
+            )
+        return self._end_s(more=True) > self._max_seconds
+
+    def finish(self, last: int) -> Outcome:
+        """Return the totals of a run that ends after round ``last``."""
+        self._close_rounds(last)
+        warn_of_waiting(self.clock.waited_s)
+        states, seconds = self._traffic.states, self.clock.now
+        return replace(self.take(), devices=states.row(seconds) if states and seconds else None)
+
+    def _as_averaged(self, plan: Plan, model: ModelAtNodes) -> ModelAtNodes:
+        """Play the averaging of a new mean, and return it without the models that it lacks."""
+        if not model.weights:
+            return model
+        if model.number not in self._lacking:
+            active = plan.active(model.round)
+            slots = [slot for slot, weight in model.weights.items() if weight]
+            mean = self._mean(plan, slots)
+            averaged = self._where.average(model.number, mean, model.round)
+            self._round.is_shared = True
+            self._latest = model.number
+            self._transfer_s = averaged.transfer_s
+            lacking = {slot for slot in slots if active[slot] in averaged.missing}
+            self._lacking[model.number] = lacking
+            reader = min(averaged.holders)
+            self._missing += [
+                MissingModel(
+                    round=model.round,
+                    slot=slot,
+                    holder=active[slot],
+                    reader=reader,
+                    reader_slot=active.index(reader),
+                    kind="offline",
+                    reason="simulated: sender offline",
+                    used=OTHER_MODELS,
+                )
+                for slot in sorted(lacking)
+            ]
+        lacking = self._lacking[model.number]
+        weights = {slot: one for slot, one in model.weights.items() if slot not in lacking}
+        return structs.replace(model, weights=weights)
+
+    def _mean(self, plan: Plan, slots: Collection[int]) -> Mean:
+        """Return how a deployment averages these slots of the latest round."""
+        round, spec = self._round, self.spec
+        active = plan.active(round.number)
+        sizes: Counter[int] = Counter()
+        for slot in slots:
+            sizes[active[slot]] += round.sizes[slot]
+        num_slots = len(active) - active.count(VACANT)
+        is_together = spec.allows_parts and not round.is_shared
+        is_together &= num_slots - len(round.sizes) <= MOST_VACANT
+        if not is_together or has_repeats(plan, round.number):
+            return Mean(sizes, (), 0)
+        group = parts.group(plan, min(slots), round.number, spec.model_bytes)
+        return Mean(sizes, sorted(active[slot] for slot in round.sizes), len(group))
+
+    def _train(
+        self,
+        order: SegmentOrder,
+        number: int,
+        records: UserRecords,
+        send: Callable[[SegmentOrder], Answers],
+    ) -> Answers:
+        round = order.first
+        nodes = [node for node in order.tasks if node in self._roster.live]
+        _check_count(len(nodes), round)
+        self._close_rounds(round - 1)
+        self._where.renew(round)
+        lost = self.clock.lost_orders(nodes, round)
+        tasks = {node: task for node, task in order.tasks.items() if node not in lost}
+        answers = send(structs.replace(order, tasks=tasks))
+        if answers.shapes or not nodes:  # with new shapes, the order is given again
+            return answers
+        costs = self._costs.reported(answers, self.spec.model_bytes, ends_segment=True)
+        amounts = [costs[node].amount if node in costs else 0.0 for node in nodes]
+        seconds = self._network.compute(np.array(nodes, np.int64), round) * amounts
+        turns = {
+            node: Turn(_order_bytes(records, node), one, _report_bytes(answers, node))
+            for node, one in zip(nodes, seconds.tolist(), strict=True)
+        }
+        timeout_s = records.timeout_s or inf
+        trained = self._where.train(number, turns, self.spec.model_bytes, round, timeout_s)
+        answers = self._arrived(answers, trained, timeout_s)
+        if self._round.number != round:
+            self._round = _Round(round, timeout_s=timeout_s)
+        self._round.turns |= turns
+        self._latest = number
+        for node, one in answers.reports.items():
+            if one.report.rounds:
+                self._round.sizes[order.tasks[node].trains_slot] = int(costs[node].model_bytes)
+        return replace(answers, asked=tuple(nodes))
+
+    def _arrived(self, answers: Answers, trained: Trained, timeout_s: float) -> Answers:
+        """Return the answers with an error for each node that has failed on the clock."""
+        roster = self._roster
+        replies = {n: one for n, one in answers.replies.items() if n not in trained.late}
+        for node, reason in sorted(trained.failures.items()):
+            roster.record_failure(node, reason)
+            message = Message(RecordDict(), roster.members[node].node_id, "train")
+            replies[node] = unavailable(message, reason)
+        for node in sorted(trained.late):
+            roster.record_failure(node, f"no reply within timeout={timeout_s:g} simulated seconds")
+        failed = trained.late.union(trained.failures)
+        reports = {node: one for node, one in answers.reports.items() if node not in failed}
+        return replace(answers, replies=dict(sorted(replies.items())), reports=reports)
+
+    def _close_rounds(self, last: int) -> None:
+        """Give the rounds up to ``last`` their time: all that the strategy did in them is done."""
+        for round in range(self._closed + 1, last + 1):
+            self._rows[round] = self._traffic.close_round(self.clock.now)
+        self._closed = max(self._closed, last)
+
+    def _end_s(self, more: bool) -> float:
+        """Return when the run would end after the latest round, or after one ``more`` like it."""
+        where, round, size = self._where.fork(), self._round, self.spec.model_bytes
+        number = self._latest
+        try:
+            if self._plan and round.sizes and not round.is_shared:
+                number = _THIS_MEAN
+                where.average(number, self._mean(self._plan, round.sizes), round.number)
+            if more:
+                number = self._try_round(where, number)
+            where.collect(number, size, round.number + more)
+        except NoNodesLeft:
+            return inf
+        return where.clock.now
+
+    def _try_round(self, where: Whereabouts, number: int) -> int:
+        """Play a round like the latest one, and return the model after it."""
+        round, size, clock = self._round, self.spec.model_bytes, where.clock
+        where.renew(round.number + 1)
+        clock.await_nodes(1)
+        online = clock.online(clock.now)
+        turns = {node: turn for node, turn in round.turns.items() if online[node]} or round.turns
+        trained = where.train(number, turns, size, round.number + 1, round.timeout_s)
+        nodes = sorted(turns.keys() - trained.late - trained.failures.keys())
+        if not nodes:
+            return number
+        sizes = dict.fromkeys(nodes, max(round.sizes.values(), default=size))
+        mean = Mean(sizes, (), 0)
+        if self.spec.allows_parts:
+            in_parts = size >= max(3, len(turns)) * parts.MIN_PART_BYTES
+            mean = Mean(sizes, nodes, len(turns) if in_parts else 0)
+        where.average(_NEXT_MEAN, mean, round.number + 1)
+        return _NEXT_MEAN
+
+
+def _order_bytes(records: UserRecords, node: int) -> int:
+    """Return the size of the records that the strategy sends to a node beside the model."""
+    own = (records.by_node or {}).get(node)
+    return content_bytes(own) if own else 0
+
+
+def _report_bytes(answers: Answers, node: int) -> int:
+    """Return the size of the records that a node's function has returned beside the model."""
+    if node not in answers.reports:
+        return 0
+    metrics = answers.replies[node].content.metric_records.get("metrics", MetricRecord())
+    records = answers.reports[node].train_records.get(answers.last)
+    return content_bytes(RecordDict({"metrics": metrics}) if records is None else records)
+
+
+def _check_count(count: int, round: int) -> None:
+    if count > MAX_NEIGHBOURS:
+        raise PlanError(
+            f"in round {round}, a node mixes {count:,} models; with a network, allowed are "
+            f"{MAX_NEIGHBOURS}, since each transfer is simulated. Let fewer nodes train, or give "
+            "serverless a sparse topology such as 'base-graph:3'."
+        )
