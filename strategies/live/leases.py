@@ -66,15 +66,15 @@ class Leases:
         """
         with self._lock:
             for node_id in self._leases.keys() - sites.keys():
-                lease = self._leases[node_id]
-                if lease.phase is not Phase.LIVE or self.lines.problem(node_id):
+                other = self._leases[node_id]
+                if other.phase is not Phase.LIVE or self.lines.problem(node_id):
                     # Flower may have lost the lease's message or its reply. The requests to join
                     # again must not wait behind that.
                     self.lines.end(node_id)
-                    _settle_running(self.mailbox, lease, _ABANDONED)
+                    _settle_running(self.mailbox, other, _ABANDONED)
                     self._remove(node_id, None)
                 elif node_id in removed:
-                    lease.expire(None)
+                    other.expire(None)
             for node_id, site in sites.items():
                 lease = self._leases.get(node_id)
                 if lease is None and self._may_lease(node_id, site):
