@@ -56,7 +56,9 @@ def serverless(
         raise PlanError("strategy is serverless already: call serverless(...) only once.")
     if isinstance(strategy, Strategy):
         return MessageApiStrategy(strategy, topology, options)
-    if is_flowers(strategy, "Strategy"):
+    # Flower's old server takes any object with these methods, such as a wrapper.
+    has_methods = not isinstance(strategy, type) and hasattr(strategy, "aggregate_fit")
+    if is_flowers(strategy, "Strategy") or has_methods:
         from .old_api import OldApiStrategy  # only now, since Flower may remove its old API
 
         return OldApiStrategy(strategy, topology, options)

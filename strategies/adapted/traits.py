@@ -66,10 +66,10 @@ class Traits:
             if advice := base_advice(one.__name__):
                 prefix = "" if kind is one else f"{kind.__name__} extends {one.__name__}. "
                 raise PlanError(prefix + advice)
-        base = next(one for one in kind.__mro__ if _is_flowers(one))
+        base = next(filter(_is_flowers, kind.__mro__), None) or old.Strategy
         methods = {n for n in dir(base) if not n.startswith("__") and callable(getattr(base, n))}
         replaced = {
-            n for n in methods if n in vars(strategy) or getattr(kind, n) != getattr(base, n)
+            n for n in methods if n in vars(strategy) or getattr(kind, n, None) != getattr(base, n)
         }
         return Traits(strategy, base, frozenset(replaced - _HARMLESS), setting)
 

@@ -18,6 +18,7 @@ from ..nodes.messenger import Answers, ByRound
 from ..planning.codec_choice import CodecChoice
 from ..planning.planner import OrderPlanner
 from ..records.checkpoint import Checkpoint
+from ..run.initial import InitialModel
 from ..run.order import Order, SegmentOrder, Task, UserRecords
 from ..run.outcome import Outcome, RunObserver, ServedModel
 from ..run.spec import Reshaped, RunSpec, new_training_id
@@ -41,7 +42,7 @@ class TrainingRun:
     """
 
     spec: RunSpec
-    """Replaced at most once: if the first training returns other shapes than the initial ones."""
+    """Replaced only if the first training has other shapes than the initial arrays."""
     state: RunState
     planner: OrderPlanner
     carrier: MessageCarrier
@@ -127,13 +128,21 @@ class TrainingRun:
         """Forget the models that were collected, so that others can take their place."""
         self.collected = self.collected.without_models()
 
+    def begin_with(self, initial: InitialModel) -> None:
+        """Go on as a new training with another initial model, before anything was trained."""
+        reshaped = Reshaped(new_training_id(), initial.shapes)
+        self._restart(reshaped, self.spec.with_initial(initial, reshaped.training))
+
     def _begin_again(self, shapes: Signature) -> None:
         """Go on as a new training with these shapes, of which the peers have no models yet."""
         text = "The training returns other shapes than the initial ones: %s of %s from now on."
         log(INFO, text, counted(len(shapes), "array"), size_text(signature_bytes(shapes)))
         reshaped = Reshaped(new_training_id(), shapes)
+        self._restart(reshaped, self.spec.reshaped(reshaped))
+
+    def _restart(self, reshaped: Reshaped, spec: RunSpec) -> None:
         self.apply(Outcome(reshaped=reshaped))
-        self.spec = self.spec.reshaped(reshaped)
+        self.spec = spec
         self.codecs = self._new_codecs()
         self.runtime.begin_again(self.spec)
         self.carrier.start_anew(range(self.state.plan.num_nodes))

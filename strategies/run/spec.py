@@ -99,10 +99,14 @@ class RunSpec:
     def reshaped(self, reshaped: Reshaped) -> RunSpec:
         """Return the specification of the training that has the shapes of the first replies."""
         initial = self.initial.reshaped(reshaped.shapes, self.settings)
+        return self.with_initial(initial, reshaped.training)
+
+    def with_initial(self, initial: InitialModel, training: str) -> RunSpec:
+        """Return the specification of a training that takes the place of this one."""
         return replace(
             self,
             initial=initial,
-            training=reshaped.training,
+            training=training,
             discarded=self.training,
             whole_models=not initial.fits_parts,
         )

@@ -5,6 +5,7 @@ import pytest
 from flwr.common import ndarrays_to_parameters, parameters_to_ndarrays
 from flwr.server import History, Server, SimpleClientManager
 from flwr.server.strategy import FaultTolerantFedAvg, FedAvg, FedProx, Krum
+from flwr.server.strategy.aggregate import aggregate
 
 from flower_projects import EVERYWHERE, INITIAL, SIZES, Project, assert_close
 from flwr_gossip.server_free.errors import PlanError
@@ -241,6 +242,41 @@ def test_reading_a_single_model_stops_the_run():
 
     with pytest.raises(PlanError, match=r"reads the arrays .*test_serverless_old_api.py"):
         Project().serve(serverless(Comparing()))
+
+
+def test_a_wrapper_need_not_be_a_strategy():
+    class Wrapper:
+        def __init__(self):
+            self.inner = FedAvg(**CALLBACKS)
+
+        def __getattr__(self, name):
+            return getattr(self.inner, name)
+
+        def configure_fit(self, **arguments):
+            pairs = sorted(self.inner.configure_fit(**arguments), key=lambda pair: pair[0].cid)
+            return pairs[1:]
+
+    assert_same(Project().serve(serverless(Wrapper())), Project().serve(Wrapper()))
+
+
+@EVERYWHERE
+def test_further_arrays_may_be_sent_and_averaged_with_the_model(over_peers):
+    class WithVariates(FedAvg):
+        variates = (np.ones(3),)
+
+        def configure_fit(self, server_round, parameters, client_manager):
+            both = ndarrays_to_parameters([*parameters_to_ndarrays(parameters), *self.variates])
+            return super().configure_fit(server_round, both, client_manager)
+
+        def aggregate_fit(self, server_round, results, failures):
+            replies = [(parameters_to_ndarrays(r.parameters), r.num_examples) for _, r in results]
+            self.variates = aggregate([(arrays[2:], 1) for arrays, _ in replies])
+            model = aggregate([(arrays[:2], count) for arrays, count in replies])
+            return ndarrays_to_parameters(model), {}
+
+    ours, theirs = WithVariates(), WithVariates()
+    assert_same(Project(over_peers=over_peers).serve(serverless(ours)), Project().serve(theirs))
+    assert_close(ours.variates, theirs.variates)
 
 
 def test_other_strategies_and_other_servers_are_refused():

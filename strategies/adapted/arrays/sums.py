@@ -117,7 +117,7 @@ class SumOfReplies(NDArrayOperatorsMixin):
         if type(out) is SumOfReplies:
             out.__init__(found.models, found.spec, found.weights, out.dtype, found.offset)  # type: ignore[misc]
             return out
-        if len(found.weights) == len(found.models.forms) and _is_mean(found):  # no term is to come
+        if _is_mean(found):
             out[...] = found.numbers()
             return out
         # The caller of += goes on with the result. Any other holder of the array would miss the

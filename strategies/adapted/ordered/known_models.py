@@ -7,8 +7,10 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
+from ....server_free.errors import ModelError
 from ....server_free.flower_internals import content_of
 from ....server_free.ordered_models import ModelAtNodes
+from ...run.initial import InitialModel
 from ..arrays.deferred import Deferred, content_in, deferred, has_numbers_of, is_unread, record_of
 from .model_store import ModelRef, ModelStore
 from .uploads import shared_form
@@ -22,8 +24,24 @@ class KnownModels:
     _recent: list[ModelRef] = field(default_factory=list)  # a content may be a copy of these
 
     def __post_init__(self) -> None:
-        whole = content_of(self.store.run.spec.initial.whole)
-        self._initial = self.store.add(ModelAtNodes(), record_of(whole))
+        self._initial = self._new_initial()
+
+    def follow_first(self, content: Any) -> None:
+        """Let the run take its arrays from the first model to train, if the initial one lacks some.
+
+        A strategy may send further arrays with each model, such as control variates. A resumed run
+        could not know them, so this needs a run without a checkpoint.
+        """
+        run = self.store.run
+        if self.store.last.round or run.checkpoint:
+            return
+        try:
+            self.ref_of(content)
+        except ModelError:
+            run.begin_with(InitialModel.of(record_of(content), run.spec.settings, True))
+            self.store.forget_places()
+            self._initial = self._new_initial()
+            self._recent = []
 
     def content(self, ref: ModelRef, is_old: bool) -> Any:
         """Return a model for code of the project."""
@@ -54,6 +72,10 @@ class KnownModels:
         self._recent = list(sent)
         self.store.fetch_kept(without=sent)
         self._recent = [ref for ref in sent if ref in self.store.records]
+
+    def _new_initial(self) -> ModelRef:
+        whole = content_of(self.store.run.spec.initial.whole)
+        return self.store.add(ModelAtNodes(), record_of(whole))
 
     def _load(self, ref: ModelRef, is_old: bool) -> Any:
         self._recent.append(ref)

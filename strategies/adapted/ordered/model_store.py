@@ -78,6 +78,11 @@ class ModelStore:
             ModelAtNodes(number=number, round=round, weights=dict(weights), names=names)
         )
 
+    def forget_places(self) -> None:
+        """Take note that a new training has begun, of which the peers have no models."""
+        self._at_nodes.clear()
+        self._newest = ModelAtNodes()
+
     def add_round(self, round: int, averagers: tuple[int, ...], late: frozenset[int]) -> None:
         """Take note of a round that nodes have trained."""
         self.last = LastRound(round, self.last.round, averagers, late)

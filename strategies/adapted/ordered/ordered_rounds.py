@@ -88,6 +88,8 @@ class OrderedRounds:
         if self._trained:
             self._trained.close()
         self._trained = None
+        if sent and not self._strategy.optimizer:
+            self._known.follow_first(sent[0].model)
         waves = self._waves(sent, round, trains=True)
         self._latest = sent[0].model if sent else self._latest
         self._known.begin_round([wave.model for wave in waves])
