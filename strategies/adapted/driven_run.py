@@ -45,6 +45,7 @@ class DrivenRun:
     round: int = 0
     """The last one whose replies the strategy has got."""
     _loop: SegmentLoop = field(init=False)
+    _num_rounds: int = 0
 
     def __post_init__(self) -> None:
         self.refusals = Refusals(self.strategy.traits.name)
@@ -62,6 +63,7 @@ class DrivenRun:
         arguments = self._stack.enter_context(strategy._starting(grid, **start))
         # The strategy gives a slow node the whole timeout, but neighbours wait a quarter of ours.
         self.arguments = arguments = replace(arguments, timeout_s=4 * arguments.timeout_s)
+        self._num_rounds = arguments.num_rounds
         self._stack.enter_context(self._run_stack)
         if finished := strategy._finished_result(arguments):
             self.result = finished
@@ -126,13 +128,22 @@ class DrivenRun:
         is_due = not evaluating or self._loop.policy.evaluates(round, state.plan.num_rounds)
         return round <= state.plan.num_rounds and (is_due or round == 0)
 
-    def check_count(self, round: int) -> None:
-        """Raise ``PlanError`` if a loop of the project goes on beyond the last round."""
-        if round > self.arguments.num_rounds:
+    def reach(self, round: int) -> None:
+        """Let the run last until ``round``, if a loop of the project goes on beyond its end.
+
+        Raises ``PlanError`` if a plan has fixed that end.
+        """
+        if round <= self._num_rounds:
+            return
+        if not (self.is_open and self.run.spec.orders_models and self.strategy.traits.has_own_loop):
             raise PlanError(
                 f"{self.strategy.traits.name} trains in round {round}, but num_rounds is "
-                f"{self.arguments.num_rounds}; pass the real number of rounds to start."
+                f"{self._num_rounds}; pass the real number of rounds to start."
             )
+        plan = self.run.state.plan
+        if plan.num_rounds == self._num_rounds:  # else the run was stopped
+            self.run.apply(Outcome(plan=replace(plan, num_rounds=round)))
+        self._num_rounds = round
 
     def node_ids(self, online: Sequence[int]) -> list[int]:
         """Return the nodes to offer to the strategy, given those that Flower has, in that order.
@@ -181,8 +192,8 @@ class DrivenRun:
 
     def end_round(self, round: int) -> None:
         """Log and save the segment if it ends with this round, for which all code has run."""
-        # A start of the project may still return another model than the last.
-        has_own_end = self.is_open and "start" in self.strategy.traits.overridden
+        # A loop of the project may still go on, or return another model than the last.
+        has_own_end = self.strategy.traits.has_own_loop
         if self.is_open and round == self.round and not (has_own_end and self.run.state.is_over):
             self.rounds.complete()
 

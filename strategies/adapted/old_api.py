@@ -232,7 +232,7 @@ class _Run:
     def ask(self, round: int, parameters: Any, manager: Any, evaluating: bool) -> list[Any]:
         """Train or evaluate as the strategy configures it; return the clients that were asked."""
         driven = self.driven
-        driven.check_count(round)
+        driven.reach(round)
         if not driven.has(round, evaluating):
             return []
         proxies, sent = self._configured(round, parameters, manager, evaluating)

@@ -36,6 +36,7 @@ from .arrays.sealed import TrainedModels, Weights
 from .facade import Serverless
 from .refusals import Refusals
 from .rounds import Reply, Sent, records_of
+from .server_steps import check_stepped
 
 
 class PlannedMeans:
@@ -59,6 +60,8 @@ class PlannedMeans:
 
     def mean_of(self, examples: Weights, weights: Weights) -> Any:
         """Return the mean, if the strategy has given all replies their own weights."""
+        if self._strategy.optimizer:
+            check_stepped(self._refusals, self.round)
         examples = {place: count for place, count in examples.items() if count}
         if len(weights) < len(examples):
             self.refuse(f"averages only {len(weights)} of {len(examples)} replies")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar
 from dataclasses import fields
 from functools import partial
 from typing import Any, NoReturn
@@ -21,6 +22,8 @@ _BY_NAME = {kind.__name__: kind for kind in (FedAvgM, FedAdam, FedYogi, FedAdagr
 
 _MOMENTS = ("momentum_vector", "m_t", "v_t")
 _STATE = ("current_arrays", "current_weights", *_MOMENTS)
+
+_is_in_optimizer = ContextVar("is_in_optimizer", default=False)
 
 STEPS_AT_NODES = (
     "The nodes take the steps of its optimizer, so they cannot follow. The ServerApp takes them "
@@ -48,6 +51,12 @@ def check_no_moments(traits: Traits) -> None:
             )
 
 
+def check_stepped(refusals: Refusals, round: int) -> None:
+    """Stop unless the optimizer's own method asks for a mean, since the nodes step every mean."""
+    if not _is_in_optimizer.get():
+        refusals.refuse("averages replies without its optimizer", round, STEPS_AT_NODES)
+
+
 @contextmanager
 def without_steps(traits: Traits, refusals: Refusals) -> Iterator[None]:
     """Let the strategy only average during the block, and stop code that reads its state."""
@@ -66,7 +75,11 @@ def without_steps(traits: Traits, refusals: Refusals) -> Iterator[None]:
 
 
 def _average(traits: Traits, name: str, _: object, *args: Any, **kwargs: Any) -> Any:
-    return getattr(traits.averaging, name)(*args, **kwargs)
+    token = _is_in_optimizer.set(True)
+    try:
+        return getattr(traits.averaging, name)(*args, **kwargs)
+    finally:
+        _is_in_optimizer.reset(token)
 
 
 def _refuse(refusals: Refusals, name: str) -> NoReturn:

@@ -94,7 +94,7 @@ class StrategyGrid:
         round = self._next_round or driven.round + 1
         is_due = train or self._next_round > driven.round
         if is_due:
-            driven.check_count(round)
+            driven.reach(round)
         if is_due and driven.has(round):
             replies += driven.train(round, self._sent(train), _deadline(train, timeout))
         else:

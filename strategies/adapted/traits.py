@@ -116,6 +116,11 @@ class Traits:
         return self.extends_fedavg and getattr(self.strategy, name) < 1
 
     @property
+    def has_own_loop(self) -> bool:
+        """True if code of the project may decide on the number of rounds, and on the result."""
+        return "start" in self.overridden or self.setting.has_own_server
+
+    @property
     def steers_training(self) -> bool:
         """True if code of the project runs in each round."""
         has_own = self.overridden or self.setting.has_own_server or not self.extends_fedavg

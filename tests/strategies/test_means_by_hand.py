@@ -123,6 +123,18 @@ def test_a_weighted_mean_is_that_of_a_server(rule):
     assert_close(project.serve(serverless(old_api(rule)))[0], project.serve(old_api(rule))[0])
 
 
+def test_complete_means_are_real_arrays():
+    def rule(models, sizes, start):
+        means = [*with_sum(models, sizes, start), *of_copies(models[1:], sizes[1:], start)]
+        assert {type(one) for one in means} == {np.ndarray}  # torch.from_numpy takes no others
+        for own, mean in zip(start, with_mean(models[1:], sizes, start), strict=True):
+            own += 0.1 * mean
+        return start
+
+    project = Project(rounds=2)
+    assert_close(project.serve(serverless(old_api(rule)))[0], project.serve(old_api(rule))[0])
+
+
 def test_a_mean_that_the_nodes_have_is_not_sent_to_them_again(caplog):
     caplog.set_level("INFO", logger="flwr")
     Project(rounds=3).start(serverless(message_api(with_sum)))

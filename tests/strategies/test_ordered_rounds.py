@@ -185,6 +185,27 @@ def test_with_a_checkpoint_the_nodes_have_that_state(tmp_path):
         Project().start(serverless(Looking(), checkpoint=tmp_path))
 
 
+def test_with_a_checkpoint_every_mean_must_be_the_optimizers(tmp_path):
+    class WarmingUp(FedAdam):
+        def aggregate_train(self, server_round, replies):
+            return FedAvg.aggregate_train(self, server_round, replies)
+
+    both(WarmingUp)
+    with pytest.raises(PlanError, match="averages replies without its optimizer in round 1"):
+        Project().start(serverless(WarmingUp(), checkpoint=tmp_path))
+
+
+@EVERYWHERE
+@pytest.mark.parametrize("more", [-2, 2])
+def test_a_start_of_the_project_decides_on_the_number_of_rounds(more, over_peers):
+    class Longer(FedAvg):
+        def start(self, grid, initial_arrays, rounds):
+            return super().start(grid, initial_arrays, num_rounds=rounds + more)
+
+    ours, _ = both(Longer, over_peers, rounds=4)
+    assert (ours.plan.num_rounds, ours.served_round) == (4 + more, 4 + more)
+
+
 @pytest.mark.parametrize("last", [1, 2, 3, 4, 5])
 @pytest.mark.parametrize("killed", [False, True], ids=["ended", "killed"])
 def test_a_run_resumes_with_the_model_of_its_strategy(last, killed, tmp_path):

@@ -172,8 +172,10 @@ def test_a_server_of_the_project_may_have_its_own_loop():
     assert_same(Project().serve(strategy, Short), Project().serve(FedAvg(), Short))
     assert strategy.gossip_result.plan.num_rounds == 2
     assert type(plain) is FedAvg
+    longer = Project(rounds=1).serve(serverless(FedAvg()), Short)
+    assert_same(longer, Project().serve(FedAvg(), Short))
     with pytest.raises(PlanError, match="trains in round 2, but num_rounds is 1"):
-        Project(rounds=1).serve(serverless(FedAvg()), Short)
+        Project(rounds=1).serve(serverless(FedAvg(), topology="ring"), Short)
 
 
 @pytest.mark.parametrize("skipped", [{1}, {3, 4, 5}])

@@ -6,6 +6,7 @@ it does not matter whether it calls them through ``super()``, a wrapped strategy
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -22,6 +23,9 @@ from .sums import SumOfReplies
 
 Method = Callable[..., Any]
 """Is called as ``method(original, strategy, *args, **kwargs)``."""
+
+_WRAPPER_FRAMES = 3
+"""Those of ``_mean_arrays``, of our wrapper, and of the wrapped function."""
 
 _methods: list[tuple[object, type, str, Method]] = []
 
@@ -138,14 +142,18 @@ def _weights(
     return (rounds.pop(), weights) if len(rounds) == 1 else None
 
 
-def _mean_arrays(models: TrainedModels, weights: dict[int, float]) -> list[SumOfReplies]:
+def _mean_arrays(models: TrainedModels, weights: dict[int, float]) -> list[Any]:
+    """Return the arrays of a mean; real ones, unless Flower's own code passes them on."""
     total = sum(weights.values())
     shares = {place: weight / total for place, weight in weights.items()}
     specs = (tensor.spec for tensor in models.tensors(max(shares, key=shares.__getitem__)))
-    return [
+    sums = [
         SumOfReplies(models, spec, shares, np.result_type(spec.dtype, 1.0), is_mean=True)
         for spec in specs
     ]
+    caller = sys._getframe(_WRAPPER_FRAMES).f_globals
+    is_flowers = str(caller.get("__name__")).startswith("flwr.")
+    return sums if is_flowers else [one.numbers() for one in sums]
 
 
 def _reply_in(arrays: Sequence[Any]) -> tuple[TrainedModels, int] | None:

@@ -110,7 +110,9 @@ class SumOfReplies(NDArrayOperatorsMixin):
         if found is None:
             return getattr(ufunc, method)(*_with_numbers(inputs), **_with_numbers(kwargs))
         if "out" not in kwargs:
-            return found
+            # Dividing the sum of all replies completes a mean, and not all code takes a stand-in.
+            is_complete = ufunc is np.true_divide and len(found.weights) == len(found.models.forms)
+            return found.numbers() if is_complete and _is_mean(found) else found
         (out,) = kwargs["out"]
         if not np.can_cast(found.dtype, out.dtype, "same_kind"):
             raise TypeError(f"Cannot cast ufunc output from {found.dtype} to {out.dtype}")

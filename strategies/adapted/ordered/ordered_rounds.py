@@ -28,7 +28,7 @@ from ..arrays.sealed import TrainedModels, Weights, shares_of
 from ..facade import Serverless
 from ..refusals import Refusals
 from ..rounds import Reply, Sent, records_of
-from ..server_steps import STEPS_AT_NODES
+from ..server_steps import STEPS_AT_NODES, check_stepped
 from .ending import save_at_nodes, served_model
 from .known_models import KnownModels
 from .model_store import ModelRef, ModelStore
@@ -264,6 +264,8 @@ class OrderedRounds:
             self._refusals.refuse(deed, round, f"The reason: {str(error).rstrip('.')}.")
 
     def _order_mean(self, round: int, names: Names, means: _Means, weights: Weights) -> Any:
+        if self._strategy.optimizer:
+            check_stepped(self._refusals, round)
         key = shares_of(weights)
         ref = means.get(key) or self._store.add_mean(round, weights, names)
         means[key] = ref
