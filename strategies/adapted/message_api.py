@@ -92,8 +92,6 @@ class MessageApiStrategy(Facade):
         if has_own:
             result.arrays = record_with(dict(theirs.arrays.items()))
         resumed = driven.run.spec.resumed
-        if not (theirs.arrays or resumed or "start" in traits.overridden):
-            result.arrays = theirs.arrays  # no round has counted, so Flower returns no model
         for name in METRICS:
             earlier = {
                 t: one for t, one in getattr(result, name).items() if resumed and t <= resumed

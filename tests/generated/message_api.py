@@ -244,14 +244,16 @@ def run(decisions, grid, adapt):
         return MetricRecord({"loss": decisions.central_loss(round, arrays.to_numpy_ndarrays())})
 
     recipe = decisions.recipe
+    initial = as_record(initial_model(recipe))
     result = adapt(_strategy(decisions)).start(
         grid=grid,
-        initial_arrays=as_record(initial_model(recipe)),
+        initial_arrays=initial,
         num_rounds=recipe.rounds,
         train_config=ConfigRecord({"epochs": 1}),
         evaluate_fn=evaluate_fn if recipe.evaluate_fn else None,
     )
-    found = {"model": plain(result.arrays)}
+    # If no round has counted, Flower's loop returns no arrays, and serverless the initial ones.
+    found = {"model": plain(result.arrays or initial)}
     for name in ("train_metrics_client", "evaluate_metrics_client", "evaluate_metrics_server"):
         found[name] = {round: dict(one) for round, one in getattr(result, f"{name}app").items()}
     return found
