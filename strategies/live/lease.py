@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from collections import deque
 from collections.abc import Sequence
 from copy import copy
@@ -14,6 +15,7 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, MessageType, Metadata, 
 from ...server_free.flower_internals import message_with, pack
 from ...server_free.leases.messages import LeaseRequest
 from ...server_free.messages import INITIAL_RECORD, MAX_SECONDS, RECORD, JoinReply
+from ...server_free.peers.addresses import parse_host_port
 from .terms import Terms
 
 
@@ -28,6 +30,15 @@ class Site(NamedTuple):
     def peer(self) -> tuple[str, str]:
         """The address and the certificate of its peer."""
         return self.join_reply.peer, self.join_reply.certificate
+
+    def is_down(self, timeout_s: float) -> bool:
+        """Return whether the port of its peer accepts no connection."""
+        address = parse_host_port(self.join_reply.peer, "the address of a peer")
+        try:
+            socket.create_connection((address.host, address.port), timeout_s).close()
+        except OSError:
+            return True
+        return False
 
 
 class Parcel(NamedTuple):

@@ -6,6 +6,7 @@ import math
 import threading
 import time
 from collections.abc import Collection, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from logging import DEBUG, INFO
 
@@ -29,7 +30,8 @@ _UNCALLED = (
     "or start 'flwr-gossip relay' and give the strategy relay=\"HOST:PORT\"."
 )
 
-_LOOK_S = 0.5
+_LOOK_S = 2.0
+"""Seconds between two looks at the sites whose leases are missing."""
 
 _ABANDONED = LeaseReply(ending="cut", reason="the node is absent", taken=MAX_COUNT)
 
@@ -117,9 +119,17 @@ class Leases:
                 return
             self.mailbox.check()
             with self._lock:
-                names = [one.site.name for one in self._leases.values() if not one.has_begun]
-            text = f"the SuperNodes may work for another run: still waiting for {listed(names)}"
-            waiting.update(text)
+                leases = {id: self._leases[id] for id in gate.awaited & self._leases.keys()}
+                missing = {id: one.site for id, one in leases.items() if not one.has_begun}
+            names = listed([site.name for site in missing.values()])
+            waiting.update(f"the SuperNodes may work for another run: still waiting for {names}")
+            # Flower takes a minute to miss a machine that has died since its last lease. Behind a
+            # relay, a closed port says nothing.
+            if self._num_rounds and len(missing) < len(leases) and not self.terms.has_relays:
+                down = _down_among(missing, self.terms.peer_timeout_s)
+                with self._lock:
+                    gate.awaited.difference_update(down)
+                    self._advance()
 
     def accept(self, node_id: int) -> bool:
         """Return whether a message for this node goes over its lease."""
@@ -293,6 +303,12 @@ class Leases:
 
 def _gate_for(node_ids: set[int], terms: Terms) -> Gate:
     return Gate(node_ids, terms.longest_wait_s, time.monotonic() + terms.turn_s)
+
+
+def _down_among(sites: Mapping[int, Site], timeout_s: float) -> list[int]:
+    with ThreadPoolExecutor(16) as pool:
+        answers = pool.map(lambda site: site.is_down(timeout_s), sites.values())
+        return [node_id for node_id, is_down in zip(sites, answers, strict=True) if is_down]
 
 
 def _read_reply(reply: Message) -> LeaseReply:

@@ -50,7 +50,8 @@ class Deployment(Runtime):
         self._relays = open_relays(settings.relay or (), roster)
         if can_lease(roster):
             tokens = self._relays.tokens if self._relays else {}
-            terms = Terms(spec.timeout_s, settings.peer_timeout, settings.rounds_per_message)
+            length = settings.rounds_per_message
+            terms = Terms(spec.timeout_s, settings.peer_timeout, length, bool(tokens))
             self._leases = open_leases(roster.grid, spec.identity, tokens, terms)
         self._hold_leases(spec, started=())
         if self._relays:

@@ -16,6 +16,7 @@ import pytest
 
 from common.reference import dense
 from harness.local_flower import superlink, supernode, supernodes
+from harness.local_processes import Program, read, wait_until
 from integration.app.gossip_cases.task import initial, local_update, to_vector
 from integration.cases import (
     CLOSE,
@@ -70,6 +71,10 @@ FAILING = Case(
 )
 
 
+def messages_of(supernode: Program) -> int:
+    return read(supernode.log).count("Received successfully")
+
+
 @pytest.fixture(scope="module")
 def runs() -> Iterator[tuple[Played, Played]]:
     with superlink() as link, ExitStack() as stack, ThreadPoolExecutor(1) as beside:
@@ -78,6 +83,9 @@ def runs() -> Iterator[tuple[Played, Played]]:
 
         def watch(line: str) -> None:
             if "[ROUND" in line and whole.done() and nodes[2].running:
+                # Not while it uploads a reply: Flower's grid would wait three minutes for that.
+                before = messages_of(nodes[2])
+                assert wait_until(lambda: messages_of(nodes[2]) > before, 400.0)
                 kill_all(nodes[2])
                 config = {"partition-id": 2, "num-partitions": NODES}
                 stack.enter_context(supernode(link, config, name="node-2-again", peer=True))

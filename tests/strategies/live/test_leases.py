@@ -396,6 +396,31 @@ def test_a_node_returns_although_flower_has_lost_the_message_of_its_lease(monkey
     assert result.plan.active(result.plan.num_rounds) == (0, 1)
 
 
+@pytest.mark.slow
+def test_new_leases_do_not_wait_for_a_machine_that_has_died(monkeypatch, caplog) -> None:
+    """Flower has not noticed it yet, so the node is online and never replies."""
+    monkeypatch.setattr("flwr_gossip.strategies.live.leases._LOOK_S", 0.05)
+    monkeypatch.setattr("flwr_gossip.strategies.nodes.messenger._GRACE_S", 0.1)
+
+    class Dying(Flower):
+        is_dead = False
+
+        def _pull(self, wanted: Any) -> list[Message]:
+            lost = self.ids[1] if self.is_dead else None
+            return [one for one in super()._pull(wanted) if one.metadata.src_node_id != lost]
+
+    def die(round: int, result: GossipResult) -> None:
+        if round == 1:
+            grid.is_dead = True
+            grid.hosts[1].stop()
+
+    with deployment(quadratic_app(), kind=Dying) as grid:
+        strategy = Gossip("complete", peer_timeout=1.0, rounds_per_message=1, fraction_evaluate=0.0)
+        result = strategy.start(grid, initial("float64"), 2, TIMEOUT_S, on_round=die)
+    assert "node 1's peer at" in result.failures[1][0]
+    assert "released" not in caplog.text
+
+
 @pytest.mark.parametrize("max_workers", [1, 2])
 @pytest.mark.slow_but_first
 def test_a_grid_with_fewer_workers_than_nodes_has_no_leases(max_workers: int) -> None:
