@@ -37,6 +37,8 @@ class Gate:
     """The limit for all waits together, from the first lease that has begun."""
     deadline: float
     """The time at which the wait ends even if none has."""
+    transfer_s: float = 0.0
+    """The time by which the initial arrays may delay a lease. It adds to the patience."""
     opened: threading.Event = field(default_factory=threading.Event)
     _patience_s: float = field(default_factory=lambda: PATIENCE_S)
     _release_at: float | None = None
@@ -55,7 +57,8 @@ class Gate:
         if self._give_up_at is None:
             self._give_up_at = now + self.longest_s
         if self._release_at is None:
-            self._release_at = now + self._patience_s * self._random.uniform(1.0, 2.0)
+            patience_s = self._patience_s * self._random.uniform(1.0, 2.0)
+            self._release_at = now + self.transfer_s + patience_s
         if now >= self._give_up_at:
             return Step.GIVE_UP
         if now < self._release_at:

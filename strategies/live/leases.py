@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from logging import DEBUG, INFO
 
-from flwr.app import ConfigRecord, Error, Message
+from flwr.app import ArrayRecord, ConfigRecord, Error, Message
 
 from ...server_free.errors import GossipError, WireError
 from ...server_free.flower_internals import ErrorCode, unpack_reply
@@ -32,6 +32,8 @@ _UNCALLED = (
 
 _LOOK_S = 2.0
 """Seconds between two looks at the sites whose leases are missing."""
+
+_SLOW_BYTES_PER_S = 1e6
 
 _ABANDONED = LeaseReply(ending="cut", reason="the node is absent", taken=MAX_COUNT)
 
@@ -86,7 +88,7 @@ class Leases:
                     lease.expire(Lease(site))
             if not self._has_begun:
                 self._has_begun = True
-                self._gate = _gate_for(set(sites), self.terms)
+                self._gate = _gate_for(sites, self.terms)
             self._advance()
 
     def begin_rounds(self, num_rounds: int, sites: Mapping[int, Site]) -> None:
@@ -107,7 +109,8 @@ class Leases:
                     lease.expire(Lease(sites[node_id]) if node_id in sites else None)
             # A node that still works on an earlier message follows when it is done.
             busy = {node_id for node_id, lease in self._leases.items() if lease.running}
-            self._gate = _gate_for(sites.keys() - busy, self.terms)
+            awaited = {node_id: site for node_id, site in sites.items() if node_id not in busy}
+            self._gate = _gate_for(awaited, self.terms)
             self.hold(sites)
 
     def wait_for_turn(self) -> None:
@@ -262,8 +265,8 @@ class Leases:
             text = "No ClientApp has started yet on %s, which may work for another run. %s"
             log(INFO, text, listed(missing), "The other nodes are released, and asked again.")
             not_before = now + gate.delay_s()
-            for lease in begun:
-                lease.expire(Lease(lease.site, not_before))
+            for lease in begun:  # each attempt would send the initial arrays once more
+                lease.expire(Lease(lease.site._replace(initial=None), not_before))
         elif step is not Step.WAIT:
             if step is Step.GIVE_UP:
                 log(INFO, "The run begins its next round without waiting for %s.", listed(missing))
@@ -301,8 +304,10 @@ class Leases:
         self.changed.set()
 
 
-def _gate_for(node_ids: set[int], terms: Terms) -> Gate:
-    return Gate(node_ids, terms.longest_wait_s, time.monotonic() + terms.turn_s)
+def _gate_for(sites: Mapping[int, Site], terms: Terms) -> Gate:
+    initial = next((site.initial for site in sites.values() if site.initial), ArrayRecord())
+    transfer_s = sum(len(array.data) for array in initial.values()) / _SLOW_BYTES_PER_S
+    return Gate(set(sites), terms.longest_wait_s, time.monotonic() + terms.turn_s, transfer_s)
 
 
 def _down_among(sites: Mapping[int, Site], timeout_s: float) -> list[int]:

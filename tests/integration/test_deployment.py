@@ -151,14 +151,11 @@ def readers_of(round: int) -> tuple[int, ...]:
     return plan.active(min(round + 1, plan.num_rounds))
 
 
-def test_the_superlink_counts_only_the_first_and_the_final_models(whole: Played) -> None:
-    """Its count includes the app itself.
-
-    The SuperLink stores equal objects only once, so it counts equal final models as one.
-    """
-    initial, final = NODES * 4 * LARGE, WHOLE.options["num_active"] * 4 * LARGE
+def test_the_superlink_counts_only_the_first_models(whole: Played) -> None:
+    """Its count includes the app itself. The final model comes over a lease."""
+    initial = NODES * 4 * LARGE
     seen = whole.run.bytes_to_nodes + whole.run.bytes_from_nodes
-    assert initial < seen < initial + final + 0.25 * 4 * LARGE
+    assert initial < seen < initial + 0.25 * 4 * LARGE
 
 
 # --- what fails -------------------------------------------------------------------------------
