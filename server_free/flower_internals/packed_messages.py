@@ -100,15 +100,16 @@ def unpack_reply(data: bytes, asked: Message) -> Message:
     """
     head, body = _read(data)
     reply = Message(body, reply_to=asked)
+    metadata = reply.metadata
     try:
         own = msgspec.convert(head.metadata, _ReplyFields)
-        reply.metadata.group_id = own.group_id
-        reply.metadata.message_type = own.message_type
+        metadata.group_id = own.group_id
+        metadata.message_type = own.message_type
     except (msgspec.MsgspecError, ValueError) as error:
         raise _invalid(error) from None
     if math.isfinite(own.created_at + own.ttl):
-        reply.metadata.created_at = own.created_at
-        reply.metadata.ttl = own.ttl
+        metadata.created_at = own.created_at
+        metadata.ttl = own.ttl
     return reply
 
 

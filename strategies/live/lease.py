@@ -125,10 +125,11 @@ class Lease:
         if self.site.initial is not None:
             content[INITIAL_RECORD] = self.site.initial
         message = Message(content, node_id, MessageType.TRAIN)
+        metadata = message.metadata
         # It must outlive all messages of its last round.
-        message.metadata.ttl = min(message.metadata.ttl + 16 * terms.timeout_s, MAX_SECONDS)
+        metadata.ttl = min(metadata.ttl + 16 * terms.timeout_s, MAX_SECONDS)
         self.phase = Phase.ASKED
-        self._asked = message.metadata  # the grid gives it an id
+        self._asked = metadata  # the grid gives it an id
         return message
 
     def is_ended_by(self, reply: Message) -> bool:

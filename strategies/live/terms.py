@@ -20,7 +20,7 @@ class Terms:
     peer_timeout_s: float
     num_rounds: int | None
     """The option ``rounds_per_message``."""
-    has_relays: bool
+    has_relays: bool = False
 
     @property
     def lease_s(self) -> float:

@@ -15,6 +15,7 @@ from common.apps import (
     SHAPES,
     Calls,
     Vector,
+    by_flower,
     initial,
     local_update,
     over_grpc,
@@ -159,7 +160,7 @@ def test_the_codec_follows_the_speed_of_the_network(
     options: dict[str, Any] = {"codec": "auto", "seed": 3, "rounds_per_message": 3}
     if strategy is Teleportation:
         options |= {"num_active": 3}
-    with peers(4) as hosts:
+    with peers(4) as hosts, by_flower():  # the grid changes the replies
         deployed = {"grid": over_grpc(hosts), "grid_type": SlowTransfers}
         run(strategy(**options, checkpoint=tmp_path / "checkpoint"), 4, rounds=6, **deployed)
         resumed = strategy(**options, resume=tmp_path / "checkpoint")
@@ -174,7 +175,7 @@ def test_the_codec_follows_the_speed_of_the_network(
 
 
 def test_compression_is_recommended_once(caplog: pytest.LogCaptureFixture) -> None:
-    with peers(2) as hosts:
+    with peers(2) as hosts, by_flower():
         strategy = Gossip(rounds_per_message=3)
         result, _ = run(strategy, 2, rounds=12, grid=over_grpc(hosts), grid_type=SlowTransfers)
     assert caplog.text.count('a transfer takes 2 s: codec="auto" would choose bf16.') == 1
