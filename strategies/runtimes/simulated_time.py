@@ -408,7 +408,9 @@ class RunClock:
 def lease_times(spec: RunSpec) -> LeaseTimes:
     """Return the times of the leases that a deployment of this run would have."""
     settings = spec.settings
-    terms = Terms(spec.timeout_s, settings.peer_timeout, settings.rounds_per_message)
+    terms = Terms(
+        spec.timeout_s, settings.peer_timeout, settings.rounds_per_message, has_relays=False
+    )
     return LeaseTimes(terms.lease_s, terms.num_rounds)
 
 
