@@ -22,8 +22,8 @@ from ...server_free.flower_internals import set_message_id
 from ...server_free.messages import RECORD
 from ...server_free.peers.tunnel.tickets import Token
 from ...server_free.support.platforms import machine_bytes
-from .lease import Parcel
-from .mailbox import ATTRIBUTE, Mailbox
+from .lease import PackedMessage
+from .reply_box import ATTRIBUTE, ReplyBox
 from .terms import Terms
 
 if TYPE_CHECKING:
@@ -49,19 +49,19 @@ class LiveGrid:
 
         self._grid = grid
         self._flower = FlowersWay(grid)
-        self._mailbox = Mailbox()
+        self._box = ReplyBox()
         self._direct: set[str] = set()  # the unanswered messages that Flower carries
         self._is_ended = False
         self._close: Callable[[], object] | None = getattr(grid, "close", None)
         lines = Lines(identity, tokens, terms.call_s, max_bytes=machine_bytes())
-        self.leases = Leases(lines, self._mailbox, terms)
+        self.leases = Leases(lines, self._box, terms)
         self._keeper = Keeper(self.leases, self._flower)
         self._replacements: dict[str, Any] = {
             "push_messages": self.push_messages,
             "pull_messages": self.pull_messages,
             "send_and_receive": self.send_and_receive,
             "get_node_ids": self._flower.recent_node_ids,
-            ATTRIBUTE: self._mailbox,
+            ATTRIBUTE: self._box,
         }
         if self._close:
             self._replacements["close"] = self.close
@@ -86,10 +86,10 @@ class LiveGrid:
         return ids
 
     def _send(self, message: Message) -> str:
-        message_id = self._mailbox.new_id()
+        message_id = self._box.new_id()
         set_message_id(message, message_id)
-        parcel = Parcel.of(message)
-        self._mailbox.add(parcel.bare, is_of_project=RECORD not in message.content)
+        parcel = PackedMessage.of(message)
+        self._box.add(parcel.bare, is_of_project=RECORD not in message.content)
         self.leases.send(parcel)
         return message_id
 
@@ -101,14 +101,14 @@ class LiveGrid:
     ) -> Iterable[Message]:
         """Return the replies that have arrived; the arguments differ between Flower's releases."""
         given = reply_to_message_ids if message_ids is None else message_ids
-        leased = self._mailbox.ids()
+        leased = self._box.ids()
         # Flower must not be asked for all replies: those to the leases' messages are among them.
         wanted = [*leased, *self._direct.copy()] if given is None else list(given)
-        direct = [one for one in wanted if not self._mailbox.has_issued(one)]
+        direct = [one for one in wanted if not self._box.has_issued(one)]
         replies = list(self._flower.pull_messages(direct)) if direct else []
         self._direct.difference_update(one.metadata.reply_to_message_id for one in replies)
-        replies += self._mailbox.take([one for one in wanted if one in leased])
-        if self._is_ended and not self._mailbox.ids_of_project():
+        replies += self._box.take([one for one in wanted if one in leased])
+        if self._is_ended and not self._box.ids_of_project():
             self._restore()
         return replies
 
@@ -128,7 +128,7 @@ class LiveGrid:
             if not wanted or now >= deadline:
                 return replies
             pause = min(_SLOW_S, pause * 1.3)
-            self._mailbox.wait(wanted, min(pause, deadline - now))
+            self._box.wait(wanted, min(pause, deadline - now))
 
     def close(self) -> None:
         """End the leases at once, and close the grid, which may wait for its clients."""
@@ -144,17 +144,17 @@ class LiveGrid:
         """
         self._is_ended = True
         try:
-            self.leases.end(kept=self._mailbox.ids_of_project())
+            self.leases.end(kept=self._box.ids_of_project())
             self._keeper.finish(_END_S)
         finally:
-            if not self._mailbox.ids_of_project():
+            if not self._box.ids_of_project():
                 self._restore()
 
     def _restore(self) -> None:
         own = vars(self._grid)
         with _lock:
             # A later run may have put its methods on top. Ours then pass all calls on.
-            if own.get(ATTRIBUTE) is self._mailbox:
+            if own.get(ATTRIBUTE) is self._box:
                 for name in self._replacements:
                     own.pop(name, None)
                 own.update(self._replaced)

@@ -16,7 +16,7 @@ from flwr.serverapp import Grid
 from ...server_free.flower_internals import ErrorCode, unavailable, unpack
 from ...server_free.peers.orders.lines import Unanswered
 from ..nodes.pending_messages import PendingMessages
-from .lease import Parcel
+from .lease import PackedMessage
 from .leases import Leases
 
 _FAST_S, _CHANGING_S, _SLOW_S = 0.005, 0.2, 0.5
@@ -97,7 +97,7 @@ class Keeper:
             try:
                 work()
             except BaseException as error:  # Flower's grid may raise SystemExit
-                self._leases.mailbox.fail(error)
+                self._leases.box.fail(error)
             if not self._is_stopped:
                 self.stop(0.0)
             with self._stepped:
@@ -125,13 +125,13 @@ class Keeper:
             most = _CHANGING_S if leases.is_changing or self._forwarded else _SLOW_S
             pause = _FAST_S if leases.changed.wait(pause) else min(most, pause * 1.5)
 
-    def _push(self, requests: list[Message], parcels: list[Parcel]) -> None:
+    def _push(self, requests: list[Message], parcels: list[PackedMessage]) -> None:
         copies = [unpack(b"".join(parcel.pieces)) for parcel in parcels]
         refused = self._pending.push([*copies, *requests])
         for copy, parcel in zip(copies, parcels, strict=True):
             if copy in refused:
                 error = Error(ErrorCode.NODE_UNAVAILABLE, _REFUSED)
-                self._leases.mailbox.put_error(parcel.bare, error)
+                self._leases.box.put_error(parcel.bare, error)
             else:
                 self._forwarded[copy.metadata.message_id] = parcel.bare
         for request in requests:
@@ -144,6 +144,6 @@ class Keeper:
             if asked is None:
                 self._leases.add_reply(reply)
             elif reply.has_error():
-                self._leases.mailbox.put_error(asked, reply.error)
+                self._leases.box.put_error(asked, reply.error)
             else:  # its sender knows the message by another id than Flower
-                self._leases.mailbox.put(Message(reply.content, reply_to=asked))
+                self._leases.box.put(Message(reply.content, reply_to=asked))

@@ -19,7 +19,7 @@ from ...server_free.peers.addresses import parse_host_port
 from .terms import Terms
 
 
-class Site(NamedTuple):
+class LeaseSite(NamedTuple):
     """A node's name for the log, its reply to the join request, and the arrays that it lacks."""
 
     name: str
@@ -41,7 +41,7 @@ class Site(NamedTuple):
         return False
 
 
-class Parcel(NamedTuple):
+class PackedMessage(NamedTuple):
     """A message for a node: without its content, and packed.
 
     If it has ``initial`` arrays, ``short`` is packed without them; see :class:`.LeaseRequest`.
@@ -53,7 +53,7 @@ class Parcel(NamedTuple):
     short: Sequence[bytes] = ()
 
     @classmethod
-    def of(cls, message: Message) -> Parcel:
+    def of(cls, message: Message) -> PackedMessage:
         """Return the message as it is now."""
         parcel = cls(message_with(RecordDict(), copy(message.metadata)), pack(message))
         if INITIAL_RECORD not in message.content:
@@ -83,11 +83,11 @@ class Phase(Enum):
 class Lease:
     """A node takes one message at a time, as a SuperNode does, so the others wait here."""
 
-    site: Site
+    site: LeaseSite
     not_before: float = 0.0
     phase: Phase = Phase.DUE
-    waiting: deque[Parcel] = field(default_factory=deque)
-    running: Parcel | None = None
+    waiting: deque[PackedMessage] = field(default_factory=deque)
+    running: PackedMessage | None = None
     num_sent: int = 0
     is_expired: bool = False
     """True if it ends as soon as no message is running."""
@@ -146,7 +146,7 @@ class Lease:
         self.site = self.site._replace(initial=None)  # the client gives its copy away
         return b"".join(parcel.short)
 
-    def finish(self) -> Parcel | None:
+    def finish(self) -> PackedMessage | None:
         """Return the running message, which no longer is."""
         running, self.running = self.running, None
         return running

@@ -20,8 +20,8 @@ from ...server_free.peers.orders.lines import Arrived, Gone, Lines, Report
 from ...server_free.peers.orders.ways import PeerAddress
 from ...server_free.support.logs import WaitLog, brief, listed, log, warn_once
 from .gate import Gate, Step
-from .lease import Lease, Parcel, Phase, Site
-from .mailbox import Mailbox
+from .lease import Lease, LeaseSite, PackedMessage, Phase
+from .reply_box import ReplyBox
 from .terms import LEASE_S, Terms
 
 _UNCALLED = (
@@ -46,7 +46,7 @@ class Leases:
     """
 
     lines: Lines
-    mailbox: Mailbox
+    box: ReplyBox
     terms: Terms
     changed: threading.Event = field(default_factory=threading.Event)
     """Set when there is something to send through Flower, or to expect from it."""
@@ -56,14 +56,14 @@ class Leases:
     _has_begun: bool = False
     _due_at: float = math.inf
     _num_rounds: int = 0  # of the current leases
-    _for_flower: list[Parcel] = field(default_factory=list)
-    _uncalled: dict[int, tuple[Site, float]] = field(default_factory=dict)  # with the time
+    _for_flower: list[PackedMessage] = field(default_factory=list)
+    _uncalled: dict[int, tuple[LeaseSite, float]] = field(default_factory=dict)  # with the time
     _cut: set[int] = field(default_factory=set)  # their next message goes through Flower
     _logged: set[str] = field(default_factory=set)
 
     # ----- called by the run
 
-    def hold(self, sites: Mapping[int, Site], removed: Collection[int] = ()) -> None:
+    def hold(self, sites: Mapping[int, LeaseSite], removed: Collection[int] = ()) -> None:
         """Give a lease to each of the ``sites`` that can have one.
 
         Other nodes keep a lease that works, unless they are ``removed``.
@@ -75,7 +75,7 @@ class Leases:
                     # Flower may have lost the lease's message or its reply. The requests to join
                     # again must not wait behind that.
                     self.lines.end(node_id)
-                    _settle_running(self.mailbox, other, _ABANDONED)
+                    _settle_running(self.box, other, _ABANDONED)
                     self._remove(node_id, None)
                 elif node_id in removed:
                     other.expire(None)
@@ -91,7 +91,7 @@ class Leases:
                 self._gate = _gate_for(sites, self.terms)
             self._advance()
 
-    def begin_rounds(self, num_rounds: int, sites: Mapping[int, Site]) -> None:
+    def begin_rounds(self, num_rounds: int, sites: Mapping[int, LeaseSite]) -> None:
         """Renew all leases before these rounds, if that is due; only ``sites`` get a new one."""
         with self._lock:
             now, most = time.monotonic(), self.terms.num_rounds or math.inf
@@ -120,7 +120,7 @@ class Leases:
             gate = self._gate
             if gate is None or gate.opened.wait(_LOOK_S):
                 return
-            self.mailbox.check()
+            self.box.check()
             with self._lock:
                 leases = {id: self._leases[id] for id in gate.awaited & self._leases.keys()}
                 missing = {id: one.site for id, one in leases.items() if not one.has_begun}
@@ -140,8 +140,8 @@ class Leases:
             self._cut.discard(node_id)
             return node_id in self._leases
 
-    def send(self, parcel: Parcel) -> None:
-        """Send a message for which :meth:`accept` was true; its reply comes to the mailbox."""
+    def send(self, parcel: PackedMessage) -> None:
+        """Send a message for which :meth:`accept` was true; its reply comes to the reply box."""
         node_id = parcel.bare.metadata.dst_node_id
         with self._lock:
             lease = self._leases.get(node_id)
@@ -165,7 +165,7 @@ class Leases:
     def end(self, kept: Collection[str]) -> None:
         """End all leases. Only the messages with the ids ``kept`` are still answered."""
         with self._lock:
-            self.mailbox.forget(self.mailbox.ids().difference(kept))
+            self.box.forget(self.box.ids().difference(kept))
             self._gate = None
             for lease in self._leases.values():
                 lease.expire(None)
@@ -185,7 +185,7 @@ class Leases:
         with self._lock:
             return any(lease.is_changing for lease in self._leases.values())
 
-    def for_flower(self) -> tuple[list[Message], list[Parcel]]:
+    def for_flower(self) -> tuple[list[Message], list[PackedMessage]]:
         """Return the messages that begin leases now, and those that take Flower's way after all."""
         with self._lock:
             self._advance()
@@ -195,7 +195,7 @@ class Leases:
                     invitation = self.lines.invite(node_id, PeerAddress.of(lease.site.join_reply))
                     requests.append(lease.ask(node_id, invitation, self.terms))
             parcels, self._for_flower = self._for_flower, []
-            return requests, [one for one in parcels if self.mailbox.is_wanted(one.id)]
+            return requests, [one for one in parcels if self.box.is_wanted(one.id)]
 
     def add_event(self, event: Arrived | Report | Gone) -> None:
         """Take in what has come from a node's peer."""
@@ -212,7 +212,7 @@ class Leases:
                 asked = lease.running.bare
                 if event.is_final:
                     lease.finish()
-                _deliver(self.mailbox, event.data, asked, event.is_final)
+                _deliver(self.box, event.data, asked, event.is_final)
                 self._advance_one(event.node, lease)
 
     def add_reply(self, reply: Message) -> None:
@@ -225,11 +225,11 @@ class Leases:
             problem = self.lines.problem(node_id) if lease.phase is Phase.ASKED else ""
             self.lines.end(node_id)
             if reply.has_error():
-                _pass_on_error(self.mailbox, lease, reply.error)
+                _pass_on_error(self.box, lease, reply.error)
                 self._remove(node_id, lease.successor)
                 return
             told = _read_reply(reply)
-            _settle_running(self.mailbox, lease, told)
+            _settle_running(self.box, lease, told)
             if told.ending == "uncalled":
                 self._uncalled[node_id] = lease.site, time.monotonic()
                 name = lease.site.name
@@ -244,7 +244,7 @@ class Leases:
 
     # ----- with the lock held
 
-    def _may_lease(self, node_id: int, site: Site) -> bool:
+    def _may_lease(self, node_id: int, site: LeaseSite) -> bool:
         if node_id in self._uncalled and self._uncalled[node_id][0].peer != site.peer:
             del self._uncalled[node_id]
         return self.is_live(node_id)
@@ -283,7 +283,7 @@ class Leases:
         elif lease.is_expired:
             self._hang_up(node_id, lease)
         elif self._gate is None:
-            while lease.waiting and not self.mailbox.is_wanted(lease.waiting[0].id):
+            while lease.waiting and not self.box.is_wanted(lease.waiting[0].id):
                 lease.waiting.popleft()
             if lease.waiting:
                 self.lines.send(node_id, lease.take_next())
@@ -304,13 +304,13 @@ class Leases:
         self.changed.set()
 
 
-def _gate_for(sites: Mapping[int, Site], terms: Terms) -> Gate:
+def _gate_for(sites: Mapping[int, LeaseSite], terms: Terms) -> Gate:
     initial = next((site.initial for site in sites.values() if site.initial), ArrayRecord())
     transfer_s = sum(len(array.data) for array in initial.values()) / _SLOW_BYTES_PER_S
     return Gate(set(sites), terms.longest_wait_s, time.monotonic() + terms.turn_s, transfer_s)
 
 
-def _down_among(sites: Mapping[int, Site], timeout_s: float) -> list[int]:
+def _down_among(sites: Mapping[int, LeaseSite], timeout_s: float) -> list[int]:
     with ThreadPoolExecutor(16) as pool:
         answers = pool.map(lambda site: site.is_down(timeout_s), sites.values())
         return [node_id for node_id, is_down in zip(sites, answers, strict=True) if is_down]
@@ -327,17 +327,17 @@ def _read_reply(reply: Message) -> LeaseReply:
         return LeaseReply(ending="uncalled", reason=str(error), taken=MAX_COUNT)
 
 
-def _deliver(mailbox: Mailbox, data: bytes, asked: Message, is_final: bool = True) -> None:
+def _deliver(box: ReplyBox, data: bytes, asked: Message, is_final: bool = True) -> None:
     try:
         reply = unpack_reply(data, asked)
     except WireError as error:
-        mailbox.put_error(asked, Error(ErrorCode.UNKNOWN, f"its reply is invalid: {error}"))
+        box.put_error(asked, Error(ErrorCode.UNKNOWN, f"its reply is invalid: {error}"))
         return
     if is_final or reply.has_content():
-        mailbox.put(reply, is_final)
+        box.put(reply, is_final)
 
 
-def _settle_running(mailbox: Mailbox, lease: Lease, told: LeaseReply) -> None:
+def _settle_running(box: ReplyBox, lease: Lease, told: LeaseReply) -> None:
     """Answer the message that was running when a client ended its lease, or let it wait again."""
     running = lease.finish()
     if running is None:
@@ -345,13 +345,13 @@ def _settle_running(mailbox: Mailbox, lease: Lease, told: LeaseReply) -> None:
     if told.taken < lease.num_sent:
         lease.waiting.appendleft(running)
     elif told.reply:
-        _deliver(mailbox, told.reply, running.bare)
+        _deliver(box, told.reply, running.bare)
     else:
         reason = f"its reply was lost when its lease ended: {brief(told.reason, MAX_TEXT)}"
-        mailbox.put_error(running.bare, Error(ErrorCode.REPLY_MESSAGE_UNAVAILABLE, reason))
+        box.put_error(running.bare, Error(ErrorCode.REPLY_MESSAGE_UNAVAILABLE, reason))
 
 
-def _pass_on_error(mailbox: Mailbox, lease: Lease, error: Error) -> None:
+def _pass_on_error(box: ReplyBox, lease: Lease, error: Error) -> None:
     """Give the error of a lease's own message to those that would have got it without a lease."""
     running = lease.finish()
     if running is not None:
@@ -361,4 +361,4 @@ def _pass_on_error(mailbox: Mailbox, lease: Lease, error: Error) -> None:
     else:  # a ClientApp that dies between two messages has lost nothing
         num_failed = int(running is not None or (lease.num_sent == 0 and bool(lease.waiting)))
     for _ in range(num_failed):
-        mailbox.put_error(lease.waiting.popleft().bare, error)
+        box.put_error(lease.waiting.popleft().bare, error)

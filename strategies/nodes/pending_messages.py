@@ -10,7 +10,7 @@ from flwr.app import Message
 from flwr.serverapp import Grid
 
 from ...server_free.flower_internals import announced_replies, unavailable
-from ..live.mailbox import mailbox_of
+from ..live.reply_box import reply_box_of
 
 _FAST_S, _SLOW_S = 0.02, 0.5
 """Bounds of the polling interval, in seconds. It grows while no replies arrive. A reply that
@@ -92,16 +92,16 @@ class PendingMessages:
             if now >= deadline:
                 return
             pause = _FAST_S if replies else min(_SLOW_S, pause * 1.3)
-            if mailbox := mailbox_of(self.grid):
-                mailbox.wait(self.messages.keys(), pause, interim=True)
+            if box := reply_box_of(self.grid):
+                box.wait(self.messages.keys(), pause, interim=True)
             else:
                 time.sleep(pause)
 
     def _drop(self, message_ids: list[str]) -> None:
         for message_id in message_ids:
             self.messages.pop(message_id, None)
-        if mailbox := mailbox_of(self.grid):
-            mailbox.forget(message_ids)
+        if box := reply_box_of(self.grid):
+            box.forget(message_ids)
 
     def _take(self, message_ids: Iterable[str]) -> list[Message]:
         wanted = list(message_ids)
@@ -109,8 +109,8 @@ class PendingMessages:
             return []
         with announced_replies(self.grid) as announced:
             pulled = list(self.grid.pull_messages(wanted))
-        if mailbox := mailbox_of(self.grid):  # after the replies, so that none is left behind
-            self._interim += mailbox.take_interim(wanted)
+        if box := reply_box_of(self.grid):  # after the replies, so that none is left behind
+            self._interim += box.take_interim(wanted)
         replies = []
         for reply in pulled:
             message = self.messages.pop(reply.metadata.reply_to_message_id, None)

@@ -16,7 +16,7 @@ from ...server_free.plans import Plan
 from ...server_free.reachability import targets
 from ...server_free.support.logs import log
 from ..live.grid import open_leases
-from ..live.lease import Site
+from ..live.lease import LeaseSite
 from ..live.terms import Terms
 from ..nodes.connections import Pair
 from ..nodes.messenger import Answers
@@ -146,11 +146,11 @@ class Deployment(Runtime):
         self._leases.hold(sites, [members[node].node_id for node in self._roster.removed])
         self._leases.wait_for_turn()
 
-    def _sites(self) -> dict[int, Site]:
+    def _sites(self) -> dict[int, LeaseSite]:
         """Return Flower node id -> site, for the live nodes."""
         members = {node: self._roster.members[node] for node in sorted(self._roster.live)}
         return {
-            one.node_id: Site(f"node {node} ({one.identity})", one.join_reply)
+            one.node_id: LeaseSite(f"node {node} ({one.identity})", one.join_reply)
             for node, one in members.items()
         }
 

@@ -9,7 +9,7 @@ import errno
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
@@ -22,7 +22,16 @@ from safetensors import safe_open
 from safetensors.numpy import load_file, save_file
 from typer.testing import CliRunner
 
-from common.apps import Crash, initial, local_update, over_grpc, play, quadratic_app, to_vector
+from common.apps import (
+    Crash,
+    by_flower,
+    initial,
+    local_update,
+    over_grpc,
+    play,
+    quadratic_app,
+    to_vector,
+)
 from common.reference import dense
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.clients.cli.app import app as cli
@@ -178,7 +187,9 @@ def test_all_live_nodes_save_the_mean_after_failures(
         if (node, round) == (dies, 1):
             hosts[dies].stop()
 
-    result = train_and_save(strategy, tmp_path, nodes, before_train=fail)
+    # With leases, 64 clients in one process keep so many connections that files may run out.
+    with by_flower() if nodes > 16 else nullcontext():
+        result = train_and_save(strategy, tmp_path, nodes, before_train=fail)
     assert result.failures.keys() == {returns, dies}
     models = saved(tmp_path)
     assert models.keys() == set(range(nodes)) - {dies}

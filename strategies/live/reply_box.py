@@ -13,18 +13,18 @@ from flwr.serverapp import Grid
 
 from ...server_free.flower_internals import ErrorCode, set_message_id
 
-ATTRIBUTE = "_flwr_gossip_mailbox"
+ATTRIBUTE = "_flwr_gossip_reply_box"
 """The attribute of a grid whose messages go over leases."""
 
 _EXPIRED = "Error: Message Unavailable - The message has expired before its reply came."
 
 
-def mailbox_of(grid: Grid) -> Mailbox | None:
-    """Return the mailbox of a grid whose messages go over leases, else None."""
+def reply_box_of(grid: Grid) -> ReplyBox | None:
+    """Return the reply box of a grid whose messages go over leases, else None."""
     return getattr(grid, "__dict__", {}).get(ATTRIBUTE)
 
 
-class Mailbox:
+class ReplyBox:
     """Open messages and their replies, by message id. Any thread may call its methods."""
 
     def __init__(self) -> None:
