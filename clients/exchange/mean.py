@@ -188,10 +188,17 @@ class OrderedExchange:
                 f"no node has delivered the model that the strategy has sent; it was at "
                 f"{node_list(model.holders)}. Check that this peer can reach theirs."
             )
-        if node in order.averagers:
-            return compute(order.averagers.index(node), model.round, True)
         own = self.plan.slot(node, model.round)
-        return compute(own if own in model.weights else min(model.weights), model.round, False)
+        if node in order.averagers:
+            mixed = compute(order.averagers.index(node), model.round, True)
+        else:
+            mixed = compute(own if own in model.weights else min(model.weights), model.round, False)
+        missing = {one.slot: one for one in mixed.missing if one.round == model.round}
+        if mixed.is_average and model.weights.keys() <= missing.keys():
+            # The result would consist of the replies that the strategy has dropped.
+            reason = missing[min(model.weights)].reason
+            raise PeerError(f"none of the models that the strategy averages has arrived: {reason}")
+        return mixed
 
     def _store(self, mixed: Mixed, number: int, round: int) -> None:
         main = {name: one for name, one in mixed.model.items() if travels_alone(name)}

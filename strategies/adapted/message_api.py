@@ -269,6 +269,7 @@ def _start(
     """Run Flower's own loop for the strategy."""
     given = dict(zip(_START, args, strict=False)) | kwargs
     driven.reach(given.get("num_rounds", signature(original).parameters["num_rounds"].default))
+    grid.begin_loop()
     named = type(driven.strategy.traits.name, (_ForFlowersLoop,), {"records_itself": True})
     loop = named(strategy, driven, grid, given.get("evaluate_fn"))  # Flower logs that name
     if loop.evaluate_fn:

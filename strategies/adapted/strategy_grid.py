@@ -27,10 +27,15 @@ class StrategyGrid:
         self._driven = run
         self._grid = grid
         self._next_round = 0  # that of the next train messages, if Flower's loop has said so
+        self._has_flowers_loop = False
         self._pulled: dict[str, Message] = {}  # replies that wait for pull_messages
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._grid, name)
+
+    def begin_loop(self) -> None:
+        """Note that Flower's own loop runs the rounds."""
+        self._has_flowers_loop = True
 
     def expect(self, round: int) -> None:
         """Note that the next messages are those of a round, even if there are none."""
@@ -87,7 +92,9 @@ class StrategyGrid:
         train = [one for one in messages if _kind(one) == MessageType.TRAIN]
         evaluate = [one for one in messages if _kind(one) == MessageType.EVALUATE]
         replies: list[Reply | None] = []
-        if evaluate and driven.has(driven.round, evaluating=True):
+        # Flower's loop sends only evaluations that are due, so any other is the strategy's own.
+        is_own = self._has_flowers_loop and driven.is_open and driven.run.spec.orders_models
+        if evaluate and (driven.has(driven.round, evaluating=True) or is_own):
             replies += driven.rounds.evaluate(self._sent(evaluate), _deadline(evaluate, timeout))
         else:
             replies += [None] * len(evaluate)

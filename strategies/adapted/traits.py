@@ -123,7 +123,9 @@ class Traits:
     @property
     def steers_training(self) -> bool:
         """True if code of the project runs in each round."""
-        has_own = self.overridden or self.setting.has_own_server or not self.extends_fedavg
+        # A subclass without a method of its own may still have a property.
+        is_flowers = type(self.strategy) is self.base and self.extends_fedavg
+        has_own = self.overridden or self.setting.has_own_server or not is_flowers
         return bool(has_own) or self._has_any(_TRAIN_CALLBACKS)
 
     @property

@@ -93,7 +93,9 @@ SETTINGS = [
     pytest.param(EXACT, marks=slow),
     pytest.param({**EXACT, "momentum": 0.9, "codec": "bf16"}, marks=slow),
     pytest.param({**EXACT, "codec": "update:int4"}, marks=slow),
-    pytest.param({"make": lambda: serverless(FedAdam(fraction_train=0.75))}, marks=slow, id="adam"),
+    pytest.param(
+        {"make": lambda: serverless(FedAdam(fraction_train=0.75), seed=0)}, marks=slow, id="adam"
+    ),
     pytest.param({"topology": "ring", "codec": "fp16"}, marks=slow),
     pytest.param({"topology": "ring", "codec": "choco:block-int8"}, marks=slow),
     pytest.param({"topology": "ring", "algorithm": "exact-diffusion"}, marks=slow),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import re
 from collections import Counter
 from contextlib import ExitStack, contextmanager
@@ -168,11 +169,12 @@ def test_the_folder_says_whether_serverless_admits(options, admits, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_strategy_that_samples_keeps_its_number_of_slots():
+def test_a_strategy_samples_its_fraction_of_the_new_nodes_too():
+    random.seed(0)
     strategy = serverless(FedAvg(fraction_train=0.5, min_available_nodes=4))
     with sites(6, {4: 2, 5: 2}) as grid:
         result = strategy.start(grid, X0, 12, timeout=60)
-    assert (result.plan.num_nodes, result.plan.num_slots) == (6, 2)
+    assert (result.plan.num_nodes, result.plan.num_slots) == (6, 3)
     assert {node for node, _ in grid.calls.trained} & {4, 5}
 
 
@@ -289,7 +291,8 @@ def test_the_final_model_does_not_come_from_a_removed_site(rounds, evaluates, tm
 
 
 @pytest.mark.slow
-def test_the_mean_does_not_wait_for_a_site_that_was_just_removed(tmp_path):
+@pytest.mark.parametrize("weighting", ["examples", "equal"], ids=["ordered", "planned"])
+def test_the_mean_does_not_wait_for_a_site_that_was_just_removed(tmp_path, weighting):
     means = []
 
     class Reading(FedAvg):
@@ -298,11 +301,16 @@ def test_the_mean_does_not_wait_for_a_site_that_was_just_removed(tmp_path):
                 means.append(to_vector(arrays))
             return super().configure_train(server_round, arrays, config, grid)
 
-    strategy = serverless(Reading(fraction_evaluate=0.0), folder=tmp_path / "run")
+    strategy = serverless(
+        Reading(fraction_evaluate=0.0), weighting=weighting, folder=tmp_path / "run"
+    )
     with sites(3, {}, before_train=remover(tmp_path / "run", 0, 2)) as grid:
         result = strategy.start(grid, X0, 4, timeout=20)
     assert result.plan.live == ((1, (0, 1, 2)), (3, (1, 2)))
-    assert "no part in the mean" in grid.requests[1].run.lost[0]  # so nobody waits for it
+    if weighting == "equal":
+        assert "no part in the mean" in grid.requests[1].run.lost[0]  # so nobody waits for it
+    else:  # the strategy has averaged its last reply, and the order does not ask it for more
+        assert not result.missing_models
     np.testing.assert_allclose(means[0], grid.calls.given[1, 3])
 
 

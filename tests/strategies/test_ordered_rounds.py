@@ -4,17 +4,20 @@ import pickle
 import random
 import threading
 from contextlib import ExitStack
+from itertools import count
 
 import numpy as np
 import pytest
 from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
-from flwr.serverapp.strategy import FedAdam, FedAvg, Strategy
+from flwr.serverapp.strategy import FedAdam, FedAvg, FedProx, Strategy
 from safetensors.numpy import load_file
 
 from common.apps import by_flower
 from flower_projects import EVERYWHERE, Project, assert_close
-from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.clients.exchange.validator import ModelValidator
+from flwr_gossip.server_free.errors import GossipError, PlanError
 from flwr_gossip.server_free.peers.server.host import PeerHost
+from flwr_gossip.server_free.peers.types import Missing
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.runs.saved_models import list_models
 from flwr_gossip.strategies import serverless
@@ -204,6 +207,65 @@ def test_a_start_of_the_project_decides_on_the_number_of_rounds(more, over_peers
 
     ours, _ = both(Longer, over_peers, rounds=4)
     assert (ours.plan.num_rounds, ours.served_round) == (4 + more, 4 + more)
+
+
+def test_with_a_checkpoint_a_step_of_the_optimizer_cannot_be_discarded(tmp_path):
+    class Discarding(FedAdam):
+        def aggregate_train(self, server_round, replies):
+            arrays, metrics = super().aggregate_train(server_round, replies)
+            return (None if server_round == 2 else arrays), metrics
+
+    both(Discarding)
+    with pytest.raises(PlanError, match="changes or replaces the averaged model in round 3"):
+        Project().start(serverless(Discarding(), checkpoint=tmp_path))
+
+
+def test_the_own_evaluations_of_a_strategy_are_always_answered(tmp_path):
+    class Probing(FedAvg):
+        def configure_train(self, server_round, arrays, config, grid):
+            probes = self.configure_evaluate(server_round, arrays, config, grid)
+            counts.append(len(grid.send_and_receive(probes)))
+            return super().configure_train(server_round, arrays, config, grid)
+
+    counts = []
+    Project(rounds=2).start(serverless(Probing(), evaluate_every=2, checkpoint=tmp_path))
+    Project(rounds=4).start(serverless(Probing(), evaluate_every=2, resume=tmp_path))
+    assert counts == [4, 4, 4, 4]
+
+
+@pytest.mark.slow
+def test_a_property_of_a_subclass_is_read_in_each_round():
+    class Scheduled(FedProx):
+        values = None
+
+        @property
+        def proximal_mu(self):
+            self.values = self.values or count(1)
+            return 0.01 * next(self.values)
+
+        @proximal_mu.setter
+        def proximal_mu(self, value):
+            pass
+
+    project = Project(over_peers=True)
+    project.start(serverless(Scheduled()))
+    assert len({call[3]["proximal-mu"] for call in project.calls if call[0] == "train"}) == 5
+
+
+@pytest.mark.slow
+def test_dropped_replies_never_replace_those_that_are_lost(monkeypatch):
+    class OnlyOne(FedAvg):
+        def aggregate_train(self, server_round, replies):
+            chosen = [one for one in replies if one.content["about"]["site"] == "site 2"]
+            return super().aggregate_train(server_round, chosen)
+
+    def losing(self, id, answer, part=None):
+        return Missing(id, "gone", "lost") if id.node == 2 else accept(self, id, answer, part)
+
+    accept = ModelValidator.accept
+    monkeypatch.setattr(ModelValidator, "accept", losing)
+    with pytest.raises(GossipError):
+        Project(rounds=1).start(serverless(OnlyOne(fraction_evaluate=0.0)))
 
 
 @pytest.mark.parametrize("last", [1, 2, 3, 4, 5])

@@ -66,6 +66,7 @@ class OrderedRounds:
         self._known = KnownModels(self._store)
         self._trained: TrainedModels | None = None
         self._is_complete = True
+        self._stepped: list[ModelRef] = []  # the optimizer's results since the last training
         self._current = initial  # the model that Flower's loop holds
         self._latest: Any = (
             None  # that of a project's own loop: the one that was sent or averaged last
@@ -240,12 +241,8 @@ class OrderedRounds:
             run.apply(Outcome(plan=run.planner.next_plan(run.spec, run.state)))
         contents = {id(one.model): one.model for one in sent}
         refs = {key: self._ref_of(content, round) for key, content in contents.items()}
-        if (
-            trains
-            and self._strategy.optimizer
-            and not all(map(self._store.is_at_nodes, refs.values()))
-        ):
-            self._refusals.refuse("changes or replaces the averaged model", round, STEPS_AT_NODES)
+        if trains and refs and self._strategy.optimizer:
+            self._check_steps(set(refs.values()), round)
         waves: dict[Hashable, list[_Wave]] = {}
         for node, place in sorted((roster.node_of(one.node_id), p) for p, one in enumerate(sent)):
             if node in roster.live:
@@ -255,6 +252,13 @@ class OrderedRounds:
                     alike.append(_Wave(ref, {}))
                 next(wave for wave in alike if node not in wave.places).places[node] = place
         return [wave for alike in waves.values() for wave in alike]
+
+    def _check_steps(self, sent: set[ModelRef], round: int) -> None:
+        """Stop unless the training goes on from the optimizer's one step, whose moments it gets."""
+        stepped, self._stepped = self._stepped, []
+        is_followed = len(sent) == 1 and stepped in ([], list(sent))
+        if not (is_followed and all(map(self._store.is_at_nodes, sent))):
+            self._refusals.refuse("changes or replaces the averaged model", round, STEPS_AT_NODES)
 
     def _ref_of(self, content: Any, round: int) -> ModelRef:
         try:
@@ -269,6 +273,8 @@ class OrderedRounds:
         key = shares_of(weights)
         ref = means.get(key) or self._store.add_mean(round, weights, names)
         means[key] = ref
+        if self._strategy.optimizer:
+            self._stepped.append(ref)
         self._latest = self._known.content(ref, self._is_old)
         return self._latest
 
