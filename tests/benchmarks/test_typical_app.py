@@ -2,39 +2,33 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
-from importlib import import_module
 
 import numpy as np
 import pytest
-from flwr.app import Context, RecordDict
 from typer.testing import CliRunner
 
 import typical_app
 from flwr_gossip.clients.cli.app import app as command
-from flwr_gossip.server_free.simulation import InProcessGrid
 
 CASE = typical_app.Case(rounds=2, parameters=60, nodes=2, train_s=0.0)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("variant", "module"), [("evaluate-fn", "message_api"), ("old-api", "old_api")]
-)
-def test_the_converted_app_has_the_numbers_of_fedavg(
-    variant, module, tmp_path, monkeypatch, caplog
-):
+@pytest.mark.parametrize("variant", ["evaluate-fn", "old-api"])
+def test_the_converted_app_has_the_numbers_of_fedavg(variant, tmp_path, caplog):
     folder = typical_app.write_app(tmp_path, variant)
     done = CliRunner().invoke(command, ["convert", str(folder), "--apply"])
     assert done.exit_code == 0, done.output
-    monkeypatch.syspath_prepend(folder)
     config = CASE.run_config(variant, tmp_path)
+    settings = " ".join(f"{key}={json.dumps(value)}" for key, value in config.items())
     try:
-        apps = import_module(f"typical.{module}")
-        with InProcessGrid(apps.client_app, CASE.nodes, run_config=config) as grid:
-            apps.server_app(grid, Context(1, 1, {}, RecordDict(), config))
+        flags = ["--nodes", str(CASE.nodes), "--run-config", settings]
+        done = CliRunner().invoke(command, ["simulate", str(folder), *flags])
+        assert done.exit_code == 0, done.output
     finally:
         for name in [name for name in sys.modules if name.split(".")[0] == "typical"]:
             del sys.modules[name]
