@@ -20,6 +20,7 @@ CASE = typical_app.Case(rounds=2, parameters=60, nodes=2, train_s=0.0)
 @pytest.mark.slow
 @pytest.mark.parametrize("variant", ["evaluate-fn", "old-api"])
 def test_the_converted_app_has_the_numbers_of_fedavg(variant, tmp_path, caplog):
+    caplog.set_level("INFO", logger="flwr")
     folder = typical_app.write_app(tmp_path, variant)
     done = CliRunner().invoke(command, ["convert", str(folder), "--apply"])
     assert done.exit_code == 0, done.output
