@@ -21,14 +21,14 @@ from ..server_free.messages import (
 )
 from ..server_free.peers.types import Traffic
 from ..server_free.support.platforms import process_bytes
-from .outcomes import EvaluationOutcome, Fault, Metrics, TrainingOutcome, Usage, Work
+from .outcomes import EvaluationOutcome, Fault, Metrics, RoundOutcome, TrainingOutcome, Usage, Work
 
 
 def report_of(work: Work, usage: Usage, run: RunSetup) -> RecordDict:
     """Return the report on one round or many, and their metrics as lists with a value per round."""
     rounds, last = work.rounds, work.last_mixing
     trainings = {one.round: one.training for one in rounds}
-    completed = {t: one.metrics for t, one in trainings.items() if one.metrics is not None}
+    completed = [t for t, one in trainings.items() if one.metrics is not None]
     failed = {t: one.fault for t, one in trainings.items() if one.fault}
     counted = [one for one in trainings.values() if one.names is not None]
     newest = counted[-1] if counted else TrainingOutcome()
@@ -36,20 +36,13 @@ def report_of(work: Work, usage: Usage, run: RunSetup) -> RecordDict:
     published = [one.published for one in rounds if one.published]
 
     evaluations = [one.evaluation for one in rounds if one.evaluation]
-    evaluated = {one.round: one.metrics for one in evaluations if not one.fault}
     evaluation_faults = [one.fault for one in evaluations if one.fault]
     # The ServerApp shows one traceback, and takes it for that of the first of these.
     faults = [work.fault] if work.fault else [*failed.values(), *reversed(evaluation_faults)]
 
-    metrics, odd_metrics = stacked(completed)
-    evaluation_metrics, odd_evaluations = stacked(evaluated)
-    sketches = {t: sketch for one in rounds for t, sketch in one.sketches.items()}
-    rounds_s = [one.seconds for one in rounds if one.round in completed]
+    rounds_s = [one.seconds for one in rounds if one.training.metrics is not None]
     report = replace(
         _common_report(usage, work.fault, last.findings.union(*(one.findings for one in rounds))),
-        rounds=list(completed),
-        odd_metrics=odd_metrics,
-        train_records={t: trainings[t].records for t in completed if trainings[t].records},
         unpublished=len(completed) - len(counted),
         failed_rounds={t: fault.reason for t, fault in failed.items()},
         is_invalid=bool(failed) and failed[max(failed)].is_invalid,
@@ -60,11 +53,8 @@ def report_of(work: Work, usage: Usage, run: RunSetup) -> RecordDict:
         checksums=dict(newest.checksums),
         shapes=trainings[1].shapes if 1 in trainings else (),
         travelled=sorted({name for one in trainings.values() for name in one.travelled}),
-        evaluated=list(evaluated),
-        odd_evaluations=odd_evaluations,
-        evaluate_records={one.round: one.records for one in evaluations if one.records},
         evaluation_failure=evaluation_faults[-1].reason if evaluation_faults else "",
-        sketches={**sketches, **last.sketches},
+        sketches=dict(last.sketches),
         averaged=list(last.averaged),
         clipped=[node for one in rounds for node in one.clipped],
         stale_models=[stale for one in rounds for stale in one.stale],
@@ -74,6 +64,44 @@ def report_of(work: Work, usage: Usage, run: RunSetup) -> RecordDict:
         privacy=work.privacy,
         seconds=work.seconds,
         measured=_measured(run, usage, last.traffic, rounds_s, evaluations),
+    )
+    return _with_metrics(report, rounds)
+
+
+def interim_report(rounds: Sequence[RoundOutcome], usage: Usage, with_names: bool) -> RecordDict:
+    """Return the report on rounds of a segment that is still running.
+
+    It has what the ServerApp shows at once, and the missing models. The names in the first reply
+    tell it that the segment will not begin again with other shapes.
+    """
+    names = [one.training.names for one in rounds if one.training.names is not None]
+    report = Report(
+        reached=rounds[-1].round,
+        bytes_fetched=usage.traffic.bytes_fetched,
+        missing_models=missing_to_table(usage.missing),
+        returned=names[0] if names and with_names else None,
+    )
+    return _with_metrics(report, rounds)
+
+
+def _with_metrics(report: Report, rounds: Sequence[RoundOutcome]) -> RecordDict:
+    """Return the records of a report, with the metrics and the sketches of these rounds."""
+    trainings = {one.round: one.training for one in rounds}
+    completed = {t: one.metrics for t, one in trainings.items() if one.metrics is not None}
+    evaluations = [one.evaluation for one in rounds if one.evaluation]
+    evaluated = {one.round: one.metrics for one in evaluations if not one.fault}
+    metrics, odd_metrics = stacked(completed)
+    evaluation_metrics, odd_evaluations = stacked(evaluated)
+    sketches = {t: sketch for one in rounds for t, sketch in one.sketches.items()}
+    report = replace(
+        report,
+        rounds=list(completed),
+        odd_metrics=odd_metrics,
+        train_records={t: trainings[t].records for t in completed if trainings[t].records},
+        evaluated=list(evaluated),
+        odd_evaluations=odd_evaluations,
+        evaluate_records={one.round: one.records for one in evaluations if one.records},
+        sketches=sketches | report.sketches,
     )
     content = RecordDict({RECORD: ConfigRecord(report.to_values()), "metrics": metrics})
     if evaluated:

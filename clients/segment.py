@@ -1,6 +1,6 @@
 """A segment at one client: its rounds, the mixing after the last one, and the reply.
 
-The ServerApp takes no part in this until the segment ends.
+The client waits for nothing from the ServerApp until the segment ends.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from ..server_free.peers.types import SegmentEnded
 from ..server_free.support.logs import log
 from ..server_free.support.versions import plugin_version
 from .instructions import Instructions
+from .lease.interims import InterimReporter
 from .local_training import LocalTrainer
 from .noise import NoisyTraining
 from .outcomes import Fault, LastMixing, Progress, RoundFailed, RoundOutcome, Usage, Work
@@ -92,6 +93,7 @@ def _work(node: Participant, told: Instructions) -> tuple[Work, dict[str, np.nda
     rounds: list[RoundOutcome] = []
     progress = Progress(request.run.layout)
     last_mixing, collected, fault = LastMixing(), None, None
+    reporter = InterimReporter(request, node.code.metadata, session.exchange)
     place = ""
     failed_round = 0
     try:
@@ -100,18 +102,21 @@ def _work(node: Participant, told: Instructions) -> tuple[Work, dict[str, np.nda
                 place = f"round {round}"
                 rounds.append(run_round(node, told, slot, round, progress))
                 progress = rounds[-1].progress
+                reporter.add(rounds[-1])
         place = _outside_rounds(request, Work(rounds))
         last_mixing, collected = _mix_last_round(session, request)
     except SegmentEnded:
         pass
     except RoundFailed as failed:
         rounds.append(failed.outcome)
+        reporter.add(failed.outcome)
         failed_round = failed.outcome.round
         fault = _fault(failed.error, place, node.code)
         session.abort(failed.error)
     except Exception as error:
         fault = _fault(error, place, node.code)
         session.abort(error)
+    reporter.flush()
     last = session.link.context.last or request.last
     privacy = node.trainer.budget.report(session.plan.num_rounds - last)
     seconds = time.monotonic() - began

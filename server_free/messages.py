@@ -665,6 +665,9 @@ class Report(Payload, frozen=False, kw_only=True):  # type: ignore[misc]
         The CRC-32 of each of ``Roles.watched`` after that training.
     findings : dict of Finding to list of str
         The arrays in which a rule that rests on a guess has mattered.
+    reached : int
+        Only in an interim report, which is about the node's turns since the one before: the round
+        of the latest turn. Its ``bytes_fetched`` are those of the whole segment so far.
     """
 
     KIND: ClassVar[str] = "report"
@@ -705,6 +708,7 @@ class Report(Payload, frozen=False, kw_only=True):  # type: ignore[misc]
     shapes: Signature = ()
     checksums: dict[str, Count] = {}
     findings: dict[Finding, list[str]] = {}
+    reached: Count = 0
 
     def _fields(self) -> dict[str, Any]:
         return {"fields": _encoded(self)}

@@ -194,7 +194,7 @@ class TeleportationSearch(Decentralized):
                 run,
                 arguments,
                 policy,
-                evaluate=lambda _: self._evaluate_all(run, arguments, result),
+                evaluate=lambda _: self._evaluate_all(run, arguments),
             )
         trials = tuple(trial for _, trial in self._trials)
         evaluated = [metrics for trial in trials for metrics in trial.evaluate_metrics.values()]
@@ -234,9 +234,7 @@ class TeleportationSearch(Decentralized):
     def _add_evaluate_metrics(self, round: int, metrics: MetricRecord) -> None:
         """Add nothing: the result gets the metrics of the best candidate when that is known."""
 
-    def _evaluate_all(
-        self, run: TrainingRun, arguments: StartArguments, result: SearchResult
-    ) -> None:
+    def _evaluate_all(self, run: TrainingRun, arguments: StartArguments) -> None:
         """Evaluate all candidates, and after the last round keep the mean model of the best one."""
         last = run.state.last
         means: dict[int, ServedModel | None] = {}  # by number of active nodes, if it was evaluated
@@ -259,8 +257,8 @@ class TeleportationSearch(Decentralized):
         if served is None:
             collect_mean(run, candidate.slots)
             served = run.mean_model()
-        result.slots = candidate.slots  # the verdict needs them before the run ends
-        run.apply(Outcome(served=served, train_metrics=trial.train_metrics))
+        best = Outcome(served=served, best_slots=candidate.slots, train_metrics=trial.train_metrics)
+        run.apply(best)
         if self.settings.fraction_evaluate > 0.0:
             run.apply(Outcome(evaluate_metrics=trial.evaluate_metrics))
             evaluate_at_server(run, arguments.evaluate_fn, is_due=False)

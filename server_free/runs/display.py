@@ -58,7 +58,7 @@ class RunProgress:
                 # The evaluation of an earlier round may come after the rows of later ones.
                 self.simulated_seconds = max(simulated, self.simulated_seconds or 0.0)
             if isinstance(row, RoundRow):
-                self.round, self.seconds, self.train = row.round, row.seconds, row.train
+                self._round(row)
             elif isinstance(row, SegmentRow):
                 self._segment(row)
             elif isinstance(row, EvaluationRow):
@@ -68,12 +68,22 @@ class RunProgress:
             elif isinstance(row, EndRow):
                 self.seconds, self.end = row.seconds, row
 
+    def _round(self, row: RoundRow) -> None:
+        self.round, self.seconds, self.train = row.round, row.seconds, row.train
+        if row.active is not None:  # nodes may have joined or returned since the last segment
+            self.active = row.active
+            self._count_live(max(self.live, row.active))
+
+    def _count_live(self, live: int) -> None:
+        self.live = live
+        if live > (before := self.config).num_nodes:  # nodes have joined
+            slots = live if before.num_slots == before.num_nodes else before.num_slots
+            self.config = replace(before, num_nodes=live, num_slots=slots)
+
     def _segment(self, row: SegmentRow) -> None:
         self.round, self.seconds = row.last, row.seconds
-        if row.live > (before := self.config).num_nodes:  # nodes have joined
-            slots = row.live if before.num_slots == before.num_nodes else before.num_slots
-            self.config = replace(before, num_nodes=row.live, num_slots=slots)
-        self.live, self.active = row.live, min(row.live, self.config.num_slots)
+        self._count_live(row.live)
+        self.active = min(row.live, self.config.num_slots) if row.active is None else row.active
         self.missing, self.epsilon = row.missing, row.epsilon
         self.between, self.through = row.bytes_between_clients, row.bytes_through_server
         for distance in row.consensus_distances.values():

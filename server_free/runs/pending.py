@@ -1,7 +1,7 @@
 """The segment that the nodes of a run are working on, for ``flwr-gossip watch`` and ``stop``.
 
-Nodes report only at the end of a segment, which may take minutes. Meanwhile, a file in the run
-folder says when that is expected.
+Without leases, nodes report only at the end of a segment, which may take minutes. Meanwhile, a file
+in the run folder says when that is expected.
 """
 
 from __future__ import annotations

@@ -41,12 +41,14 @@ class RoundRow(msgspec.Struct, OldRow, frozen=True, tag_field="kind", tag="round
     In all kinds of rows, ``seconds`` is the wall time from the start of the run to the moment when
     the ServerApp received the data. It is NaN if nobody has measured it.
     ``simulated_seconds`` is the time on the clock of a simulated network, and None without one.
+    ``active`` is the number of nodes that had a turn in the round, or None if it is unknown.
     """
 
     round: int
     seconds: Seconds
     train: Metrics
     simulated_seconds: float | None = None
+    active: int | None = None
 
 
 class SegmentRow(msgspec.Struct, OldSegmentRow, frozen=True, tag_field="kind", tag="segment"):
@@ -76,6 +78,8 @@ class SegmentRow(msgspec.Struct, OldSegmentRow, frozen=True, tag_field="kind", t
         Node -> its models (clipped, sent) since the start, if robust mixing clipped most of them.
     relayed : list of (int, int, int)
         Reader, holder, and the bytes that went through a relay since the previous row.
+    active : int, optional
+        Number of nodes that had a turn in its last round, and are still live.
     """
 
     first: int
@@ -93,6 +97,7 @@ class SegmentRow(msgspec.Struct, OldSegmentRow, frozen=True, tag_field="kind", t
     outliers: dict[int, tuple[int, int]] = {}
     relayed: list[tuple[int, int, int]] = []
     simulated_seconds: float | None = None
+    active: int | None = None
 
 
 class EvaluationRow(msgspec.Struct, OldRow, frozen=True, tag_field="kind", tag="evaluation"):

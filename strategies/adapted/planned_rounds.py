@@ -268,6 +268,8 @@ class PlannedRounds:
         policy = replace(self._policy, fetches_mean=is_needed and not run.runtime.sequential)
         if policy.by_round:
             policy = replace(policy, pauses=policy.fetches_mean)
+        if self._loop.arguments.on_round and _loses_only_round_trips(run):
+            policy = replace(policy, length=policy.length or 1)  # it runs in Flower's loop
         evaluations = self._loop.train(policy, lambda _: self._records(written))
         self._is_complete = False
         self._forms |= self._strategy.forms
@@ -302,6 +304,12 @@ def policy_for(strategy: Serverless, plan: Plan, arguments: StartArguments) -> P
         pauses=waits,
         waits_for_metrics=waits,
     )
+
+
+def _loses_only_round_trips(run: TrainingRun) -> bool:
+    """Return whether an order for each round costs no more than its way to the peers and back."""
+    settings = run.spec.settings
+    return run.runtime.all_live and not (settings.overlap or settings.max_staleness)
 
 
 def _round_by_round(policy: Policy) -> Policy:

@@ -30,6 +30,7 @@ from ...server_free.messages import (
 from ...server_free.ordered_models import ModelOrder
 from ...server_free.peers.late_models import signed_text
 from ...server_free.plans import Plan, PlanContent, with_turn
+from ..nodes.interims import Interims
 from ..nodes.messenger import Answers, Meanwhile, Messenger
 from ..nodes.roster import Roster
 from ..run.order import EvaluationOrder, Header, Order, SegmentOrder, UserRecords
@@ -54,7 +55,7 @@ class Briefing:
 
 @dataclass(slots=True)
 class MessageCarrier:
-    """Writes one Flower message for each node of an order."""
+    """Writes one message for each node of an order; the grid may send it over a lease."""
 
     roster: Roster
     runtime: Runtime
@@ -71,13 +72,17 @@ class MessageCarrier:
         further = self.runtime.request_fields(spec, plan, order, nodes, self._started)
         if isinstance(order, SegmentOrder):
             requests = self._segment_requests(order, sorted(nodes), records, briefing, further)
-            last, expected_s = order.last, order.expected_s
+            first, last, expected_s = order.first, order.last, order.expected_s
         else:
             requests = self._evaluation_requests(order, nodes, records, briefing, further)
-            last, expected_s = order.round, 0.0
+            first, last, expected_s = order.round + 1, order.round, 0.0
         outgoing = [(request, self._message(request, records, spec)) for request in requests]
         self._started.update(nodes)
-        return self.messenger.exchange(outgoing, last, expected_s, meanwhile, records.timeout_s)
+        by_node = {request.node: request for request in requests}
+        interims = Interims(plan, range(first, last + 1), by_node, self.runtime.is_live)
+        return self.messenger.exchange(
+            outgoing, last, interims, expected_s, meanwhile, records.timeout_s
+        )
 
     def start_anew(self, nodes: Collection[int]) -> None:
         """Treat the next message of each of these nodes as its first one."""
@@ -220,7 +225,9 @@ class MessageCarrier:
         node_id = self.roster.members[request.node].node_id
         message = Message(content, node_id, header.message_type, group_id=header.group_id)
         # Flower drops a message, and its reply, when its time to live has passed.
-        message.metadata.ttl = max(message.metadata.ttl, min(2.0 * spec.timeout_s, MAX_SECONDS))
+        num_rounds = request.last - request.first + 1 if isinstance(request, SegmentRequest) else 1
+        ttl_s = (1 + max(1, num_rounds)) * spec.timeout_s
+        message.metadata.ttl = max(message.metadata.ttl, min(ttl_s, MAX_SECONDS))
         return message
 
 

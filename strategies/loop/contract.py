@@ -17,10 +17,12 @@ from ...server_free.errors import PlanError
 from ...server_free.flower_internals import metrics_of
 from ...server_free.plans import Plan
 from ...server_free.support.logs import log, warn_once
-from ..nodes.messenger import ByRound
+from ..nodes.replies import ByRound
 from ..run.outcome import Outcome
 from ..settings import Settings
 from .training_run import TrainingRun
+
+_PACKAGE = __name__.partition(".")[0] + ".strategies."
 
 Addressees = Sequence[tuple[int, str]]
 """The Flower node id and the message type for each node of an order."""
@@ -60,7 +62,8 @@ class SegmentStrategy(Strategy):
         """Return the messages that ask the active nodes to train in ``server_round``.
 
         If a subclass overrides this method, it is called for each round, as with FedAvg. Each round
-        then needs a Flower message. ``arrays`` is the initial model, or the last one that
+        then needs an order of its own: a round trip to the peers, or a Flower message if the
+        ServerApp cannot call them. ``arrays`` is the initial model, or the last one that
         ``evaluate_fn`` got; the nodes do not get it.
         """
         return self._messages(server_round, arrays, config)
@@ -72,7 +75,8 @@ class SegmentStrategy(Strategy):
 
         Returns the mean of the models that came with the replies, if any, and the metrics of
         the segment's last round. Usually no model came, and none ever does if the clients run
-        sequentially. The run does not use what this method returns.
+        sequentially. The run does not use what this method returns. If a subclass overrides it,
+        no round is recorded before its segment has ended.
         """
         run = self._current
         metrics = self._add_train_metrics(run.metrics_by_round(replies))
@@ -133,6 +137,8 @@ class SegmentStrategy(Strategy):
         is_first = not run.state.result.train_metrics_clientapp
         by_round = {}
         for round, records in trained.items():
+            if round <= run.state.reached.round:  # it was added when it ended
+                continue
             by_round[round] = train_metrics(list(records.values()), self.settings)
             if not self.settings.train_metrics_aggr_fn:
                 self._warn_of_nan(records.values(), round)
@@ -141,7 +147,7 @@ class SegmentStrategy(Strategy):
                 log(WARNING, "%s", line)
             is_first = False
         run.apply(Outcome(train_metrics=by_round))
-        return by_round[max(by_round)] if by_round else None
+        return run.state.result.train_metrics_clientapp[max(trained)] if trained else None
 
     def _add_evaluate_metrics(self, round: int, metrics: MetricRecord) -> None:
         self._current.apply(Outcome(evaluate_metrics={round: metrics}))
@@ -196,6 +202,11 @@ def overrides(strategy: SegmentStrategy, method: str) -> bool:
     """Return whether the strategy has its own version of one of Flower's methods."""
     function = getattr(getattr(strategy, method), "__func__", None)
     return function is not getattr(SegmentStrategy, method)
+
+
+def reads_trainings(strategy: SegmentStrategy) -> bool:
+    """Return whether the ``aggregate_train`` is the user's; the search has one of its own."""
+    return not getattr(strategy.aggregate_train, "__module__", "").startswith(_PACKAGE)
 
 
 def train_metrics(records: list[RecordDict], settings: Settings) -> MetricRecord:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from copy import copy
 from dataclasses import dataclass
 from logging import WARNING
@@ -14,7 +14,8 @@ from ...server_free.flower_internals import metrics_of
 from ...server_free.messages import RECORD
 from ...server_free.runs.rows import Metrics
 from ...server_free.support.logs import log
-from ..run.order import EvaluationOrder, SegmentOrder, UserRecords
+from ..nodes.replies import ByRound
+from ..run.order import EvaluationOrder, UserRecords
 from ..run.outcome import Outcome
 from .training_run import TrainingRun
 
@@ -48,25 +49,28 @@ def evaluate_at_nodes(run: TrainingRun, order: EvaluationOrder, records: UserRec
     return Evaluated(order.round, replies, metrics)
 
 
-def evaluated_within(run: TrainingRun, order: SegmentOrder) -> list[Evaluated]:
-    """Return the evaluations that were part of the segment that has just been trained.
+def evaluated_within(
+    run: TrainingRun,
+    rounds: range,
+    due: Iterable[int],
+    found: ByRound,
+    replies: Mapping[int, Message],
+) -> list[Evaluated]:
+    """Return the evaluations that were ``due`` during the training of ``rounds``.
 
-    A node reports them all at its end. They are split here into one reply for each, as if it had
-    come by itself.
+    A node reports many in one of the ``replies``. They are split here into one reply for each, as
+    if it had come by itself. Each round must be passed once, in order.
     """
-    state, replies = run.state, run.answers.replies
-    found = run.metrics_by_round(replies.values(), evaluating=True)
+    state = run.state
     if idle := run.evaluations.idle:
-        rounds = range(order.first, state.last + 1)
         changes = idle.add_segment(state.plan, rounds, state.result.node_evaluations, found)
         run.apply(Outcome(node_evaluations=changes))
     evaluations = []
-    for round in order.evaluated:
-        if round < state.last:  # else the segment was cut short before this evaluation
-            contents = found.get(round, {})
-            split = {node: _with_content(replies[node], one) for node, one in contents.items()}
-            metrics: dict[int, Metrics] = {node: metrics_of(one) for node, one in contents.items()}
-            evaluations.append(Evaluated(round, split, metrics))
+    for round in due:
+        contents = found.get(round, {})
+        split = {node: _with_content(replies[node], one) for node, one in contents.items()}
+        metrics: dict[int, Metrics] = {node: metrics_of(one) for node, one in contents.items()}
+        evaluations.append(Evaluated(round, split, metrics))
     return evaluations
 
 

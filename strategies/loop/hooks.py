@@ -14,15 +14,13 @@ from flwr.app import ArrayRecord, ConfigRecord, MessageType, RecordDict
 
 from ...server_free.support.logs import warn_once
 from ..run.order import EvaluationOrder, SegmentOrder, UserRecords
-from .contract import SegmentStrategy, overrides
+from .contract import SegmentStrategy, overrides, reads_trainings
 from .start_arguments import StartArguments
 from .training_run import TrainingRun
 
-_PACKAGE = __name__.partition(".")[0] + ".strategies."
-
 _ONE_ROUND = (
-    "%s overrides configure_train, so each round needs a Flower message of its own, whatever "
-    "rounds_per_message is. On real machines that adds about 6 s to each round. To avoid it, "
+    "%s overrides configure_train, so in each round all nodes wait for an order of the ServerApp. "
+    "That takes a round trip to their peers, or about 6 s if it cannot call them. To avoid it, "
     'compute the values in the train function from config["server-round"], and log with on_round.'
 )
 _OLD_ARRAYS = (
@@ -51,8 +49,7 @@ class Hooks:
         self._evaluated = self.run.state.last
         self._first_configs = deepcopy((self.arguments.train, self.arguments.evaluate))
         spec = self.run.spec
-        # The search has an aggregate_train of its own.
-        if not getattr(self.strategy.aggregate_train, "__module__", "").startswith(_PACKAGE):
+        if reads_trainings(self.strategy):
             self._warn(_NO_MODELS)
         names = [
             n for n in ("configure_train", "configure_evaluate") if overrides(self.strategy, n)

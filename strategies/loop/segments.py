@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import islice
 from logging import DEBUG, INFO, WARNING
 
@@ -13,6 +14,7 @@ from ...server_free.errors import CheckpointError, PeerUnreachable
 from ...server_free.messages import FROM_SCRATCH
 from ...server_free.runs.verdict import Verdict
 from ...server_free.support.logs import log, warn_once
+from ..nodes.interims import EndedRounds
 from ..nodes.messenger import Answers
 from ..planning.budgets import ends_run, quorum_of
 from ..planning.mean_model import held_slots, is_shared
@@ -26,13 +28,13 @@ from .evaluating import (
     add_evaluation,
     evaluate_at_nodes,
     evaluate_at_server,
-    evaluated_within,
 )
 from .fetching import holder_leaves, mix_again
 from .hooks import Hooks
 from .preparation import connect, readmit
-from .start_arguments import StartArguments
-from .training_run import TrainingRun, never
+from .segment_metrics import SegmentMetrics, takes_single_rounds
+from .start_arguments import OnRound, StartArguments
+from .training_run import TrainingRun, ignore, never
 
 Configure = Callable[[SegmentOrder], UserRecords]
 """Returns the records that go with the order of a segment."""
@@ -97,7 +99,7 @@ class SegmentLoop:
         if run.roster.live.difference(state.absent):
             run.roster.leave_out(state.absent)
         self._provenance = Provenance(run.roster, run.runtime)
-        self._last_complete = run.evaluations.last_complete(state, self.policy)
+        self._last_complete = run.evaluations.last_complete(state, self.policy, state.last)
         self._prepared = -1  # the round after which the members were last decided
         self._warned: set[str] = set()
 
@@ -122,22 +124,26 @@ class SegmentLoop:
         order = run.planner.next_order(run.spec, run.state, policy)
         records = configure(order)  # what the user's code writes for each node
         order = order.only(records.by_node)
-        answers = self.carry_out(order, records)
-        self.strategy.aggregate_train(order.first, list(answers.replies.values()))
+        metrics = SegmentMetrics(self.strategy, run, order)
+        answers = self.carry_out(order, records, partial(self._add_rounds, metrics))
+        metrics.add_trainings(answers)
         self.check_nodes()
-        evaluations = evaluated_within(run, order)
-        for evaluated in evaluations:
-            add_evaluation(self.strategy, run, evaluated)
+        evaluations = metrics.add_evaluations(answers)
         if self.pauses:
             mix_again(run, with_mean=policy.fetches_mean or run.state.is_over)
         self.end_training()
         self.check_exchange()
         return evaluations
 
-    def carry_out(self, order: SegmentOrder, records: UserRecords) -> Answers:
+    def carry_out(
+        self,
+        order: SegmentOrder,
+        records: UserRecords,
+        add_rounds: Callable[[EndedRounds], None] = ignore,
+    ) -> Answers:
         """Journal an order for rounds, have it carried out, and apply what the answers tell."""
-        self.run.journal(order)
-        answers, wall_s = self.run.train(order, records, self.is_stop_requested)
+        self.run.apply(Outcome(order=order))
+        answers, wall_s = self.run.train(order, records, self.is_stop_requested, add_rounds)
         self._count_failures(order, answers)
         self._adapt(order, answers, wall_s)
         return answers
@@ -159,14 +165,7 @@ class SegmentLoop:
             verdict = self._provenance.verdict(run.spec, state, run.answers, num_compared)
             run.apply(Outcome(verdict=verdict))
 
-        last_complete = run.evaluations.last_complete(state, self.policy)
-        run.apply(Outcome(last_complete=last_complete))
-        if on_round := self.arguments.on_round:
-            with _recording_added_metrics(run):
-                for round in range(self._last_complete + 1, last_complete + 1):
-                    on_round(round, state.result)
-        self._last_complete = last_complete
-
+        self._complete_rounds(state.last, self.arguments.on_round)
         planned = state.plan.live_in(state.last) or range(state.plan.num_nodes)
         is_stored = not run.checkpoint or run.runtime.has_stored_models(run.spec.timeout_s)
         end = SegmentEnd(
@@ -175,6 +174,26 @@ class SegmentLoop:
             has_stored_models=is_stored,
         )
         run.apply(Outcome(end=end))
+
+    def _add_rounds(self, metrics: SegmentMetrics, ended: EndedRounds) -> None:
+        """Record and show rounds of the segment that is running."""
+        if not takes_single_rounds(self.strategy):
+            return
+        metrics.add_rounds(ended)
+        # The result of serverless gets its metrics from Flower's loop, after the segment.
+        on_round = None if self.run.spec.as_sent else self.arguments.on_round
+        self._complete_rounds(ended.rounds[-1], on_round)
+
+    def _complete_rounds(self, last: int, on_round: OnRound | None) -> None:
+        """Pass the rounds up to ``last`` that have all metrics to the log and to ``on_round``."""
+        run = self.run
+        last_complete = run.evaluations.last_complete(run.state, self.policy, last)
+        run.apply(Outcome(last_complete=last_complete))
+        if on_round:
+            with _recording_added_metrics(run):
+                for round in range(self._last_complete + 1, last_complete + 1):
+                    on_round(round, run.state.result)
+            self._last_complete = last_complete
 
     def _count_failures(self, order: SegmentOrder, answers: Answers) -> None:
         run, state, retries = self.run, self.run.state, self.run.planner.retries

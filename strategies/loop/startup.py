@@ -120,7 +120,7 @@ def open_run(
         )
         with recording as (recorder, folder):
             is_search = isinstance(state.result, SearchResult)
-            arguments.log.begin(earlier, not is_search, evaluations.idle is not None)
+            arguments.log.begin(plan, earlier, not is_search, evaluations.idle is not None)
             if checkpoint:
                 checkpoint.add(beginning)
             missing = state.result.missing_models

@@ -11,10 +11,11 @@ from logging import INFO
 from flwr.app import Message
 
 from ...server_free.arrays.models import Signature, signature_bytes
-from ...server_free.messages import WorkRequest
 from ...server_free.plans import Plan
 from ...server_free.support.logs import counted, log, size_text
-from ..nodes.messenger import Answers, ByRound
+from ..nodes.interims import EndedRounds
+from ..nodes.messenger import Answers, Underway
+from ..nodes.replies import ByRound
 from ..planning.codec_choice import CodecChoice
 from ..planning.planner import OrderPlanner
 from ..records.checkpoint import Checkpoint
@@ -31,6 +32,10 @@ from .collected import Collected
 def never() -> bool:
     """Return False, for a run that nobody can stop."""
     return False
+
+
+def ignore(ended: EndedRounds) -> None:
+    """Leave rounds that have ended to the replies."""
 
 
 @dataclass
@@ -65,20 +70,19 @@ class TrainingRun:
         for record in self.records:  # the log, the run folder, the checkpoint
             record.add(outcome)
 
-    def journal(self, order: SegmentOrder) -> None:
-        """Pass the order of a segment on to the records, before any node has it."""
-        for record in self.records:
-            record.add_order(order)
-
     def train(
-        self, order: SegmentOrder, records: UserRecords, is_stop_requested: Callable[[], bool]
+        self,
+        order: SegmentOrder,
+        records: UserRecords,
+        is_stop_requested: Callable[[], bool],
+        add_rounds: Callable[[EndedRounds], None],
     ) -> tuple[Answers, float]:
         """Carry out the order of a segment; return the answers and their wall time."""
         self.apply(self.runtime.start_segment(order))
         while True:
             self.collected = Collected()
             sent = time.monotonic()
-            answers = self.carry_out(order, records, is_stop_requested)
+            answers = self.carry_out(order, records, is_stop_requested, add_rounds)
             if not answers.shapes:
                 return _with_turns(answers, order, self.state.plan), time.monotonic() - sent
             self._begin_again(answers.shapes)
@@ -89,18 +93,34 @@ class TrainingRun:
         return self.carry_out(order, UserRecords(self.spec.train_config))
 
     def carry_out(
-        self, order: Order, records: UserRecords, is_stop_requested: Callable[[], bool] = never
+        self,
+        order: Order,
+        records: UserRecords,
+        is_stop_requested: Callable[[], bool] = never,
+        add_rounds: Callable[[EndedRounds], None] = ignore,
     ) -> Answers:
-        """Give an order to the nodes, apply its outcome, and return their answers."""
-        has_asked_to_stop = False
+        """Give an order to the nodes, apply its outcome, and return their answers.
 
-        def meanwhile(requests: Sequence[WorkRequest]) -> int | None:
-            nonlocal has_asked_to_stop
-            self.planner.arrivals.look()
-            if has_asked_to_stop or not is_stop_requested():
+        ``add_rounds`` gets the rounds that the nodes report before they answer.
+        """
+        has_asked_to_end = False
+
+        def end_early(underway: Underway) -> int | None:
+            nonlocal has_asked_to_end
+            if has_asked_to_end:  # a peer takes one such order for each segment
                 return None
-            has_asked_to_stop = True
-            return self.runtime.shorten(self.spec, requests)
+            has_asked_to_end = True
+            return self.runtime.shorten(self.spec, underway.requests)
+
+        def meanwhile(underway: Underway) -> int | None:
+            try:
+                if underway.ended:
+                    add_rounds(underway.ended)
+            except Exception:  # of the user's code; the nodes must not train on for nobody
+                end_early(underway)
+                raise
+            is_outdated = self._is_outdated(underway)
+            return end_early(underway) if is_outdated or is_stop_requested() else None
 
         self.answers = Answers()  # the models in the earlier ones would stay in memory meanwhile
         saved = self.checkpoint.round if self.checkpoint else -1
@@ -132,6 +152,18 @@ class TrainingRun:
         """Go on as a new training with another initial model, before anything was trained."""
         reshaped = Reshaped(new_training_id(), initial.shapes)
         self._restart(reshaped, self.spec.with_initial(initial, reshaped.training))
+
+    def _is_outdated(self, underway: Underway) -> bool:
+        """Look for new nodes, and return whether the rest of a segment needs another order.
+
+        That is so when the members change, when the others have left a late node behind, and when
+        the leases are due. Without leases, another order would cost more than it gains.
+        """
+        arrivals = self.planner.arrivals
+        if not (underway.has_begun and self.runtime.all_live):
+            arrivals.look()
+            return False
+        return arrivals.has_changes() or underway.has_late_node or self.runtime.lease_s <= 0
 
     def _begin_again(self, shapes: Signature) -> None:
         """Go on as a new training with these shapes, of which the peers have no models yet."""

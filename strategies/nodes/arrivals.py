@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from logging import INFO
 from pathlib import Path
 
+from flwr.app import Message
 from msgspec.structs import replace
 
 from ...server_free.errors import GossipError, RosterError
@@ -33,6 +34,9 @@ _REPEAT_S = 10.0
 
 _LOOK_S = 1.0
 """Seconds between two looks for new SuperNodes during a segment."""
+
+_WATCH_S = 0.25
+"""The same for a segment that ends early to let them in."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +70,8 @@ class Arrivals:
     _ignored: set[int] = field(default_factory=set)  # Flower node ids that are not asked again
     _logged: set[str] = field(default_factory=set)
     _next_look: float = 0.0
+    _arrived: dict[int, Member] = field(default_factory=dict)  # replies that are not acted on yet
+    _refused: set[int] = field(default_factory=set)  # Flower node ids whose last reply was in vain
 
     def __post_init__(self) -> None:
         self.requests = PendingMessages(self.roster.grid)
@@ -77,6 +83,23 @@ class Arrivals:
         if time.monotonic() >= self._next_look:
             self._next_look = time.monotonic() + _LOOK_S
             send_join_requests(self.requests, self._seen)
+
+    def has_changes(self) -> bool:
+        """Ask all other SuperNodes during a segment; return whether one enters or must leave.
+
+        One that was refused before waits for the end of the segment, or it would end each at once.
+        """
+        if time.monotonic() < self._next_look:
+            return False
+        self._next_look = time.monotonic() + _WATCH_S
+        roster = self.roster
+        self._add_replies(self.requests.pull())
+        self._ask(self._refused | self._arrived.keys())
+        known = {member.identity for member in roster.members}
+        settled = {roster.members[node].node_id for node in roster.live | roster.removed}
+        new = self._arrived.keys() - self._refused - settled
+        may_enter = any(self.admits or self._arrived[one].identity in known for one in new)
+        return may_enter or bool(self.leaving())
 
     def poll(self, plan: Plan, first: int | None) -> RosterChange:
         """Remove the nodes that the operator has named, and enter those that return or join.
@@ -103,7 +126,9 @@ class Arrivals:
                 elif node is None and first is not None:
                     plan = self._admit(member, plan, first)
                     moved.add(plan.num_nodes - 1)
+                self._refused.discard(member.node_id)
             except GossipError as error:
+                self._refused.add(member.node_id)
                 self._warn(str(error))
         if first is not None:
             self._ask()
@@ -121,21 +146,26 @@ class Arrivals:
     def _replies(self, ask: bool) -> list[Member]:
         """Return the nodes that have sent a valid reply, in an order that does not vary."""
         if ask and self.admits:
-            send_join_requests(self.requests, self._seen)
+            send_join_requests(self.requests, self._seen | self._arrived.keys())
         new = self.requests.node_ids - self._seen
-        self._seen |= new
-        members: dict[int, Member] = {}
+        self._seen |= new | self._arrived.keys()
         for replies in self.requests.poll(self.wait_s):
-            for reply in replies:
-                self._forget(reply.metadata.src_node_id)
-                try:
-                    if member := read_join_reply(reply):
-                        members[member.node_id] = member
-                except GossipError as error:
-                    self._warn(str(error))
+            self._add_replies(replies)
             if not (ask and self.admits and new & self.requests.node_ids):
                 break
-        return sorted(members.values(), key=lambda m: (m.join_reply.name, m.join_reply.partition))
+        members, self._arrived = self._arrived.values(), {}
+        return sorted(members, key=lambda m: (m.join_reply.name, m.join_reply.partition))
+
+    def _add_replies(self, replies: Iterable[Message]) -> None:
+        for reply in replies:
+            node_id = reply.metadata.src_node_id
+            self._forget(node_id)
+            try:
+                if member := read_join_reply(reply):
+                    self._arrived[node_id] = member
+            except GossipError as error:
+                self._refused.add(node_id)
+                self._warn(str(error))
 
     def _may_return(self, node: int, member: Member) -> bool:
         """Return False if ``member`` is ``node`` already; raise ``RosterError`` if it cannot be."""
@@ -183,7 +213,7 @@ class Arrivals:
         except GossipError as error:
             raise RosterError(f"Ignored {member.identity} as node {node}: {error}") from None
 
-    def _ask(self) -> None:
+    def _ask(self, skipped: Collection[int] = ()) -> None:
         """Ask the SuperNodes that take no part, and again at doubling intervals if they are silent.
 
         Flower hands out a message once. After an outage, it may go to a connection that the
@@ -191,7 +221,7 @@ class Arrivals:
         """
         roster, now = self.roster, time.monotonic()
         settled = (roster.members[node].node_id for node in roster.live | roster.removed)
-        send_join_requests(self.requests, self._ignored.union(settled))
+        send_join_requests(self.requests, self._ignored.union(settled, skipped))
         sent = Counter(one.metadata.dst_node_id for one in self.requests.messages.values())
         self._asked_at = {node_id: self._asked_at.get(node_id, now) for node_id in sent}
         for node_id, count in sent.items():

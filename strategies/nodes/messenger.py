@@ -7,18 +7,17 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from logging import WARNING
 
-from flwr.app import Message, MetricRecord, RecordDict
+from flwr.app import Message
 from msgspec.structs import replace
 
 from ...server_free.arrays.models import Signature
 from ...server_free.errors import GossipError, ModError, PlanError
 from ...server_free.flower_internals import content_bytes
 from ...server_free.messages import (
-    EVALUATION_RECORD,
     EvaluationRequest,
     MissingModel,
     Report,
@@ -29,9 +28,10 @@ from ...server_free.support.logs import WaitLog, brief, log, node_list
 from ...server_free.unsupported import why_unsupported
 from .client_errors import lacks_evaluate, reason_of
 from .first_shapes import agreed_shapes, may_change_shapes
+from .interims import EndedRounds, Interims
 from .joining import OFFLINE
 from .pending_messages import PendingMessages
-from .replies import Reported, per_round, read_reply
+from .replies import ByRound, Reported, read_reply, records_by_round
 from .roster import Roster
 
 _GRACE_S = 5.0
@@ -44,11 +44,21 @@ _REFUSED = (
     "Flower accepts no message for it: its SuperNode has left, or Flower's log line above says why"
 )
 
-ByRound = dict[int, dict[int, RecordDict]]
-"""Round -> node -> the records that a function of the user has returned."""
 
-Meanwhile = Callable[[Sequence[WorkRequest]], int | None]
-"""Called with the requests while replies are awaited. It may return an earlier last round."""
+@dataclass(frozen=True, slots=True)
+class Underway:
+    """The state of an order whose replies are awaited."""
+
+    requests: Sequence[WorkRequest]
+    ended: EndedRounds | None
+    """The rounds that have ended since the previous such state."""
+    has_begun: bool
+    """True if a node has reported a round."""
+    has_late_node: bool
+
+
+Meanwhile = Callable[[Underway], int | None]
+"""Called again and again while replies are awaited. It may return an earlier last round."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +100,7 @@ class Messenger:
 
     roster: Roster
     timeout_s: float
+    """The time that each round of an order may take."""
     known_missing: set[MissingModel]
     """The missing models that were reported already, possibly by another node."""
 
@@ -97,6 +108,7 @@ class Messenger:
         self,
         outgoing: Sequence[tuple[WorkRequest, Message]],
         last: int,
+        interims: Interims,
         expected_s: float,
         meanwhile: Meanwhile,
         own_timeout_s: float | None = None,
@@ -110,7 +122,7 @@ class Messenger:
         roster = self.roster
         requests = {request.node: request for request, _ in outgoing}
         messages = [message for _, message in outgoing]
-        inbox = _Inbox(roster, requests, last, self.known_missing)
+        inbox = _Inbox(roster, requests, last, interims, self.known_missing)
         sent_bytes = sum(content_bytes(message.content) for message in messages)
         timeout_s = self.timeout_s if own_timeout_s is None else own_timeout_s
         too_late = f"no reply within timeout={timeout_s:g} s"
@@ -150,16 +162,28 @@ class Messenger:
         """Pass replies to the ``inbox`` until all are there, or no more can be expected."""
         waiting = WaitLog(expected_s)
         give_up_at = math.inf
-        for replies in pending.poll(timeout_s):
+
+        def silent_nodes() -> set[int]:
+            return {self.roster.node_of(node_id) for node_id in pending.node_ids}
+
+        def deadline() -> float:
+            return inbox.interims.deadline(timeout_s, inbox.last, silent_nodes())
+
+        for replies in _polls(pending, deadline):
+            for interim in pending.take_interim():
+                inbox.add_interim(interim)
             for reply in replies:
                 inbox.add(reply)
                 waiting.restart()
             if not pending.messages:
                 return
-            last = meanwhile(list(inbox.requests.values()))
+            underway = inbox.underway()
+            if underway.ended:
+                waiting.restart()
+            last = meanwhile(underway)
             if last is not None:
                 inbox.shorten(last)
-            silent = {self.roster.node_of(node_id) for node_id in pending.node_ids}
+            silent = silent_nodes()
             # Wait a little longer for nodes that others report dead: they may only be slow. A few
             # nodes are not believed about most of the others, since one of them could lie.
             is_minority = 2 * len(silent) <= len(inbox.requests)
@@ -182,7 +206,7 @@ class Messenger:
             if node not in answers.reports or reply.has_error():
                 continue
             try:
-                by_round = _records_by_round(answers.reports[node], reply, evaluating)
+                by_round = records_by_round(answers.reports[node], reply.content, evaluating)
             except PlanError as error:
                 self.roster.record_failure(node, f"metrics of node {node}: {error}")
                 continue
@@ -199,11 +223,13 @@ class _Inbox:
         roster: Roster,
         requests: Mapping[int, WorkRequest],
         last: int,
+        interims: Interims,
         known: set[MissingModel],
     ) -> None:
         self._roster = roster
         self._known = known
         self.requests = requests
+        self.interims = interims
         self.replies: dict[int, Message] = {}
         self.reports: dict[int, Reported] = {}
         self.reasons: list[str] = []
@@ -222,6 +248,26 @@ class _Inbox:
         self.last = last
         self.requests = {node: replace(one, last=last) for node, one in self.requests.items()}
 
+    def underway(self) -> Underway:
+        """Return the state of the order, with the rounds that have ended since the last call."""
+        interims = self.interims
+        ended = None if self._holds_back else interims.take(self.last)
+        requests = list(self.requests.values())
+        return Underway(requests, ended, interims.has_begun, interims.has_late_node)
+
+    def add_interim(self, interim: Message) -> None:
+        """Validate a report that has come ahead of its node's reply."""
+        node = self._roster.node_of(interim.metadata.src_node_id)
+        self.num_bytes += content_bytes(interim.content)
+        try:
+            report = self.interims.add(node, interim)
+        except GossipError as error:
+            self._roster.record_failure(node, f"interim report: {_one_line(str(error))}")
+            return
+        if report and report.returned is not None:
+            self._holds_back = False
+            self._accept_held()
+
     def add(self, reply: Message) -> None:
         """Validate a reply, and pass its report or its failure on to the roster."""
         node_id = reply.metadata.src_node_id
@@ -237,8 +283,10 @@ class _Inbox:
             self.num_bytes += content_bytes(reply.content)
             reported = read_reply(request, reply.content)
         except GossipError as error:
+            self.interims.add_reply(node, None)
             self._fail(node, str(error), evaluating=isinstance(request, EvaluationRequest))
             return
+        self.interims.add_reply(node, reported.report)
         self._held.append(reported)
         if reported.report.returned is not None:
             self._holds_back = False
@@ -307,20 +355,15 @@ def _describe(request: WorkRequest | None) -> str:
     return "peers"
 
 
-def _records_by_round(
-    reported: Reported, reply: Message, evaluating: bool
-) -> dict[int, RecordDict]:
-    """Return round -> what a node's function has returned; raises ``PlanError`` if invalid."""
-    report = reported.report
-    record = reply.content.get(EVALUATION_RECORD if evaluating else "metrics")
-    stacked = record if isinstance(record, MetricRecord) else MetricRecord()
-    if evaluating:
-        by_round = per_round(report.evaluated, stacked, report.odd_evaluations)
-        sent = reported.evaluate_records
-    else:
-        by_round = per_round(report.rounds, stacked, report.odd_metrics)
-        sent = reported.train_records
-    return {round: sent.get(round, metrics) for round, metrics in by_round.items()}
+def _polls(pending: PendingMessages, deadline: Callable[[], float]) -> Iterator[list[Message]]:
+    """Yield the replies of each poll until a deadline, which they may move."""
+    due = None
+    while due != deadline():
+        due = deadline()
+        for replies in pending.poll(due - time.monotonic()):
+            yield replies
+            if due != deadline():
+                break
 
 
 def _one_line(reason: str) -> str:

@@ -6,7 +6,7 @@ invalid one counts as a failure of its node and of nobody else.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from logging import WARNING
@@ -23,6 +23,7 @@ from ...server_free.errors import GossipError, ModError, PlanError, one_line
 from ...server_free.flower_internals import from_record
 from ...server_free.flower_internals.sent_records import SentRecords
 from ...server_free.messages import (
+    EVALUATION_RECORD,
     RECORD,
     MissingModel,
     OddMetrics,
@@ -40,6 +41,12 @@ from ...server_free.support.platforms import machine_bytes
 
 _MOST_LINES, _MOST_CHARACTERS = 12, 300
 """Limits of a node's traceback in the log: lines, and characters per line."""
+
+ByRound = dict[int, dict[int, RecordDict]]
+"""Round -> node -> the records that a function of the user has returned."""
+
+Asked = Mapping[str, Container[int]]
+"""Field of a report -> the rounds or slots that it may have."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,13 +76,13 @@ class Reported:
     evaluate_records: dict[int, RecordDict]
 
 
-def read_reply(request: WorkRequest, content: RecordDict) -> Reported:
+def read_reply(request: WorkRequest, content: RecordDict, asked: Asked | None = None) -> Reported:
     """Validate a node's reply to a ``request``.
 
     It may only report on rounds and slots that the request names. A model is ignored unless it was
     requested, and its tensors must be those of the run. Impossible entries among the missing
     models are skipped and logged instead of raising an error, since the node may only have passed
-    on what another node reported.
+    on what another node reported. ``asked`` replaces the result of :func:`asked_in`.
 
     Raises
     ------
@@ -93,7 +100,7 @@ def read_reply(request: WorkRequest, content: RecordDict) -> Reported:
         )
     node, num_nodes = request.node, request.run.plan_content.num_nodes
     report = read(Report, dict(record.items()), f"node {node}")
-    asked = _asked(request)
+    asked = asked or asked_in(request)
     name, model = "", None
     try:  # ``name`` is the field that is read next, for the error message
         for name, allowed in asked.items():
@@ -147,21 +154,21 @@ def _rounds(request: WorkRequest) -> range:
     return range(first, request.last + 1)
 
 
-def _asked(request: WorkRequest) -> dict[str, Iterable[int]]:
-    """Return field of the report -> the rounds or slots that it may have."""
+def asked_in(request: WorkRequest) -> Asked:
+    """Return the rounds and slots on which a node may report."""
     if not isinstance(request, SegmentRequest):
         return dict.fromkeys(("rounds", "failed_rounds", "evaluated", "sketches", "averaged"), ())
     return {
         "rounds": _rounds(request),
         "failed_rounds": _rounds(request),
-        "evaluated": [*request.evaluate_after, *request.evaluate_idle],
-        "sketches": [*request.sketch_after, *([request.last] if request.sketch else ())],
+        "evaluated": {*request.evaluate_after, *request.evaluate_idle},
+        "sketches": {*request.sketch_after, *([request.last] if request.sketch else ())},
         "averaged": request.average,
     }
 
 
-def _check_asked(found: list[int], asked: Iterable[int]) -> None:
-    if found != sorted(set(found) & set(asked)):
+def _check_asked(found: list[int], asked: Container[int]) -> None:
+    if found != sorted({one for one in found if one in asked}):
         raise ValueError(f"{found!r:.100} has more than was asked for, or is not ascending")
 
 
@@ -218,6 +225,22 @@ def _model(record: Any, run: RunSetup) -> Model | None:
         raise ValueError("a model with other names, shapes or dtypes than the initial arrays")
     run.options.roles.check_values(model, "it")
     return model
+
+
+def records_by_round(
+    reported: Reported, content: RecordDict, evaluating: bool
+) -> dict[int, RecordDict]:
+    """Return round -> what a node's function has returned; raises ``PlanError`` if invalid."""
+    report = reported.report
+    record = content.get(EVALUATION_RECORD if evaluating else "metrics")
+    stacked = record if isinstance(record, MetricRecord) else MetricRecord()
+    if evaluating:
+        by_round = per_round(report.evaluated, stacked, report.odd_evaluations)
+        sent = reported.evaluate_records
+    else:
+        by_round = per_round(report.rounds, stacked, report.odd_metrics)
+        sent = reported.train_records
+    return {round: sent.get(round, metrics) for round, metrics in by_round.items()}
 
 
 def per_round(

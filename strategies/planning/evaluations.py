@@ -14,7 +14,7 @@ from ...server_free.plans import VACANT, Plan
 from ...server_free.schedules import sample
 from ...server_free.support.logs import log
 from ..nodes.client_errors import NO_EVALUATE, lacks_evaluate
-from ..nodes.messenger import ByRound
+from ..nodes.replies import ByRound
 from ..nodes.roster import Roster
 from ..results import NodeEvaluation, rounds_left
 from ..run.order import Policy, Task
@@ -124,9 +124,8 @@ class Evaluations:
             for node in {*evaluate_after, *evaluate_idle, *sketch_after}
         }
 
-    def last_complete(self, state: RunState, policy: Policy) -> int:
-        """Return the last round with all metrics; an evaluation may come with the next segment."""
-        last = state.last
+    def last_complete(self, state: RunState, policy: Policy, last: int) -> int:
+        """Return the last round up to ``last`` with all metrics; the next has its evaluation."""
         if state.is_over or policy.waits_for_metrics or not self.enabled:
             return last
         is_evaluated = last in state.result.evaluate_metrics_clientapp  # by an earlier run

@@ -1,7 +1,8 @@
 """Decides how many rounds one order asks for.
 
-A Flower message takes seconds to reach a client, far longer than many rounds. So one message asks
-for a segment of several rounds, in which the clients exchange their models without the server.
+Between two orders, all nodes wait for the slowest one and for the ServerApp: a round trip over
+leases, and seconds with Flower's messages. So one order asks for a segment of several rounds, in
+which the clients exchange their models without the server.
 """
 
 from __future__ import annotations
@@ -18,14 +19,14 @@ _FASTEST_S = 1e-3
 """Lower limit of the measured time of a round, which limits a segment to 60,000 rounds."""
 
 _TARGET_S = 60.0
-"""Duration of later segments. A SuperNode does nothing else until it has replied."""
+"""Duration of later segments, and so the time between two checkpoints."""
 
 _NUM_PAUSES = 25
 """A segment lasts as long as this many pauses between segments, if that is more. They then cost
 4 % of the time, which leaves room for their variation."""
 
 _LONGEST_S = 600.0
-"""Limit for that, since results and checkpoints wait for the end of a segment."""
+"""Limit for that, since checkpoints wait for the end of a segment."""
 
 
 @dataclass(slots=True)
@@ -38,7 +39,7 @@ class SegmentScheduler:
 
     num_rounds: int
     timeout_s: float
-    """Deadline for the replies. A segment is planned to take at most a quarter of it."""
+    """Deadline for a round. A segment is planned to take at most a quarter of it."""
     resumed: int = 0
     seconds_per_round: float | None = None
     _pauses_s: list[float] = field(default_factory=list)

@@ -39,7 +39,6 @@ from ...server_free.runs.writer import RunFolder
 from ...server_free.support.logs import log
 from ...server_free.support.versions import plugin_version
 from ..nodes.joining import Member
-from ..run.order import SegmentOrder
 from ..run.outcome import Members, Outcome, SegmentEnd, merged
 from ..run.spec import RunSpec
 from ..settings import Settings
@@ -106,11 +105,6 @@ class Checkpoint:
             self._append(Resumption(run_no))
         return run_no
 
-    def add_order(self, order: SegmentOrder) -> None:
-        """Write the order of a segment."""
-        with suppress(OSError):  # the segment's outcome meets the same error, and reports it
-            self._append(SavedOrder.of(order))
-
     def add(self, outcome: Outcome) -> None:
         """Keep an outcome, and write all of a segment in one line when it ends.
 
@@ -119,6 +113,9 @@ class Checkpoint:
         than that under which its peer counts its privacy budget.
         """
         self._unsaved.append(outcome)
+        if outcome.order:
+            with suppress(OSError):  # the segment's outcome meets the same error, and reports it
+                self._append(SavedOrder.of(outcome.order))
         if outcome.members:
             with suppress(OSError):  # the end of the segment tries again, and reports it
                 self._write_members(outcome.members)

@@ -8,15 +8,13 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import replace as with_fields
 from functools import partial
-from typing import Any
 
 import numpy as np
 from msgspec.structs import replace
 
 from ...server_free.arrays.models import Signature, signature_bytes
 from ...server_free.flower_internals import from_record
-from ...server_free.messages import PrivacySpent
-from ...server_free.plans import Plan
+from ...server_free.plans import VACANT, Plan
 from ...server_free.runs.display import Show
 from ...server_free.runs.life_cycle import Ending, FinalModel, end_row
 from ...server_free.runs.pending import PendingSegment, write_pending
@@ -30,12 +28,12 @@ from ...server_free.runs.rows import (
     SegmentRow,
     ServerEvaluationRow,
 )
-from ...server_free.runs.verdict import Verdict
 from ...server_free.runs.writer import RunWriter
 from ..nodes.joining import Member
-from ..results import TrafficTotal, epsilon_by_mechanism, mostly_clipped, storable
+from ..results import GossipResult, epsilon_by_mechanism, mostly_clipped, storable
 from ..run.order import SegmentOrder
 from ..run.outcome import Members, Outcome, SegmentEnd, ServedModel, SimulatedRound, merged
+from ..run.state import RunState
 
 MAX_MISSING_ROWS = 10_000
 """Limit of the rows about missing models; the last row has the number of the others."""
@@ -84,35 +82,30 @@ class RunRecorder:
         self._sinks = sinks
         self._metrics_at_end = metrics_at_end
         self._began = time.monotonic()
-        self._totals = _Totals(plan, served)
-        self._totals.add(earlier)
+        self._totals = RunState(plan, GossipResult(), served=served)
+        self._totals.apply(earlier)
         self._num_missing = len(earlier.missing_models)
         self._metrics: list[Outcome] = []  # those whose metrics have no rows yet
         self._unwritten = [Outcome(relayed=earlier.relayed)]  # those in no segment's row yet
         self._first = self._totals.last + 1  # the first round in no such row
-        self._marks = [(self._totals.last, 0.0)]  # last rounds of segments, with their seconds
+        self._marks = [(self._totals.last, 0.0)]  # last rounds of reports, with their seconds
         self._written_s = -_EVERY_S
         self._is_due = False  # if not, the segment is written together with the next one
         self._is_announced = False
+        self._order_first = self._first  # of the latest order
         self._simulated = _SimulatedTimes()
         self._simulated.add(earlier.simulated_rounds)
 
-    def add_order(self, order: SegmentOrder) -> None:
-        """Announce a long segment in the run folder."""
-        self._is_due = order.pauses or bool(order.evaluated)
-        if self._writer and order.expected_s >= _LONG_S:
-            pending = PendingSegment(order.first, order.last, time.time(), order.expected_s)
-            write_pending(self._writer.folder, pending)
-            self._is_announced = True
-
     def add(self, outcome: Outcome) -> None:
         """Take the outcome of a step, and write the rows that are complete with it."""
-        self._totals.add(outcome)
+        self._totals.apply(outcome)
         self._simulated.add(outcome.simulated_rounds)
         self._unwritten.append(outcome)
         has_means = outcome.train_metrics or outcome.evaluate_metrics or outcome.server_metrics
         if has_means or outcome.node_metrics:
             self._metrics.append(outcome)
+        if outcome.order:
+            self._begin_segment(outcome.order)
         if outcome.reshaped and self._writer:
             self._writer.configure(
                 training=outcome.reshaped.training,
@@ -121,6 +114,8 @@ class RunRecorder:
             )
         if outcome.members:
             self._add_newcomers(outcome.members)
+        if outcome.reached:
+            self._write_reached(outcome.reached.round)
         if outcome.last is not None:
             self._withdraw_announcement()
         if outcome.is_trained:
@@ -138,19 +133,19 @@ class RunRecorder:
         ]
         self._emit([*rows, totals.devices] if totals.devices else rows)
         row = end_row(
-            totals.last,
+            totals.newest.round,
             self._seconds(),
             error,
             missing_left_out=max(0, self._num_missing - MAX_MISSING_ROWS),
-            verdict=totals.verdict,
-            simulated_seconds=totals.simulated_seconds,
+            verdict=totals.result.verdict,
+            simulated_seconds=totals.result.simulated_seconds,
         )
         model = None
         if (served := totals.served) and (served.round or error is None):
             model = FinalModel(
                 arrays=partial(from_record, served.arrays),
                 round=served.round,
-                metrics=totals.evaluations.get(served.round),
+                metrics=totals.result.evaluate_metrics_clientapp.get(served.round),
                 digest=served.digest,
                 about={"slots": ",".join(map(str, served.slots))},
             )
@@ -158,6 +153,23 @@ class RunRecorder:
 
     def _seconds(self) -> float:
         return round(time.monotonic() - self._began, 3)
+
+    def _begin_segment(self, order: SegmentOrder) -> None:
+        """Announce a long segment, unless the nodes have reported the rounds of the last one."""
+        self._is_due = order.pauses or bool(order.evaluated)
+        is_silent = self._totals.reached.round < self._order_first or order.first == order.last
+        self._order_first = order.first
+        if self._writer and is_silent and order.expected_s >= _LONG_S:
+            pending = PendingSegment(order.first, order.last, time.time(), order.expected_s)
+            write_pending(self._writer.folder, pending)
+            self._is_announced = True
+
+    def _write_reached(self, round: int) -> None:
+        """Write the rounds that the nodes have reported in the middle of a segment."""
+        self._withdraw_announcement()
+        self._marks.append((round, self._seconds()))
+        self._emit(self._metric_rows())
+        del self._marks[:-1]
 
     def _withdraw_announcement(self) -> None:
         if self._writer and self._is_announced:
@@ -202,7 +214,10 @@ class RunRecorder:
         """Return the rows of the metrics that have none yet."""
         new = merged(self._metrics)
         self._metrics = []
-        rows: list[Row] = [RoundRow(*entry) for entry in self._timed(new.train_metrics)]
+        rows: list[Row] = [
+            RoundRow(round, seconds, metrics, active=len(_active(self._totals.plan, round)))
+            for round, seconds, metrics in self._timed(new.train_metrics)
+        ]
         if not with_evaluations:
             self._metrics = [with_fields(new, train_metrics={})]
             return rows
@@ -214,7 +229,7 @@ class RunRecorder:
         return rows + [ServerEvaluationRow(*entry) for entry in self._timed(new.server_metrics)]
 
     def _timed(self, by_round: Mapping[int, object]) -> list[tuple[int, float, Metrics]]:
-        """Return each round with the seconds until its end, interpolated within its segment."""
+        """Return each round with the seconds until its end, interpolated between two reports."""
         if not by_round:
             return []
         rounds, seconds = zip(*self._marks, strict=True)
@@ -230,39 +245,12 @@ class RunRecorder:
             sink(rows)
 
 
-class _Totals:
-    """The values since the start of a run that its rows repeat."""
-
-    def __init__(self, plan: Plan, served: ServedModel | None) -> None:
-        self.plan = plan
-        self.served = served
-        self.last = 0
-        self.traffic = TrafficTotal()
-        self.verdict = Verdict()
-        self.simulated_seconds: float | None = None
-        self.devices: Row | None = None
-        self.privacy: dict[int, PrivacySpent] = {}
-        self.clipped: dict[int, int] = {}
-        self.evaluations: dict[int, Any] = {}
-
-    def add(self, outcome: Outcome) -> None:
-        self.plan = outcome.plan or self.plan
-        self.served = outcome.served or self.served
-        self.traffic = outcome.traffic or self.traffic
-        self.devices = outcome.devices or self.devices
-        if outcome.last is not None:
-            self.last = outcome.last
-        if outcome.verdict is not None:
-            self.verdict = outcome.verdict
-        if outcome.simulated_seconds is not None:
-            self.simulated_seconds = outcome.simulated_seconds
-        self.privacy.update(outcome.privacy)
-        self.clipped.update(outcome.clipped)
-        self.evaluations.update(outcome.evaluate_metrics)
+def _active(plan: Plan, round: int) -> set[int]:
+    return set(plan.active(round)) - {VACANT} if round else set()
 
 
 def _segment_row(
-    first: int, seconds: float, end: SegmentEnd, outcome: Outcome, totals: _Totals
+    first: int, seconds: float, end: SegmentEnd, outcome: Outcome, totals: RunState
 ) -> SegmentRow:
     missing: dict[int, str] = {}
     for node, reason in outcome.failures:
@@ -281,15 +269,16 @@ def _segment_row(
         last=totals.last,
         seconds=seconds,
         live=end.num_live,
+        active=len(_active(totals.plan, totals.last).difference(end.absent)),
         missing=dict(sorted(missing.items())),
         returned=outcome.returned,
-        bytes_between_clients=totals.traffic.bytes_between_clients,
-        bytes_through_server=totals.traffic.bytes_through_server,
+        bytes_between_clients=totals.result.traffic.bytes_between_clients,
+        bytes_through_server=totals.result.traffic.bytes_through_server,
         consensus_distances=outcome.consensus_distance,
         node_bytes=dict(sorted(node_bytes.items())),
         node_seconds={node: round(s, 4) for node, s in sorted(node_seconds.items())},
-        epsilon=epsilon_by_mechanism(totals.privacy),
-        outliers=mostly_clipped(totals.clipped, totals.plan, totals.last),
+        epsilon=epsilon_by_mechanism(totals.result.privacy),
+        outliers=mostly_clipped(totals.result.clipped, totals.plan, totals.last),
         relayed=outcome.relayed_by_pair(),
     )
 

@@ -6,13 +6,11 @@ import shlex
 import time
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
 from logging import INFO, WARNING
 from pathlib import Path
 from typing import Any
 
 import numpy as np
-from flwr.app import MetricRecord
 
 from ...server_free.arrays.models import Signature, short, signature_bytes
 from ...server_free.plans import Plan
@@ -20,48 +18,17 @@ from ...server_free.reachability import relayed_text
 from ...server_free.runs.display import clock_text, epsilon_text, time_text
 from ...server_free.support.logs import brief, log, size_text
 from ..results import GossipResult, SearchResult, storable
-from ..run.order import SegmentOrder
 from ..run.outcome import Outcome
+from ..run.state import RunState
 
 SILENCE_S = 60.0
-"""Longest time without a row in seconds, if segments are shorter."""
+"""Longest time without a row in seconds, if the nodes report more often."""
 
 _ROWS_PER_HEADER = 30
 _FEWEST_ROWS = 4
 
 Cells = dict[str, str]
 """Column -> text of a row."""
-
-
-@dataclass(slots=True)
-class _Progress:
-    """The part of a run's outcomes that the table still needs."""
-
-    shows_evaluations: bool = True
-    counts_idle: bool = False
-    resumed: int = 0
-    last: int = 0
-    num_rounds: int = 0
-    num_bytes: int = 0
-    train: dict[int, MetricRecord] = field(default_factory=dict)
-    nodes: dict[int, MetricRecord] = field(default_factory=dict)
-    server: dict[int, MetricRecord] = field(default_factory=dict)
-
-    def add(self, outcome: Outcome) -> None:
-        if outcome.last is not None:
-            self.last = outcome.last
-        if outcome.plan is not None:
-            self.num_rounds = outcome.plan.num_rounds
-        if outcome.traffic is not None:
-            self.num_bytes = outcome.traffic.bytes_between_clients
-        self.train.update(outcome.train_metrics)
-        self.nodes.update(outcome.evaluate_metrics)
-        self.server.update(outcome.server_metrics)
-
-    def forget_before(self, round: int) -> None:
-        for metrics in (self.train, self.nodes, self.server):
-            for earlier in [one for one in metrics if one < round]:
-                del metrics[earlier]
 
 
 class RunLog:
@@ -84,9 +51,12 @@ class RunLog:
         self._num_rows = 0
         self._evaluates_early = False  # before the last round
         self._last = 0  # the round of the newest row
-        self._before = (0, 0.0, 0)  # round, seconds and bytes at the end of the previous segment
+        self._before = (0, 0.0, 0)  # round, seconds and bytes of the previous report
         self._advice = ""  # that of a simulated clock
-        self._now = _Progress()
+        self._shows_evaluations = True
+        self._counts_idle = False
+        self._resumed = 0
+        self._state: RunState  # that of the current run
 
     def start(self, shapes: Signature, every: int | None) -> None:
         """Log the size of the run, and when it evaluates: after every ``every`` rounds, if ever."""
@@ -100,7 +70,9 @@ class RunLog:
             text += f"; evaluation after rounds {listed} (evaluate_every={every})"
         log(INFO, "%s", text)
 
-    def begin(self, earlier: Outcome, shows_evaluations: bool, counts_idle: bool) -> None:
+    def begin(
+        self, plan: Plan, earlier: Outcome, shows_evaluations: bool, counts_idle: bool
+    ) -> None:
         """Begin the rows of a run, which goes on from the ``earlier`` outcomes.
 
         The time counts from now, when the nodes have joined, as in the run folder. A search adds
@@ -109,18 +81,19 @@ class RunLog:
         if self._trained_s is None:  # the passes of a search share one clock
             self._began = time.monotonic()
         self._before = (0, 0.0, 0)
-        self._now = _Progress(shows_evaluations, counts_idle, resumed=earlier.last or 0)
-        self._now.add(earlier)
-
-    def add_order(self, order: SegmentOrder) -> None:
-        """Log nothing: the table has only rounds that are over."""
+        self._shows_evaluations = shows_evaluations
+        self._counts_idle = counts_idle
+        self._resumed = earlier.last or 0
+        self._state = RunState(plan, GossipResult())
+        self._state.apply(earlier)
 
     def add(self, outcome: Outcome) -> None:
-        """Take the outcome of a step, and add rows once its segment is evaluated."""
-        self._now.add(outcome)
+        """Take the outcome of a step, and add rows once its rounds are evaluated."""
+        self._state.apply(outcome)
         if outcome.advice is not None:
             self._advice = outcome.advice
-        if outcome.is_trained:  # as in the run folder, the time of the evaluation comes later
+        # As in the run folder, the time of the evaluation comes later.
+        if outcome.is_trained or outcome.reached:
             self._trained_s = self.seconds()
         if outcome.last_complete is not None:
             self._add_rows(outcome.last_complete)
@@ -182,33 +155,34 @@ class RunLog:
 
     def _add_rows(self, done: int) -> None:
         """Add the evaluations up to round ``done``, or else a sign of life if one is due."""
-        run = self._now
-        now = (run.last, self._trained_s or 0.0, run.num_bytes)
+        state, newest = self._state, self._state.newest
+        nodes = state.result.evaluate_metrics_clientapp
+        server = state.result.evaluate_metrics_serverapp
+        now = (newest.round, self._trained_s or 0.0, newest.bytes_between_clients)
         evaluated: list[int] = []
         num_silent = 0
-        if run.shows_evaluations:
-            rounds = range(max(self._last + 1, run.resumed), done + 1)
-            evaluated = [round for round in rounds if round in run.nodes or round in run.server]
+        if self._shows_evaluations:
+            rounds = range(max(self._last + 1, self._resumed), done + 1)
+            evaluated = [round for round in rounds if round in nodes or round in server]
             num_silent = done - self._last
-            if run.counts_idle and self._evaluates_early and not self._before[0]:
+            if self._counts_idle and self._evaluates_early and not self._before[0]:
                 log(INFO, "Idle nodes count in the metrics too, with their older models.")
         for round in evaluated:
-            cells = _evaluation_cells(run.nodes.get(round, {}), storable(run.server.get(round)))
+            cells = _evaluation_cells(nodes.get(round, {}), storable(server.get(round)))
             self._add_row(round, cells | self._cost_cells(round, now))
         is_due = (
             num_silent > self.num_rounds / _FEWEST_ROWS
-            or (num_silent and run.last == run.num_rounds)
+            or (num_silent and state.is_over)
             or time.monotonic() - self._written >= SILENCE_S
         )
         if is_due and not evaluated:
-            trained = _metric_cells(run.train.get(done, {}))
+            trained = _metric_cells(state.result.train_metrics_clientapp.get(done, {}))
             cells = {"train loss": trained["loss"]} if "loss" in trained else {}
             self._add_row(done, cells | self._cost_cells(done, now), is_evaluation=False)
         self._before = now
-        run.forget_before(done)
 
     def _cost_cells(self, round: int, now: tuple[int, float, int]) -> Cells:
-        """Return the traffic and the time until the end of a round, interpolated in its segment."""
+        """Return the traffic and time until the end of a round, interpolated between reports."""
         rounds, seconds, traffic = zip(self._before, now, strict=True)
         return {
             "exchanged": size_text(float(np.interp(round, rounds, traffic))),

@@ -1,7 +1,7 @@
 """Outcomes: the changes that one step makes to a run.
 
 The state of a run is the sum of its outcomes. The checkpoint, the run folder and the log get the
-same outcomes, and the order of each segment. They never read the state while the run goes on.
+same outcomes. They never read the run's state, but may keep one of their own.
 """
 
 from __future__ import annotations
@@ -60,6 +60,15 @@ class SimulatedRound:
 
 
 @dataclass(frozen=True, slots=True)
+class Reached:
+    """The latest round that all its nodes have reported while their segment is still running."""
+
+    round: int
+    bytes_between_clients: int
+    """Since the start of the run."""
+
+
+@dataclass(frozen=True, slots=True)
 class SegmentEnd:
     """The state of the nodes when all work on a segment is done."""
 
@@ -80,8 +89,12 @@ class Outcome:
 
     # The run's progress
     plan: Plan | None = None
+    order: SegmentOrder | None = None
+    """That of the next segment, before any node gets it."""
+    reached: Reached | None = None
+    """Given once the rounds up to it have their metrics."""
     last: int | None = None
-    """The last round that was trained."""
+    """The last round of the latest segment that was trained."""
     is_trained: bool | None = None
     """True once the rounds of a segment have their metrics; its evaluation may follow."""
     last_complete: int | None = None
@@ -91,6 +104,8 @@ class Outcome:
 
     # Models
     served: ServedModel | None = None
+    best_slots: range | None = None
+    """Those of the best candidate of a search."""
     current: ModelAtNodes | None = None
     """The model with which a project's strategy goes on after the last round."""
     reshaped: Reshaped | None = None
@@ -175,9 +190,6 @@ def merged(outcomes: Iterable[Outcome]) -> Outcome:
 
 class RunObserver(Protocol):
     """Follows a run, to store it or to show it."""
-
-    def add_order(self, order: SegmentOrder) -> None:
-        """Take the order of a segment, before any node gets it."""
 
     def add(self, outcome: Outcome) -> None:
         """Take the outcome of a step."""

@@ -40,7 +40,7 @@ class RunSpec:
     train_config: ConfigRecord
     evaluate_config: ConfigRecord
     timeout_s: float
-    """Deadline for the replies. Clients wait a quarter of it for a neighbour that still trains."""
+    """Deadline for a round. Clients wait a quarter of it for a neighbour that still trains."""
 
     training: str
     """The id under which the peers store the models. A resumed run keeps it."""

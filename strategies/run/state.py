@@ -12,8 +12,9 @@ from ...server_free.arrays.layouts import ArrayLayout, Names
 from ...server_free.backoff import Backoff
 from ...server_free.ordered_models import ModelAtNodes
 from ...server_free.plans import Plan
-from ..results import GossipResult
-from .outcome import Members, Outcome
+from ...server_free.runs.rows import DevicesRow
+from ..results import GossipResult, SearchResult
+from .outcome import Members, Outcome, Reached, ServedModel
 from .spec import Reshaped, RunSpec
 
 
@@ -25,7 +26,8 @@ class RunState:
     """Schedule, topology and the nodes that were live in each segment so far."""
     result: GossipResult
     last: int = 0
-    """The last round that was trained."""
+    """The last round of the latest segment that was trained."""
+    reached: Reached = field(default_factory=lambda: Reached(0, 0))
     members: Members = field(default_factory=Members)
     absent: tuple[int, ...] = ()
     """As in the latest :class:`.SegmentEnd`."""
@@ -33,8 +35,8 @@ class RunState:
     first_trained: dict[int, int] = field(default_factory=dict)
     names: Names = ()
     reshaped: Reshaped | None = None
-    mean_bytes: int | None = None
-    """The size of the latest mean model between nodes."""
+    served: ServedModel | None = None
+    devices: DevicesRow | None = None
     current: ModelAtNodes | None = None
 
     @property
@@ -42,13 +44,21 @@ class RunState:
         """True after the last round."""
         return self.last == self.plan.num_rounds
 
+    @property
+    def newest(self) -> Reached:
+        """The latest round that the nodes have reported, also in the middle of a segment."""
+        if self.reached.round > self.last:
+            return self.reached
+        return Reached(self.last, self.result.traffic.bytes_between_clients)
+
     def layout(self, spec: RunSpec) -> ArrayLayout:
         """Return the form in which the user's code gets a model now."""
         return replace(spec.initial.layout, names=self.names)
 
     def sent_bytes(self, spec: RunSpec) -> int:
         """Return the size of the mean model between nodes, or without one that of a whole model."""
-        return spec.model_bytes if self.mean_bytes is None else self.mean_bytes
+        mean_bytes = self.served.sent_bytes if self.served else None
+        return spec.model_bytes if mean_bytes is None else mean_bytes
 
     def show(self, arrays: ArrayRecord) -> None:
         """Put a model into the result that is fetched only if a callback reads it."""
@@ -60,6 +70,8 @@ class RunState:
             self.plan = outcome.plan
         if outcome.last is not None:
             self.last = outcome.last
+        if outcome.reached is not None:
+            self.reached = outcome.reached
         if outcome.members is not None:
             self.members = outcome.members
         if outcome.end is not None:
@@ -73,7 +85,9 @@ class RunState:
         if outcome.reshaped is not None:
             self.reshaped = outcome.reshaped
         if outcome.served is not None:
-            self.mean_bytes = outcome.served.sent_bytes
+            self.served = outcome.served
+        if outcome.devices is not None:
+            self.devices = outcome.devices
         self.first_trained.update(outcome.first_trained)
         _add_to_result(self.result, outcome, self.plan)
 
@@ -85,6 +99,8 @@ def _add_to_result(result: GossipResult, outcome: Outcome, plan: Plan) -> None:
         result.served_round = outcome.served.round
         result.served_slots = outcome.served.slots
         result.digest = outcome.served.digest
+    if outcome.best_slots is not None and isinstance(result, SearchResult):
+        result.slots = outcome.best_slots
     if outcome.verdict is not None:
         result.verdict = outcome.verdict
     if outcome.unreachable is not None:

@@ -131,7 +131,7 @@ class Deployment(Runtime):
         try:
             return self._ask_to_stop(spec, request, {one.node for one in requests})
         except (GossipError, OSError) as error:
-            text = "The run stops only at the end of the segment, after round %d: %s."
+            text = "The run changes or stops only at the end of the segment, after round %d: %s."
             log(WARNING, text, request.last, one_line(error))
             return None
 

@@ -42,7 +42,7 @@ from ..nodes.roster import Roster
 from ..planning.mean_model import is_shared
 from ..planning.scheduler import SegmentScheduler
 from ..results import GossipResult
-from ..run.order import Policy, SegmentOrder, Task
+from ..run.order import Policy, Task
 from ..run.outcome import Outcome
 from .alone import Alone
 
@@ -89,9 +89,6 @@ class Measurements:
 
     by_node: dict[int, list[Measured]] = field(default_factory=dict)
     """Node -> its measurements, one for each order."""
-
-    def add_order(self, order: SegmentOrder) -> None:
-        """Do nothing."""
 
     def add(self, outcome: Outcome) -> None:
         """Keep the measurements of an outcome."""

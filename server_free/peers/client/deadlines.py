@@ -30,7 +30,8 @@ def patience(id: ModelId, context: RunContext) -> float:
 
     The time counts from the start of the client, which is about the same for all nodes. If it began
     anew with each fetch, a faulty node could hold up its readers one after another. Nodes that wait
-    for the last of them would then give up on an honest node.
+    for the last of them would then give up on an honest node. Only rounds that were on time
+    are not counted.
     """
     before = context.first - 1  # the last round of the previous segment, whose models are read too
     progress = min(max((id.round - before) / (context.last - before), 0.0), 1.0)

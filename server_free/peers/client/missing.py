@@ -23,7 +23,7 @@ ended a wait that was too short to be announced.
 
 
 class MissingNodes:
-    """The only record of missing nodes in a client, which lives for one Flower message.
+    """The only record of missing nodes in a client, which lives for one message.
 
     A node is missing from the moment when
 
@@ -57,6 +57,8 @@ class MissingNodes:
     ) -> None:
         self.reasons: dict[int, str] = dict(context.known)
         self._context, self._tell, self._began = context, tell, time.monotonic()
+        self._counted_from = self._began  # for the patience; see _begin_round
+        self._round = (context.first - 1, self._began)  # the newest one read, and since when
         self._unreported = {p.holder for p in context.relayed if p.reader == context.node}
         self.last_at_work: dict[int, float] = {}  # node -> time of the last heartbeat that said so
         self._skipped_until: dict[int, float] = {}
@@ -128,9 +130,21 @@ class MissingNodes:
         spent_s = 0.0 if self._context.is_own(id) else self._in_vain.get(id.node, 0.0)
         was_at_work = id.node in self.last_at_work
         # Not in units of ceiling_s, which is lowered for models that are not waited for.
-        ends_at = self._began + patience(id, self._context) * timeouts.transfer_s
         now = time.monotonic()
+        self._begin_round(id.round, now, timeouts.transfer_s)
+        ends_at = self._counted_from + patience(id, self._context) * timeouts.transfer_s
         return FetchDeadline(id, address, timeouts, now, spent_s, was_at_work, ends_at)
+
+    def _begin_round(self, round: int, now: float, ceiling_s: float) -> None:
+        """Do not count rounds against the patience that have stayed within their ceiling.
+
+        The timeout is for a round, however many a segment has.
+        """
+        before, since = self._round
+        if round > before:
+            self._round = (round, now)
+            if now - since <= (round - before) * ceiling_s:
+                self._counted_from += now - since
 
     def waited_in_vain(self, id: ModelId, seconds: float) -> None:
         """Record that a model did not arrive after so many seconds."""

@@ -122,6 +122,8 @@ class Mailbox:
                         raise StaleRun(training)
                     self.memory.check_loaded(training)
                     self._disk.remove(training, state.rekey(key, resumed, run_no))
+                if members.version > state.members.version:  # a last segment may end early
+                    state.finished = False
                 if members.version >= state.members.version:
                     state.addresses = addresses or state.addresses
                     state.members = members

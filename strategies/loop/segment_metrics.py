@@ -1,0 +1,65 @@
+"""Adds the metrics of a segment to the run: each round as it ends, and the rest at the end."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from dataclasses import dataclass, field
+
+from ...server_free.arrays.sketches import estimate
+from ..nodes.interims import EndedRounds
+from ..nodes.messenger import Answers
+from ..run.order import SegmentOrder
+from ..run.outcome import Outcome, Reached
+from .contract import SegmentStrategy, reads_trainings
+from .evaluating import Evaluated, add_evaluation, evaluated_within
+from .training_run import TrainingRun
+
+
+def takes_single_rounds(strategy: SegmentStrategy) -> bool:
+    """Return whether the metrics of a round are known without the replies to its segment."""
+    return not (strategy.metrics_at_end or reads_trainings(strategy))
+
+
+@dataclass(slots=True)
+class SegmentMetrics:
+    """Passes each training and each evaluation of one ``order`` to the strategy, once."""
+
+    strategy: SegmentStrategy
+    run: TrainingRun
+    order: SegmentOrder
+    _added: list[Evaluated] = field(default_factory=list)
+    _failed: list[Evaluated] = field(default_factory=list)
+
+    def add_rounds(self, ended: EndedRounds) -> None:
+        """Add rounds while the segment is running."""
+        run, rounds = self.run, ended.rounds
+        self.strategy._add_train_metrics(ended.trained)
+        due = self._due(rounds)
+        for evaluated in evaluated_within(run, rounds, due, ended.evaluated, ended.replies):
+            if evaluated.replies:
+                add_evaluation(self.strategy, run, evaluated)
+                self._added.append(evaluated)
+            else:  # only the replies at the end say why
+                self._failed.append(evaluated)
+        distances = {t: estimate(list(one.values())) for t, one in ended.sketches.items()}
+        num_bytes = run.state.result.traffic.bytes_between_clients + ended.bytes_fetched
+        run.apply(Outcome(reached=Reached(rounds[-1], num_bytes), consensus_distance=distances))
+
+    def add_trainings(self, answers: Answers) -> None:
+        """Add the trainings of the remaining rounds, after the segment."""
+        self.strategy.aggregate_train(self.order.first, list(answers.replies.values()))
+
+    def add_evaluations(self, answers: Answers) -> list[Evaluated]:
+        """Add the remaining evaluations, and return all that were part of the segment."""
+        run, state = self.run, self.run.state
+        rounds = range(max(self.order.first, state.reached.round + 1), state.last + 1)
+        found = run.metrics_by_round(answers.replies.values(), evaluating=True)
+        rest = evaluated_within(run, rounds, self._due(rounds), found, answers.replies)
+        for evaluated in [*self._failed, *rest]:
+            add_evaluation(self.strategy, run, evaluated)
+        return sorted([*self._added, *self._failed, *rest], key=lambda one: one.round)
+
+    def _due(self, rounds: range) -> list[int]:
+        """Return the evaluations in these rounds: nodes evaluate a model before they train it."""
+        due = self.order.evaluated
+        return due[bisect_left(due, rounds.start - 1) : bisect_left(due, rounds.stop - 1)]

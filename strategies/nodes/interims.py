@@ -1,0 +1,171 @@
+"""Follows a running segment by the reports that its nodes send ahead of their replies.
+
+A round has ended when each of its nodes has reported it, or will report nothing more. Its metrics
+are then those that the replies will have, and also those of nodes that die before they reply.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+from flwr.app import Message
+from numpy.typing import NDArray
+
+from ...server_free.errors import PlanError
+from ...server_free.messages import Report, WorkRequest
+from ...server_free.plans import Plan
+from .replies import Asked, ByRound, Reported, asked_in, read_reply, records_by_round
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class EndedRounds:
+    """Rounds that have ended, with what the nodes measured on the models that they began with."""
+
+    rounds: range
+    trained: ByRound
+    evaluated: ByRound
+    sketches: dict[int, dict[int, NDArray[Any]]]
+    replies: Mapping[int, Message]
+    """Node -> its latest interim reply."""
+    bytes_fetched: int
+    """By all nodes in this segment so far."""
+
+
+class Interims:
+    """The interim reports on one order, and the deadline that follows from them.
+
+    ``rounds`` are those of the order, ``requests`` is node -> its request, and ``has_lease`` tells
+    whether a node can send such reports.
+
+    Attributes
+    ----------
+    has_late_node : bool
+        True if a node has gone on without another one that was still training.
+    """
+
+    def __init__(
+        self,
+        plan: Plan,
+        rounds: range,
+        requests: Mapping[int, WorkRequest],
+        has_lease: Callable[[int], bool],
+    ) -> None:
+        self.has_late_node = False
+        self._plan = plan
+        self._rounds = rounds
+        self._requests = requests
+        self._has_lease = has_lease
+        self._ended = rounds.start - 1
+        self._newest = rounds.start - 1  # the latest round that any node has reported
+        self._news_at = time.monotonic()
+        # Node -> its latest round, for the nodes whose later rounds may still count.
+        self._reached = dict.fromkeys(requests, self._ended)
+        self._asked: dict[int, Asked] = {}
+        self._distrusted: set[int] = set()
+        self._replies: dict[int, Message] = {}
+        self._bytes: dict[int, int] = {}
+        self._trained: ByRound = {}
+        self._evaluated: ByRound = {}
+        self._sketches: dict[int, dict[int, NDArray[Any]]] = {}
+
+    @property
+    def has_begun(self) -> bool:
+        """True once a node has reported a round."""
+        return bool(self._replies)
+
+    def add(self, node: int, reply: Message) -> Report | None:
+        """Take an interim reply, and return its report unless it is ignored.
+
+        Raises ``GossipError`` if it is invalid. Only the node's reply counts from then on.
+        """
+        if node not in self._reached or node in self._distrusted:
+            return None
+        self._distrusted.add(node)
+        reported = self._read(node, reply)
+        trained = records_by_round(reported, reply.content, evaluating=False)
+        evaluated = records_by_round(reported, reply.content, evaluating=True)
+        self._distrusted.remove(node)
+
+        for round, records in trained.items():
+            self._trained.setdefault(round, {})[node] = records
+        for round, records in evaluated.items():
+            self._evaluated.setdefault(round, {})[node] = records
+        for round, sketch in reported.sketches.items():
+            self._sketches.setdefault(round, {})[node] = sketch
+        report = reported.report
+        self._reached[node] = report.reached
+        self._replies[node] = reply
+        self._bytes[node] = report.bytes_fetched
+        late = (one for one in reported.missing if one.kind == "late")
+        self.has_late_node |= any(one.round >= self._rounds.start for one in late)
+        self._note_progress(report.reached)
+        return report
+
+    def add_reply(self, node: int, report: Report | None) -> None:
+        """Take note of a node's reply; ``report`` is None if that is an error."""
+        told = [*report.rounds, *(t + 1 for t in report.evaluated)] if report else []
+        if max(told, default=0) <= self._reached.get(node, 0):
+            self._reached.pop(node, None)  # else later rounds lack its part until the end
+        if told and len(self._rounds) > 1:
+            self._note_progress(max(told))
+
+    def take(self, last: int) -> EndedRounds | None:
+        """Return the rounds that have ended since the last call, but never round ``last``."""
+        first = self._ended + 1
+        while self.has_begun and self._ended + 1 < last and self._has_ended(self._ended + 1):
+            self._ended += 1
+        if self._ended < first:
+            return None
+        rounds, before = range(first, self._ended + 1), range(first - 1, self._ended)
+        return EndedRounds(
+            rounds=rounds,
+            trained=_popped(self._trained, rounds),
+            evaluated=_popped(self._evaluated, before),
+            sketches=_popped(self._sketches, before),
+            replies=dict(self._replies),
+            bytes_fetched=sum(self._bytes.values()),
+        )
+
+    def deadline(self, timeout_s: float, last: int, silent: Collection[int]) -> float:
+        """Return the time until which to wait for the ``silent`` nodes, on the monotonic clock.
+
+        Each round may take ``timeout_s``. Without a lease, nothing is heard of a node until it has
+        trained all its rounds.
+        """
+        num_rounds = max(1, last - self._newest)
+        if num_rounds > 1 and all(map(self._has_lease, silent)):
+            num_rounds = 1
+        return self._news_at + num_rounds * timeout_s
+
+    def _read(self, node: int, reply: Message) -> Reported:
+        request, before = self._requests[node], self._reached[node]
+        if node not in self._asked:
+            self._asked[node] = asked_in(request)
+        reported = read_reply(request, reply.content, self._asked[node])
+        report = reported.report
+        turns = range(before + 1, min(report.reached + 1, request.last))
+        if report.reached not in turns or not all(round in turns for round in report.rounds):
+            raise PlanError(
+                f"node {node} reports rounds {report.rounds!r:.100} up to {report.reached}, "
+                f"allowed are those after {before} and before {request.last}"
+            )
+        return reported
+
+    def _has_ended(self, round: int) -> bool:
+        reached = (self._reached.get(node, math.inf) for node in self._plan.active(round))
+        return round <= self._newest and all(one >= round for one in reached)
+
+    def _note_progress(self, round: int) -> None:
+        self._newest = max(self._newest, round)
+        self._news_at = time.monotonic()
+
+
+def _popped(by_round: dict[int, dict[int, T]], rounds: range) -> dict[int, dict[int, T]]:
+    """Remove and return these rounds, in the order of the nodes: no mean depends on their speed."""
+    return {t: dict(sorted(by_round.pop(t).items())) for t in rounds if t in by_round}
