@@ -160,7 +160,7 @@ class Settings:
         Number of nodes to wait for. Default: ``num-partitions`` in the nodes' config if it is set,
         else 2.
     admit_new_nodes : bool (default: False)
-        A SuperNode that connects during the run takes part from the next segment on, and starts
+        A SuperNode that connects during the run takes part as soon as possible, and starts
         from its neighbours' models. :func:`serverless` admits it by default, as FedAvg does.
     rounds_per_message : int, optional
         Rounds that one message asks for. On real machines, a ClientApp then also ends after so many

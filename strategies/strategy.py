@@ -96,12 +96,13 @@ class Decentralized(SegmentStrategy):
         num_rounds : int (default: 3)
             Rounds of local training and exchange. One message can ask for many of them.
         timeout : float (default: 3600)
-            Seconds to wait for the replies to one message.
+            Seconds to wait for the replies of a round. Nodes wait a quarter of it for each other.
         train_config, evaluate_config : ConfigRecord, optional
             Passed to the train and evaluate functions, with "server-round" set to the round.
         evaluate_fn : callable, optional
             ``(round, arrays) -> MetricRecord | None``. Called with the initial arrays at round 0,
-            then with the mean of the fetched models after every evaluation round.
+            then with the mean of the fetched models after every evaluation round. All nodes
+            wait for it, and for a round trip to their peers, or without leases a Flower message.
         should_stop : callable, optional
             ``(round, result) -> bool``. Return true to stop after this round; the final models
             are then fetched and evaluated as after the last round. Called after every segment. With
@@ -109,7 +110,8 @@ class Decentralized(SegmentStrategy):
             with one: read the metrics with ``result.evaluate_metrics_clientapp.get(round)``.
         on_round : callable, optional
             ``(round, result) -> None``. Called once for each round, in order, when its metrics are
-            complete: for the rounds of a segment soon after its end. For logging.
+            complete: as the nodes go on, or without leases after its segment. For logging. The
+            traffic, failures and missing models in ``result`` are those of the earlier segments.
 
         Returns
         -------

@@ -125,7 +125,7 @@ def test_a_schedule_is_followed_by_real_peers_at_a_stated_cost(
     with peers(NODES) as hosts:
         found = configs(Stepwise, Gossip, over_grpc(hosts), rounds_per_message=4)
     assert found == configs(Stepwise, FedAvg, {})
-    assert caplog.text.count("Own overrides configure_train, so each round needs") == 1
+    assert caplog.text.count("Own overrides configure_train, so in each round all") == 1
     assert caplog.text.count("arrays is the initial model") == 1
 
 
