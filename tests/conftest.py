@@ -143,6 +143,13 @@ def impatient_clients(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("flwr_gossip.strategies.live.terms.Terms.call_s", 0.3)
 
 
+@pytest.fixture
+def whole_segments(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let members change only at a segment's planned end, so that no round depends on timing."""
+    has_changes = "flwr_gossip.strategies.nodes.arrivals.Arrivals.has_changes"
+    monkeypatch.setattr(has_changes, lambda arrivals: arrivals.look())
+
+
 @pytest.fixture(autouse=True)
 def _same_log_level() -> Iterator[None]:
     """Restore the level of Flower's logger, which ``flwr-gossip simulate --quiet`` changes."""

@@ -225,6 +225,7 @@ def test_a_run_resumes(
 
 
 @slow
+@pytest.mark.usefixtures("whole_segments")
 def test_a_node_that_joins_late_gets_the_whole_model(hosts: list[PeerHost]) -> None:
     rounds: list[int] = []
 

@@ -29,6 +29,8 @@ from flwr_gossip.strategies import Gossip, Teleportation, serverless
 from flwr_gossip.strategies.nodes.joining import Member, assemble, read_join_reply
 from flwr_gossip.strategies.nodes.roster import Roster
 
+pytestmark = pytest.mark.usefixtures("whole_segments")
+
 X0 = initial("float64")
 ADMIT = {"admit_new_nodes": True, "rounds_per_message": 4, "evaluate_every": 100}
 

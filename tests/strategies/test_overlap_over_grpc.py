@@ -35,7 +35,7 @@ from flwr_gossip.server_free.peers.types import FetchTimeouts, ModelId, RunConte
 from flwr_gossip.strategies import Gossip
 from flwr_gossip.strategies.runtimes.shared_peer import SharedPeer
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("whole_segments")]
 
 NODES, ROUNDS, WAIT_S = 3, 6, 60.0
 CLOSE = {"rtol": 1e-11, "atol": 1e-11}

@@ -255,6 +255,7 @@ def test_a_peer_that_restarts_registers_again(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("whole_segments")
 def test_a_closed_site_joins_a_run(relay: TappedRelay, start: Start) -> None:
     calls, hosts = Calls(), sites(start, 0, 3)
 

@@ -44,7 +44,7 @@ from flwr_gossip.server_free.runs.saved_models import ModelInfo, list_models
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
 from flwr_gossip.strategies.strategy import Decentralized
 
-pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")
+pytestmark = pytest.mark.usefixtures("whole_segments", "running_clock", "patient_probes")
 
 ROUNDS = 6
 

@@ -23,6 +23,8 @@ from flwr_gossip.server_free.simulation import Network, OnOff
 from flwr_gossip.strategies import Gossip, Teleportation, TeleportationSearch, serverless
 from flwr_gossip.strategies.planning.codec_choice import CodecChoice
 
+pytestmark = pytest.mark.usefixtures("whole_segments")
+
 INT4, INT8 = "update:int4", "update:int8"
 NODES, ROUNDS = 4, 6
 SMALL, LARGE = 1024, 16_384  # over peers, large models are averaged in parts
