@@ -412,6 +412,15 @@ FROM_SCRATCH = "initial arrays"
 OWN_MODEL, OTHER_MODELS = "the slot's own model", "the other models"
 """Values of ``MissingModel.used``: the models that got the weight of the missing one."""
 
+
+def replaced_by(has_own: bool, is_exact: bool) -> str:
+    """Return ``MissingModel.used`` if other models of the row have arrived.
+
+    An average by examples that ``is_exact`` gives the own model no more weight than the others.
+    """
+    return OWN_MODEL if has_own and not is_exact else OTHER_MODELS
+
+
 EARLIER_MODEL = "slot {slot} of round {round} from node {node}"
 """Value of ``MissingModel.used`` if a slot has continued from one of its earlier models."""
 

@@ -20,7 +20,7 @@ import numpy as np
 from ...server_free.arrays.mixing import RobustMixture
 from ...server_free.arrays.models import Model, Signature
 from ...server_free.compression import Base, Compressor
-from ...server_free.messages import OTHER_MODELS, OWN_MODEL, ExchangeOptions, StaleModel
+from ...server_free.messages import ExchangeOptions, StaleModel, replaced_by
 from ...server_free.peers.client.connect import PeerClient
 from ...server_free.peers.types import ModelId, Traffic
 from ...server_free.plans import Plan, Source, in_turn
@@ -90,8 +90,8 @@ class WholeModels:
         report_dead_nodes(self.link, terms.missing)
         if len(terms.missing) == len(sources):
             return self.fallback.replacement(slot, round, reader_slot, terms.missing, terms.heard)
-        has_own = not is_exact and all(source.slot != slot for source, _ in terms.missing)
-        used = OWN_MODEL if has_own else OTHER_MODELS
+        has_own = all(source.slot != slot for source, _ in terms.missing)
+        used = replaced_by(has_own, is_exact)
         return Mixed(
             self.completed(terms.finish(), slot, round, own),
             next_round,

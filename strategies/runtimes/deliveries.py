@@ -8,11 +8,10 @@ from dataclasses import dataclass, field, replace
 from ...server_free.messages import (
     EARLIER_MODEL,
     FROM_SCRATCH,
-    OTHER_MODELS,
-    OWN_MODEL,
     Arrived,
     MissingModel,
     StaleModel,
+    replaced_by,
 )
 from ...server_free.peers.types import Kind, ModelId
 from ...server_free.plans import VACANT, Plan
@@ -107,7 +106,7 @@ class Deliveries:
             return FROM_SCRATCH
         has_own = reader not in arrived.missing and plan.active(round)[reader] != VACANT
         is_exact = is_weighted and plan.group(reader, round, least=1)
-        return OWN_MODEL if has_own and not is_exact else OTHER_MODELS
+        return replaced_by(has_own, bool(is_exact))
 
     def _is_trained(self, slot: int) -> bool:
         return slot in self.trained and self.trained[slot].round == self.step.round - 1
