@@ -183,7 +183,8 @@ class Forecast:
     seconds : float
         The duration of the run.
     num_rounds, num_messages : int
-        The rounds, and the Flower messages to each node that ask for them.
+        The rounds, and the Flower messages to each node for them: one for each lease, or for each
+        order to train if the ServerApp cannot call all peers.
     sites : tuple of SiteForecast
         The nodes.
     links : dict of (reader, holder) to float

@@ -43,7 +43,7 @@ CASES: list[tuple[str, Any]] = [
     ("fraction_evaluate", 0.5),
     ("min_available_nodes", NODES + 1),
     ("admit_new_nodes", True),
-    ("rounds_per_message", 3),
+    ("rounds_per_message", 2),
     ("fetch_models", 1),
     ("final_average", False),
     ("peer_timeout", 60.0),

@@ -170,7 +170,9 @@ class DrivenRun:
             active = plan.active(round)
         elif self.strategy.is_seeded and 0 < count < plan.num_nodes:
             schedule = Teleport(plan.num_nodes, count, run.spec.settings.seed)
-            active = schedule.active(round, plan.live_in(round))
+            live = plan.live_in(round) or range(plan.num_nodes)
+            node_ids = run.runtime.offered([run.roster.members[node].node_id for node in live])
+            active = schedule.active(round, tuple(map(run.roster.node_of, node_ids)))
         else:
             return None
         return [run.roster.members[node].node_id for node in active if node != VACANT]

@@ -82,7 +82,9 @@ class Serverless(Decentralized):
         given["fraction_evaluate"] = float(traits.evaluates)
         if traits.extends_fedavg and not traits.is_old:
             given |= {name: getattr(strategy, name) for name in _KEYS}
-        self.planned_by = _why_planned(traits, topology, Settings.of(given))
+        self.planned_by = _why_planned(topology, Settings.of(given))
+        is_planned = _why_planned(topology, Settings.of({**given, "rehearsal": False}))
+        self._orders_each_step = not is_planned and _decides(traits, "seed" in given)
         # A subclass may use the optimizer's state, but only the nodes can keep it in a checkpoint.
         needs_nodes = self.planned_by or options.get("checkpoint") or options.get("resume")
         self.optimizer = optimizer if needs_nodes or not traits.overridden else None
@@ -189,12 +191,9 @@ class Serverless(Decentralized):
 
     def _is_ordered(self) -> bool:
         """Return whether the strategy gives an order for each step, and no plan does."""
-        traits = self.traits
         if self.planned_by or self._earlier:
             return not self.planned_by
-        is_drawn_anew = traits.samples and not (self.is_seeded and traits.num_trained(1 << 30))
-        has_code = traits.steers_training or traits.steers_evaluation
-        return has_code or is_drawn_anew or traits.may_discard
+        return _decides(self.traits, self.is_seeded)
 
     def _inner(self, num_nodes: int) -> Decentralized:
         """Return the strategy that plans the run.
@@ -216,7 +215,14 @@ class Serverless(Decentralized):
         return Teleportation(num_active, self._gossip.topology, **self._options)
 
 
-def _why_planned(traits: Traits, topology: str | Topology, settings: Settings) -> str:
+def _decides(traits: Traits, is_seeded: bool) -> bool:
+    """Return whether the rounds of a strategy cannot be known in advance."""
+    is_drawn_anew = traits.samples and not (is_seeded and traits.num_trained(1 << 30))
+    has_code = traits.steers_training or traits.steers_evaluation
+    return has_code or is_drawn_anew or traits.may_discard
+
+
+def _why_planned(topology: str | Topology, settings: Settings) -> str:
     """Return what gives the nodes other models than a mean that all have; "" if nothing does."""
     spec = topology if isinstance(topology, str) else topology.spec
     causes = {

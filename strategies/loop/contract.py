@@ -37,6 +37,9 @@ class SegmentStrategy(Strategy):
     _reports_as_sent = False
     """If true, clients get their configs and return their records as with Flower's strategies."""
 
+    _orders_each_step = False
+    """If true, a run that is no rehearsal has an order for each training and each evaluation."""
+
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
         self._training: TrainingRun | None = None

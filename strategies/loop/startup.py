@@ -100,8 +100,13 @@ def open_run(
         state = RunState(plan, kind.result or GossipResult(arrays=spec.initial.whole))
         earlier = Outcome()
     store = checkpoint.folder / "peer" if checkpoint else None
-    max_seconds = getattr(grid, "max_seconds", None)
-    clock = ClockOptions(policy, kind.orders_models, arguments.recording.has_folders, max_seconds)
+    clock = ClockOptions(
+        policy=policy,
+        orders_models=kind.orders_models,
+        reads_mean=arguments.evaluate_fn is not None and kind.has_common_model,
+        is_recorded=arguments.recording.has_folders,
+        max_seconds=getattr(grid, "max_seconds", None),
+    )
     with open_runtime(roster, plan, from_record(spec.initial.shared), store, clock) as runtime:
         arguments.check_options(*runtime.places)
         beginning = merged([Outcome(plan=plan), reopened(state), runtime.begin(spec, plan)])

@@ -22,10 +22,17 @@ from ...server_free.options import Place
 from ...server_free.peers.types import ModelId
 from ...server_free.plans import VACANT, Plan
 from ...server_free.runs.devices import DeviceStates
-from ...server_free.simulation.network.app_timeline import AppTimeline, Costs, Played
+from ...server_free.simulation.network.app_timeline import (
+    AppTimeline,
+    Costs,
+    Played,
+    Segment,
+    Segments,
+)
 from ...server_free.simulation.network.leases import LeaseTimes
 from ...server_free.simulation.network.networks import Network
 from ...server_free.simulation.network.replay import replayed_advice
+from ...server_free.simulation.network.timeline import Step
 from ...server_free.support.logs import warn_once
 from ..live.terms import Terms
 from ..nodes.messenger import Answers
@@ -50,45 +57,66 @@ class ClockOptions:
     policy: Policy
     """The one under which a deployment would give its orders."""
     orders_models: bool
+    reads_mean: bool
+    """True if ``evaluate_fn`` gets the mean model whenever an evaluation is due."""
     is_recorded: bool
     """True if the states of the devices are collected."""
     max_seconds: float | None
 
 
 class DeploymentSegments:
-    """The segments that a deployment would have, from their simulated times.
+    """The segments and the leases that a deployment would have, from their simulated times.
 
     If the network says nothing of the server and nobody asks for segments, the whole run is one.
-    ``ends`` is the first round of each segment -> its last one.
+    ``begun`` is the first round of each segment -> that segment.
     """
 
-    def __init__(self, spec: RunSpec, num_rounds: int, network: Network, by_round: bool) -> None:
-        self.ends: dict[int, int] = {}
+    def __init__(
+        self, spec: RunSpec, num_rounds: int, network: Network, options: ClockOptions
+    ) -> None:
+        self.begun: dict[int, Segment] = {}
+        self._spec = spec
         self._scheduler = SegmentScheduler(num_rounds, spec.timeout_s)
-        self._policy = Policy(length=spec.settings.rounds_per_message, by_round=by_round)
-        self._message_s = network.message_s
-        self._has_server = bool(network.message_s or network.server_bytes_per_s)
+        self._network = network
+        policy = replace(options.policy, length=spec.settings.rounds_per_message)
+        if options.reads_mean:
+            policy = replace(policy, pauses=True, fetches_mean=True)
+        if not (policy.pauses and network.has_server):  # evaluations alone cost nothing
+            policy = Policy(length=policy.length, by_round=policy.by_round)
+        self._policy = policy
+        self._leases = lease_times(spec)
         self._began = (1, 0.0)
+        self._message_s = 0.0  # that of the latest segment
 
     @property
     def exist(self) -> bool:
         """False if the whole run is one segment."""
-        return bool(self._has_server or self._policy.length or self._policy.by_round)
+        return bool(self._network.has_server or self._policy.length or self._policy.by_round)
 
-    def last_round(self, first: int, now_s: float) -> int:
-        """Begin a segment, which cuts the one before it short, and return its last round."""
+    def ends_with(self, round: int) -> bool:
+        """Return whether a segment ends with this round."""
+        return any(segment.last == round for segment in reversed(self.begun.values()))
+
+    def begin(self, first: int, now_s: float) -> Segment:
+        """Begin a segment, which cuts the one before it short."""
         wall_s = now_s - self._began[1]
         self._scheduler.record_duration(first - self._began[0], wall_s - self._message_s, wall_s)
         self._began = first, now_s
-        while self.ends and (before := next(reversed(self.ends))) >= first:
-            del self.ends[before]
-        if self.ends:
-            self.ends[next(reversed(self.ends))] = first - 1
-        last = self._scheduler.last_round(first, self._policy)
-        if not self.exist:
-            last = self._scheduler.num_rounds
-        self.ends[first] = last
-        return last
+        while self.begun and (before := next(reversed(self.begun))) >= first:
+            del self.begun[before]
+        if self.begun:
+            before = next(reversed(self.begun))
+            self.begun[before] = self.begun[before]._replace(last=first - 1)
+        policy, num_rounds = self._policy, self._scheduler.num_rounds
+        last = self._scheduler.last_round(first, policy) if self.exist else num_rounds
+        renews = self._leases.is_due(first, now_s)
+        self._message_s = renews * self._network.message_s
+        if renews:
+            self._leases = self._leases.renewed(first, now_s + self._message_s)
+        mixes = first > 1 and policy.pauses_after(first - 1, num_rounds)
+        serving = partial(_serving, self._spec) if mixes and policy.fetches_mean else None
+        self.begun[first] = Segment(last, renews, mixes, serving)
+        return self.begun[first]
 
 
 @dataclass(slots=True)
@@ -97,20 +125,24 @@ class Totals:
 
     by_round: list[SimulatedRound] = field(default_factory=lambda: [SimulatedRound(0.0, 0, 0)])
     has_arrivals: bool = False
+    has_mean: bool = False
+    """True if the latest round has the way of its mean to the server."""
     _server_bytes: int = 0  # for the round whose exchange is next
     _num_taken: int = 0
 
     def add(self, played: Played) -> None:
         """Add the exchange before a round, unless another timeline has done so."""
-        step, server_bytes = played.step, self._server_bytes
+        step, pause, server_bytes = played.step, played.pause, self._server_bytes
         self._server_bytes = played.server_bytes
         if step.round - 1 == len(self.by_round):
             before = self.by_round[-1]
+            between, through = (pause.between, pause.through) if pause else (0, 0)
+            self.has_mean = bool(through)
             totals = SimulatedRound(
                 # If nodes do not wait, the last one may begin a round later than others the next.
-                seconds=max(before.seconds, step.mixed_s),
-                bytes_between_clients=before.bytes_between_clients + step.bytes,
-                bytes_through_server=before.bytes_through_server + server_bytes,
+                seconds=max(before.seconds, played.seconds),
+                bytes_between_clients=before.bytes_between_clients + step.bytes + between,
+                bytes_through_server=before.bytes_through_server + server_bytes + through,
                 received=step.received,
                 sent=step.sent,
             )
@@ -179,7 +211,7 @@ class RunClock:
         self._depends_on_time = network.availability is not None or self._allows_stale
         self._round_costs = RoundCosts(network, spec)
         self._costs = Costs(plan.num_nodes, self._round_costs.guess())
-        self._segments = DeploymentSegments(spec, plan.num_rounds, network, options.policy.by_round)
+        self._segments = DeploymentSegments(spec, plan.num_rounds, network, options)
         self._ahead: AppTimeline | None = None
         self._behind: AppTimeline | None = None
         self._behind_first = 0
@@ -228,7 +260,7 @@ class RunClock:
         """
         round = answers.last
         holders = plan.active(round)
-        ends_segment = round in self._segments.ends.values()
+        ends_segment = self._segments.ends_with(round)
         by_node = self._round_costs.reported(answers, sizes[NONE], ends_segment)
         by_slot = {slot: by_node[node] for slot, node in enumerate(holders) if node in by_node}
         asked = self._played[round].step.active
@@ -252,7 +284,7 @@ class RunClock:
         self.deliveries = Deliveries(
             plan, played.step, before | trained, before, self._allows_stale
         )
-        self._ahead_s.append(max(self._ahead_s[-1], played.step.mixed_s))
+        self._ahead_s.append(max(self._ahead_s[-1], played.seconds))
         self._played.pop(round - 1, None)
         if not self._behind:
             self.totals.add(played)
@@ -261,7 +293,7 @@ class RunClock:
     def measured(self, model_bytes: int) -> list[Measured]:
         """Return the times of the slowest node at the end of a segment, to choose a codec."""
         round = self._trained
-        if round < 2 or (self._segments.exist and round not in self._segments.ends.values()):
+        if round < 2 or (self._segments.exist and not self._segments.ends_with(round)):
             return []
         played = self._played[round]
         transfer_s = played.s_per_byte * model_bytes
@@ -285,7 +317,9 @@ class RunClock:
             readers = {slot: holders[slot] for slot in slots if holders[slot] != VACANT}
             missing = deliveries.outcome(readers, self.spec.settings.weighting == EXAMPLES)
             sent = state.sent_bytes(self.spec)
-            back_s, between, through = ahead.way_back([holders[s] for s in served], trained, sent)
+            # A pause after the last round has brought the mean already.
+            serving = [] if self.totals.has_mean else [holders[slot] for slot in served]
+            back_s, between, through = ahead.way_back(serving, trained, sent)
             seconds += back_s
             self.totals.add_traffic(between, through)  # the last row has the run's traffic
             advice = self._advice([*(one.seconds for one in self.totals.by_round[1:-1]), seconds])
@@ -294,9 +328,9 @@ class RunClock:
         end = Outcome(simulated_seconds=seconds, devices=devices, advice=advice)
         return merged([missing, self.totals.take(), end])
 
-    def _timeline(self, last_round: Callable[[int, float], int], replans: bool) -> AppTimeline:
+    def _timeline(self, segments: Segments, replans: bool) -> AppTimeline:
         new_timeline = _timeline_maker(self.spec)
-        timeline = new_timeline(self.network, self._plan, self._costs, last_round, replans=replans)
+        timeline = new_timeline(self.network, self._plan, self._costs, segments, replans=replans)
         if self._options.is_recorded:
             timeline.states = DeviceStates(self._plan.num_nodes, self.network.online)
         return timeline
@@ -307,11 +341,11 @@ class RunClock:
         other = overlap_advice.switched(plan, self.spec.settings.changed(), *self._places)
         if not other:
             return ""
-        length = ceil(self._trained / len(self._segments.ends))
+        length = ceil(self._trained / len(self._segments.begun))
         new_timeline = partial(
             _timeline_maker(self.spec),
             costs=self._costs.typical(),
-            last_round=lambda first, _: first + length - 1,
+            segments=lambda first, _: Segment(first + length - 1),
         )
         return replayed_advice(plan, other, times, self.network, new_timeline)
 
@@ -319,10 +353,10 @@ class RunClock:
         """Play the timeline ahead anew from round ``first`` on."""
         if first == 1:
             self._segments = DeploymentSegments(
-                self.spec, self._plan.num_rounds, self.network, self._options.policy.by_round
+                self.spec, self._plan.num_rounds, self.network, self._options
             )
         earlier = self._ahead
-        self._ahead = self._timeline(self._segments.last_round, self._segments.exist)
+        self._ahead = self._timeline(self._segments.begin, self._segments.exist)
         self._played = {t: one for t, one in self._played.items() if t < first}
         if earlier and first > 1:
             self._ahead.begin_after(self._played[first - 1].step, earlier)
@@ -353,11 +387,11 @@ class RunClock:
         return played
 
     def _follow_behind(self) -> None:
-        def last_round(first: int, _: float) -> int:
+        def segment(first: int, _: float) -> Segment:
             self._behind_first = first
-            return self._segments.ends[first]
+            return self._segments.begun[first]
 
-        self._behind = self._timeline(last_round, replans=False)
+        self._behind = self._timeline(segment, replans=False)
         if self._ahead:
             self._ahead.states = None
 
@@ -367,7 +401,7 @@ class RunClock:
         # After the last round, only estimates can tell how a longer run would have gone on.
         known = num_rounds + 2 if to_the_end else self._trained
         while self._behind and len(self.totals.by_round) <= self._trained:
-            last = self._segments.ends.get(self._behind_first, 0)
+            last = self._segments.begun.get(self._behind_first, Segment(0)).last
             last = last if last < num_rounds else num_rounds + 1
             if (played := self._behind.next_without_estimates(known, self._plan, last)) is None:
                 return
@@ -390,11 +424,7 @@ class RunClock:
                     raise
                 self.is_out_of_time = True
                 return
-            holders = step.plan.active(checked)
-            online = partial(is_online, step, self._allows_stale)
-            served = spread(held_slots(step.plan, checked), self.spec.settings, online)
-            serving = [holders[slot] for slot in served]
-            back_s, _, _ = self._ahead.way_back(serving, checked, sent_bytes)
+            back_s, _, _ = self._ahead.way_back(_serving(self.spec, step), checked, sent_bytes)
             end_s = max(self._ahead_s[-1], step.mixed_s) + error_s + back_s
             self.is_out_of_time = end_s > max_seconds
             if self.is_out_of_time and checked == 1:
@@ -403,6 +433,15 @@ class RunClock:
                     f"simulated seconds, {back_s:.4g} of them to collect the final model; allowed "
                     "is that time or more."
                 )
+
+
+def _serving(spec: RunSpec, exchange: Step) -> list[int]:
+    """Return the nodes whose models go into the mean after this exchange."""
+    round = exchange.round - 1
+    online = partial(is_online, exchange, spec.settings.max_staleness > 0)
+    holders = exchange.plan.active(round)
+    slots = spread(held_slots(exchange.plan, round), spec.settings, online)
+    return [holders[slot] for slot in slots]
 
 
 def lease_times(spec: RunSpec) -> LeaseTimes:

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from math import ceil, inf
 from statistics import median
 
 from ...server_free import overlap_advice
@@ -44,6 +45,7 @@ from ..planning.scheduler import SegmentScheduler
 from ..results import GossipResult
 from ..run.order import Policy, Task
 from ..run.outcome import Outcome
+from ..runtimes.simulated_time import lease_times
 from .alone import Alone
 
 MOST_ROUNDS = 15
@@ -77,7 +79,8 @@ def rehearse(
     measurements = Measurements()
     with open_run(strategy, roster, whole, short, policy, RunKind(records=[measurements])) as run:
         evaluate_at_server(run, arguments.evaluate_fn, is_due=False)
-        rehearsal = Rehearsal(run, plan, arguments, usual, measurements.by_node)
+        is_ordered = strategy._orders_each_step
+        rehearsal = Rehearsal(run, plan, arguments, usual, measurements.by_node, is_ordered)
         run_segments(strategy, run, short, policy, steer=rehearsal.next_policy)
         forecast = rehearsal.forecast()
     return replace(run.state.result, forecast=forecast)
@@ -106,11 +109,19 @@ class Rehearsal:
     usual: Policy
     """The policy that the strategy's class asks for."""
     measured: Mapping[int, Sequence[Measured]]
+    is_ordered: bool
+    """True if a project's strategy will order each training and each evaluation."""
     _rounds: list[tuple[int, int, float]] = field(default_factory=list)  # first, last, seconds
     _first_s: float = 0.0  # until the end of the first round
-    _message_s: float = 0.0  # for a Flower message that asks for nothing
+    _message_s: float = 0.0  # for an order that asks for nothing, on the sites' carrier
+    _opened_s: float = 0.0  # until the first order
+    _lease_s: float = 0.0  # for the start of the leases
+    _has_leases: bool = False
     _resumed_s: float = 0.0  # until the start of the latest message
     _trained_s: float = 0.0  # until the end of the latest one
+
+    def __post_init__(self) -> None:
+        self._opened_s = self.arguments.log.seconds()
 
     @property
     def _sequential(self) -> bool:
@@ -135,6 +146,7 @@ class Rehearsal:
                 run.request(dict.fromkeys(run.roster.live, Task()))
                 self._trained_s = clock.seconds()
                 self._message_s = self._trained_s - now
+                self._has_leases = run.runtime.all_live  # else all wait for Flower's messages
         self._resumed_s = clock.seconds()
         round_s = scheduler.seconds_per_round or 1.0
         limit_s = max(_LONGEST_S, _SHARE * self.plan.num_rounds * round_s)
@@ -167,6 +179,7 @@ class Rehearsal:
         # The rest is spent once: for joining, the initial models, and the common one at the end.
         end_s = max(0.0, self.arguments.log.seconds() - self._trained_s - self._message_s)
         once_s = end_s + max(0.0, self._first_s - self._message_s - factor * max(trained[0]))
+        self._lease_s = max(0.0, once_s - end_s - self._opened_s)
         seconds, num_messages = self._duration(plan, speed, every, end_s)
         alone_s, alone_messages = self._comparison(speed)
         total_s = once_s + seconds + alone_s
@@ -272,7 +285,7 @@ class Rehearsal:
     def _duration(
         self, plan: Plan, speed: MeasuredSpeed, every: int | None, end_s: float
     ) -> tuple[float, int]:
-        """Return the seconds of all messages with rounds, and their number.
+        """Return the seconds of all orders with rounds, and the number of Flower messages for them.
 
         If the ServerApp waits for an evaluation, this costs about as much as the end of a run.
         """
@@ -284,9 +297,11 @@ class Rehearsal:
         pauses = arguments.evaluate_fn is not None or waits
         length = runtime.segment_length(self.usual.length)
         policy = replace(self.usual, length=length, evaluate_every=every, pauses=pauses)
+        if self.is_ordered:
+            policy = replace(policy, by_round=True, pauses=False)
         num_rounds = self._num_computed(plan)
         scheduler = SegmentScheduler(num_rounds, arguments.timeout_s)
-        evaluates_within = None if waits else every
+        evaluates_within = None if waits or self.is_ordered else every
         has_helper = plan.algorithm.overlaps and runtime.deployed
         message_s = self._message_s + has_helper * _OVERLAP_START_S
         evaluation_s = self._message_s + max(self._final_evaluation_s())
@@ -297,11 +312,42 @@ class Rehearsal:
             scheduler.record_duration(last - first + 1, trained_s, trained_s + message_s)
             seconds += trained_s + message_s
             num_messages += 1
-            if pauses and every and last % every == 0 and last < num_rounds:
+            is_evaluated = every and last % every == 0 and last < num_rounds
+            if self.is_ordered and last < num_rounds:
+                seconds += self._between_rounds_s(plan, speed, bool(is_evaluated))
+            elif pauses and is_evaluated:
                 within = 0.0 if arguments.should_stop else evaluation_s
                 seconds += max(0.0, end_s - within)
         share = plan.num_rounds / num_rounds
-        return share * seconds, round(share * num_messages)
+        if not self._has_leases:
+            return share * seconds, round(share * num_messages)
+        num_leases = self._num_leases(share * seconds, round(share * num_messages), plan)
+        return share * seconds + (num_leases - 1) * self._lease_s, num_leases
+
+    def _between_rounds_s(self, plan: Plan, speed: MeasuredSpeed, is_evaluated: bool) -> float:
+        """Return the seconds of the further orders that a project's strategy gives in a round.
+
+        The mean is computed only once, so that its exchange counts with the next training.
+        """
+        run = self.run
+        evaluates = is_evaluated and run.evaluations.enabled
+        is_read = is_evaluated and self.arguments.evaluate_fn is not None
+        seconds = 0.0
+        if evaluates:
+            evaluation_s = (sum if self._sequential else max)(speed.evaluation_s)
+            seconds += self._message_s + evaluation_s
+        if is_read or plan.has_idle_nodes:  # it goes to the server, or on to other nodes
+            link_s = median(speed.links.values()) if speed.links else 0.0
+            transfer_s = link_s * run.spec.model_bytes / (self._fetched_bytes() or inf)
+            seconds += self._message_s + (is_read + plan.has_idle_nodes) * transfer_s
+        return seconds
+
+    def _num_leases(self, seconds: float, num_orders: int, plan: Plan) -> int:
+        """Return how many leases a run of this length needs; each ends between two orders."""
+        terms = lease_times(self.run.spec)
+        order_s = seconds / num_orders
+        by_time = ceil(num_orders / ceil(terms.lease_s / order_s)) if order_s else 1
+        return max(by_time, ceil(plan.num_rounds / (terms.most_rounds or plan.num_rounds)))
 
     def _comparison(self, speed: MeasuredSpeed) -> tuple[float, int]:
         """Return the seconds and messages for the option ``compare``, (0, 0) without it."""
@@ -314,7 +360,7 @@ class Rehearsal:
             others = self.plan.num_nodes - 1
             evaluation_s = (sum if self._sequential else max)(self._final_evaluation_s())
             seconds += others * (self._message_s + evaluation_s)
-            num_messages += others
+            num_messages += 0 if self._has_leases else others
         return seconds, num_messages
 
     def _num_computed(self, plan: Plan) -> int:
@@ -351,9 +397,7 @@ class Rehearsal:
         """Return node -> bytes that it receives from other nodes, and that it sends to them."""
         plan, arguments, run = self.plan, self.arguments, self.run
         last, computed, every = plan.num_rounds, self._num_computed(plan), arguments.evaluate_every
-        reports = [one for own in self.measured.values() for one in _with_fetches(own)]
-        fetched = sum(one.bytes_fetched for one in reports)
-        half_step = fetched / max(1, sum(one.fetches for one in reports))  # maybe compressed
+        half_step = self._fetched_bytes()
         whole = encoded_bytes(run.spec.signature)
         mean = whole - run.spec.model_bytes + run.state.sent_bytes(run.spec)
         received: Counter[int] = Counter()
@@ -367,7 +411,7 @@ class Rehearsal:
         share = (last - 1) / max(1, computed - 1)
         for t in range(1, computed):
             add(fetches(plan, t, holders(plan, t + 1)), share * half_step)
-            if not every or t % every:
+            if not every or t % every or self.is_ordered:  # an ordered mean is computed once
                 continue
             if arguments.evaluate_fn or arguments.should_stop:
                 add(fetches(plan, t, holders(plan, t)), share * half_step)
@@ -389,6 +433,12 @@ class Rehearsal:
         else:
             add(fetches(plan, last, evaluators), half_step)
         return received, sent
+
+    def _fetched_bytes(self) -> float:
+        """Return the size of a model between nodes, which may be compressed."""
+        reports = [one for own in self.measured.values() for one in _with_fetches(own)]
+        fetched = sum(one.bytes_fetched for one in reports)
+        return fetched / max(1, sum(one.fetches for one in reports))
 
     def _averaged(self, round: int) -> tuple[int, Counter[Pair]]:
         """Return the node that computes the mean model after ``round``, and what it fetches."""

@@ -15,7 +15,7 @@ def _runs(tmp_path, monkeypatch):
 
 
 def test_the_simulated_times_are_near_those_of_real_supernodes():
-    """The real times were measured with the default setting; a message took 10.6 s."""
+    """The real times are of the default setting without leases; a message took 10.6 s."""
     real = {"FedAvg": 318.3, "Gossip": 102.5, "Teleportation": 114.6}
     # A tenth of the model on a tenth of the rates takes the same time.
     setting = edge_clock.Setting(parameters=150_000, rate=1.6, server_rate=1.2)

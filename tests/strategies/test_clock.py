@@ -139,26 +139,60 @@ class Steering(FedAvg):
 @pytest.mark.parametrize(
     ("make", "messages"),
     [
-        (lambda: Gossip("ring"), 3),  # two rounds, then a minute of them
+        (lambda: Gossip("ring"), 1),
         (lambda: Gossip("ring", rounds_per_message=2), 5),
-        (lambda: serverless(FedAvg()), 3),
+        (lambda: serverless(FedAvg()), 1),
         (lambda: serverless(Steering()), 1),
     ],
 )
 @pytest.mark.slow_but_first
-def test_a_message_is_paid_once_per_segment(make: Any, messages: int) -> None:
+def test_a_message_is_paid_once_per_lease(make: Any, messages: int) -> None:
     result = run(make(), Network(compute_s=10.0, message_s=1.0), 3, 10)
     assert result.simulated_seconds == pytest.approx(100 + 1 + messages)  # 1 to meet the nodes
 
 
-def test_an_evaluation_at_the_server_costs_nothing() -> None:
-    grid = {"network": replace(UNEVEN, message_s=1.0, server_bytes_per_s=100)}
-    plain = play(Gossip("ring"), quadratic_app(), 4, 5, grid=grid)
-    observed = play(Gossip("ring"), quadratic_app(), 4, 5, grid=grid, evaluate_fn=lambda *_: None)
-    assert (observed.simulated_seconds, observed.traffic) == (
-        plain.simulated_seconds,
-        plain.traffic,
-    )
+def test_a_lease_ends_after_ten_minutes() -> None:
+    grid = {"network": Network(compute_s=100.0, message_s=1.0)}
+    result = play(Gossip("ring"), quadratic_app(), 3, 10, grid=grid, timeout=3600)
+    assert result.simulated_seconds == pytest.approx(1000 + 1 + 2)
+
+
+class Configuring(Gossip):
+    def configure_train(self, *arguments: Any, **more: Any) -> Any:
+        return super().configure_train(*arguments, **more)
+
+
+@pytest.mark.parametrize("availability", [None, OnOff(np.inf, 1.0)])
+@pytest.mark.parametrize(
+    ("kind", "start", "pause_s", "between", "through"),
+    [
+        (Configuring, {}, 0.2, 0, 0),  # the reports, and the next order
+        (Gossip, {"should_stop": lambda *_: False}, 0.2 + 2.2, 8, 0),  # and the nodes mix again
+        (Gossip, {"evaluate_fn": lambda *_: None}, 0.2 + 2.2 + 1.2 + 1, 8 + 3, 1),  # and the mean
+    ],
+)
+@pytest.mark.slow_but_first
+def test_code_of_the_user_costs_its_pauses(
+    kind: Any, start: Any, pause_s: float, between: int, through: int, availability: Any
+) -> None:
+    links = {"latency_s": 0.1, "upload_bytes_per_s": BYTES, "server_bytes_per_s": 1e12}
+    grid = {"network": Network(message_s=5.0, availability=availability, **links)}
+    app, arrays = quadratic_app(), initial("float64")
+    plain = play(Gossip("ring", evaluate_every=1), app, 4, 2, arrays, grid=grid)
+    paused = play(kind("ring", evaluate_every=1), app, 4, 2, arrays, grid=grid, **start)
+    assert paused.simulated_seconds - plain.simulated_seconds == pytest.approx(pause_s)
+    ours, theirs = paused.traffic, plain.traffic
+    assert ours.bytes_between_clients - theirs.bytes_between_clients == between * BYTES
+    assert ours.bytes_through_server - theirs.bytes_through_server == through * BYTES
+
+
+@pytest.mark.parametrize("availability", [None, OnOff(np.inf, 1.0)])
+def test_the_mean_of_a_run_that_stops_goes_to_the_server_once(availability: Any) -> None:
+    grid = {"network": Network(server_bytes_per_s=1e3, availability=availability)}
+    start = {"evaluate_fn": lambda *_: None, "should_stop": lambda round, _: round == 2}
+    strategy = Gossip("ring", evaluate_every=1)
+    result = play(strategy, quadratic_app(), 4, 9, initial("float64"), grid=grid, **start)
+    assert result.traffic.bytes_through_server == (4 + 2) * BYTES
 
 
 @pytest.mark.parametrize("message_s", [0.0, 1.0])
@@ -304,7 +338,7 @@ def test_a_run_ends_before_a_night_that_does_not_fit() -> None:
     for network in (nights((0, 4), (200, np.inf)), nights((0, 4))):
         result = run(Gossip("ring"), network, 4, 9, max_seconds=100)
         assert result.served_round == 3
-        assert result.simulated_seconds == pytest.approx(3 * 1.2 + 0.4)
+        assert result.simulated_seconds == pytest.approx(3 * 1.2 + 0.2 + 0.4)  # two segments
     with pytest.raises(NoNodesLeft, match="every node that has a final model is offline for good"):
         run(Gossip("ring"), nights((0, 1.15)), 4, 1)
 
@@ -329,10 +363,12 @@ def test_a_run_that_is_cut_off_ends_like_a_planned_one(make: Any, message_s: flo
     planned = run(make(), network, 4, 2, app, arrays)
     cut = run(make(), network, 4, 9, app, arrays, max_seconds=planned.simulated_seconds + 1e-6)
     grid = {"network": network}
+    asked = play(make(), app, 4, 2, arrays, grid=grid, should_stop=lambda *_: False)
     stopped = play(make(), app, 4, 9, arrays, grid=grid, should_stop=lambda round, _: round == 2)
-    for one in (cut, stopped):
-        assert (one.digest, one.traffic) == (planned.digest, planned.traffic)
-        assert one.simulated_seconds == planned.simulated_seconds
+    assert asked.digest == planned.digest
+    for one, like in ((cut, planned), (stopped, asked)):
+        assert (one.digest, one.traffic) == (like.digest, like.traffic)
+        assert one.simulated_seconds == like.simulated_seconds
 
 
 def test_the_first_model_comes_with_the_first_message_of_a_segment() -> None:

@@ -112,16 +112,22 @@ def test_the_traffic_is_that_of_real_peers(make):
 
 
 @pytest.mark.parametrize(
-    ("options", "timeout", "messages"),
-    [({}, 3600, 2), ({"rounds_per_message": 2}, 3600, 4), ({}, 25, 3)],
+    ("options", "compute_s", "messages"),
+    [({}, 10, 2), ({"rounds_per_message": 2}, 10, 4), ({}, 200, 3)],
 )
-def test_each_lease_costs_a_message(options, timeout, messages):
-    network = Network(compute_s=10.0, message_s=1.0)
-    result, _ = run(serverless(Own(), **options), network, start={"timeout": timeout})
-    assert result.simulated_seconds == 50 + messages
+def test_each_lease_costs_a_message(options, compute_s, messages):
+    result, _ = run(serverless(Own(), **options), Network(compute_s=compute_s, message_s=1.0))
+    assert result.simulated_seconds == 5 * compute_s + messages
 
 
-def test_offline_nodes_are_not_offered_but_may_evaluate():
+def test_a_seed_draws_among_the_nodes_that_are_online():
+    trace = OnlineTrace({node: ALWAYS if node % 2 else [] for node in range(8)})
+    strategy = serverless(Own(fraction_train=0.5), seed=1)
+    _, project = run(strategy, Network(availability=trace), num_nodes=8)
+    assert {node for nodes in project.asked("train").values() for node in nodes} <= {1, 3, 5, 7}
+
+
+def test_offline_nodes_are_not_offered():
     trace = OnlineTrace({0: ALWAYS, 1: ALWAYS, 2: [(0, 1.5)], 3: [(100, np.inf)]})
     result, strategy = both(Own, Network(availability=trace))
     assert strategy.replies == [3, 3, 2, 2, 2]

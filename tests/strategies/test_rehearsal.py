@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import sys
 from collections import Counter
+from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -13,8 +14,9 @@ import numpy as np
 import pytest
 from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
+from flwr.serverapp.strategy import FedAvg
 
-from common.apps import Calls, initial, over_grpc, peers, play, quadratic_app, to_vector
+from common.apps import Calls, by_flower, initial, over_grpc, peers, play, quadratic_app, to_vector
 from flwr_gossip.clients import evaluation, gossip_mod, reports
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.flower_internals import from_record
@@ -22,7 +24,13 @@ from flwr_gossip.server_free.forecast import Forecast
 from flwr_gossip.server_free.peers.server import local_service
 from flwr_gossip.server_free.runs.reader import read_run
 from flwr_gossip.server_free.support.platforms import process_bytes
-from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, TeleportationSearch
+from flwr_gossip.strategies import (
+    Gossip,
+    GossipResult,
+    Teleportation,
+    TeleportationSearch,
+    serverless,
+)
 from flwr_gossip.strategies.strategy import Decentralized
 from flwr_gossip.strategies.trials import rehearsal
 
@@ -155,6 +163,28 @@ def test_the_forecast_includes_a_comparison() -> None:
         for compare in ("none", "alone", "cross-site")
     ]
     assert numbers == [ROUNDS, ROUNDS + ROUNDS // 2, ROUNDS + ROUNDS // 2 + NODES - 1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("carrier", "options", "messages"),
+    [(ExitStack, {}, 1), (ExitStack, {"rounds_per_message": 2}, 2), (by_flower, {}, 3)],
+)
+def test_a_flower_message_counts_for_each_lease_or_else_for_each_order(
+    carrier: Any, options: dict[str, Any], messages: int
+) -> None:
+    strategy = serverless(FedAvg(), rehearsal=True, **options)
+    with peers(2) as hosts, carrier():
+        start = {"grid": over_grpc(hosts), "evaluate_fn": first_of, "timeout": 3600}
+        assert forecast_of(strategy, quadratic_app(), 2, 3, **start).num_messages == messages
+
+
+def test_a_callback_of_serverless_adds_no_traffic_between_the_nodes() -> None:
+    plain, reading = (
+        forecast_of(serverless(FedAvg(), rehearsal=True), quadratic_app(), 3, 4, **start)
+        for start in ({}, {"evaluate_fn": first_of})
+    )
+    assert [one.bytes_sent for one in reading.sites] == [one.bytes_sent for one in plain.sites]
 
 
 def test_a_node_that_fails_is_named() -> None:

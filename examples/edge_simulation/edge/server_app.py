@@ -41,7 +41,7 @@ def choose(name, num_active, seed):
     # FedAvg takes the larger of fraction and minimum, but with a fraction of 0 it does not train.
     fedavg = FedAvg(fraction_train=1e-9, min_train_nodes=num_active, fraction_evaluate=0.0)
     if name == "serverless":
-        return serverless(fedavg, seed=seed)
+        return serverless(fedavg)
     if name == "fedavg":
         return fedavg
     raise ValueError(f"strategy is {name!r}, allowed: fedavg, serverless, teleportation, gossip.")

@@ -73,6 +73,38 @@ class Costs:
         return other
 
 
+class Segment(NamedTuple):
+    """The last round of a segment, and what the ServerApp waits for before it begins.
+
+    Attributes
+    ----------
+    renews : bool
+        Whether it needs new leases, which cost a Flower message.
+    mixes : bool
+        Whether the nodes mix the models of the round before once more, for code of the user.
+    serving : callable, optional
+        Returns the nodes whose mean the server gets then, given that exchange.
+    """
+
+    last: int
+    renews: bool = False
+    mixes: bool = False
+    serving: Callable[[Step], Sequence[int]] | None = None
+
+
+Segments = Callable[[int, float], Segment]
+"""Returns the segment that begins with a round, given the time at which the one before ended."""
+
+
+class Pause(NamedTuple):
+    """The end of a pause between two segments, and the bytes of the mean's way to the server."""
+
+    seconds: float
+    exchange: Step
+    between: int = 0
+    through: int = 0
+
+
 @dataclass(frozen=True, slots=True)
 class Played:
     """A round of an :class:`AppTimeline`.
@@ -83,24 +115,32 @@ class Played:
         The bytes of the initial model that went to new nodes, if a segment began with this round.
     training_s, s_per_byte : float
         The slowest node's training time, and the time that a byte of a model took to reach it.
+    pause : Pause, optional
+        The one before this round, if the nodes mixed in it. The ``step`` has the bytes of that.
     """
 
     step: Step
     server_bytes: int
     training_s: float
     s_per_byte: float
+    pause: Pause | None = None
+
+    @property
+    def seconds(self) -> float:
+        """The time at which the models of the round before were mixed, and served if wanted."""
+        return self.pause.seconds if self.pause else self.step.mixed_s
 
 
 class AppTimeline(Timeline):
     """A :class:`.Timeline` with the ``costs`` of each training, and with a server.
 
-    ``last_round(first, seconds)`` returns the end of the segment that begins at this time. If it
-    ``replans``, a segment leaves out the nodes that are offline at its start. The ``options`` are
-    those of the base class. If the server's link is given, a node gets ``initial_bytes`` at the
+    If it ``replans``, a segment leaves out the nodes that are offline at its start. The ``options``
+    are those of the base class. If the server's link is given, a node gets ``initial_bytes`` at the
     start of the first segment in which it is active.
 
-    If the link or ``message_s`` is given, a round that nobody trains ends its segment. It is played
-    again when a node is back.
+    If the link or ``message_s`` is given, the reports and the next order travel between two
+    ``segments``. A round that nobody trains then ends its segment, and is played again when a node
+    is back.
     """
 
     def __init__(
@@ -108,21 +148,23 @@ class AppTimeline(Timeline):
         network: Network,
         plan: Plan,
         costs: Costs,
-        last_round: Callable[[int, float], int],
+        segments: Segments,
         *,
         initial_bytes: int,
         replans: bool = False,
         **options: Any,
     ) -> None:
-        super().__init__(network, plan, 0, segment_s=network.message_s, **options)
+        super().__init__(network, plan, 0, **options)
         self._started: dict[int, int] = {}  # node -> the round in which it gets the initial model
         self._arrives: dict[int, float] = {}  # node -> the time of that, until it has a job
         self._before: Step | None = None
         self._kept = 0  # a round whose nodes must not be planned anew
         self._replans = replans and network.availability is not None
-        self._waits = self._replans and bool(network.server_bytes_per_s or network.message_s)
+        self._waits = self._replans and network.has_server
         self._candidates = plan.live_in(plan.num_rounds) or self._candidates
-        self._costs, self._last_round = costs, last_round
+        self._costs, self._segments = costs, segments
+        self._segment = Segment(0)
+        self._pause: Pause | None = None
         self._initial_bytes = initial_bytes + network.overhead_bytes
         self._server_bytes = 0
         self._rounds[0].ended_at = network.message_s  # the message that asks the nodes who they are
@@ -152,6 +194,10 @@ class AppTimeline(Timeline):
             if not self._waits or set(step.active) != {VACANT} or tries == _MAX_TRIES:
                 break
             self._reset(self._before, step.seconds)
+        pause, self._pause = self._pause, None
+        if pause:
+            sent.update(pause.exchange.sent)
+            received.update(pause.exchange.received)
         self._before = step = replace(step, sent=sent, received=received)
         spans = (step.finish - step.start).tolist()
         times = [
@@ -162,13 +208,14 @@ class AppTimeline(Timeline):
         training_s, transfer_s = max(times, key=sum, default=(0.0, 0.0))
         s_per_byte = transfer_s / (self._model_bytes.pop(current.number - 1, 0.0) or 1.0)
         server_bytes, self._server_bytes = self._server_bytes, 0
-        return Played(step, server_bytes, training_s, s_per_byte)
+        return Played(step, server_bytes, training_s, s_per_byte, pause)
 
     def ending(self, step: Step) -> Played:
         """Return the exchange that would follow if ``step`` were the last round."""
         other = copy(self)
         other._plan = replace(step.plan, num_rounds=step.round)
         other.states, other._model_bytes, other._arrives, other._server_bytes = None, {}, {}, 0
+        other._pause = None
         published = step.finish if step.mixed is None else np.maximum(step.finish, step.mixed)
         ends = np.nan_to_num(published, nan=step.seconds).tolist()
         other._reset(step, min(ends))
@@ -251,10 +298,36 @@ class AppTimeline(Timeline):
         holders = trained or set(self._plan.active(min(first, self._plan.num_rounds))) - {VACANT}
         return self._await_any(sorted(holders), first, time_s)[0]
 
+    def _ordered_at(self, first: int, ended_s: float) -> float:
+        if first > self._plan.num_rounds:
+            return ended_s
+        segment = self._segment = self._segments(first, ended_s)
+        network, before = self.network, self._before
+        if before and network.has_server:
+            nodes = np.array([node for node in before.active if node != VACANT], np.int64)
+            latency_s = float(network.server_latency(nodes, first).max(initial=0.0))
+            ready_s = ended_s + latency_s
+            if segment.mixes and len(nodes):
+                # If the round is played again, the ServerApp has had its pause.
+                self._pause = self._pause or self._paused(before, segment, latency_s)
+                ready_s = max(ready_s, self._pause.seconds)
+            ended_s = ready_s + latency_s
+        return ended_s + segment.renews * network.message_s
+
+    def _paused(self, before: Step, segment: Segment, latency_s: float) -> Pause:
+        """Return the pause after a round, which ends as the run would if it were the last."""
+        exchange = self.ending(before).step
+        if segment.serving is None:
+            return Pause(exchange.mixed_s + latency_s, exchange)
+        sizes = self._costs.of(before.round, before.plan.active(before.round))[:, 3]
+        holders = segment.serving(exchange)
+        back_s, between, through = self.way_back(holders, before.round, round(sizes.max()))
+        return Pause(exchange.mixed_s + max(back_s, latency_s), exchange, between, through)
+
     def _segment_end(self, first: int) -> int:
         if first > self._plan.num_rounds:
             return first
-        last = self._last_round(first, self._rounds[first - 1].ended_at)
+        last = self._segment.last
         if rate := self.network.server_bytes_per_s:
             self._send_initial(first, last, rate)
         return last

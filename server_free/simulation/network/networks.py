@@ -100,7 +100,7 @@ class Network:
         is timed. Measured times differ from run to run.
     message_s : float (default: 0.0)
         Seconds that one Flower message and its reply cost beside their transfer, for all strategies
-        alike: polling, and starting the ClientApp.
+        alike: polling, and starting the ClientApp. Without a server, only each lease needs one.
     server_bytes_per_s : float, optional
         Rate of the server's link in each direction. If it is given, Gossip and Teleportation also
         spend time on sending the first model and collecting the final one. By default the link has
@@ -145,6 +145,11 @@ class Network:
                     f"{name} is {getattr(self, name)!r}, allowed is a distribution of factors, "
                     "for instance LogNormal(1, 0.2)."
                 )
+
+    @property
+    def has_server(self) -> bool:
+        """True if the server's link or the cost of a Flower message is given."""
+        return bool(self.server_bytes_per_s or self.message_s)
 
     def check(self, num_nodes: int) -> None:
         """Raise ``PlanError`` if an array or a trace of this network lacks some of the nodes."""

@@ -326,7 +326,7 @@ class Timeline:
 
     def _begin_segment(self, first: int) -> None:
         before = self._rounds[first - 1]
-        time_s = before.ended_at + self._segment_s
+        time_s = self._ordered_at(first, before.ended_at)
         self._clock.advance_to(self._replan(first, time_s) if self._replans else time_s)
         self._last = self._segment_end(first)
         if self._last >= self._plan.num_rounds:
@@ -336,6 +336,10 @@ class Timeline:
         # The readers of the previous segment's last models exist only now.
         for job in before.jobs.values():
             self._publish(job)
+
+    def _ordered_at(self, first: int, ended_s: float) -> float:
+        """Return when the nodes have the order for a segment, given the end of the one before."""
+        return ended_s + self._segment_s
 
     def _segment_end(self, first: int) -> int:
         return first + self._length - 1
