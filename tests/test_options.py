@@ -29,7 +29,7 @@ from flwr_gossip.strategies.settings import Options
 from options_page import PAGE, RUNTIMES, page, rules_in
 
 NODES, ROUNDS = 4, 3
-NETWORK = Network(upload_bytes_per_s=100, message_s=1.0)
+NETWORK = Network(upload_bytes_per_s=100, latency_s=0.1, message_s=1.0)
 OPTIONS = [field.name for field in fields(Settings)]
 
 
@@ -43,7 +43,7 @@ CASES: list[tuple[str, Any]] = [
     ("fraction_evaluate", 0.5),
     ("min_available_nodes", NODES + 1),
     ("admit_new_nodes", True),
-    ("rounds_per_message", 2),
+    ("rounds_per_message", 3),
     ("fetch_models", 1),
     ("final_average", False),
     ("peer_timeout", 60.0),

@@ -83,7 +83,7 @@ class Serverless(Decentralized):
         if traits.extends_fedavg and not traits.is_old:
             given |= {name: getattr(strategy, name) for name in _KEYS}
         self.planned_by = _why_planned(topology, Settings.of(given))
-        is_planned = _why_planned(topology, Settings.of({**given, "rehearsal": False}))
+        is_planned = _why_planned(topology, replace(Settings.of(given), rehearsal=False))
         self._orders_each_step = not is_planned and _decides(traits, "seed" in given)
         # A subclass may use the optimizer's state, but only the nodes can keep it in a checkpoint.
         needs_nodes = self.planned_by or options.get("checkpoint") or options.get("resume")

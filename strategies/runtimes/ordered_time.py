@@ -26,14 +26,14 @@ from ...server_free.runs.devices import DeviceStates
 from ...server_free.simulation.network import order_clock
 from ...server_free.simulation.network.description import add_work
 from ...server_free.simulation.network.jobs import Job, Transfer
-from ...server_free.simulation.network.leases import LeaseTimes
+from ...server_free.simulation.network.lease_times import LeaseTimes
 from ...server_free.simulation.network.networks import Network
 from ...server_free.simulation.network.order_clock import (
     SERVER,
     Averaged,
-    Mean,
-    Trained,
-    Training,
+    MeanWork,
+    TrainingEnd,
+    TrainingOrder,
     TransferClock,
     Turn,
 )
@@ -78,7 +78,7 @@ class Whereabouts:
         copies = dict(self.holders), set(self.at_server), set(self.started)
         return Whereabouts(clock, self.leases, *copies, self.averaging)
 
-    def average(self, number: int, mean: Mean, round: int) -> Averaged:
+    def average(self, number: int, mean: MeanWork, round: int) -> Averaged:
         """Let the nodes compute a mean."""
         self._report_averaging(round)
         averaged = order_clock.average(self.clock, mean, round)
@@ -106,7 +106,7 @@ class Whereabouts:
 
     def train(
         self, number: int, turns: Mapping[int, Turn], size: int, round: int, timeout_s: float
-    ) -> Trained:
+    ) -> TrainingEnd:
         """Let nodes train a model of ``size`` bytes."""
         is_briefed = self.averaging == turns.keys()
         if not is_briefed:
@@ -115,7 +115,7 @@ class Whereabouts:
         holders = self._sources(number, turns, size, round)
         first = {n: one for n, one in turns.items() if n not in self.started}
         first = {n: one._replace(order_bytes=one.order_bytes + size) for n, one in first.items()}
-        training = Training(self.clock, round, {**turns, **first}, holders, size)
+        training = TrainingOrder(self.clock, round, {**turns, **first}, holders, size)
         trained = training.play(timeout_s, is_briefed)
         self.started |= trained.started
         if holders:
@@ -138,7 +138,7 @@ class Whereabouts:
         self.averaging = frozenset()
 
 
-class Traffic:
+class TrafficCounter:
     """Counts the transfers of a clock, and notes the work of the devices in ``states``."""
 
     def __init__(self, states: DeviceStates | None) -> None:
@@ -197,7 +197,7 @@ class OrderClock:
         self._roster = roster
         self._max_seconds = options.max_seconds or inf
         states = DeviceStates(num_nodes, network.online) if options.is_recorded else None
-        self._traffic = Traffic(states)
+        self._traffic = TrafficCounter(states)
         self.clock = TransferClock(network, num_nodes, self._traffic.add)
         self.clock.run_until(network.message_s)  # the message that asks the nodes who they are
         self._where = Whereabouts(self.clock, lease_times(spec))
@@ -281,7 +281,7 @@ class OrderClock:
             slots = [slot for slot, weight in model.weights.items() if weight]
             mean = self._mean(plan, slots)
             averaged = self._where.average(model.number, mean, model.round)
-            self._round.is_shared = True
+            self._round = replace(self._round, is_shared=True)
             self._latest = model.number
             self._transfer_s = averaged.transfer_s
             lacking = {slot for slot in slots if active[slot] in averaged.missing}
@@ -304,7 +304,7 @@ class OrderClock:
         weights = {slot: one for slot, one in model.weights.items() if slot not in lacking}
         return structs.replace(model, weights=weights)
 
-    def _mean(self, plan: Plan, slots: Collection[int]) -> Mean:
+    def _mean(self, plan: Plan, slots: Collection[int]) -> MeanWork:
         """Return how a deployment averages these slots of the latest round."""
         round, spec = self._round, self.spec
         active = plan.active(round.number)
@@ -315,9 +315,9 @@ class OrderClock:
         is_together = spec.allows_parts and not round.is_shared
         is_together &= num_slots - len(round.sizes) <= MOST_VACANT
         if not is_together or has_repeats(plan, round.number):
-            return Mean(sizes, (), 0)
+            return MeanWork(sizes, (), 0)
         group = parts.group(plan, min(slots), round.number, spec.model_bytes)
-        return Mean(sizes, sorted(active[slot] for slot in round.sizes), len(group))
+        return MeanWork(sizes, sorted(active[slot] for slot in round.sizes), len(group))
 
     def _train(
         self,
@@ -348,14 +348,14 @@ class OrderClock:
         answers = self._arrived(answers, trained, timeout_s)
         if self._round.number != round:
             self._round = _Round(round, timeout_s=timeout_s)
-        self._round.turns |= turns
+        self._round.turns.update(turns)
         self._latest = number
         for node, one in answers.reports.items():
             if one.report.rounds:
                 self._round.sizes[order.tasks[node].trains_slot] = int(costs[node].model_bytes)
         return replace(answers, asked=tuple(nodes))
 
-    def _arrived(self, answers: Answers, trained: Trained, timeout_s: float) -> Answers:
+    def _arrived(self, answers: Answers, trained: TrainingEnd, timeout_s: float) -> Answers:
         """Return the answers with an error for each node that has failed on the clock."""
         roster = self._roster
         replies = {n: one for n, one in answers.replies.items() if n not in trained.late}
@@ -402,10 +402,10 @@ class OrderClock:
         if not nodes:
             return number
         sizes = dict.fromkeys(nodes, max(round.sizes.values(), default=size))
-        mean = Mean(sizes, (), 0)
+        mean = MeanWork(sizes, (), 0)
         if self.spec.allows_parts:
             in_parts = size >= max(3, len(turns)) * parts.MIN_PART_BYTES
-            mean = Mean(sizes, nodes, len(turns) if in_parts else 0)
+            mean = MeanWork(sizes, nodes, len(turns) if in_parts else 0)
         where.average(_NEXT_MEAN, mean, round.number + 1)
         return _NEXT_MEAN
 

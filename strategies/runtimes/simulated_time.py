@@ -29,7 +29,7 @@ from ...server_free.simulation.network.app_timeline import (
     Segment,
     Segments,
 )
-from ...server_free.simulation.network.leases import LeaseTimes
+from ...server_free.simulation.network.lease_times import LeaseTimes
 from ...server_free.simulation.network.networks import Network
 from ...server_free.simulation.network.replay import replayed_advice
 from ...server_free.simulation.network.timeline import Step

@@ -47,7 +47,7 @@ class Turn(NamedTuple):
     report_bytes: int
 
 
-class Mean(NamedTuple):
+class MeanWork(NamedTuple):
     """The work of averaging.
 
     Attributes
@@ -73,7 +73,7 @@ class Averaged(NamedTuple):
     transfer_s: float
 
 
-class Trained(NamedTuple):
+class TrainingEnd(NamedTuple):
     """The outcome of an order to train.
 
     ``failures`` is node -> why it has no report. The ``started`` nodes got the model, and the
@@ -200,7 +200,7 @@ def signal(clock: TransferClock, nodes: Collection[int], round: int) -> None:
     clock.run_until(clock.now + float(latency.max(initial=0.0)))
 
 
-def average(clock: TransferClock, mean: Mean, round: int) -> Averaged:
+def average(clock: TransferClock, mean: MeanWork, round: int) -> Averaged:
     """Order the mean of a round's models, and play until nodes have it."""
     for _ in range(_MAX_TRIES):
         online = clock.await_any(mean.sizes, f"a model of round {round}")
@@ -212,7 +212,7 @@ def average(clock: TransferClock, mean: Mean, round: int) -> Averaged:
     raise NoNodesLeft(f"the nodes never stay online long enough to average round {round}.")
 
 
-def _average_once(clock: TransferClock, mean: Mean, round: int) -> Averaged:
+def _average_once(clock: TransferClock, mean: MeanWork, round: int) -> Averaged:
     parts = {node: ceil(size / (mean.num_parts or 1)) for node, size in mean.sizes.items()}
     moves = (Move(node, to, size) for node, size in parts.items() for to in mean.averagers)
     first = clock.move_all(moves, round)
@@ -256,7 +256,7 @@ def upload(clock: TransferClock, nodes: Collection[int], size: int, round: int) 
 
 
 @dataclass
-class Training:
+class TrainingOrder:
     """One order to train: each node gets the order, then the model, trains, and reports.
 
     Without ``holders``, the nodes have the model already.
@@ -276,7 +276,7 @@ class Training:
         others = sorted(self.turns.keys() - set(self.holders)) if self.holders else []
         self._parents = passing_tree(list(self.holders), others, has_it=True)
 
-    def play(self, timeout_s: float, is_briefed: bool) -> Trained:
+    def play(self, timeout_s: float, is_briefed: bool) -> TrainingEnd:
         """Play until all nodes have reported or are given up, or until the timeout.
 
         If it ``is_briefed``, the order came with that to average, so its latency has passed.
@@ -289,13 +289,13 @@ class Training:
         )
         late = turns.keys() - self._reported - self._failures.keys()
         keepers = self._got & {*sorted(turns)[:KEEPERS], *self._parents.values()}
-        return Trained(
+        return TrainingEnd(
             dict(self._failures), frozenset(late), frozenset(self._got), frozenset(keepers)
         )
 
     def _ordered(self, move: Move, transfer: Transfer) -> None:
         node = move.receiver
-        parent = self._parents.get(node)
+        parent = self._parents.get(node, SERVER)
         if transfer.reason:
             self._fail(node, LOST_MESSAGE if transfer.reason == "lost" else OFFLINE)
         elif not self.holders or node in self.holders:
