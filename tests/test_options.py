@@ -112,11 +112,6 @@ class Outcome:
 def with_clients(strategy: Gossip, grid: dict[str, Any]) -> Outcome:
     calls, messages, records = Calls(), [], set()
 
-    class Counting(InProcessGrid):
-        def call(self, message: Message) -> Message:
-            messages.append(message.metadata.message_type)
-            return super().call(message)
-
     def note_records(message: Message, context: Context, call_next: Any) -> Message:
         records.update(message.content)
         message.content.pop("optimizer", None)
@@ -126,7 +121,8 @@ def with_clients(strategy: Gossip, grid: dict[str, Any]) -> Outcome:
         return reply
 
     app = quadratic_app(calls, mods=[gossip_mod, note_records])
-    result = play(strategy, app, NODES, ROUNDS, grid=grid, grid_type=Counting)
+    app.on_message = lambda message: messages.append(message.metadata.message_type)
+    result = play(strategy, app, NODES, ROUNDS, grid=grid)
     evaluated = {key: model.tolist() for key, model in calls.evaluated.items()}
     metrics = result.train_metrics_clientapp, result.evaluate_metrics_clientapp
     seen = sorted(messages), records, evaluated, metrics, bool(result.forecast)

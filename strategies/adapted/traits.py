@@ -1,4 +1,4 @@
-"""What is known about a strategy object by construction: its class, and which callbacks it has."""
+"""The facts about a strategy object that hold by construction: its class and its callbacks."""
 
 from __future__ import annotations
 

@@ -21,6 +21,10 @@ def summarize(
         raise RuntimeError(f"{strategy}: no node has evaluated its model; see the log above")
     metrics = result.evaluate_metrics_clientapp[max(result.evaluate_metrics_clientapp)]
     traffic = getattr(result, "traffic", None)
+    through_server = grid.bytes_to_nodes + grid.bytes_from_nodes
+    if traffic and getattr(result, "simulated_seconds", None) is None:
+        # On real machines, most messages go straight to the peers, and so past the grid.
+        through_server = max(through_server, traffic.bytes_through_server)
     return {
         "strategy": strategy,
         "rounds": num_rounds,
@@ -29,7 +33,7 @@ def summarize(
         "accuracy-mean": metrics["accuracy"],
         "accuracy-worst": metrics["accuracy-min"],
         "own-accuracy-mean": metrics["local-accuracy"],
-        "bytes-through-server": grid.bytes_to_nodes + grid.bytes_from_nodes,
+        "bytes-through-server": through_server,
         "bytes-between-clients": traffic.bytes_between_clients if traffic else 0,
     }
 
