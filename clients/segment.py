@@ -23,7 +23,7 @@ from ..server_free.peers.types import SegmentEnded
 from ..server_free.support.logs import log
 from ..server_free.support.versions import plugin_version
 from .instructions import Instructions
-from .lease.interims import InterimReporter
+from .lease.reporter import InterimReporter
 from .local_training import LocalTrainer
 from .noise import NoisyTraining
 from .outcomes import Fault, LastMixing, Progress, RoundFailed, RoundOutcome, Usage, Work

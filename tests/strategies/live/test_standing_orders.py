@@ -28,7 +28,7 @@ from common.apps import (
     to_vector,
 )
 from common.reference import dense
-from flwr_gossip.clients.lease import interims
+from flwr_gossip.clients.lease import reporter
 from flwr_gossip.server_free.messages import RECORD, Report
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.runs.display import RunProgress
@@ -165,7 +165,7 @@ def test_on_round_and_the_log_follow_the_training(make: Any, caplog: Any) -> Non
 
 
 def test_quick_rounds_are_reported_together(monkeypatch: pytest.MonkeyPatch) -> None:
-    sent, send = Counter[int](), interims.send_interim
+    sent, send = Counter[int](), reporter.send_interim
     aggregated = []
 
     def count(metadata: Any, content: RecordDict) -> bool:
@@ -176,8 +176,8 @@ def test_quick_rounds_are_reported_together(monkeypatch: pytest.MonkeyPatch) -> 
         aggregated.append([one["metrics"]["loss"] for one in records])
         return MetricRecord()
 
-    monkeypatch.setattr(interims, "send_interim", count)
-    monkeypatch.setattr(interims, "INTERVAL_S", PATIENCE_S)
+    monkeypatch.setattr(reporter, "send_interim", count)
+    monkeypatch.setattr(reporter, "INTERVAL_S", PATIENCE_S)
     train(Gossip(train_metrics_aggr_fn=aggregate, **ONE_SEGMENT))
     assert max(sent.values()) == 2  # the first round, and the rest
     assert aggregated == [[t, t + 1, t + 2] for t in range(1, ROUNDS + 1)]
@@ -196,7 +196,7 @@ def test_quick_rounds_are_reported_together(monkeypatch: pytest.MonkeyPatch) -> 
     ],
 )
 def test_an_invalid_interim_report_changes_no_metric(report: Any, monkeypatch: Any) -> None:
-    send = interims.send_interim
+    send = reporter.send_interim
     liars: dict[str, int] = {}
 
     def lie(metadata: Any, content: RecordDict) -> bool:
@@ -204,7 +204,7 @@ def test_an_invalid_interim_report_changes_no_metric(report: Any, monkeypatch: A
             content = RecordDict({RECORD: ConfigRecord(report.to_values())} if report else {})
         return send(metadata, content)
 
-    monkeypatch.setattr(interims, "send_interim", lie)
+    monkeypatch.setattr(reporter, "send_interim", lie)
     result = train(Gossip(**ONE_SEGMENT))
     ((reason,),) = result.failures.values()
     assert reason.startswith("interim report: ")
