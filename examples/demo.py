@@ -43,7 +43,7 @@ LESSONS = """\
 What this shows:
 - serverless(FedAvg) gives FedAvg's result. Only the initial and the final models go through the
   server, and all others directly from client to client.
-- Teleportation and Gossip also need far less traffic between the clients.
+- Gossip needs about half its traffic between the clients, and Teleportation about as much.
 - Teleportation's final model is as accurate as FedAvg's, after the same number of local updates.
   Gossip is some points behind on such uneven data; Gossip(momentum=0.9) makes up for most of that.
 What this does not show:
