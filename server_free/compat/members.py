@@ -107,7 +107,7 @@ def _as_dataclass(names: tuple[str, ...]) -> Any:
 
 class _DataclassFields:
     def __get__(self, row: object, kind: Any) -> Any:
-        names = kind.__struct_fields__
+        names = tuple(name for name in kind.__struct_fields__ if name != "active")  # in no release
         if getattr(row, "simulated_seconds", 0) is None:  # the row then is as in the releases
             names = tuple(name for name in names if name != "simulated_seconds")
         return _as_dataclass(names).__dataclass_fields__

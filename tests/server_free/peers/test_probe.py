@@ -14,7 +14,7 @@ from common.offices import Office
 from flwr_gossip.server_free.peers.client import probe as probing
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.in_process_peer import InProcessPeer
-from flwr_gossip.server_free.peers.server import host
+from flwr_gossip.server_free.peers.server import credentials, host
 from flwr_gossip.server_free.peers.server import network_service as network
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import RunContext, TlsFiles
@@ -39,6 +39,7 @@ class Company(Office):
 def unchecked(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let peers start with bad certificates, as if these had become invalid later."""
     monkeypatch.setattr(host, "check_files", lambda files, address=None: files)
+    monkeypatch.setattr(credentials, "authority_of", lambda files: "")
 
 
 @pytest.fixture
