@@ -179,7 +179,7 @@ def test_a_model_of_20_mb_passes_the_public_port(services: Services, runs: Runs)
         assert '/v1/fleet/push-object HTTP/1.1" 200' in requests
     assert runs.outcome.arrays.size == RESUMED.size
     assert runs.killed.run.bytes_to_nodes >= 20_000_000
-    assert runs.second.run.bytes_from_nodes >= 20_000_000
+    assert 0 < runs.second.run.bytes_from_nodes < 1_000_000  # the final model comes over a lease
 
 
 @pytest.mark.usefixtures("runs")
