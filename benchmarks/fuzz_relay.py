@@ -30,7 +30,7 @@ import msgspec
 from common.tunnels import Relay, echo_site, open_tunnel, running_relay, who_answers
 from flwr_gossip.server_free.peers.tunnel import protocol
 from flwr_gossip.server_free.peers.tunnel.connection import Connection
-from flwr_gossip.server_free.peers.tunnel.protocol import Accepted, Answer, Hold, Read, Refused
+from flwr_gossip.server_free.peers.tunnel.protocol import Accepted, Answer, Hold, Read, Rejected
 from flwr_gossip.server_free.support.logs import LOGGER
 
 HARMLESS = {"refused", "closed"}
@@ -90,12 +90,12 @@ async def throw(connection: Connection, data: bytes) -> str:
         async with asyncio.timeout(30):
             await connection.send(data)
             socket.socket.shutdown(connection.sock, socket.SHUT_WR)  # TLS can still be read
-            reply = await protocol.receive(connection, Accepted, Refused)
+            reply = await protocol.receive(connection, Accepted, Rejected)
     except TimeoutError:
         return "hangs"
     except protocol.FAULTS:
         return "closed"
-    return type(reply).__name__.lower()
+    return "accepted" if isinstance(reply, Accepted) else "refused"
 
 
 async def fuzz(runs: int, seed: int, folder: Path) -> Report:

@@ -57,7 +57,7 @@ from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.arrays.serialization import CHUNK_BYTES
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.server.network_service import MOST_CHUNKS
-from flwr_gossip.server_free.peers.server.subprocess import PeerProcess
+from flwr_gossip.server_free.peers.server.peer_process import PeerProcess
 from flwr_gossip.server_free.peers.types import FetchTimeouts, Missing, ModelId, RunContext
 
 KEY = b"k" * 32

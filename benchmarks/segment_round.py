@@ -46,7 +46,7 @@ from flwr_gossip.server_free.messages import ExchangeOptions
 from flwr_gossip.server_free.peers.client.channels import open_channel
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.server.network_service import MOST_CHUNKS, SOCKET_CHUNKS
-from flwr_gossip.server_free.peers.server.subprocess import PeerProcess
+from flwr_gossip.server_free.peers.server.peer_process import PeerProcess
 from flwr_gossip.server_free.peers.types import RunContext
 from flwr_gossip.server_free.peers.wire import CHANNEL_OPTIONS
 from flwr_gossip.server_free.plans import Plan

@@ -30,7 +30,7 @@ from .user.user_code import UserCode
 from .user.user_errors import fault_of
 
 
-class Trained(NamedTuple):
+class TrainedModel(NamedTuple):
     """A valid model after a training, the records beside it, and its arrays that are frozen."""
 
     model: Model
@@ -69,9 +69,9 @@ class Start:
         self.model.update(model)
         self.beside.update(beside)
 
-    def untrained(self) -> Trained:
+    def untrained(self) -> TrainedModel:
         """Return the start as the result of a training that has not taken place."""
-        return Trained(self.model, self.beside, {})
+        return TrainedModel(self.model, self.beside, {})
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +84,9 @@ class LocalTrainer:
     check: Callable[[Model, str], None]
     earlier: Calls  # those of a first segment that has begun again; each is used once
 
-    def train(self, told: Instructions, start: Start) -> tuple[Trained | None, TrainingOutcome]:
+    def train(
+        self, told: Instructions, start: Start
+    ) -> tuple[TrainedModel | None, TrainingOutcome]:
         """Return the trained model and the outcome; a failure of the training is an outcome.
 
         There is no model after a failure, without examples, or without a privacy budget for the
@@ -127,7 +129,7 @@ class LocalTrainer:
         content.update(told.added)
         return content
 
-    def _read(self, reply: TrainReply, start: Start) -> tuple[Trained | None, TrainingOutcome]:
+    def _read(self, reply: TrainReply, start: Start) -> tuple[TrainedModel | None, TrainingOutcome]:
         """Return the valid model in a reply, if it has any weight, and keep its private layers."""
         code, options = self.code, self.code.run.options
         try:
@@ -144,7 +146,9 @@ class LocalTrainer:
         self.check(join(model, returned.beside), "its trained model")
         if code.private:
             code.private.keep(own)
-        trained = Trained(model, returned.beside, frozen_arrays(model, start.model, options.roles))
+        trained = TrainedModel(
+            model, returned.beside, frozen_arrays(model, start.model, options.roles)
+        )
         checksums = options.roles.watched_checksums(model)
         return trained, replace(outcome, names=returned.names, checksums=checksums)
 
@@ -200,7 +204,7 @@ def _without_examples(outcome: TrainingOutcome, reply: TrainReply, start: Start)
 
 
 def half_step(
-    algorithm: ClientAlgorithm, trained: Trained, kept: Any, outcome: TrainingOutcome
+    algorithm: ClientAlgorithm, trained: TrainedModel, kept: Any, outcome: TrainingOutcome
 ) -> tuple[HalfStep, Findings]:
     """Return what the slot publishes and keeps after a training, as its algorithm says."""
     state, findings = algorithm.after_training(trained.model, kept)

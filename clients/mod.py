@@ -23,7 +23,7 @@ from flwr.app import ConfigRecord, Context, Message, MessageType, RecordDict
 
 from ..server_free.errors import FlowerVersionError, GossipError, ModError, PlanMismatch
 from ..server_free.flower_internals import ClientAppCallable, Placement, find_placement
-from ..server_free.leases.messages import LeaseReply, LeaseRequest
+from ..server_free.leases.lease_messages import LeaseReply, LeaseRequest
 from ..server_free.messages import (
     MAX_SECONDS,
     RECORD,

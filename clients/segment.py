@@ -26,10 +26,10 @@ from .instructions import Instructions
 from .lease.reporter import InterimReporter
 from .local_training import LocalTrainer
 from .noise import NoisyTraining
+from .one_round import run_round
 from .outcomes import Fault, LastMixing, Progress, RoundFailed, RoundOutcome, Usage, Work
 from .privacy import PrivacyBudget
 from .reports import report_of
-from .rounds import run_round
 from .session import Session, open_session
 from .steps import Participant
 from .user.first_reply import Calls, calls_in, keep_calls

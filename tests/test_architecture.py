@@ -19,7 +19,7 @@ def statements(code):
 
 def test_both_loops_are_shown():
     files = {block.why_not.split()[-1] for block in EXCERPTS}
-    assert {"strategies/loop/segments.py", "clients/rounds.py"} <= files
+    assert {"strategies/loop/segments.py", "clients/one_round.py"} <= files
 
 
 @pytest.mark.parametrize("block", EXCERPTS, ids=lambda block: block.why_not.split()[-1])

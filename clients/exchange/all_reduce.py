@@ -28,13 +28,13 @@ from ...server_free.peers.client.connect import PeerClient
 from ...server_free.peers.types import Kind, Missing, ModelId, Traffic
 from ...server_free.plans import VACANT, Plan, in_turn
 from . import ties
-from .averaging import Mixed, Sent
+from .averaging import Mixed, SentModel
 from .fallback import NotArrived, missing_models, report_dead_nodes
+from .fetched_sum import Sum, new_mixture
 from .fetcher import Fetcher
 from .model_parts import ModelParts, average_id, in_models
 from .notes import Heard, Notes
 from .publisher import Outgoing, Publication, Publisher
-from .sums import Sum, new_mixture
 from .validator import Received
 from .whole_models import WholeModels
 
@@ -75,7 +75,7 @@ class AllReduce:
     whole: WholeModels
     _averages: Counter[int] = field(default_factory=Counter)  # fetched ones, by holder
 
-    def publish(self, slot: int, round: int, h: Model, private: Model, notes: Notes) -> Sent:
+    def publish(self, slot: int, round: int, h: Model, private: Model, notes: Notes) -> SentModel:
         """Publish each part of the model for the node that averages it."""
         if not self.parts.group(slot, round):
             return self.whole.publish(slot, round, h, private, notes)

@@ -81,7 +81,7 @@ class Published:
     """The arrays that the message has left out; known only in the last round of a segment."""
 
 
-class Sent(NamedTuple):
+class SentModel(NamedTuple):
     """A publication, and what the node keeps of it until it has mixed the round."""
 
     published: Published
@@ -96,7 +96,7 @@ class Averaging(Protocol):
     decides by itself what others get to see, and what happens if models are missing.
     """
 
-    def publish(self, slot: int, round: int, h: Model, private: Model, notes: Notes) -> Sent:
+    def publish(self, slot: int, round: int, h: Model, private: Model, notes: Notes) -> SentModel:
         """Publish the half-step model ``h``; only the slot's next holder may get ``private``."""
 
     def publish_failure(self, slot: int, round: int, untrained: Model, notes: Notes) -> None:

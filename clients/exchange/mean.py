@@ -17,10 +17,10 @@ from ...server_free.plans import VACANT, Plan, Source
 from ...server_free.support.logs import RateLimitedLog, brief, node_list
 from ..user.records import travels_alone
 from .averaging import Mixed
+from .fetched_sum import Sum, new_mixture
 from .fetcher import Fetcher, free_memory, without_waiting
 from .frozen import frozen_in, only_rounded
 from .notes import Notes
-from .sums import Sum, new_mixture
 from .validator import Received
 
 

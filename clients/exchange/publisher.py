@@ -16,7 +16,7 @@ from ...server_free.compression import Base
 from ...server_free.peers.types import Kind, ModelId
 from ...server_free.plans import VACANT, Plan
 from ..user.records import join, split
-from .averaging import Published, Sent
+from .averaging import Published, SentModel
 from .bases import Bases
 from .fetcher import Latest
 from .model_parts import ModelParts
@@ -58,7 +58,7 @@ class Publisher:
 
     def publish(
         self, slot: int, round: int, h: Model, private: Model, notes: Notes, encode: Encoder
-    ) -> Sent:
+    ) -> SentModel:
         """Do :meth:`.Averaging.publish` with the messages of ``encode``."""
         link = self.link
         # The peer keeps the last model of a segment, whoever has read it. It will be read again: by
@@ -92,7 +92,7 @@ class Publisher:
         # The node has reported the missing models itself, and does not follow its own names.
         own_notes = replace(notes, missing=(), is_trained=False)
         own = Received(ModelId(round, slot, link.context.node), outgoing.seen, own_notes)
-        return Sent(published, Latest(own, private, own_parts))
+        return SentModel(published, Latest(own, private, own_parts))
 
     def publish_failure(self, slot: int, round: int, untrained: Model, notes: Notes) -> None:
         """Do :meth:`.Averaging.publish_failure`.

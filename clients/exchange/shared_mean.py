@@ -17,12 +17,12 @@ from ...server_free.messages import FOR_ALL_NODES, ExchangeOptions
 from ...server_free.peers.client.connect import PeerClient
 from ...server_free.peers.types import FAILED, FetchTimeouts, Missing, ModelId, Traffic
 from ...server_free.plans import VACANT, Plan, Source
-from .averaging import Mixed, Sent
+from .averaging import Mixed, SentModel
 from .fallback import Fallback, NotArrived, missing_models, report_dead_nodes
+from .fetched_sum import Sum, new_mixture
 from .fetcher import Fetcher
 from .notes import Heard, Notes
 from .omissions import sent_bytes
-from .sums import Sum, new_mixture
 from .validator import Received
 from .whole_models import WholeModels
 
@@ -64,7 +64,7 @@ class SharedMean:
     _spared_bytes: int = 0
     _spared_fetches: int = 0
 
-    def publish(self, slot: int, round: int, h: Model, private: Model, notes: Notes) -> Sent:
+    def publish(self, slot: int, round: int, h: Model, private: Model, notes: Notes) -> SentModel:
         """Publish the whole model."""
         return self.whole.publish(slot, round, h, private, notes)
 

@@ -24,13 +24,13 @@ from ...server_free.messages import ExchangeOptions, StaleModel, replaced_by
 from ...server_free.peers.client.connect import PeerClient
 from ...server_free.peers.types import ModelId, Traffic
 from ...server_free.plans import Plan, Source, in_turn
-from .averaging import Mixed, Sent
+from .averaging import Mixed, SentModel
 from .fallback import Fallback, missing_models, report_dead_nodes
+from .fetched_sum import AnyMixture, Sum, new_mixture
 from .fetcher import Fetcher, OwnModel, free_memory, is_large
 from .frozen import frozen_in, only_rounded
 from .notes import Notes
 from .publisher import Outgoing, Publication, Publisher
-from .sums import AnyMixture, Sum, new_mixture
 from .validator import Received
 
 
@@ -51,7 +51,7 @@ class WholeModels:
     fallback: Fallback
     began: float = field(default_factory=time.monotonic)
 
-    def publish(self, slot: int, round: int, h: Model, private: Model, notes: Notes) -> Sent:
+    def publish(self, slot: int, round: int, h: Model, private: Model, notes: Notes) -> SentModel:
         """Publish the model as one message."""
         return self.publisher.publish(slot, round, h, private, notes, self._encode)
 

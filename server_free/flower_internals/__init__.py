@@ -23,7 +23,7 @@ from .mods import (
     with_mods,
     without_lifespan,
 )
-from .old_api import (
+from .old_server import (
     after_fit,
     is_old,
     is_protocol_step,

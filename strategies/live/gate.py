@@ -17,7 +17,7 @@ PATIENCE_S = 20.0
 since the others may only be slow to start."""
 
 
-class Step(Enum):
+class GateStep(Enum):
     """The next step of a run whose leases are starting."""
 
     WAIT = auto()
@@ -46,26 +46,26 @@ class Gate:
     # Not the global generator: the project's strategy samples with it, and two runs may seed alike.
     _random: random.Random = field(default_factory=random.SystemRandom)
 
-    def step(self, now: float, num_begun: int, num_missing: int) -> Step:
+    def step(self, now: float, num_begun: int, num_missing: int) -> GateStep:
         """Return what to do, given how many of the awaited leases have begun."""
         if not num_missing:
-            return Step.OPEN
+            return GateStep.OPEN
         if now >= self.deadline:
-            return Step.GIVE_UP
+            return GateStep.GIVE_UP
         if not num_begun:  # this run is in nobody's way
-            return Step.WAIT
+            return GateStep.WAIT
         if self._give_up_at is None:
             self._give_up_at = now + self.longest_s
         if self._release_at is None:
             patience_s = self._patience_s * self._random.uniform(1.0, 2.0)
             self._release_at = now + self.transfer_s + patience_s
         if now >= self._give_up_at:
-            return Step.GIVE_UP
+            return GateStep.GIVE_UP
         if now < self._release_at:
-            return Step.WAIT
+            return GateStep.WAIT
         self._release_at = None
         self._patience_s *= 2
-        return Step.RELEASE
+        return GateStep.RELEASE
 
     def delay_s(self) -> float:
         """Return the seconds between a release and the next attempt."""

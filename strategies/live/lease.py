@@ -13,7 +13,7 @@ from typing import NamedTuple
 from flwr.app import ArrayRecord, ConfigRecord, Message, MessageType, Metadata, RecordDict
 
 from ...server_free.flower_internals import message_with, pack
-from ...server_free.leases.messages import LeaseRequest
+from ...server_free.leases.lease_messages import LeaseRequest
 from ...server_free.messages import INITIAL_RECORD, MAX_SECONDS, RECORD, JoinReply
 from ...server_free.peers.addresses import parse_host_port
 from .terms import Terms

@@ -14,12 +14,12 @@ from flwr.app import ArrayRecord, ConfigRecord, Error, Message
 
 from ...server_free.errors import GossipError, WireError
 from ...server_free.flower_internals import ErrorCode, unpack_reply
-from ...server_free.leases.messages import LeaseReply
+from ...server_free.leases.lease_messages import LeaseReply
 from ...server_free.messages import MAX_COUNT, MAX_TEXT, RECORD, read
-from ...server_free.peers.orders.lines import Arrived, Gone, Lines, Report
+from ...server_free.peers.orders.lines import AtDesk, DeskReport, Gone, Lines
 from ...server_free.peers.orders.ways import PeerAddress
 from ...server_free.support.logs import WaitLog, brief, listed, log, warn_once
-from .gate import Gate, Step
+from .gate import Gate, GateStep
 from .lease import Lease, LeaseSite, PackedMessage, Phase
 from .reply_box import ReplyBox
 from .terms import LEASE_S, Terms
@@ -197,13 +197,13 @@ class Leases:
             parcels, self._for_flower = self._for_flower, []
             return requests, [one for one in parcels if self.box.is_wanted(one.id)]
 
-    def add_event(self, event: Arrived | Report | Gone) -> None:
+    def add_event(self, event: AtDesk | DeskReport | Gone) -> None:
         """Take in what has come from a node's peer."""
         with self._lock:
             lease = self._leases.get(event.node)
             if lease is None or lease.phase not in (Phase.ASKED, Phase.LIVE):
                 return
-            if isinstance(event, Arrived):
+            if isinstance(event, AtDesk):
                 lease.phase = Phase.LIVE
                 self._advance()
             elif isinstance(event, Gone):  # Flower's reply will say why
@@ -261,14 +261,14 @@ class Leases:
         begun = [lease for lease in awaited if lease.has_begun]
         missing = [lease.site.name for lease in awaited if not lease.has_begun]
         step = gate.step(now, len(begun), len(missing))
-        if step is Step.RELEASE:
+        if step is GateStep.RELEASE:
             text = "No ClientApp has started yet on %s, which may work for another run. %s"
             log(INFO, text, listed(missing), "The other nodes are released, and asked again.")
             not_before = now + gate.delay_s()
             for lease in begun:  # each attempt would send the initial arrays once more
                 lease.expire(Lease(lease.site._replace(initial=None), not_before))
-        elif step is not Step.WAIT:
-            if step is Step.GIVE_UP:
+        elif step is not GateStep.WAIT:
+            if step is GateStep.GIVE_UP:
                 log(INFO, "The run begins its next round without waiting for %s.", listed(missing))
             self._gate = None
             gate.opened.set()

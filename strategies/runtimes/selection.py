@@ -84,7 +84,7 @@ def _shared_peer(grid: Any, kind: str, store: Path | None) -> AbstractContextMan
 
         peer = InProcessPeer(machine_bytes(), Store(store) if store else None)
     else:
-        from ...server_free.peers.server.subprocess import PeerProcess
+        from ...server_free.peers.server.peer_process import PeerProcess
 
         check_peers_can_run("Flower's simulation of this strategy")
         peer = PeerProcess(max_bytes=machine_bytes(), store=store)

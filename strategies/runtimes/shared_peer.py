@@ -29,7 +29,7 @@ from .simulated_time import ClockOptions, RunClock
 
 if TYPE_CHECKING:
     from ...server_free.peers.in_process_peer import InProcessPeer
-    from ...server_free.peers.server.subprocess import PeerProcess
+    from ...server_free.peers.server.peer_process import PeerProcess
 
 _SEQUENTIAL_START_S = 2.0
 """Seconds that a client may take to start if earlier ones ended before its message was sent."""

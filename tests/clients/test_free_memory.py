@@ -18,7 +18,7 @@ from flwr_gossip.server_free.arrays.weighting import WeightedMixture
 from flwr_gossip.server_free.messages import ExchangeOptions
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.server.host import PeerHost
-from flwr_gossip.server_free.peers.server.subprocess import PeerProcess
+from flwr_gossip.server_free.peers.server.peer_process import PeerProcess
 from flwr_gossip.server_free.peers.types import Missing, ModelId, RunContext
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.schedules import AllActive

@@ -19,7 +19,7 @@ from flwr_gossip.server_free.peers import peer_pb2_grpc as services
 from flwr_gossip.server_free.peers.client.channels import open_channel
 from flwr_gossip.server_free.peers.event_loop import LoopThread
 from flwr_gossip.server_free.peers.orders.desk import Desk
-from flwr_gossip.server_free.peers.orders.lines import Arrived, Lines, Report
+from flwr_gossip.server_free.peers.orders.lines import AtDesk, DeskReport, Lines
 from flwr_gossip.server_free.peers.orders.stream import Content, Parcel, Stream
 from flwr_gossip.server_free.peers.orders.ways import PeerAddress
 from flwr_gossip.server_free.peers.own_keys import make_key
@@ -175,7 +175,10 @@ def problems_with(behaviour: str, seed: int) -> list[str]:
     orders = [(number, rng.randbytes(size)) for number, size in enumerate(SIZES, 1)]
     reports = []
     for number, data in orders:
-        reports += [Report(NODE, number, data[:99], False), Report(NODE, number, data[::-1], True)]
+        reports += [
+            DeskReport(NODE, number, data[:99], False),
+            DeskReport(NODE, number, data[::-1], True),
+        ]
     with ExitStack() as stack:
         host = stack.enter_context(PeerHost())
         attacker = Middleman(host.address, *MIDDLEMEN[behaviour], seed)
@@ -195,7 +198,7 @@ def problems_with(behaviour: str, seed: int) -> list[str]:
     secrets = [report.data[:32] for report in reports if len(report.data) >= 32]
     checks = {
         "the client got other orders": taken != orders,
-        "the ServerApp got other reports": events != [Arrived(NODE), *reports],
+        "the ServerApp got other reports": events != [AtDesk(NODE), *reports],
         "something arrived that nobody had sent": has_more,
         "the attacker could read along": any(secret in heard for secret in secrets),
         "the attack did not take place": attacker.num_tampered < len(orders),

@@ -42,7 +42,7 @@ START_S = 60.0
 _MAIN = f"""
 import sys, cryptography, google.protobuf, grpc, numpy
 sys.path[:] = sys.argv[1:]
-from {__name__.removesuffix(".client.auto")}.server.auto import main
+from {__name__.removesuffix(".client.auto")}.server.auto_process import main
 main()
 """
 

@@ -31,14 +31,14 @@ CLOSED = "its client has closed its desk"
 
 
 @dataclass(frozen=True, slots=True)
-class Arrived:
+class AtDesk:
     """The client is at its desk; also after each :class:`Unanswered`."""
 
     node: int
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
+class DeskReport:
     """A report on the order ``number``, or on none if that is 0."""
 
     node: int
@@ -64,7 +64,7 @@ class Gone:
     crashed: bool
 
 
-Event = Arrived | Report | Unanswered | Gone
+Event = AtDesk | DeskReport | Unanswered | Gone
 
 
 class OrderLine:
@@ -119,7 +119,7 @@ class OrderLine:
 
     def release(self, event: Event) -> None:
         """Note that the program has taken an event."""
-        if isinstance(event, Report):
+        if isinstance(event, DeskReport):
             self._stream.release(Parcel(Content.INTERIM, event.number, event.data))
 
     async def run(self, ways: Ways) -> None:
@@ -231,8 +231,8 @@ class OrderLine:
             return
         self.problem = ""
         self._silent_s = 0.0
-        if self._last_told is not Report:
-            self._tell(Arrived(self._node))
+        if self._last_told is not DeskReport:
+            self._tell(AtDesk(self._node))
         parcel = accepted.parcel
         if self._last_told is Gone:
             return
@@ -245,13 +245,13 @@ class OrderLine:
         elif parcel:
             self._tell(self._checked(parcel))
 
-    def _checked(self, parcel: Parcel) -> Report:
+    def _checked(self, parcel: Parcel) -> DeskReport:
         is_final = parcel.content == Content.FINAL
         if parcel.number not in self._open_orders and (parcel.number or is_final):
             raise WireError(f"it reports on order {parcel.number}, which is not open")
         if is_final:
             self._open_orders.remove(parcel.number)
-        return Report(self._node, parcel.number, parcel.data, is_final)
+        return DeskReport(self._node, parcel.number, parcel.data, is_final)
 
     def _note(self, reason: str) -> None:
         if not self._finished:
@@ -264,7 +264,7 @@ class OrderLine:
 
     def _tell(self, event: Event) -> None:
         """Pass on a report or a change of the state, but nothing after ``Gone``."""
-        is_news = isinstance(event, Report) or type(event) is not self._last_told
+        is_news = isinstance(event, DeskReport) or type(event) is not self._last_told
         if is_news and self._last_told is not Gone:
             self._last_told = type(event)
             self._on_event(self, event)

@@ -16,11 +16,11 @@ from ..server.mailbox import DEFAULT_MAX_BYTES
 from ..tunnel.tickets import Ticket, Token
 from ..types import KEY_BYTES
 from .invitation import DESK_BYTES, Invitation
-from .line import Arrived as Arrived
+from .line import AtDesk as AtDesk
+from .line import DeskReport as DeskReport
 from .line import Event as Event
 from .line import Gone as Gone
 from .line import OrderLine
-from .line import Report as Report
 from .line import Unanswered as Unanswered
 from .ways import NO_NODE, PeerAddress, Ways
 

@@ -61,7 +61,7 @@ class Parcel:
     data: bytes = b""
 
 
-class Header(NamedTuple):
+class FrameHeader(NamedTuple):
     """The readable part of a frame."""
 
     serial: int  # counts the sender's frames
@@ -79,13 +79,13 @@ class Seal:
     def __init__(self, key: bytes, direction: bytes) -> None:
         self._cipher = AESGCM(hmac.digest(key, b"flwr-gossip " + direction, "sha256"))
 
-    def close(self, header: Header, chunk: bytes | memoryview) -> bytes:
+    def close(self, header: FrameHeader, chunk: bytes | memoryview) -> bytes:
         """Return the frame."""
         head = _HEADER.pack(*header)
         nonce = os.urandom(_NONCE_BYTES)
         return b"".join((head, nonce, self._cipher.encrypt(nonce, chunk, head)))
 
-    def open(self, frame: bytes) -> tuple[Header, bytes] | None:
+    def open(self, frame: bytes) -> tuple[FrameHeader, bytes] | None:
         """Return the header and the chunk of a frame, or None if it is not authentic."""
         start = _HEADER.size + _NONCE_BYTES
         if len(frame) < start:
@@ -95,10 +95,10 @@ class Seal:
             chunk = self._cipher.decrypt(nonce, memoryview(frame)[start:], head)
         except InvalidTag:
             return None
-        return Header(*_HEADER.unpack(head)), chunk
+        return FrameHeader(*_HEADER.unpack(head)), chunk
 
 
-class Accepted(NamedTuple):
+class AcceptedFrame(NamedTuple):
     """The result of an authentic, new frame: the message that it completes, if any."""
 
     parcel: Parcel | None
@@ -131,7 +131,7 @@ class Stream:
         self._received = 0
         self._told = 0  # the value of ``_received`` in the latest frame that was sent
         self._missed = False
-        self._begun: Header | None = None  # the first frame of an incomplete message
+        self._begun: FrameHeader | None = None  # the first frame of an incomplete message
         self._pieces = bytearray()
         self._waiting = 0
         self._waiting_bytes = 0
@@ -176,12 +176,12 @@ class Stream:
                 return None
             self._serial += 1
             about = parcel.content, parcel.number, len(parcel.data)
-            header = Header(self._serial, self._received, position, self._missed, *about)
+            header = FrameHeader(self._serial, self._received, position, self._missed, *about)
             self._told = self._received
             self._owes_answer = self._missed = False
         return self._outward.close(header, chunk)
 
-    def accept(self, frame: bytes) -> Accepted | None:
+    def accept(self, frame: bytes) -> AcceptedFrame | None:
         """Take a frame from the network; return None if it is forged or replayed.
 
         Call :meth:`release` once the program has taken a returned message. Raises ``WireError`` if
@@ -200,7 +200,7 @@ class Stream:
             has_work = self._owes_answer or header.missed
         if has_work:
             self._wake_writer()
-        return Accepted(parcel)
+        return AcceptedFrame(parcel)
 
     def release(self, parcel: Parcel) -> None:
         """Make room for further messages."""
@@ -229,7 +229,7 @@ class Stream:
             with suppress(RuntimeError):  # the loop has ended for a fork; the next writer looks
                 loop.call_soon_threadsafe(has_work.set)
 
-    def _note_answer(self, header: Header) -> None:
+    def _note_answer(self, header: FrameHeader) -> None:
         """Drop the chunks that the other end has, and go back if it has missed one."""
         num_new = header.received - self.acknowledged
         if not 0 <= num_new <= len(self._unacknowledged):
@@ -240,7 +240,7 @@ class Stream:
         if header.missed or self._cursor < header.received:
             self._cursor = header.received
 
-    def _take(self, header: Header, chunk: bytes) -> Parcel | None:
+    def _take(self, header: FrameHeader, chunk: bytes) -> Parcel | None:
         """Add a chunk if it is the next one, and return the message that it completes."""
         if header.position > self._received:
             self._missed = True

@@ -52,7 +52,7 @@ class _Held:
 
 
 @dataclass(frozen=True, slots=True)
-class Gone:
+class FailedClient:
     """A client has failed: no more models of rounds up to ``until`` will come from its node."""
 
     until: int
@@ -66,7 +66,7 @@ class _Node:
     attachments: dict[int, int] = field(default_factory=dict)  # number -> last round it works on
     first: int = 0  # first round of its latest segment; nothing older will be published
     newest: int = 0  # newest round it has published
-    gone: Gone | None = None
+    gone: FailedClient | None = None
     waiting: set[int] = field(default_factory=set)  # attachments whose clients wait for models
     last_heard: float = 0.0  # monotonic time of the last call by one of its clients
 
@@ -242,7 +242,7 @@ class TrainingState:
         last = state.attachments.pop(attachment, None)
         state.waiting.discard(attachment)
         if last is not None and failure is not None and not state.attachments:
-            state.gone = Gone(last or sys.maxsize, failure)  # last is 0 outside a segment
+            state.gone = FailedClient(last or sys.maxsize, failure)  # last is 0 outside a segment
 
     def wait(self, node: int, attachment: int, waiting: bool) -> None:
         """Record that a client waits for other nodes' models, or has stopped waiting."""

@@ -1,7 +1,7 @@
 """Messages between a site and a relay: two bytes of length and MessagePack, inside TLS.
 
 A site opens each connection with ``Hold``, ``Read`` or ``Answer``; the relay replies ``Accepted``
-or ``Refused``. After ``Hold``, the connection carries the relay's calls and pings. After ``Read``
+or ``Rejected``. After ``Hold``, the connection carries the relay's calls and pings. After ``Read``
 and ``Answer``, both ends close TLS but not TCP, and the relay joins the two connections. What
 follows is the peers' own TLS, so a second layer would only cost time.
 """
@@ -63,7 +63,7 @@ class Accepted(Message, frozen=True):
     """The node is registered, or the tunnel is complete."""
 
 
-class Refused(Message, frozen=True):
+class Rejected(Message, frozen=True, tag="Refused"):  # the name on the wire
     """The relay's last message on a connection."""
 
     reason: str
@@ -79,7 +79,7 @@ class Ping(Message, frozen=True):
     """Sent by the relay and returned by the site. It also keeps NATs and proxies open."""
 
 
-_DECODER = msgspec.msgpack.Decoder(Hold | Read | Answer | Accepted | Refused | Call | Ping)
+_DECODER = msgspec.msgpack.Decoder(Hold | Read | Answer | Accepted | Rejected | Call | Ping)
 M = TypeVar("M", bound=Message)
 
 

@@ -30,7 +30,7 @@ from .protocol import (
     Hold,
     Ping,
     Read,
-    Refused,
+    Rejected,
     TunnelError,
     receive,
     send,
@@ -121,7 +121,7 @@ class RelayServer:
                     self._answer(connection, hello)
             except TunnelError as refusal:
                 async with asyncio.timeout(0):  # nobody gets to hold a connection by not reading
-                    await send(connection, Refused(str(refusal)))
+                    await send(connection, Rejected(str(refusal)))
 
     async def _greet(self, connection: Connection, host: str) -> Hold | Read | Answer:
         """Return the first message of a connection, if its ticket is valid."""

@@ -34,7 +34,7 @@ from .protocol import (
     Hold,
     Ping,
     Read,
-    Refused,
+    Rejected,
     TunnelError,
     receive,
     send,
@@ -282,8 +282,8 @@ async def _dial(hello: Hold | Read | Answer) -> Connection:
                         "of another relay, or a firewall inspects TLS and must exempt this address"
                     )
                 await send(connection, hello)
-                reply: Accepted | Refused = await receive(connection, Accepted, Refused)
-                if isinstance(reply, Refused):
+                reply: Accepted | Rejected = await receive(connection, Accepted, Rejected)
+                if isinstance(reply, Rejected):
                     raise TunnelError(brief(reply.reason, 120))
                 if not isinstance(hello, Hold):
                     await connection.stop_tls()

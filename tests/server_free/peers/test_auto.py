@@ -21,7 +21,7 @@ from flwr_gossip.server_free.files import LOCK_FILE, FolderLock
 from flwr_gossip.server_free.peers.client import auto
 from flwr_gossip.server_free.peers.client.auto import GATE, LOG, READY, ensure_peer, is_running
 from flwr_gossip.server_free.peers.client.connect import connect, describe
-from flwr_gossip.server_free.peers.server.auto import IDLE_IN_RUN_S, IDLE_S, end_if_idle
+from flwr_gossip.server_free.peers.server.auto_process import IDLE_IN_RUN_S, IDLE_S, end_if_idle
 from flwr_gossip.server_free.peers.server.mailbox import Mailbox
 from flwr_gossip.server_free.peers.types import INITIAL, FetchTimeouts, Membership, RunContext
 

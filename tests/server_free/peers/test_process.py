@@ -16,8 +16,8 @@ from flwr_gossip.server_free.errors import MailboxFull, PeerError
 from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers import wire as frames
 from flwr_gossip.server_free.peers.client.connect import connect
-from flwr_gossip.server_free.peers.server import subprocess as process_module
-from flwr_gossip.server_free.peers.server.subprocess import PeerProcess
+from flwr_gossip.server_free.peers.server import peer_process as process_module
+from flwr_gossip.server_free.peers.server.peer_process import PeerProcess
 from flwr_gossip.server_free.peers.types import INITIAL, FetchTimeouts, ModelId, RunContext
 from flwr_gossip.server_free.peers.wire import parse, raw_fetch
 
@@ -71,7 +71,7 @@ import grpc
 import numpy as np
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.types import RunContext, ModelId
-from flwr_gossip.server_free.peers.server.subprocess import PeerProcess
+from flwr_gossip.server_free.peers.server.peer_process import PeerProcess
 from flwr_gossip.server_free.peers.wire import parse, raw_fetch
 host = PeerProcess().start()
 host.open("t", b"k" * 32)

@@ -32,7 +32,7 @@ from flwr_gossip.server_free.peers.tunnel.protocol import (
     Hold,
     Message,
     Read,
-    Refused,
+    Rejected,
     TunnelError,
 )
 from flwr_gossip.server_free.peers.tunnel.proxies import Proxy, find_proxy
@@ -67,7 +67,7 @@ def in_loop(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., Non
 async def reply_to(relay: Relay, hello: Message) -> str:
     with closing(await relay.connect()) as link:
         await protocol.send(link, hello)
-        reply = await protocol.receive(link, Accepted, Refused)
+        reply = await protocol.receive(link, Accepted, Rejected)
     return getattr(reply, "reason", "accepted")
 
 

@@ -519,12 +519,12 @@ def test_a_new_run_waits_longer_for_nodes_that_are_connected_but_busy(monkeypatc
 
 def test_the_gate_releases_less_and_less_often_and_gives_up_in_the_end() -> None:
     one = gate.Gate({1, 2}, longest_s=900.0, deadline=8000.0)
-    assert one.step(8000.0, num_begun=0, num_missing=2) is gate.Step.GIVE_UP
-    assert one.step(5000.0, num_begun=0, num_missing=2) is gate.Step.WAIT
+    assert one.step(8000.0, num_begun=0, num_missing=2) is gate.GateStep.GIVE_UP
+    assert one.step(5000.0, num_begun=0, num_missing=2) is gate.GateStep.WAIT
     steps = {now: one.step(6000.0 + now, 1, 1) for now in range(901)}
-    releases = [now for now, step in steps.items() if step is gate.Step.RELEASE]
+    releases = [now for now, step in steps.items() if step is gate.GateStep.RELEASE]
     for number, pause in enumerate(np.diff([0, *releases])):
         assert 20 * 2**number <= pause <= 40 * 2**number + 2
     assert len(releases) >= 4
-    assert [now for now, step in steps.items() if step is gate.Step.GIVE_UP] == [900]
-    assert one.step(7000.0, 2, 0) is gate.Step.OPEN
+    assert [now for now, step in steps.items() if step is gate.GateStep.GIVE_UP] == [900]
+    assert one.step(7000.0, 2, 0) is gate.GateStep.OPEN

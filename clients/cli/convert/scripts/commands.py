@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from ..source.project_settings import Setting, Settings, file_settings, hydra_settings, typed
+from ..source.project_settings import ProjectSetting, Settings, file_settings, hydra_settings, typed
 from .launches import Launch
 from .script_arguments import Input, Purpose, Script
 from .shell import UNKNOWN
@@ -152,13 +152,13 @@ def script_settings(command: Command, folder: Path) -> Settings:
             continue
         if argument and argument.value is None:
             is_on = one.default is not True and not argument.input.prefix.startswith("--no-")
-            settings[key] = Setting(one.name, is_on, "the server's command")
+            settings[key] = ProjectSetting(one.name, is_on, "the server's command")
         elif argument:
             is_text = one.is_environment or not one.type
             value = argument.value if is_text else typed(str(argument.value))
-            settings[key] = Setting(one.name, value, "the server's command")
+            settings[key] = ProjectSetting(one.name, value, "the server's command")
         elif one.default is not None:
-            settings[key] = Setting(one.name, one.default, script.name)
+            settings[key] = ProjectSetting(one.name, one.default, script.name)
     return settings
 
 

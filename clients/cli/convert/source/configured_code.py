@@ -10,7 +10,7 @@ from typing import Any
 
 from .modules import Module
 from .project_code import Code, Value
-from .project_settings import Setting, Settings
+from .project_settings import ProjectSetting, Settings
 
 _FUNCTIONS: dict[str, Callable[..., Any]] = {
     "int": int,
@@ -51,7 +51,7 @@ class Known:
     """The value of an expression, and the settings that it comes from."""
 
     value: Any
-    sources: tuple[Setting, ...] = ()
+    sources: tuple[ProjectSetting, ...] = ()
 
 
 def _applied(function: Callable[..., Any], arguments: Iterable[Known | None]) -> Known | None:
@@ -269,7 +269,7 @@ class ConfiguredCode(Code):
         return bool(setting and setting.name.startswith("-") and vars(node)["id"] in names)
 
     def _short_circuit(self, parts: Sequence[ast.expr], stops_at: bool) -> Known | None:
-        sources: tuple[Setting, ...] = ()
+        sources: tuple[ProjectSetting, ...] = ()
         for part in parts:
             known = self.known(part)
             if known is None:
@@ -383,7 +383,7 @@ class ConfiguredCode(Code):
                 return self._path(definition, depth + 1) if is_part else [name]
         return ["?"]
 
-    def _setting(self, path: Sequence[str]) -> Setting | None:
+    def _setting(self, path: Sequence[str]) -> ProjectSetting | None:
         keys = (_key(".".join(path[start:])) for start in range(len(path)))
         return next((self._by_key[key] for key in keys if key in self._by_key), None)
 

@@ -21,7 +21,7 @@ _MAX_SETTINGS = 5_000
 
 
 @dataclass(frozen=True, eq=False)
-class Setting:
+class ProjectSetting:
     """A value of the configuration, with its name and the file that gives it."""
 
     name: str
@@ -29,7 +29,7 @@ class Setting:
     place: str
 
 
-Settings = dict[str, Setting]
+Settings = dict[str, ProjectSetting]
 """By the keys that the code reads, such as "strategy.name"."""
 
 
@@ -51,7 +51,7 @@ def flattened(table: Mapping[str, Any], place: str, prefix: str = "") -> Setting
     for key, value in table.items():
         name = f"{prefix}{key}"
         if not isinstance(value, dict):
-            settings[name] = Setting(name, value, place)
+            settings[name] = ProjectSetting(name, value, place)
         elif name.count(".") < _MAX_DEPTH and len(settings) < _MAX_SETTINGS:
             settings |= flattened(value, place, f"{name}.")
     return settings
@@ -99,7 +99,7 @@ def hydra_settings(
     settings = _composed(directory, chosen[1] if chosen else name, "", overrides, folder)
     for key, text in overrides.items():
         if not (directory / key).is_dir():
-            settings[key] = Setting(key, typed(text), "the command")
+            settings[key] = ProjectSetting(key, typed(text), "the command")
     for _ in range(_MAX_DEPTH):
         for key, one in settings.items():
             reference = (

@@ -27,7 +27,7 @@ from flwr_gossip.server_free.peers.event_loop import LoopThread
 from flwr_gossip.server_free.peers.orders import line, stream, ways
 from flwr_gossip.server_free.peers.orders.desk import Desk, LeaseEnded
 from flwr_gossip.server_free.peers.orders.invitation import Invitation, call_text
-from flwr_gossip.server_free.peers.orders.lines import Arrived, Gone, Lines, Report, Unanswered
+from flwr_gossip.server_free.peers.orders.lines import AtDesk, DeskReport, Gone, Lines, Unanswered
 from flwr_gossip.server_free.peers.orders.ways import PeerAddress
 from flwr_gossip.server_free.peers.own_keys import make_key, name_of, sign
 from flwr_gossip.server_free.peers.peer_pb2_grpc import OrdersStub, PeerStub, RelayStub
@@ -93,7 +93,7 @@ def open_line(stack: ExitStack, host: PeerHost, at: str = "", **options: Any) ->
     lines = stack.enter_context(Lines(make_key(), **{"silence_s": LONGEST_S, **options}))
     invitation = lines.invite(NODE, replace(address_of(host), address=at or host.address))
     desk = stack.enter_context(Desk(host.local_address, invitation, return_s=LONGEST_S))
-    assert lines.receive(LONGEST_S) == Arrived(NODE)
+    assert lines.receive(LONGEST_S) == AtDesk(NODE)
     return lines, desk
 
 
@@ -104,8 +104,8 @@ def exchange(lines: Lines, desk: Desk, data: bytes, between: Callable[[], Any] =
     desk.report(number, b"", is_final=False)
     desk.report(number, data[::-1])
     between()
-    assert lines.receive(LONGEST_S) == Report(NODE, number, b"", False)
-    assert lines.receive(LONGEST_S) == Report(NODE, number, data[::-1], True)
+    assert lines.receive(LONGEST_S) == DeskReport(NODE, number, b"", False)
+    assert lines.receive(LONGEST_S) == DeskReport(NODE, number, data[::-1], True)
 
 
 @pytest.mark.parametrize("keys", ["none", "self-made", "issued"])
@@ -119,7 +119,7 @@ def test_orders_and_reports_travel(stack: ExitStack, tmp_path: Path, keys: str) 
     assert (desk.next(0), lines.receive(0), lines.problem(NODE)) == (None, None, "")
     desk.report(0, b"last words", is_final=False)
     assert desk.close()
-    assert lines.receive(LONGEST_S) == Report(NODE, 0, b"last words", False)
+    assert lines.receive(LONGEST_S) == DeskReport(NODE, 0, b"last words", False)
     assert lines.receive(LONGEST_S) == Gone(NODE, "its client has closed its desk", crashed=False)
 
 
@@ -136,7 +136,7 @@ def test_a_lease_ends_after_its_orders_and_the_next_one_counts_anew(stack: ExitS
     desk.close()
     with Desk(host.local_address, invitation) as second:
         assert second.next(LONGEST_S) == (1, b"early")
-        assert lines.receive(LONGEST_S) == Arrived(NODE)
+        assert lines.receive(LONGEST_S) == AtDesk(NODE)
         lines.close()
         with pytest.raises(LeaseEnded):
             second.next(LONGEST_S)
@@ -273,7 +273,7 @@ def test_a_report_on_no_open_order_ends_the_line(stack: ExitStack, numbers: list
     for number in numbers:
         desk.report(number, b"")
     *reports, last = (lines.receive(LONGEST_S) for _ in numbers)
-    assert reports == [Report(NODE, 1, b"", True)] * (len(numbers) - 1)
+    assert reports == [DeskReport(NODE, 1, b"", True)] * (len(numbers) - 1)
     assert last.crashed and f"order {numbers[-1]}, which is not open" in last.reason
     desk.close(timeout_s=0)
 
@@ -331,13 +331,13 @@ def test_a_fork_is_no_crash_but_a_crash_is_noticed(stack: ExitStack) -> None:
     client = subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     stack.enter_context(client)
     stack.callback(client.kill)
-    assert lines.receive(LONGEST_S) == Arrived(NODE)
+    assert lines.receive(LONGEST_S) == AtDesk(NODE)
     num_forks = 0
     while num_forks < 10:
         number = lines.send(NODE, LARGE)
-        while (event := lines.receive(LONGEST_S)) == Report(NODE, 0, b"forked", False):
+        while (event := lines.receive(LONGEST_S)) == DeskReport(NODE, 0, b"forked", False):
             num_forks += 1
-        assert event == Report(NODE, number, LARGE, True)
+        assert event == DeskReport(NODE, number, LARGE, True)
     client.kill()
     gone = lines.receive(LONGEST_S)
     assert gone.crashed and "crashed or was killed" in gone.reason
@@ -346,17 +346,17 @@ def test_a_fork_is_no_crash_but_a_crash_is_noticed(stack: ExitStack) -> None:
 
 FORKING_SERVER = """
 import multiprocessing, sys
-from flwr_gossip.server_free.peers.orders.lines import Arrived, Lines, Report
+from flwr_gossip.server_free.peers.orders.lines import AtDesk, Lines, DeskReport
 from flwr_gossip.server_free.peers.orders.ways import PeerAddress
 from flwr_gossip.server_free.peers.own_keys import make_key
 with Lines(make_key(), silence_s=100) as lines:
     print(lines.invite(0, PeerAddress(*sys.argv[1:])).hex(), flush=True)
-    assert lines.receive(100) == Arrived(0)
+    assert lines.receive(100) == AtDesk(0)
     for _ in range(5):
         number = lines.send(0, b"order")
         with multiprocessing.get_context("fork").Pool(2) as pool:
             assert pool.map_async(abs, [-1, -2]).get(100) == [1, 2]
-        assert lines.receive(100) == Report(0, number, b"report", True)
+        assert lines.receive(100) == DeskReport(0, number, b"report", True)
 """
 
 

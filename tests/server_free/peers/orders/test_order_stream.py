@@ -10,7 +10,7 @@ import pytest
 from flwr_gossip.server_free.errors import MailboxFull, WireError
 from flwr_gossip.server_free.peers.orders import stream
 from flwr_gossip.server_free.peers.orders.invitation import Invitation
-from flwr_gossip.server_free.peers.orders.stream import Content, Header, Parcel, Seal, Stream
+from flwr_gossip.server_free.peers.orders.stream import Content, FrameHeader, Parcel, Seal, Stream
 
 KEY = b"k" * 32
 MAX_BYTES = 1000
@@ -84,7 +84,7 @@ def test_whatever_the_other_end_seals_is_taken_within_limits_or_refused(directio
                 content = rng.choice([0, 1, 2, 3] * 4 + [4, 255])
                 about = rng.random() < 0.5, content, rng.choice(numbers), rng.choice(numbers)
                 chunk = rng.randbytes(rng.choice([0, 0, 1, 2, 16, MAX_BYTES]))
-                frame = seal.close(Header(serial, received, position, *about), chunk)
+                frame = seal.close(FrameHeader(serial, received, position, *about), chunk)
                 if parcel := receiver.accept(frame).parcel:
                     assert len(parcel.data) <= MAX_BYTES
                     outcomes.add(parcel.content)

@@ -94,7 +94,7 @@ class PeerProcess:
         PeerError
             If it does not start in time.
         """
-        command = [sys.executable, "-m", f"{__package__}.subprocess", str(self._max_bytes)]
+        command = [sys.executable, "-m", f"{__package__}.peer_process", str(self._max_bytes)]
         command += [] if self._store is None else [str(self._store)]
         process = self._process = subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
@@ -106,7 +106,7 @@ class PeerProcess:
             if not line:
                 raise PeerError(
                     f"the peer process did not start within {START_S:g} s; to see why, run "
-                    f"{sys.executable} -m {__package__}.subprocess"
+                    f"{sys.executable} -m {__package__}.peer_process"
                 )
         except BaseException:
             self.stop()
