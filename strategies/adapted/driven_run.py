@@ -161,7 +161,7 @@ class DrivenRun:
         wanted = self.strategy.traits.least_nodes if self.strategy.traits.extends_fedavg else 0
         if not run.spec.orders_models:
             wanted = max(wanted, len(members) - len(roster.removed))
-        return run.runtime.offered(offered + away[: max(0, wanted - len(offered))])
+        return run.runtime.time.offered(offered + away[: max(0, wanted - len(offered))])
 
     def drawn(self, round: int, count: int) -> list[int] | None:
         """Return the nodes that a seed draws instead of ``count`` that Flower's code has drawn."""
@@ -171,7 +171,7 @@ class DrivenRun:
         elif self.strategy.is_seeded and 0 < count < plan.num_nodes:
             schedule = Teleport(plan.num_nodes, count, run.spec.settings.seed)
             live = plan.live_in(round) or range(plan.num_nodes)
-            node_ids = run.runtime.offered([run.roster.members[node].node_id for node in live])
+            node_ids = run.runtime.time.offered([run.roster.members[node].node_id for node in live])
             active = schedule.active(round, tuple(map(run.roster.node_of, node_ids)))
         else:
             return None

@@ -274,7 +274,7 @@ class _Run:
         # The manager asks the grid before each of its answers.
         with (
             patch.object(self.grid, "get_node_ids", lambda: driven.node_ids(list(online()))),
-            driven.run.runtime.waiting_in(self.server.client_manager()),
+            driven.run.runtime.time.waiting_in(self.server.client_manager()),
         ):
             given = self._handed(parameters)
             pairs = list(method(server_round=round, parameters=given, client_manager=manager) or [])

@@ -160,7 +160,7 @@ class SegmentLoop:
         if self._must_end(is_done) and not state.is_over:
             self._stop_early()
         if state.is_over:
-            run.apply(run.runtime.finish(state, is_complete=True))
+            run.apply(run.runtime.time.finish(state, is_complete=True))
             num_compared = len(run.collected.sketches.get(state.last, ()))
             verdict = self._provenance.verdict(run.spec, state, run.answers, num_compared)
             run.apply(Outcome(verdict=verdict))
@@ -209,9 +209,9 @@ class SegmentLoop:
         run, last = self.run, answers.last
         run.planner.scheduler.record_duration(last - order.first + 1, answers.rounds_s, wall_s)
         run.codecs.update_sizes(last, [one.report for one in answers.reports.values()])
-        run.apply(run.runtime.end_segment(run.state.plan, answers, run.codecs))
+        run.apply(run.runtime.time.end_segment(run.state.plan, answers, run.codecs))
         if not run.state.is_over:
-            measured = run.runtime.measured(answers, run.codecs)
+            measured = run.runtime.time.measured(answers, run.codecs)
             run.apply(Outcome(codecs=run.codecs.update(last + 1, measured)))
 
     def check_nodes(self) -> None:
@@ -253,7 +253,7 @@ class SegmentLoop:
         is_spent = not state.is_over and ends_run(run.roster.live, exhausted, quorum_of(run.spec))
         if is_done or is_asked or is_spent:
             return True
-        return run.runtime.is_out_of_time() or self.is_stop_requested()
+        return run.runtime.time.is_out_of_time() or self.is_stop_requested()
 
     def _stop_early(self) -> None:
         """End the run with the current round: fetch and evaluate the models as after the last."""

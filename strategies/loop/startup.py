@@ -150,7 +150,7 @@ def open_run(
                 with strategy._working_on(run):
                     yield run
             finally:
-                run.apply(runtime.finish(state, is_complete=False))
+                run.apply(runtime.time.finish(state, is_complete=False))
 
 
 def _specification(strategy: SegmentStrategy, arguments: StartArguments, kind: RunKind) -> RunSpec:

@@ -49,7 +49,7 @@ class OrderPlanner:
         # A node that trains alone keeps its slot, or it would evaluate another node's model.
         if plan.topology.spec != "alone" and not spec.orders_models:
             able = self.retries.without_paused(state.failing, able, first, plan.num_rounds)
-        online = set(self.runtime.online(plan, first, able))
+        online = set(self.runtime.time.online(plan, first, able))
         new = plan.with_live(first, online)
         # Simulated absences come and go, and need no warning.
         if online == able and new.live != plan.live:
@@ -65,7 +65,7 @@ class OrderPlanner:
         last = self._last_round(spec, state, policy)
         evaluated = self.evaluations.due(state, policy, first, last)
         measuring = self.evaluations.tasks(state, first, last, evaluated)
-        nodes = self.runtime.working(first, _active(plan, first, last))
+        nodes = self.runtime.time.working(first, _active(plan, first, last))
         tasks = {node: measuring.get(node, _NO_TASK) for node in sorted(nodes)}
         evaluators = {node for node, task in measuring.items() if task.evaluate_after}
         if not tasks or (evaluators and evaluators.isdisjoint(tasks)):
@@ -99,7 +99,7 @@ class OrderPlanner:
 
     def serving(self, spec: RunSpec, slots: Sequence[int]) -> list[int]:
         """Return those of ``slots`` whose models go into their mean."""
-        return mean_model.spread(slots, spec.settings, self.runtime.is_online)
+        return mean_model.spread(slots, spec.settings, self.runtime.time.is_online)
 
     def averagers(self, nodes: Sequence[int]) -> list[int]:
         """Return the nodes in the order in which they are asked to compute a mean."""

@@ -98,7 +98,7 @@ class Provenance:
             has_missing = any(one.holder != one.reader for one in result.missing_models)
             lacking = (node for node, one in final.reports.items() if one.report.lacks_mean)
             verdict = Verdict(
-                no_exchange=self._runtime.has_no_arrivals() and has_missing,
+                no_exchange=self._runtime.time.has_no_arrivals() and has_missing,
                 is_untrained=not reached or result.digest == initial,
                 older_round=result.served_round if result.served_round < state.last else 0,
                 left_out=tuple(sorted(left_out)),

@@ -9,8 +9,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
 from math import inf
+from typing import Any
 
 import numpy as np
 from flwr.app import Message, MetricRecord, RecordDict
@@ -40,13 +42,17 @@ from ...server_free.simulation.network.order_clock import (
 from ...server_free.simulation.network.server_clock import warn_of_waiting
 from ..nodes.messenger import Answers
 from ..nodes.roster import Roster
+from ..planning.codec_choice import CodecChoice
 from ..results import TrafficTotal
 from ..run.order import Order, SegmentOrder, UserRecords
 from ..run.outcome import Outcome, SimulatedRound
 from ..run.spec import RunSpec
+from ..run.state import RunState
+from .node_offers import NodeOffers
 from .round_costs import RoundCosts
 from .runtime import Send
 from .simulated_time import MAX_NEIGHBOURS, ClockOptions, lease_times
+from .timekeeper import Timekeeper
 
 _THIS_MEAN, _NEXT_MEAN = -1, -2
 """The numbers of models that the clock only tries out."""
@@ -185,8 +191,11 @@ class _Round:
     timeout_s: float = inf
 
 
-class OrderClock:
-    """The clock of one run whose strategy orders each step."""
+class OrderClock(Timekeeper):
+    """The clock of one run whose strategy orders each step.
+
+    That strategy sees the nodes as it would with a server on the same network.
+    """
 
     def __init__(
         self, network: Network, spec: RunSpec, roster: Roster, options: ClockOptions
@@ -200,6 +209,7 @@ class OrderClock:
         self._traffic = TrafficCounter(states)
         self.clock = TransferClock(network, num_nodes, self._traffic.add)
         self.clock.run_until(network.message_s)  # the message that asks the nodes who they are
+        self._offers = NodeOffers(self.clock, roster)
         self._where = Whereabouts(self.clock, lease_times(spec))
         self._costs = RoundCosts(network, spec)
         self._round = _Round()
@@ -210,13 +220,23 @@ class OrderClock:
         self._missing: list[MissingModel] = []
         self._transfer_s = 0.0
         self._latest = INITIAL_NUMBER  # the model that was trained or averaged last
+        self._is_finished = False
 
     def begin_again(self, spec: RunSpec) -> None:
         """Go on with the model that the first training has returned."""
         self.spec = spec
 
+    def offered(self, node_ids: list[int]) -> list[int]:
+        """Return the nodes that are online, at least one. An evaluation may use all."""
+        return self._offers.offered(node_ids)
+
+    def waiting_in(self, manager: Any) -> AbstractContextManager[object]:
+        """Return the block in which the manager waits on the clock."""
+        return self._offers.waiting_in(manager)
+
     def carry_out(self, plan: Plan, order: Order, records: UserRecords, send: Send) -> Answers:
         """Have an order carried out by ``send``, and return the answers that arrive in time."""
+        self._offers.end_polling()
         self._plan = plan
         real = records
         if records.timeout_s is not None:
@@ -244,7 +264,11 @@ class OrderClock:
             missing_models=missing,
         )
 
-    def measured(self) -> list[Measured]:
+    def end_segment(self, plan: Plan, answers: Answers, codecs: CodecChoice) -> Outcome:
+        """Return the time and the traffic so far."""
+        return self.take()
+
+    def measured(self, answers: Answers, codecs: CodecChoice) -> list[Measured]:
         """Return the time of the slowest training and that of a transfer, to choose a codec."""
         if not (self._transfer_s and self._round.turns):
             return []
@@ -265,9 +289,13 @@ class OrderClock:
             )
         return self._end_s(more=True) > self._max_seconds
 
-    def finish(self, last: int) -> Outcome:
-        """Return the totals of a run that ends after round ``last``."""
-        self._close_rounds(last)
+    def finish(self, state: RunState, is_complete: bool) -> Outcome:
+        """Return the totals, which have the final model's way to the server."""
+        self._offers.end_polling()
+        if self._is_finished:
+            return self.take()
+        self._is_finished = True
+        self._close_rounds(state.last)
         warn_of_waiting(self.clock.waited_s)
         states, seconds = self._traffic.states, self.clock.now
         return replace(self.take(), devices=states.row(seconds) if states and seconds else None)

@@ -4,22 +4,20 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from ...server_free.messages import Measured, WorkRequest
+from ...server_free.messages import WorkRequest
 from ...server_free.options import Place
 from ...server_free.plans import Plan
 from ...server_free.simulation.network.networks import Network
 from ..nodes.messenger import Answers
-from ..planning.codec_choice import CodecChoice
 from ..results import TrafficTotal
 from ..run.order import Order, SegmentOrder, UserRecords
 from ..run.outcome import Outcome
 from ..run.spec import RunSpec
-from ..run.state import RunState
+from .timekeeper import Timekeeper
 
 START_S = 120.0
 """Seconds that a client may take to start: it must receive the message and start a process."""
@@ -53,6 +51,8 @@ class Runtime(ABC):
     """True if every node has a peer of its own, on a machine that may fail or be out of reach."""
     network: Network | None = None
     """The simulated network, if there is one."""
+    time = Timekeeper()
+    """Tells who is online, and how long the work took. A network has its own from ``begin`` on."""
 
     @property
     def by_flower(self) -> bool:
@@ -104,26 +104,6 @@ class Runtime(ABC):
         """
         return 1 if self.sequential else wanted
 
-    def online(self, plan: Plan, first: int, nodes: set[int]) -> Collection[int]:
-        """Return those of ``nodes`` that the plan can count on from round ``first`` on."""
-        return nodes
-
-    def working(self, first: int, active: set[int]) -> Collection[int]:
-        """Return those of the ``active`` nodes that get the order beginning with ``first``."""
-        return active
-
-    def is_online(self, slot: int) -> bool:
-        """Return whether a node takes part for ``slot`` in the exchange after the last round."""
-        return True
-
-    def offered(self, node_ids: list[int]) -> list[int]:
-        """Return those of Flower's node ids that a project's strategy may choose from now."""
-        return node_ids
-
-    def waiting_in(self, manager: Any) -> AbstractContextManager[object]:
-        """Return the block in which a client manager of the old API may wait for nodes."""
-        return nullcontext()
-
     # ----- its messages
 
     def carry_out(self, plan: Plan, order: Order, records: UserRecords, send: Send) -> Answers:
@@ -159,28 +139,6 @@ class Runtime(ABC):
             sum(report.bytes_relayed for report in reports),
         )
 
-    def end_segment(self, plan: Plan, answers: Answers, codecs: CodecChoice) -> Outcome:
-        """Return the time and the traffic of a segment, if the answers do not tell them."""
-        return Outcome()
-
-    def measured(self, answers: Answers, codecs: CodecChoice) -> list[Measured]:
-        """Return the times by which the codec of the next segment is chosen."""
-        return [one.report.measured for one in answers.reports.values()]
-
     def has_stored_models(self, timeout_s: float) -> bool:
         """Return whether a resumed run would find the models since the last call."""
         return True
-
-    # ----- the end of the run
-
-    def is_out_of_time(self) -> bool:
-        """Return whether the next round would exceed the grid's ``max_seconds``."""
-        return False
-
-    def has_no_arrivals(self) -> bool:
-        """Return whether a simulated network has delivered no model at all."""
-        return False
-
-    def finish(self, state: RunState, is_complete: bool) -> Outcome:
-        """Return the time and traffic after the last round, or after the one before an error."""
-        return Outcome()

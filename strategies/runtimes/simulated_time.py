@@ -8,7 +8,7 @@ decision depends on time, a second timeline follows behind the training and give
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from math import ceil, inf
@@ -36,6 +36,7 @@ from ...server_free.simulation.network.timeline import Step
 from ...server_free.support.logs import warn_once
 from ..live.terms import Terms
 from ..nodes.messenger import Answers
+from ..planning.codec_choice import CodecChoice
 from ..planning.mean_model import held_slots, spread
 from ..planning.scheduler import SegmentScheduler
 from ..results import TrafficTotal
@@ -45,6 +46,7 @@ from ..run.spec import RunSpec
 from ..run.state import RunState
 from .deliveries import Deliveries, is_online
 from .round_costs import RoundCosts
+from .timekeeper import Timekeeper
 
 MAX_NEIGHBOURS = 256
 """Limit of the models that a node mixes on average. The clock's work grows with their square."""
@@ -179,15 +181,15 @@ class Totals:
         )
 
 
-class RunClock:
+class RunClock(Timekeeper):
     """The clock of one run; its methods are in the order in which a round calls them.
+
+    ``pin`` tells the peer which models of earlier rounds it must keep for a training.
 
     Attributes
     ----------
     deliveries : Deliveries, optional
         The exchange after the latest round.
-    is_out_of_time : bool
-        Whether the next round would end after ``max_seconds``.
     """
 
     def __init__(
@@ -197,15 +199,16 @@ class RunClock:
         plan: Plan,
         places: Sequence[Place],
         options: ClockOptions,
+        pin: Callable[[str, frozenset[ModelId]], None],
     ) -> None:
         _check_density(plan)
         self.network = network
         self.spec = spec
-        self.is_out_of_time = False
         self.totals = Totals()
         self.deliveries: Deliveries | None = None
         self._plan = plan
         self._places = places
+        self._pin = pin
         self._options = options
         self._allows_stale = spec.settings.max_staleness > 0
         self._depends_on_time = network.availability is not None or self._allows_stale
@@ -220,13 +223,14 @@ class RunClock:
         self._given: set[int] | None = None
         self._trained = 0
         self._warned: set[str] = set()
+        self._is_out_of_time = False
         self._is_finished = False
 
     def begin_again(self, spec: RunSpec) -> None:
         """Go on with the model that the first training has returned."""
         self.spec = spec
 
-    def live(self, plan: Plan, first: int, nodes: set[int]) -> Collection[int]:
+    def online(self, plan: Plan, first: int, nodes: set[int]) -> Collection[int]:
         """Return those of the ``nodes`` that are in the plan of round ``first``."""
         if self._given != nodes:  # as in a deployment, a new segment begins
             self._given = set(nodes)
@@ -234,14 +238,17 @@ class RunClock:
             self._restart(first)
         return self._play(first).step.plan.live_in(first) or nodes
 
-    def readers(self, round: int) -> dict[int, int]:
-        """Return slot -> node for the nodes that train in a round."""
-        active = enumerate(self._play(round).step.active)
-        return {slot: node for slot, node in active if node != VACANT}
+    def working(self, first: int, active: set[int]) -> Collection[int]:
+        """Return the nodes that stay online long enough to train."""
+        return _trainers(self._play(first).step).values()
+
+    def is_online(self, slot: int) -> bool:
+        """Return whether the slot's node is online in the exchange after the last round."""
+        return self.deliveries is None or self.deliveries.is_online(slot)
 
     def start_round(self, round: int) -> Outcome:
         """Return the models that the nodes of a round do without."""
-        readers = self.readers(round)
+        readers = _trainers(self._play(round).step)
         if not readers:
             text = (
                 "Nobody trains in round %d: its nodes are all offline. Such rounds count, and each "
@@ -253,15 +260,13 @@ class RunClock:
             return Outcome()
         return self.deliveries.outcome(readers, self.spec.settings.weighting == EXAMPLES)
 
-    def add_round(self, plan: Plan, answers: Answers, sizes: Mapping[str, int]) -> Deliveries:
-        """Learn the costs of a round from its answers, and play the exchange after it.
-
-        ``sizes`` is codec -> the bytes of a model, without the arrays that do not travel.
-        """
+    def end_segment(self, plan: Plan, answers: Answers, codecs: CodecChoice) -> Outcome:
+        """Learn the costs of a round from its answers, and play the exchange after it."""
+        model_bytes = codecs.sizes[NONE]  # without the arrays that do not travel
         round = answers.last
         holders = plan.active(round)
         ends_segment = self._segments.ends_with(round)
-        by_node = self._round_costs.reported(answers, sizes[NONE], ends_segment)
+        by_node = self._round_costs.reported(answers, model_bytes, ends_segment)
         by_slot = {slot: by_node[node] for slot, node in enumerate(holders) if node in by_node}
         asked = self._played[round].step.active
         was_right = self._costs.add(round, holders, by_slot)
@@ -275,12 +280,12 @@ class RunClock:
         before = self.deliveries.trained if self.deliveries else {}
         trained = {
             slot: ModelId(round, slot, node)
-            for slot, node in self.readers(round).items()
+            for slot, node in _trainers(self._play(round).step).items()
             if node == asked[slot]
         }
         self._catch_up()
-        self._check_time(round, sizes[NONE])
-        played = self._end() if self.is_out_of_time else self._play(round + 1)
+        self._check_time(round, model_bytes)
+        played = self._end() if self._is_out_of_time else self._play(round + 1)
         self.deliveries = Deliveries(
             plan, played.step, before | trained, before, self._allows_stale
         )
@@ -288,16 +293,25 @@ class RunClock:
         self._played.pop(round - 1, None)
         if not self._behind:
             self.totals.add(played)
-        return self.deliveries
+        self._pin(self.spec.training, self.deliveries.old_models())
+        return self.totals.take()
 
-    def measured(self, model_bytes: int) -> list[Measured]:
+    def measured(self, answers: Answers, codecs: CodecChoice) -> list[Measured]:
         """Return the times of the slowest node at the end of a segment, to choose a codec."""
         round = self._trained
         if round < 2 or (self._segments.exist and not self._segments.ends_with(round)):
             return []
         played = self._played[round]
-        transfer_s = played.s_per_byte * model_bytes
+        transfer_s = played.s_per_byte * codecs.sizes.get(codecs.current, 0)
         return [Measured(rounds_s=[played.training_s], links={0: (1, transfer_s)})]
+
+    def is_out_of_time(self) -> bool:
+        """Return whether the next round would end after ``max_seconds``."""
+        return self._is_out_of_time
+
+    def has_no_arrivals(self) -> bool:
+        """Return whether no model has arrived."""
+        return not self.totals.has_arrivals
 
     def finish(self, state: RunState, is_complete: bool) -> Outcome:
         """Add the last exchange, and the final model's way to the server if it ``is_complete``."""
@@ -329,11 +343,11 @@ class RunClock:
         return merged([missing, self.totals.take(), end])
 
     def _timeline(self, segments: Segments, replans: bool) -> AppTimeline:
-        new_timeline = _timeline_maker(self.spec)
-        timeline = new_timeline(self.network, self._plan, self._costs, segments, replans=replans)
+        states = None
         if self._options.is_recorded:
-            timeline.states = DeviceStates(self._plan.num_nodes, self.network.online)
-        return timeline
+            states = DeviceStates(self._plan.num_nodes, self.network.online)
+        new_timeline = partial(_timeline_maker(self.spec), replans=replans, states=states)
+        return new_timeline(self.network, self._plan, self._costs, segments)
 
     def _advice(self, times: list[float]) -> str:
         """Return the advice to switch overlap on or off, if the run would be faster then."""
@@ -393,7 +407,7 @@ class RunClock:
 
         self._behind = self._timeline(segment, replans=False)
         if self._ahead:
-            self._ahead.states = None
+            self._ahead.stop_recording()
 
     def _catch_up(self, to_the_end: bool = False) -> None:
         """Play the timeline behind as far as the costs are known, or else through all rounds."""
@@ -422,17 +436,22 @@ class RunClock:
             except NoNodesLeft:
                 if checked == 1:
                     raise
-                self.is_out_of_time = True
+                self._is_out_of_time = True
                 return
             back_s, _, _ = self._ahead.way_back(_serving(self.spec, step), checked, sent_bytes)
             end_s = max(self._ahead_s[-1], step.mixed_s) + error_s + back_s
-            self.is_out_of_time = end_s > max_seconds
-            if self.is_out_of_time and checked == 1:
+            self._is_out_of_time = end_s > max_seconds
+            if self._is_out_of_time and checked == 1:
                 raise PlanError(
                     f"max_seconds is {max_seconds!r}, but the first round takes {end_s:.4g} "
                     f"simulated seconds, {back_s:.4g} of them to collect the final model; allowed "
                     "is that time or more."
                 )
+
+
+def _trainers(step: Step) -> dict[int, int]:
+    """Return slot -> node for the nodes that train in a round."""
+    return {slot: node for slot, node in enumerate(step.active) if node != VACANT}
 
 
 def _serving(spec: RunSpec, exchange: Step) -> list[int]:

@@ -2,23 +2,24 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, replace
 from functools import partial
-from math import inf, isnan
+from math import isnan
 from statistics import fmean
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from ...plans import VACANT, Plan
+from ...runs.devices import DeviceStates
 from .clock import Clock
 from .distributions import Floats
-from .jobs import Job, Node, Round, Transfer
+from .jobs import Job, Round, Transfer
 from .networks import Network
-from .server_link import ServerFlows
+from .server_link import simultaneous_s
 from .timeline import SlotBytes, Step, Timeline
 
 _MAX_TRIES = 100
@@ -152,9 +153,11 @@ class AppTimeline(Timeline):
         *,
         initial_bytes: int,
         replans: bool = False,
+        states: DeviceStates | None = None,
         **options: Any,
     ) -> None:
         super().__init__(network, plan, 0, **options)
+        self.states = states
         self._started: dict[int, int] = {}  # node -> the round in which it gets the initial model
         self._arrives: dict[int, float] = {}  # node -> the time of that, until it has a job
         self._before: Step | None = None
@@ -175,6 +178,10 @@ class AppTimeline(Timeline):
         self._reset(step, step.seconds)
         self._started = {node: t for node, t in earlier._started.items() if t <= step.round}
         self.states = earlier.states
+
+    def stop_recording(self) -> None:
+        """Drop the states of the devices, since another timeline has more exact ones."""
+        self.states = None
 
     def keep_first(self, plan: Plan) -> None:
         """Play round 1 with the nodes of this plan, because they have trained it already."""
@@ -264,7 +271,7 @@ class AppTimeline(Timeline):
         nodes = np.array(holders, np.int64)
         (up, down), others = network.rates(nodes), nodes[1:]
         latency = network.latency(others, np.full_like(others, nodes[0]), round)
-        mean_s = (latency + _shared_link_s(down[0], up[1:], sent)).max(initial=0.0)
+        mean_s = (latency + simultaneous_s(down[0], up[1:], sent)).max(initial=0.0)
         upload_s = size / min(up[0], network.server_bytes_per_s)
         seconds = mean_s + network.server_latency(nodes[:1], round)[0] + upload_s
         return float(seconds), sent * len(others), size
@@ -277,10 +284,10 @@ class AppTimeline(Timeline):
     def _reset(self, step: Step | None, time_s: float) -> None:
         """Drop all work after ``step``, and let the next segment begin at this time."""
         self._clock = clock = Clock(self.network, self._clock.nodes.timeout_s, self._on_job_end)
-        self._rounds, self._stale, self._before = clock.rounds, {}, step
+        self._rounds, self._before = clock.rounds, step
         self._played = self._last = number = step.round if step else 0
         self._rounds[number] = round = Round(number, ended_at=time_s)
-        self._waited_s = defaultdict(float)
+        self._stale_fetcher = self._stale_fetcher.on(clock)
         clock.now = time_s
         if step is None:
             return
@@ -343,7 +350,7 @@ class AppTimeline(Timeline):
             self._started |= dict.fromkeys(found, first)
             new += found
         nodes, size, began = np.array(new, np.int64), self._initial_bytes, self._clock.now
-        ends = began + _shared_link_s(rate, self.network.rates(nodes)[1], size)
+        ends = began + simultaneous_s(rate, self.network.rates(nodes)[1], size)
         ends += self.network.server_latency(nodes, first)
         self._server_bytes += len(new) * size
         for node, end in zip(new, ends.tolist(), strict=True):
@@ -368,18 +375,6 @@ class AppTimeline(Timeline):
             if (end := self._arrives.pop(job.node.node, 0.0)) > clock.now:
                 job.pending += 1
                 clock.at(end, clock.arrive, Transfer(job.node, job.node, 0, job, job.slot))
-
-
-def _shared_link_s(rate: float, others: Floats, size: int) -> Floats:
-    """Return the times of simultaneous transfers between one link and each of the ``others``."""
-    hub = Node(-1, rate, rate)
-    flows, job = ServerFlows(hub), Job(Round(0), 0, hub, 0.0)
-    for place, other in enumerate(others.tolist()):
-        flows.start(Transfer(hub, Node(place, other, other), size, job, place), 0.0)
-    times, now = np.zeros(len(others)), 0.0
-    while (now := flows.next_end(now)) < inf:
-        times[[transfer.slot for transfer in flows.ended(now)]] = now
-    return times
 
 
 def _transfer_s(job: Job | None) -> float:

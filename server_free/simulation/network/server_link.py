@@ -12,7 +12,10 @@ from heapq import heapify, heappop, heappush
 from itertools import count
 from math import inf
 
-from .jobs import Flows, Node, Transfer
+import numpy as np
+
+from .distributions import Floats
+from .jobs import Flows, Job, Node, Round, Transfer
 
 
 class _Queue:
@@ -144,3 +147,15 @@ class ServerFlows(Flows):
                 transfer.due = now + transfer.left / limit
                 self._schedule(transfer)
                 direction.slower.put(transfer, -limit)
+
+
+def simultaneous_s(rate: float, others: Floats, size: int) -> Floats:
+    """Return the times of simultaneous transfers between one link and each of the ``others``."""
+    hub = Node(-1, rate, rate)
+    flows, job = ServerFlows(hub), Job(Round(0), 0, hub, 0.0)
+    for place, other in enumerate(others.tolist()):
+        flows.start(Transfer(hub, Node(place, other, other), size, job, place), 0.0)
+    times, now = np.zeros(len(others)), 0.0
+    while (now := flows.next_end(now)) < inf:
+        times[[transfer.slot for transfer in flows.ended(now)]] = now
+    return times

@@ -14,16 +14,12 @@ With overlap, a node that has published its model of round t - 1 begins to train
 or at the start of the segment. It fetches as above meanwhile, and publishes when both are done.
 Other nodes see no difference to a shorter training after the transfers, so it is played as one.
 
-With ``max_staleness``, a node begins a round with the newest models that exist. If it is slow, it
-first skips the rounds that a neighbour has already trained. This is the rule of a deployment (see
-``clients/exchange/``), with one difference: there, a node may mix models of later rounds than it
-asks for. Here it first joins the later round, and then mixes the models of its neighbours in that
-round. So models depend only on those of earlier rounds, and can be computed in this order.
+:mod:`.staleness` describes ``max_staleness``.
 """
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
@@ -43,8 +39,9 @@ from ...topologies import Topology
 from .clock import Clock
 from .description import add_work
 from .distributions import Floats
-from .jobs import Job, Node, Round, Transfer
+from .jobs import Job, Round, Transfer
 from .networks import Network
+from .staleness import StaleFetcher
 
 MissingEdge = tuple[int, int, int]
 """(receiving slot, round t, sending slot): a model of round t that a slot had to mix without."""
@@ -255,16 +252,12 @@ class Timeline:
         self._length = replan_every or max(1, plan.num_rounds)
         self._segment_s = segment_s
         self._last = 0
-        # All nodes train the last round of a segment, and nobody mixes older models after it.
-        self._last_trained = 0
         self._played = 0
-        self._stale: dict[MissingEdge, int] = {}
-        # With max_staleness: for how long each node has waited for models that were not trained.
-        self._waited_s = defaultdict[Node, float](float)
         self._sources = lru_cache(maxsize=64)(_sources)
         timeout_s = timeout_s if plan.num_nodes > 1 else inf
         self._clock = Clock(network, timeout_s, self._on_job_end)
         self._rounds = self._clock.rounds
+        self._stale_fetcher = StaleFetcher(self._clock, max_staleness)
         self.states: DeviceStates | None = None  # if set, it gets the work of every round
 
     @property
@@ -331,7 +324,7 @@ class Timeline:
         self._last = self._segment_end(first)
         if self._last >= self._plan.num_rounds:
             self._last = self._plan.num_rounds + 1  # the final exchange
-        self._last_trained = min(self._last, self._plan.num_rounds)
+        self._stale_fetcher.begin_segment(last=min(self._last, self._plan.num_rounds))
         self._round(first)
         # The readers of the previous segment's last models exist only now.
         for job in before.jobs.values():
@@ -396,7 +389,7 @@ class Timeline:
             if not job.pending:
                 self._clock.schedule(job)
             elif self.max_staleness and job.is_next:
-                self._clock.at(self._clock.now, self._join, job)
+                self._stale_fetcher.begin(job)
         return round
 
     def _seconds(self, held: Mapping[int, int], round: int) -> Floats:
@@ -460,16 +453,8 @@ class Timeline:
                 reader.pending += 1
 
     def _on_job_end(self, job: Job) -> None:
-        node, now = job.node, self._clock.now
-        if self.max_staleness and node.jobs:
-            # After the other events of this moment, so that nodes of the same speed see each
-            # other's new models.
-            self._clock.at(now, self._join, next(iter(node.jobs)))
-        if node.awaited and not job.skipped:
-            awaited, node.awaited = node.awaited, []
-            for transfer in awaited:
-                self._waited_s[transfer.receiver] += now - transfer.since
-                self._fetch_newest(transfer)
+        if self.max_staleness:
+            self._stale_fetcher.on_job_end(job)
         if job.round.number < self._last:
             self._round(job.round.number + 1)
             self._publish(job)
@@ -481,50 +466,6 @@ class Timeline:
             following = self._rounds[job.round.number + 1]
             if job.slot in following.jobs and job is not following.averaging.get(job.slot):
                 following.jobs[job.slot].early_start = self._clock.now
-
-    # --- max_staleness ------------------------------------------------------------------------
-
-    def _join(self, job: Job) -> None:
-        """Fetch the models for a node's next job, or skip the rounds that others have trained."""
-        if job.trained is not None:
-            return
-        newest = max((transfer.sender.newest for transfer in job.inputs), default=0)
-        # Only nodes that are slow themselves skip rounds, not those that have waited for them.
-        if newest > job.round.number and self._waited_s[job.node] <= self._clock.now / 2:
-            for earlier in tuple(job.node.jobs):
-                if earlier.round.number < min(newest + 1, self._last_trained):
-                    earlier.skipped = True
-                    self._clock.end_job(earlier, trained=False)
-        if not job.skipped:
-            for transfer in job.inputs:
-                self._fetch_newest(transfer)
-
-    def _fetch_newest(self, transfer: Transfer) -> None:
-        """Fetch the newest model of a slot up to the needed round; if it is too old, wait first."""
-        reader, sender, round = transfer.reader, transfer.sender, transfer.reader.round.number - 1
-        if reader.trained is not None:  # given up while it waited
-            return
-        least = round if round == self._last_trained else 1
-        source = self._rounds[round].jobs[transfer.slot]
-        # If the sender has skipped the round, its next model is waited for as in a deployment, but
-        # belongs to a later round, so that an older one is mixed.
-        more_to_come = source.trained is None or (source.skipped and sender.jobs)
-        # Nodes wait only for others that have trained less. So they never wait for each other.
-        up_to_date = transfer.receiver.newest == round
-        if more_to_come and up_to_date and sender.newest < max(least, round - self.max_staleness):
-            transfer.since = self._clock.now
-            sender.awaited.append(transfer)
-            return
-        used = sender.newest if source.trained is None else source.newest
-        if used < least:
-            self._clock.mark_missing(transfer, "untrained")
-            return
-        if used < round:
-            self._stale[reader.slot, round, transfer.slot] = used
-        if sender is transfer.receiver:
-            self._clock.arrive(transfer)
-        else:
-            self._clock.fetch(transfer)
 
     # --- the outcome --------------------------------------------------------------------------
 
@@ -545,8 +486,6 @@ class Timeline:
                 sent[one.sender.node] += one.sent
                 if not isnan(one.arrived):
                     received[one.receiver.node] += one.sent
-        stale = self._stale
-        self._stale = {edge: used for edge, used in stale.items() if edge[1] >= round.number}
         times = [(*job.training, job.start) if job else (nan, nan, nan) for job in trained]
         start, finish, mixed = np.array(times).T
         return Step(
@@ -568,7 +507,7 @@ class Timeline:
             sent=sent,
             received=received,
             offline=frozenset(offline),
-            stale=stale,
+            stale=self._stale_fetcher.take(round.number),
             mixed=mixed if self._overlaps else None,
         )
 

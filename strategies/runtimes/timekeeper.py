@@ -1,0 +1,65 @@
+"""The questions that only a simulated network answers differently: who is online, and when."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
+
+from ...server_free.messages import Measured
+from ...server_free.plans import Plan
+from ..nodes.messenger import Answers
+from ..planning.codec_choice import CodecChoice
+from ..run.outcome import Outcome
+from ..run.state import RunState
+
+
+class Timekeeper:
+    """The time of a run. This one is real time: all nodes count as online, and measure their work.
+
+    On a simulated network, :class:`.RunClock` or :class:`.OrderClock` takes its place.
+    """
+
+    # ----- who is online
+
+    def online(self, plan: Plan, first: int, nodes: set[int]) -> Collection[int]:
+        """Return those of ``nodes`` that the plan can count on from round ``first`` on."""
+        return nodes
+
+    def working(self, first: int, active: set[int]) -> Collection[int]:
+        """Return those of the ``active`` nodes that get the order beginning with ``first``."""
+        return active
+
+    def is_online(self, slot: int) -> bool:
+        """Return whether a node takes part for ``slot`` in the exchange after the last round."""
+        return True
+
+    def offered(self, node_ids: list[int]) -> list[int]:
+        """Return those of Flower's node ids that a project's strategy may choose from now."""
+        return node_ids
+
+    def waiting_in(self, manager: Any) -> AbstractContextManager[object]:
+        """Return the block in which a client manager of the old API may wait for nodes."""
+        return nullcontext()
+
+    # ----- how long the work took
+
+    def end_segment(self, plan: Plan, answers: Answers, codecs: CodecChoice) -> Outcome:
+        """Return the time and the traffic of a segment, if the answers do not tell them."""
+        return Outcome()
+
+    def measured(self, answers: Answers, codecs: CodecChoice) -> list[Measured]:
+        """Return the times by which the codec of the next segment is chosen."""
+        return [one.report.measured for one in answers.reports.values()]
+
+    def is_out_of_time(self) -> bool:
+        """Return whether the next round would end after the grid's ``max_seconds``."""
+        return False
+
+    def has_no_arrivals(self) -> bool:
+        """Return whether a simulated network has delivered no model at all."""
+        return False
+
+    def finish(self, state: RunState, is_complete: bool) -> Outcome:
+        """Return the time and traffic after the last round, or after the one before an error."""
+        return Outcome()
