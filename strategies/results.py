@@ -162,6 +162,17 @@ class GossipResult(Result, OldResult):
         """The nodes that train no more, since another round would exceed ``max_epsilon``."""
         return without_budget(self.privacy)
 
+    def __getstate__(self) -> dict[str, Any]:
+        # Apps pickle Flower's result. A plan has local functions, so it is stored as its JSON.
+        plan = None if self.plan is None else (self.plan.to_json(), self.plan.algorithm)
+        return vars(self) | {"plan": plan}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        # What cloudpickle stored with an earlier release has the plan itself.
+        if isinstance(state["plan"], tuple):
+            self.plan = Plan.from_json(*state["plan"])
+
     def __repr__(self) -> str:
         """Return Flower's representation, followed by the fields of this class."""
         distances = ", ".join(f"{t}: {d:.4e}" for t, d in self.consensus_distance.items())

@@ -56,6 +56,10 @@ def serverless(
         raise PlanError("strategy is serverless already: call serverless(...) only once.")
     if isinstance(strategy, Strategy):
         return MessageApiStrategy(strategy, topology, options)
+    # A proxy's start is that of the strategy inside it, which never calls the proxy.
+    started = getattr(getattr(strategy, "start", None), "__self__", None)
+    if isinstance(started, Strategy):
+        return MessageApiStrategy(started, topology, options)
     # Flower's old server takes any object with these methods, such as a wrapper.
     has_methods = not isinstance(strategy, type) and hasattr(strategy, "aggregate_fit")
     if is_flowers(strategy, "Strategy") or has_methods:

@@ -20,7 +20,7 @@ from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import Missing
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.runs.saved_models import list_models
-from flwr_gossip.strategies import serverless
+from flwr_gossip.strategies import Gossip, serverless
 
 pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")
 
@@ -164,6 +164,28 @@ def test_a_wrapper_runs_as_written_and_its_queries_reach_the_nodes(over_peers):
             pass
 
     both(Largest, over_peers, rounds=3)
+
+
+def test_a_proxy_runs_the_strategy_inside_it():
+    class Proxy:
+        def __init__(self, inner):
+            self.inner = inner
+
+        def __getattr__(self, name):
+            return getattr(self.inner, name)
+
+    both(lambda: Proxy(Eventful()))
+
+
+@pytest.mark.parametrize(
+    "make", [lambda: serverless(FedAvg()), lambda: serverless(Eventful()), lambda: Gossip("ring")]
+)
+def test_a_result_can_be_pickled_like_flowers(make):
+    result = Project().start(make())
+    loaded = pickle.loads(pickle.dumps(result))
+    assert_close(loaded.arrays, result.arrays)
+    assert loaded.plan == result.plan
+    assert repr(loaded) == repr(result)
 
 
 class Decaying(FedAdam):
