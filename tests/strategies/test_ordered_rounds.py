@@ -182,7 +182,7 @@ def test_a_proxy_runs_the_strategy_inside_it():
 )
 def test_a_result_can_be_pickled_like_flowers(make):
     result = Project().start(make())
-    loaded = pickle.loads(pickle.dumps(result))
+    loaded = pickle.loads(pickle.dumps(result))  # noqa: S301
     assert_close(loaded.arrays, result.arrays)
     assert loaded.plan == result.plan
     assert repr(loaded) == repr(result)
