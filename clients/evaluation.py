@@ -6,11 +6,13 @@ from dataclasses import dataclass
 from logging import INFO, WARNING
 from pathlib import Path
 
-from flwr.app import Message, MetricRecord, RecordDict
+from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
 
+from ..server_free.arrays.layouts import ArrayLayout
 from ..server_free.arrays.models import Model, content_digest, short
 from ..server_free.errors import one_line
-from ..server_free.messages import EvaluationRequest, Findings
+from ..server_free.flower_internals import from_record
+from ..server_free.messages import GIVEN_RECORD, EvaluationRequest, Findings
 from ..server_free.peers.late_models import awaited_path, final_metadata
 from ..server_free.runs.saved_models import ModelInfo, save_model
 from ..server_free.support.logs import log
@@ -18,7 +20,7 @@ from .instructions import user_config
 from .outcomes import Metrics, Usage
 from .reports import evaluation_report
 from .session import Session, open_session
-from .user.records import users_records
+from .user.records import record_of, users_records
 from .user.user_code import UserCode
 from .user.user_errors import fault_of
 
@@ -40,6 +42,7 @@ def run_evaluation(request: EvaluationRequest, code: UserCode, msg: Message) -> 
     run = request.run
     config = user_config(request, msg.content)
     added = users_records(msg.content, run.config_key)
+    given = record_of(msg.content, GIVEN_RECORD, ArrayRecord)
     fetched, session, fault, evaluation = _Fetched(), None, None, None
     try:
         with open_session(request, msg, code.ctxt) as session:
@@ -49,7 +52,10 @@ def run_evaluation(request: EvaluationRequest, code: UserCode, msg: Message) -> 
     usage = session.usage(has_failed=fault is not None) if session else Usage()
 
     if request.evaluate and fetched.model is not None and fault is None:
-        evaluation = code.evaluation(request.round, config, fetched.model, run.layout, added)
+        model, layout = fetched.model, run.layout
+        if given is not None:  # the nodes have only zeros that stand in for the initial arrays
+            model, layout = from_record(given), ArrayLayout()
+        evaluation = code.evaluation(request.round, config, model, layout, added)
         fault = evaluation.fault
     metrics = evaluation.metrics if evaluation else {}
     folder = session.link.info.save_models if session else ""

@@ -94,7 +94,7 @@ class LocalTrainer:
         """
         if told.request.sits_out or self.budget.is_used_up():
             return None, TrainingOutcome()
-        if start.is_stand_in and (told.given is None or start.round > 1):
+        if start.is_stand_in and (told.given is None or start.round > told.request.first):
             return None, TrainingOutcome(fault=Fault(NO_START))
         earlier = self.earlier.pop(start.round, None)
         if isinstance(earlier, Fault):

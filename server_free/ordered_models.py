@@ -47,6 +47,11 @@ class ModelOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     upload: int = 0
     """If set, the arrays in the message replace the model's, and the result has this number."""
 
+    @property
+    def is_initial(self) -> bool:
+        """True if the order is about the initial model."""
+        return self.model.number == INITIAL_NUMBER and not self.upload
+
 
 def passing_tree(sources: list[int], others: list[int], has_it: bool) -> dict[int, int]:
     """Return node -> the node that it waits for, so that each sends the model at most twice."""

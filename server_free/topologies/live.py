@@ -32,6 +32,8 @@ def num_parts(topology: Topology, live: Sequence[int]) -> int:
     """
     rounds = range(1, min(topology.period or MOST_PHASES, MOST_PHASES) + 1)
     rows = [(node, topology.weights(node, round)) for round in rounds for node in live]
+    if rows and rows[0][1].keys() >= set(live) and all(rows[0][0] in row for _, row in rows):
+        return 1  # one node exchanges with all, and scipy takes long to import
     heads = [node for node, row in rows for _ in row]
     tails = [sender for _, row in rows for sender in row]
     labels = connected_parts(topology.num_nodes, heads, tails)

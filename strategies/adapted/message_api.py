@@ -70,7 +70,7 @@ class MessageApiStrategy(Facade):
         grid = StrategyGrid(driven, real)
         swaps: dict[int, object] = {id(real): grid}
         if evaluate_fn:
-            swaps[id(evaluate_fn)] = _ServerEvaluation(driven, evaluate_fn)
+            swaps[id(evaluate_fn)] = _ServerEvaluation(driven, grid, evaluate_fn)
         methods: dict[tuple[type, str], Method] = {
             (Strategy, "start"): partial(_start, driven, grid),
             (FedAvg, "configure_train"): partial(_configure_drawn, driven, grid),
@@ -151,13 +151,14 @@ class _ServerEvaluation:
     """Calls an ``evaluate_fn`` when it is due, and records its metrics."""
 
     driven: DrivenRun
+    grid: StrategyGrid
     function: EvaluateFn
 
-    def __call__(self, round: int, arrays: ArrayRecord) -> MetricRecord | None:
-        driven = self.driven
+    def __call__(self, server_round: int, arrays: ArrayRecord) -> MetricRecord | None:
+        driven, round = self.driven, self.grid.round_of(server_round)
         if not driven.has(round, evaluating=True):
             return None
-        metrics = self.function(round, _handed(driven, arrays))
+        metrics = self.function(server_round, _handed(driven, arrays))
         if metrics is not None:
             driven.add_server_metrics(round, metrics)
         return metrics
@@ -179,19 +180,19 @@ class _ForFlowersLoop(Strategy):
 
     def configure_train(self, server_round: int, *args: Any) -> list[Message]:
         """Return the strategy's train messages."""
-        driven = self.driven
-        if not driven.has(server_round):
-            if server_round > driven.run.state.plan.num_rounds:
+        driven, round = self.driven, self.grid.round_of(server_round)
+        if not driven.has(round):
+            if round > driven.run.state.plan.num_rounds:
                 raise _Ended
             return []
         messages = self._configure(self.strategy.configure_train, server_round, *args)
-        self.grid.expect(server_round)
+        self.grid.expect(round)
         return messages
 
     def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> Any:
         """Return the next model and the strategy's metrics."""
-        driven = self.driven
-        if not driven.has(server_round):
+        driven, round = self.driven, self.grid.round_of(server_round)
+        if not driven.has(round):
             return None, None
         arrays, metrics = self.strategy.aggregate_train(server_round, replies)
         content = driven.rounds.aggregated(None if arrays is None else content_of(arrays))
@@ -200,26 +201,26 @@ class _ForFlowersLoop(Strategy):
             self.result.arrays = arrays
         if metrics is not None:
             self.result.train_metrics_clientapp[server_round] = metrics
-            driven.run.state.apply(Outcome(train_metrics={server_round: metrics}))
+            driven.run.state.apply(Outcome(train_metrics={round: metrics}))
         return arrays, metrics
 
     def configure_evaluate(self, server_round: int, *args: Any) -> list[Message]:
         """Return the strategy's evaluate messages."""
-        if not self.driven.has(server_round, evaluating=True):
+        if not self.driven.has(self.grid.round_of(server_round), evaluating=True):
             return []
         return self._configure(self.strategy.configure_evaluate, server_round, *args)
 
     def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> Any:
         """Return the strategy's metrics."""
-        driven = self.driven
-        is_due = driven.has(server_round, evaluating=True)
+        driven, round = self.driven, self.grid.round_of(server_round)
+        is_due = driven.has(round, evaluating=True)
         metrics = self.strategy.aggregate_evaluate(server_round, replies) if is_due else None
         if metrics is not None:
             self.result.evaluate_metrics_clientapp[server_round] = metrics
             # Only for should_stop and on_round: the run folder has the nodes' own means.
-            driven.run.state.apply(Outcome(evaluate_metrics={server_round: metrics}))
+            driven.run.state.apply(Outcome(evaluate_metrics={round: metrics}))
         if self.evaluate_fn is None:
-            driven.end_round(server_round)
+            driven.end_round(round)
         return metrics
 
     def evaluate(self, server_round: int, arrays: ArrayRecord) -> MetricRecord | None:
@@ -232,7 +233,7 @@ class _ForFlowersLoop(Strategy):
         )
         if metrics is not None:
             self.result.evaluate_metrics_serverapp[server_round] = metrics
-        self.driven.end_round(server_round)
+        self.driven.end_round(self.grid.round_of(server_round))
         return metrics
 
     def summary(self) -> None:
@@ -268,8 +269,9 @@ def _start(
 ) -> Result:
     """Run Flower's own loop for the strategy."""
     given = dict(zip(_START, args, strict=False)) | kwargs
-    driven.reach(given.get("num_rounds", signature(original).parameters["num_rounds"].default))
     grid.begin_loop()
+    num_rounds = given.get("num_rounds", signature(original).parameters["num_rounds"].default)
+    driven.reach(grid.round_of(num_rounds))
     named = type(driven.strategy.traits.name, (_ForFlowersLoop,), {"records_itself": True})
     loop = named(strategy, driven, grid, given.get("evaluate_fn"))  # Flower logs that name
     if loop.evaluate_fn:
@@ -291,7 +293,8 @@ def _configure_drawn(
 ) -> Iterable[Message]:
     """Return Flower's train messages; for other nodes, if a seed draws from all of them."""
     messages = list(original(strategy, server_round, arrays, config, grid))
-    node_ids = driven.drawn(server_round, len(messages)) if messages and grid is own_grid else None
+    round = own_grid.round_of(server_round)
+    node_ids = driven.drawn(round, len(messages)) if messages and grid is own_grid else None
     if node_ids is None or "_construct_messages" in driven.strategy.traits.overridden:
         return messages
     first = messages[0]

@@ -28,6 +28,7 @@ class StrategyGrid:
         self._grid = grid
         self._next_round = 0  # that of the next train messages, if Flower's loop has said so
         self._has_flowers_loop = False
+        self._rounds_before = 0  # those of earlier loops in the same start
         self._pulled: dict[str, Message] = {}  # replies that wait for pull_messages
 
     def __getattr__(self, name: str) -> Any:
@@ -36,6 +37,11 @@ class StrategyGrid:
     def begin_loop(self) -> None:
         """Note that Flower's own loop runs the rounds."""
         self._has_flowers_loop = True
+        self._rounds_before = self._driven.round - self._driven.run.spec.resumed
+
+    def round_of(self, server_round: int) -> int:
+        """Return the round of the run for one of the loop: each loop of a start counts from 1."""
+        return self._rounds_before + server_round
 
     def expect(self, round: int) -> None:
         """Note that the next messages are those of a round, even if there are none."""

@@ -216,8 +216,8 @@ class MessageCarrier:
         if isinstance(request, SegmentRequest):
             if request.evaluate_after or request.evaluate_idle:
                 content[EVALUATION_RECORD] = spec.evaluate_config
-            if request.first == 1 and spec.initial.layout.has_stand_ins:
-                content[GIVEN_RECORD] = spec.initial.whole
+        if spec.initial.layout.has_stand_ins and _needs_initial(request):
+            content[GIVEN_RECORD] = spec.initial.whole
         # Flower passes an evaluation only to an app that has an evaluate function.
         evaluates = isinstance(request, EvaluationRequest) and request.evaluate
         message_type = MessageType.EVALUATE if evaluates else MessageType.TRAIN
@@ -229,6 +229,13 @@ class MessageCarrier:
         ttl_s = (1 + max(1, num_rounds)) * spec.timeout_s
         message.metadata.ttl = max(message.metadata.ttl, min(ttl_s, MAX_SECONDS))
         return message
+
+
+def _needs_initial(request: WorkRequest) -> bool:
+    """Return whether the user's function gets the initial arrays, as after a discarded round."""
+    if request.run.ordered:
+        return request.run.ordered.is_initial
+    return isinstance(request, SegmentRequest) and request.first == 1
 
 
 def _user_content(node: int, records: UserRecords, spec: RunSpec) -> RecordDict:

@@ -89,6 +89,33 @@ def test_other_strategies_train_as_if_the_shapes_had_been_given(make, deployed):
     assert_same(found, run(TRAINED | {"classes": np.arange(2)}))
 
 
+@RUNTIMES
+@pytest.mark.parametrize("initial", INITIALS.values(), ids=INITIALS)
+def test_the_initial_arrays_are_trained_again_after_a_discarded_round(initial, deployed):
+    class Discarding(FedAvg):
+        def aggregate_train(self, server_round, replies):
+            arrays, metrics = super().aggregate_train(server_round, replies)
+            return (arrays if server_round > 2 else None), metrics
+
+    def run(strategy, deployed):
+        app = app_of(fitting)
+
+        @app.evaluate()
+        def evaluate(msg, context):
+            total = sum(one.sum() for one in msg.content["arrays"].to_numpy_ndarrays())
+            metrics = MetricRecord({"total": float(total), "num-examples": 1})
+            return Message(RecordDict({"metrics": metrics}), reply_to=msg)
+
+        with grid_of(app, deployed) as grid:
+            result = strategy.start(grid, to_record(initial), 4)
+        return result.arrays, [one["total"] for one in result.evaluate_metrics_clientapp.values()]
+
+    found, totals = run(serverless(Discarding()), deployed)
+    wanted, their_totals = run(Discarding(), False)
+    assert_same(from_record(found), from_record(wanted))
+    assert totals == pytest.approx(their_totals) and len(totals) == 4
+
+
 def test_large_models_are_averaged_in_parts_afterwards():
     def update(*arguments):
         return fitting(*arguments, size=30_000)

@@ -231,6 +231,27 @@ def test_a_start_of_the_project_decides_on_the_number_of_rounds(more, over_peers
     assert (ours.plan.num_rounds, ours.served_round) == (4 + more, 4 + more)
 
 
+@EVERYWHERE
+@pytest.mark.parametrize("first", [1, 3])
+def test_a_start_of_the_project_may_run_flowers_loop_twice(first, over_peers):
+    seen = []
+
+    def noting(round, arrays):
+        seen.append(round)
+        return read(round, arrays)
+
+    class TwoPhases(FedAvg):
+        def start(self, grid, initial_arrays, num_rounds, evaluate_fn):
+            warm = super().start(grid, initial_arrays, first, evaluate_fn=evaluate_fn)
+            self.fraction_train = 0.5
+            return super().start(grid, warm.arrays, num_rounds, evaluate_fn=evaluate_fn)
+
+    ours, theirs = both(TwoPhases, over_peers, start={"evaluate_fn": noting}, rounds=3)
+    assert seen == 2 * [*range(first + 1), *range(4)]
+    assert list(ours.train_metrics_clientapp) == list(theirs.train_metrics_clientapp) == [1, 2, 3]
+    assert ours.plan.num_rounds == first + 3
+
+
 def test_with_a_checkpoint_a_step_of_the_optimizer_cannot_be_discarded(tmp_path):
     class Discarding(FedAdam):
         def aggregate_train(self, server_round, replies):

@@ -54,9 +54,7 @@ class KnownModels:
             return own
         run, records = self.store.run, self.store.records
         record = record_of(content)
-        # Once zeros stand in for the initial arrays, only round 1 can get the real ones.
-        has_initial = not (run.spec.initial.layout.has_stand_ins and run.state.last)
-        for ref in [own, *reversed(self._recent), self._initial if has_initial else None]:
+        for ref in [own, *reversed(self._recent), self._initial]:
             if (
                 isinstance(ref, ModelRef)
                 and ref in records
