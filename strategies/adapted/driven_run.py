@@ -111,10 +111,11 @@ class DrivenRun:
                 self._stack.__exit__(type(cause), cause, cause.__traceback__)
             raise cause from cause.__cause__
 
-    def has(self, round: int, evaluating: bool = False) -> bool:
+    def is_due(self, round: int, evaluating: bool = False) -> bool:
         """Return whether the strategy's code is to run for a round, or for its evaluation.
 
-        It does not for the rounds before a checkpoint, nor for those after an early stop.
+        It does not for the rounds before a checkpoint, nor for those after an early stop. To know
+        that of a new round, the one before it is ended first.
         """
         if self.refusals.first:
             raise self.refusals.first
@@ -122,11 +123,17 @@ class DrivenRun:
             return False
         state = self.run.state
         if round > state.last:
-            self.rounds.complete()
-        if round > state.last and not state.is_over:
+            self._end_last_round()
+        if round > state.plan.num_rounds:
+            return False
+        if not evaluating or round == 0:
+            return True
+        return self._loop.policy.evaluates(round, state.plan.num_rounds)
+
+    def _end_last_round(self) -> None:
+        self.rounds.complete()  # this may end the run
+        if not self.run.state.is_over:
             self._loop.prepare()
-        is_due = not evaluating or self._loop.policy.evaluates(round, state.plan.num_rounds)
-        return round <= state.plan.num_rounds and (is_due or round == 0)
 
     def reach(self, round: int) -> None:
         """Let the run last until ``round``, if a loop of the project goes on beyond its end.

@@ -63,9 +63,9 @@ def serverless(
     # Flower's old server takes any object with these methods, such as a wrapper.
     has_methods = not isinstance(strategy, type) and hasattr(strategy, "aggregate_fit")
     if is_flowers(strategy, "Strategy") or has_methods:
-        from .old_api import OldApiStrategy  # only now, since Flower may remove its old API
+        from .old_api import facade_of  # only now, since Flower may remove its old API
 
-        return OldApiStrategy(strategy, topology, options)
+        return facade_of(strategy, topology, options)
     raise PlanError(
         f"strategy is {strategy!r:.80}, allowed is an object of one of Flower's strategies: "
         "serverless(FedAvg(...))."

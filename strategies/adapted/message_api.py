@@ -156,7 +156,7 @@ class _ServerEvaluation:
 
     def __call__(self, server_round: int, arrays: ArrayRecord) -> MetricRecord | None:
         driven, round = self.driven, self.grid.round_of(server_round)
-        if not driven.has(round, evaluating=True):
+        if not driven.is_due(round, evaluating=True):
             return None
         metrics = self.function(server_round, _handed(driven, arrays))
         if metrics is not None:
@@ -181,7 +181,7 @@ class _ForFlowersLoop(Strategy):
     def configure_train(self, server_round: int, *args: Any) -> list[Message]:
         """Return the strategy's train messages."""
         driven, round = self.driven, self.grid.round_of(server_round)
-        if not driven.has(round):
+        if not driven.is_due(round):
             if round > driven.run.state.plan.num_rounds:
                 raise _Ended
             return []
@@ -192,7 +192,7 @@ class _ForFlowersLoop(Strategy):
     def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> Any:
         """Return the next model and the strategy's metrics."""
         driven, round = self.driven, self.grid.round_of(server_round)
-        if not driven.has(round):
+        if not driven.is_due(round):
             return None, None
         arrays, metrics = self.strategy.aggregate_train(server_round, replies)
         content = driven.rounds.aggregated(None if arrays is None else content_of(arrays))
@@ -206,14 +206,14 @@ class _ForFlowersLoop(Strategy):
 
     def configure_evaluate(self, server_round: int, *args: Any) -> list[Message]:
         """Return the strategy's evaluate messages."""
-        if not self.driven.has(self.grid.round_of(server_round), evaluating=True):
+        if not self.driven.is_due(self.grid.round_of(server_round), evaluating=True):
             return []
         return self._configure(self.strategy.configure_evaluate, server_round, *args)
 
     def aggregate_evaluate(self, server_round: int, replies: Iterable[Message]) -> Any:
         """Return the strategy's metrics."""
         driven, round = self.driven, self.grid.round_of(server_round)
-        is_due = driven.has(round, evaluating=True)
+        is_due = driven.is_due(round, evaluating=True)
         metrics = self.strategy.aggregate_evaluate(server_round, replies) if is_due else None
         if metrics is not None:
             self.result.evaluate_metrics_clientapp[server_round] = metrics

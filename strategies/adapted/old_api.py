@@ -13,8 +13,10 @@ from flwr.app import ArrayRecord, ConfigRecord, MessageType, MetricRecord, Recor
 from ...server_free.errors import GossipError, PlanError
 from ...server_free.flower_internals import after_fit, old, old_evaluation, running_server
 from ...server_free.messages import OLD_METRICS, OLD_RESULT
+from ...server_free.topologies import Topology
 from ..results import GossipResult
 from ..run.order import Header
+from ..settings import Options
 from .arrays.stand_ins import Method
 from .driven_run import DrivenRun
 from .facade import Facade
@@ -38,6 +40,14 @@ class OldApiStrategy(Facade, old.Strategy):  # type: ignore[misc, name-defined]
 
     _run: _Run | None = None
     gossip_result: GossipResult | None = None
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        return type(self._strategy)  # a Server of the project may use isinstance
+
+    def __reduce_ex__(self, protocol: object) -> tuple[Any, ...]:
+        state = {"gossip_result": self.gossip_result}
+        return facade_of, (self._strategy, *self._arguments), state
 
     def initialize_parameters(self, client_manager: Any) -> Any:
         """Return the strategy's initial parameters; without any, Flower asks a client."""
@@ -105,6 +115,14 @@ class OldApiStrategy(Facade, old.Strategy):  # type: ignore[misc, name-defined]
     def _close(self, run: _Run) -> None:
         object.__setattr__(self, "_run", None)
         object.__setattr__(self, "gossip_result", run.close())
+
+
+def facade_of(strategy: Any, topology: str | Topology, options: Options) -> OldApiStrategy:
+    """Return the facade, whose class has the strategy's name: a ``Server`` may decide by that."""
+    kind = type(strategy)
+    names = {"__module__": kind.__module__, "__qualname__": kind.__qualname__}
+    named: type[OldApiStrategy] = type(kind.__name__, (OldApiStrategy,), names)
+    return named(strategy, topology, options)
 
 
 def _running_server() -> tuple[Any, Any, Any]:
@@ -217,7 +235,7 @@ class _Run:
 
     def evaluate(self, round: int, parameters: Any) -> Any:
         """Return the strategy's evaluation of the model, and record it."""
-        if not self.driven.has(round, evaluating=True):
+        if not self.driven.is_due(round, evaluating=True):
             return None
         given = self._handed(parameters)
         found = self.strategy.evaluate(round, parameters=given)
@@ -233,7 +251,7 @@ class _Run:
         """Train or evaluate as the strategy configures it; return the clients that were asked."""
         driven = self.driven
         driven.reach(round)
-        if not driven.has(round, evaluating):
+        if not driven.is_due(round, evaluating):
             return []
         proxies, sent = self._configured(round, parameters, manager, evaluating)
         if evaluating:

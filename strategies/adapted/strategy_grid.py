@@ -100,15 +100,15 @@ class StrategyGrid:
         replies: list[Reply | None] = []
         # Flower's loop sends only evaluations that are due, so any other is the strategy's own.
         is_own = self._has_flowers_loop and driven.is_open and driven.run.spec.orders_models
-        if evaluate and (driven.has(driven.round, evaluating=True) or is_own):
+        if evaluate and (driven.is_due(driven.round, evaluating=True) or is_own):
             replies += driven.rounds.evaluate(self._sent(evaluate), _deadline(evaluate, timeout))
         else:
             replies += [None] * len(evaluate)
         round = self._next_round or driven.round + 1
-        is_due = train or self._next_round > driven.round
-        if is_due:
+        is_round = train or self._next_round > driven.round
+        if is_round:
             driven.reach(round)
-        if is_due and driven.has(round):
+        if is_round and driven.is_due(round):
             replies += driven.train(round, self._sent(train), _deadline(train, timeout))
         else:
             replies += [None] * len(train)

@@ -1,5 +1,8 @@
 """``serverless`` gives the model and the history of a strategy of Flower's old API."""
 
+import pickle
+from copy import deepcopy
+
 import numpy as np
 import pytest
 from flwr.common import ndarrays_to_parameters, parameters_to_ndarrays
@@ -157,6 +160,21 @@ def test_an_own_server_and_client_manager_keep_working():
     assert_same(Project().serve(serverless(FedAvg(fraction_fit=0.5)), Keeping, First), theirs)
     for found, wanted in zip(kept[5:], kept[:5], strict=True):
         assert_close(parameters_to_ndarrays(found), parameters_to_ndarrays(wanted))
+
+
+def test_a_server_of_the_project_sees_the_class_of_its_strategy():
+    class Asking(Server):
+        def fit_round(self, server_round, timeout):
+            kind = type(self.strategy)
+            seen.add((isinstance(self.strategy, FedAvg), kind.__name__, str(kind)))
+            return super().fit_round(server_round, timeout)
+
+    seen, strategy = set(), serverless(FedAvg(min_fit_clients=3))
+    assert_same(Project().serve(strategy, Asking), Project().serve(FedAvg(), Asking))
+    assert seen == {(True, "FedAvg", str(FedAvg))}
+    for copy in (deepcopy(strategy), pickle.loads(pickle.dumps(strategy))):  # noqa: S301
+        assert repr(copy) == repr(strategy) and copy.min_fit_clients == 3
+        assert copy.gossip_result.digest == strategy.gossip_result.digest
 
 
 def test_a_server_of_the_project_may_have_its_own_loop():

@@ -30,6 +30,7 @@ from ..refusals import Refusals
 from ..rounds import Reply, Sent, records_of
 from ..server_steps import STEPS_AT_NODES, check_stepped
 from .ending import save_at_nodes, served_model
+from .held_model import HeldModel
 from .known_models import KnownModels
 from .model_store import ModelRef, ModelStore
 
@@ -67,16 +68,10 @@ class OrderedRounds:
         self._trained: TrainedModels | None = None
         self._is_complete = True
         self._stepped: list[ModelRef] = []  # the optimizer's results since the last training
-        self._current = initial  # the model that Flower's loop holds
-        self._latest: Any = (
-            None  # that of a project's own loop: the one that was sent or averaged last
-        )
-        self._outdated: Any = (
-            None  # the initial model, while the loop still holds it after a resume
-        )
+        self._held = HeldModel(initial)
         if run.state.current is not None:
-            self._current = self._known.content(self._store.add(run.state.current), self._is_old)
-            self._outdated = initial
+            resumed = self._known.content(self._store.add(run.state.current), self._is_old)
+            self._held = HeldModel(resumed, replaces=initial)
 
     @property
     def fetched(self) -> set[int]:
@@ -92,7 +87,8 @@ class OrderedRounds:
         if sent and not self._strategy.optimizer:
             self._known.follow_first(sent[0].model)
         waves = self._waves(sent, round, trains=True)
-        self._latest = sent[0].model if sent else self._latest
+        if sent:
+            self._held = self._held.after_use_of(sent[0].model)
         self._known.begin_round([wave.model for wave in waves])
         turn = sorted((node, place) for wave in waves for node, place in wave.places.items())
         nodes = [node for node, _ in turn]
@@ -171,7 +167,7 @@ class OrderedRounds:
 
     def for_project(self, model: Any) -> Any:
         """Return the loop's own model, so that changes in place count as with a server."""
-        return self._current if model is self._outdated else model
+        return self._held.instead_of(model)
 
     def for_loop(self, model: Any) -> Any:
         """Return the model as it is."""
@@ -179,9 +175,7 @@ class OrderedRounds:
 
     def aggregated(self, model: Any | None) -> Any | None:
         """Note the model that the loop goes on with, which may be any."""
-        self._latest = None
-        if model is not None:
-            self._current, self._outdated = model, None
+        self._held = self._held.discarding() if model is None else HeldModel(model)
         return model
 
     def complete(self, is_done: bool = False) -> None:
@@ -190,34 +184,33 @@ class OrderedRounds:
         if self._is_complete and (state.is_over or not is_done):
             return
         self._is_complete = True
-        if self._latest is not None:
-            self._current, self._latest = self._latest, None
+        self._held = self._held.confirmed()
         if self._run.checkpoint:
-            ref = self._ref_of(self._current, state.last)
+            ref = self._ref_of(self._held.model, state.last)
             self._run.apply(Outcome(current=self._store.secured(ref)))
         if state.is_over:
             self.finish()
         elif self._loop.arguments.should_stop or self._loop.arguments.on_round:
             with suppress(ModelError):  # it may get the nodes' form only when it is sent
-                current = self._known.content(self._known.ref_of(self._current), is_old=False)
-                state.show(record_with(current))
+                ref = self._known.ref_of(self._held.model)
+                state.show(record_with(self._known.content(ref, is_old=False)))
         self._loop.complete(is_done)
 
     def finish(self) -> None:
         """Fetch the final model, and let the nodes save it."""
         run = self._run
         readmit(run)
-        ref = self._ref_of(self._current, run.state.last)
+        ref = self._ref_of(self._held.model, run.state.last)
         run.apply(Outcome(served=served_model(self._store, ref)))
         self._loop.check_exchange()
         save_at_nodes(self._store, ref, type(self._strategy).__name__)
 
     def close(self, final: Any | None) -> None:
         """End the run with this model, or with the current one."""
-        if final is not None and final is not self._outdated:
+        if final is not None and final is not self._held.replaces:
             with suppress(ModelError):  # the sites keep the model that they know
                 self._known.ref_of(final)
-                self._current, self._latest = final, None
+                self._held = HeldModel(final, replaces=self._held.replaces)
         self.complete(is_done=True)
         self._fetch_kept()
 
@@ -225,7 +218,7 @@ class OrderedRounds:
         """Fetch the models that code of the project has kept, before its error ends the run."""
         self._fetch_kept()
         if self._run.state.last:
-            ref = self._known.ref_of(self._current if self._latest is None else self._latest)
+            ref = self._known.ref_of(self._held.confirmed().model)
             self._run.apply(Outcome(served=served_model(self._store, ref)))
 
     def _fetch_kept(self) -> None:
@@ -275,8 +268,9 @@ class OrderedRounds:
         means[key] = ref
         if self._strategy.optimizer:
             self._stepped.append(ref)
-        self._latest = self._known.content(ref, self._is_old)
-        return self._latest
+        mean = self._known.content(ref, self._is_old)
+        self._held = self._held.after_use_of(mean)
+        return mean
 
 
 def _trained(run: TrainingRun, answers: Answers) -> dict[int, tuple[RecordDict, ReplyForm]]:
