@@ -34,7 +34,7 @@ from ...server_free.simulation.network.networks import Network
 from ...server_free.simulation.network.replay import replayed_advice
 from ...server_free.simulation.network.timeline import Step
 from ...server_free.support.logs import warn_once
-from ..live.terms import Terms
+from ..live.terms import LEASE_S
 from ..nodes.messenger import Answers
 from ..planning.codec_choice import CodecChoice
 from ..planning.mean_model import held_slots, spread
@@ -86,7 +86,8 @@ class DeploymentSegments:
         if not (policy.pauses and network.has_server):  # evaluations alone cost nothing
             policy = Policy(length=policy.length, by_round=policy.by_round)
         self._policy = policy
-        self._leases = lease_times(spec)
+        # The leases after each renewal, with the time at which it was asked for.
+        self._renewals = [(-inf, lease_times(spec))]
         self._began = (1, 0.0)
         self._message_s = 0.0  # that of the latest segment
 
@@ -111,14 +112,23 @@ class DeploymentSegments:
             self.begun[before] = self.begun[before]._replace(last=first - 1)
         policy, num_rounds = self._policy, self._scheduler.num_rounds
         last = self._scheduler.last_round(first, policy) if self.exist else num_rounds
-        renews = self._leases.is_due(first, now_s)
+        renews = self._renew(first, now_s)
         self._message_s = renews * self._network.message_s
-        if renews:
-            self._leases = self._leases.renewed(first, now_s + self._message_s)
         mixes = first > 1 and policy.pauses_after(first - 1, num_rounds)
         serving = partial(_serving, self._spec) if mixes and policy.fetches_mean else None
         self.begun[first] = Segment(last, renews, mixes, serving)
         return self.begun[first]
+
+    def _renew(self, first: int, now_s: float) -> bool:
+        """Renew the leases if they are due, and return whether they were."""
+        # A timeline that is played anew goes back in time, to before its latest renewals.
+        while self._renewals[-1][0] >= now_s and self._renewals[-1][1].first >= first:
+            self._renewals.pop()
+        _, leases = self._renewals[-1]
+        if not leases.is_due(first, now_s):
+            return False
+        self._renewals.append((now_s, leases.renewed(first, now_s + self._network.message_s)))
+        return True
 
 
 @dataclass(slots=True)
@@ -465,11 +475,7 @@ def _serving(spec: RunSpec, exchange: Step) -> list[int]:
 
 def lease_times(spec: RunSpec) -> LeaseTimes:
     """Return the times of the leases that a deployment of this run would have."""
-    settings = spec.settings
-    terms = Terms(
-        spec.timeout_s, settings.peer_timeout, settings.rounds_per_message, has_relays=False
-    )
-    return LeaseTimes(terms.lease_s, terms.num_rounds)
+    return LeaseTimes(LEASE_S, spec.settings.rounds_per_message)
 
 
 def _timeline_maker(spec: RunSpec) -> Callable[..., AppTimeline]:

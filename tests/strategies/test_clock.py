@@ -151,6 +151,17 @@ def test_a_message_is_paid_once_per_lease(make: Any, messages: int) -> None:
     assert result.simulated_seconds == pytest.approx(100 + 1 + messages)  # 1 to meet the nodes
 
 
+def test_a_lease_is_paid_when_a_failing_node_changes_the_plan() -> None:
+    def fail(node: int, round: int) -> None:
+        if node == 1 and round > 1:
+            raise RuntimeError("the disk is gone")
+
+    strategy, network = Gossip("ring", rounds_per_message=1), Network(compute_s=10.0, message_s=1.0)
+    result = run(strategy, network, 4, 10, quadratic_app(before_train=fail))
+    assert result.plan.live
+    assert result.simulated_seconds == pytest.approx(100 + 1 + 10)
+
+
 def test_a_lease_ends_after_ten_minutes() -> None:
     grid = {"network": Network(compute_s=100.0, message_s=1.0)}
     result = play(Gossip("ring"), quadratic_app(), 3, 10, grid=grid, timeout=3600)
