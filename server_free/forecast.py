@@ -78,6 +78,9 @@ class MeasuredSpeed:
         Seconds for the transfer of a model, while all nodes exchange theirs.
     sequential : bool (default: False)
         True if the nodes work one after another, as in a simulation.
+    postpones : bool (default: True)
+        True if a node that will be idle evaluates after it has published its model. It cannot with
+        private layers, which the training replaces.
     """
 
     first_s: Sequence[float]
@@ -85,6 +88,7 @@ class MeasuredSpeed:
     evaluation_s: Sequence[float]
     links: Mapping[Pair, float] = field(default_factory=dict)
     sequential: bool = False
+    postpones: bool = True
 
     def scaled(self, work: float, transfer: float) -> MeasuredSpeed:
         """Return the speed with all times of the nodes, and of the links, multiplied."""
@@ -116,7 +120,7 @@ def finish_times(
     """Return node -> the seconds from the start of the clients until it has finished all rounds.
 
     With ``evaluate_every``, nodes evaluate the models of its multiples before they train them.
-    A node that will be idle at that point evaluates at the end of its last turn.
+    A node that will be idle at that point evaluates in its last turn.
     """
     last_turns: set[tuple[int, int]] = set()
     if evaluate_every and plan.has_idle_nodes:
@@ -140,8 +144,10 @@ def finish_times(
             work_s = speed.round_s[node] if node in free else speed.first_s[node]
             trained = max(asks + work_s, began) if overlaps else began + work_s
             finished[node] = trained + evaluates * speed.evaluation_s[node]
-            afterwards_s = speed.evaluation_s[node] if (node, round) in last_turns else 0.0
-            free[node] = now = finished[node] + afterwards_s
+            idle_evaluation_s = speed.evaluation_s[node] if (node, round) in last_turns else 0.0
+            free[node] = now = finished[node] + idle_evaluation_s
+            if not speed.postpones:
+                finished[node] = now
         ready = finished
     return free
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import os
 import socket
+import time
 from collections.abc import Collection, Sequence
 from logging import WARNING
 from typing import TYPE_CHECKING, Any
@@ -53,7 +54,9 @@ class Deployment(Runtime):
             length = settings.rounds_per_message
             terms = Terms(spec.timeout_s, settings.peer_timeout, length, bool(tokens))
             self._leases = open_leases(roster.grid, spec.identity, tokens, terms)
-        self._hold_leases(spec, started=())
+            began = time.monotonic()
+            self._hold_leases(spec, started=())
+            self.lease_start_s = time.monotonic() - began
         if self._relays:
             self._relays.check()
         return Outcome()
@@ -76,8 +79,11 @@ class Deployment(Runtime):
     def start_segment(self, order: SegmentOrder) -> Outcome:
         """Renew the leases if they are due: no round is at work now."""
         if self._leases:
+            began, left_s = time.monotonic(), self.lease_s
             self._leases.begin_rounds(order.last - order.first + 1, self._sites())
             self._leases.wait_for_turn()
+            if self.lease_s > left_s:  # these are new ones
+                self.lease_start_s = time.monotonic() - began
         return Outcome()
 
     def begin_again(self, spec: RunSpec) -> None:

@@ -51,6 +51,8 @@ class Runtime(ABC):
     """True if every node has a peer of its own, on a machine that may fail or be out of reach."""
     network: Network | None = None
     """The simulated network, if there is one."""
+    lease_start_s = 0.0
+    """The time for which the run has last waited for new leases."""
     time = Timekeeper()
     """Tells who is online, and how long the work took. A network has its own from ``begin`` on."""
 

@@ -12,10 +12,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from math import ceil, inf
 from statistics import median
+from typing import NamedTuple
 
 from ...server_free import overlap_advice
 from ...server_free.arrays import parts
-from ...server_free.arrays.serialization import encoded_bytes
 from ...server_free.arrays.weighting import EXAMPLES
 from ...server_free.compression.codec import NONE, UPDATES
 from ...server_free.errors import PlanError
@@ -25,10 +25,8 @@ from ...server_free.forecast import (
     MeasuredSpeed,
     Pair,
     SiteForecast,
-    fetches,
     fetches_per_node,
     finish_times,
-    holders,
 )
 from ...server_free.messages import Measured
 from ...server_free.plans import Plan
@@ -40,13 +38,13 @@ from ..loop.start_arguments import StartArguments
 from ..loop.startup import RunKind, default_policy, open_run
 from ..loop.training_run import TrainingRun
 from ..nodes.roster import Roster
-from ..planning.mean_model import is_shared
 from ..planning.scheduler import SegmentScheduler
 from ..results import GossipResult
 from ..run.order import Policy, Task
 from ..run.outcome import Outcome
 from ..runtimes.simulated_time import lease_times
 from .alone import Alone
+from .traffic_forecast import TrafficForecast
 
 MOST_ROUNDS = 15
 """The most rounds of a rehearsal."""
@@ -99,6 +97,27 @@ class Measurements:
             self.by_node.setdefault(node, []).append(report.measured)
 
 
+class Course(NamedTuple):
+    """A run whose duration is computed: the one to forecast, or a variant of it."""
+
+    plan: Plan
+    speed: MeasuredSpeed
+    policy: Policy
+    is_ordered: bool
+    """True if a project's strategy orders each training and each evaluation."""
+
+
+class Overheads(NamedTuple):
+    """The seconds that a run spends outside its rounds."""
+
+    start_s: float
+    """For joining, the first leases and the initial model."""
+    end_s: float
+    """For the common model at the end, and its evaluation."""
+    renewal_s: float
+    """For new leases, and for what clients do only in their first round."""
+
+
 @dataclass(slots=True)
 class Rehearsal:
     """Steers the rehearsal ``run``, and forecasts one with ``plan`` and ``arguments``."""
@@ -115,7 +134,6 @@ class Rehearsal:
     _first_s: float = 0.0  # until the end of the first round
     _message_s: float = 0.0  # for an order that asks for nothing, on the sites' carrier
     _opened_s: float = 0.0  # until the first order
-    _lease_s: float = 0.0  # for the start of the leases
     _has_leases: bool = False
     _resumed_s: float = 0.0  # until the start of the latest message
     _trained_s: float = 0.0  # until the end of the latest one
@@ -161,7 +179,7 @@ class Rehearsal:
 
     def forecast(self) -> Forecast:
         """Return the forecast, once the rehearsal has ended."""
-        run, plan, every = self.run, self.plan, self.arguments.evaluate_every
+        run, plan = self.run, self.plan
         measured = speed = self._speed()
         # The segment that has had the evaluation, by its last round.
         interval = {_EVALUATED + 1: _EVALUATED} if self._with_evaluation() else {}
@@ -176,16 +194,15 @@ class Rehearsal:
             # What the model of a round leaves out, such as the mixing, is in this factor.
             factor = sum(seconds for _, _, seconds in self._rounds[1:]) / steady_s
             speed = speed.scaled(factor, factor)
-        # The rest is spent once: for joining, the initial models, and the common one at the end.
-        end_s = max(0.0, self.arguments.log.seconds() - self._trained_s - self._message_s)
-        once_s = end_s + max(0.0, self._first_s - self._message_s - factor * max(trained[0]))
-        self._lease_s = max(0.0, once_s - end_s - self._opened_s)
-        seconds, num_messages = self._duration(plan, speed, every, end_s)
-        alone_s, alone_messages = self._comparison(speed)
+        overheads = self._overheads(first_round_s=factor * max(trained[0]))
+        once_s = overheads.start_s + overheads.end_s
+        course = Course(plan, speed, self._policy(), self.is_ordered)
+        seconds, num_messages = self._duration(course, overheads)
+        alone_s, alone_messages = self._comparison(speed, overheads)
         total_s = once_s + seconds + alone_s
         savings = {
-            option: (seconds - self._duration(*other, end_s)[0]) / total_s
-            for option, other in self._alternatives(speed).items()
+            option: (seconds - self._duration(other, overheads)[0]) / total_s
+            for option, other in self._alternatives(course).items()
         }
         savings = {option: share for option, share in savings.items() if share >= WORTHWHILE}
         advice = None
@@ -193,12 +210,17 @@ class Rehearsal:
         if other and speed.links:  # a simulation tells nothing about the transfers of a deployment
 
             def switched_s(rounds: int) -> float:
-                longer = replace(other, num_rounds=rounds)
-                return once_s + alone_s + self._duration(longer, speed, every, end_s)[0]
+                # With overlap, a project's strategy follows a plan too.
+                longer = course._replace(plan=replace(other, num_rounds=rounds), is_ordered=False)
+                return once_s + alone_s + self._duration(longer, overheads)[0]
 
             if advice := overlap_advice.compare(plan, total_s, switched_s):
                 savings[advice.option] = advice.saving
-        received, sent = self._traffic()
+        traffic = TrafficForecast(run, plan, self.arguments, self._num_computed(plan))
+        if self.is_ordered:
+            received, sent = traffic.of_orders()
+        else:
+            received, sent = traffic.of_plan(half_step=self._fetched_bytes())
         roster, reports = run.roster, self.measured
         sites = tuple(
             SiteForecast(
@@ -223,6 +245,24 @@ class Rehearsal:
             failures={node: reasons[-1] for node, reasons in sorted(roster.failures.items())},
             savings=savings,
             overlap_advice=advice.text if advice else "",
+        )
+
+    def _overheads(self, first_round_s: float) -> Overheads:
+        """Return the time of the rehearsal that its rounds do not explain."""
+        end_s = max(0.0, self.arguments.log.seconds() - self._trained_s - self._message_s)
+        start_s = max(0.0, self._first_s - self._message_s - first_round_s)
+        warm_up_s = max(0.0, start_s - self._opened_s)
+        return Overheads(start_s, end_s, self.run.runtime.lease_start_s + warm_up_s)
+
+    def _policy(self) -> Policy:
+        """Return the policy of the run to forecast, with the user's callbacks."""
+        arguments = self.arguments
+        waits = arguments.should_stop is not None or self.usual.waits_for_metrics
+        return replace(
+            self.usual,
+            evaluate_every=arguments.evaluate_every,
+            pauses=waits or arguments.evaluate_fn is not None,
+            waits_for_metrics=waits,
         )
 
     def _speed(self) -> MeasuredSpeed:
@@ -250,7 +290,12 @@ class Rehearsal:
         within = self._evaluations_within(first)
         evaluation_s = self._of_all(within) if within else self._final_evaluation_s()
         return MeasuredSpeed(
-            self._of_all(first), self._of_all(steady), evaluation_s, links, self._sequential
+            self._of_all(first),
+            self._of_all(steady),
+            evaluation_s,
+            links,
+            self._sequential,
+            postpones=not self.run.spec.settings.private,
         )
 
     def _evaluations_within(self, first_s: Mapping[int, float]) -> dict[int, float]:
@@ -282,26 +327,23 @@ class Rehearsal:
         usual = median(found.values()) if found else 0.0
         return [found.get(node, usual) for node in range(self.plan.num_nodes)]
 
-    def _duration(
-        self, plan: Plan, speed: MeasuredSpeed, every: int | None, end_s: float
-    ) -> tuple[float, int]:
+    def _duration(self, course: Course, overheads: Overheads) -> tuple[float, int]:
         """Return the seconds of all orders with rounds, and the number of Flower messages for them.
 
         If the ServerApp waits for an evaluation, this costs about as much as the end of a run.
         """
+        plan, speed, policy, is_ordered = course
         arguments, runtime = self.arguments, self.run.runtime
         # With twice as many models, each takes twice as long on the same lines.
         load = fetches_per_node(plan) / (fetches_per_node(self.run.state.plan) or 1.0)
         speed = speed.scaled(1.0, load)
-        waits = arguments.should_stop is not None or self.usual.waits_for_metrics
-        pauses = arguments.evaluate_fn is not None or waits
-        length = runtime.segment_length(self.usual.length)
-        policy = replace(self.usual, length=length, evaluate_every=every, pauses=pauses)
-        if self.is_ordered:
+        policy = replace(policy, length=runtime.segment_length(policy.length))
+        if is_ordered:
             policy = replace(policy, by_round=True, pauses=False)
+        every = policy.evaluate_every
         num_rounds = self._num_computed(plan)
         scheduler = SegmentScheduler(num_rounds, arguments.timeout_s)
-        evaluates_within = None if waits or self.is_ordered else every
+        evaluates_within = None if policy.waits_for_metrics or is_ordered else every
         has_helper = plan.algorithm.overlaps and runtime.deployed
         message_s = self._message_s + has_helper * _OVERLAP_START_S
         evaluation_s = self._message_s + max(self._final_evaluation_s())
@@ -313,16 +355,16 @@ class Rehearsal:
             seconds += trained_s + message_s
             num_messages += 1
             is_evaluated = every and last % every == 0 and last < num_rounds
-            if self.is_ordered and last < num_rounds:
+            if is_ordered and last < num_rounds:
                 seconds += self._between_rounds_s(plan, speed, bool(is_evaluated))
-            elif pauses and is_evaluated:
+            elif policy.pauses and is_evaluated:
                 within = 0.0 if arguments.should_stop else evaluation_s
-                seconds += max(0.0, end_s - within)
+                seconds += max(0.0, overheads.end_s - within)
         share = plan.num_rounds / num_rounds
         if not self._has_leases:
             return share * seconds, round(share * num_messages)
         num_leases = self._num_leases(share * seconds, round(share * num_messages), plan)
-        return share * seconds + (num_leases - 1) * self._lease_s, num_leases
+        return share * seconds + (num_leases - 1) * overheads.renewal_s, num_leases
 
     def _between_rounds_s(self, plan: Plan, speed: MeasuredSpeed, is_evaluated: bool) -> float:
         """Return the seconds of the further orders that a project's strategy gives in a round.
@@ -349,13 +391,16 @@ class Rehearsal:
         by_time = ceil(num_orders / ceil(terms.lease_s / order_s)) if order_s else 1
         return max(by_time, ceil(plan.num_rounds / (terms.most_rounds or plan.num_rounds)))
 
-    def _comparison(self, speed: MeasuredSpeed) -> tuple[float, int]:
+    def _comparison(self, speed: MeasuredSpeed, overheads: Overheads) -> tuple[float, int]:
         """Return the seconds and messages for the option ``compare``, (0, 0) without it."""
         settings, every = self.run.spec.settings, self.arguments.evaluate_every
         if settings.compare == "none":
             return 0.0, 0
         alone = Alone(settings).plan_after(self.plan)
-        seconds, num_messages = self._duration(alone, speed, every, 0.0)
+        # No code of the user has a say in that run.
+        policy = Policy(length=settings.rounds_per_message, evaluate_every=every)
+        course = Course(alone, speed, policy, is_ordered=False)
+        seconds, num_messages = self._duration(course, overheads)
         if settings.compare == "cross-site":
             others = self.plan.num_nodes - 1
             evaluation_s = (sum if self._sequential else max)(self._final_evaluation_s())
@@ -368,87 +413,37 @@ class Rehearsal:
         per_round = plan.num_slots * (1 + fetches_per_node(plan))
         return min(plan.num_rounds, max(200, int(_MOST_STEPS / per_round)))
 
-    def _alternatives(
-        self, speed: MeasuredSpeed
-    ) -> dict[str, tuple[Plan, MeasuredSpeed, int | None]]:
-        """Return option -> the plan, speed and evaluation interval with it, for some that may help.
+    def _alternatives(self, course: Course) -> dict[str, Course]:
+        """Return option -> the run with it, for some options that may help.
 
         Only options that leave the result about as accurate are among them.
         """
         spec, plan, every = self.run.spec, self.plan, self.arguments.evaluate_every
         settings, compression = spec.settings, self.run.codecs
-        found: dict[str, tuple[Plan, MeasuredSpeed, int | None]] = {}
+        found: dict[str, Course] = {}
         if compression.current == NONE:
             for codec in ("bf16", *(one for one in compression.safe[-1:] if one in UPDATES)):
                 share = compression.sizes[codec] / max(1, compression.sizes[NONE])
-                found[f'codec="{codec}"'] = plan, speed.scaled(1.0, share), every
+                found[f'codec="{codec}"'] = course._replace(speed=course.speed.scaled(1.0, share))
         # Nodes that average in parts receive less than two models, so this would save little.
         has_parts = self.run.runtime.peer_setup(spec).in_parts
         in_parts = has_parts and parts.group(plan, 0, 1, spec.model_bytes)
         needs_it = settings.needs_fixed_neighbours or settings.robust or settings.codec in UPDATES
         if not (needs_it or in_parts or settings.weighting == EXAMPLES):  # the graph is directed
             topology = from_spec("one-peer-exponential", plan.num_slots)
-            found[f'topology="{topology.spec}"'] = replace(plan, topology=topology), speed, every
+            found[f'topology="{topology.spec}"'] = course._replace(
+                plan=replace(plan, topology=topology)
+            )
         if every and every < plan.num_rounds:
-            found[f"evaluate_every={plan.num_rounds}"] = plan, speed, plan.num_rounds
+            policy = replace(course.policy, evaluate_every=plan.num_rounds)
+            found[f"evaluate_every={plan.num_rounds}"] = course._replace(policy=policy)
         return found
-
-    def _traffic(self) -> tuple[Counter[int], Counter[int]]:
-        """Return node -> bytes that it receives from other nodes, and that it sends to them."""
-        plan, arguments, run = self.plan, self.arguments, self.run
-        last, computed, every = plan.num_rounds, self._num_computed(plan), arguments.evaluate_every
-        half_step = self._fetched_bytes()
-        whole = encoded_bytes(run.spec.signature)
-        mean = whole - run.spec.model_bytes + run.state.sent_bytes(run.spec)
-        received: Counter[int] = Counter()
-        sent: Counter[int] = Counter()
-
-        def add(pairs: Counter[Pair], nbytes: float) -> None:
-            for (reader, holder), number in pairs.items():
-                received[reader] += round(number * nbytes)
-                sent[holder] += round(number * nbytes)
-
-        share = (last - 1) / max(1, computed - 1)
-        for t in range(1, computed):
-            add(fetches(plan, t, holders(plan, t + 1)), share * half_step)
-            if not every or t % every or self.is_ordered:  # an ordered mean is computed once
-                continue
-            if arguments.evaluate_fn or arguments.should_stop:
-                add(fetches(plan, t, holders(plan, t)), share * half_step)
-            if arguments.evaluate_fn:
-                add(self._averaged(t)[1], share * mean)
-            if arguments.should_stop:
-                add(fetches(plan, t, run.evaluations.evaluators.sample(plan, t)), share * half_step)
-        add(fetches(plan, last, holders(plan, last)), half_step)
-        mean_holder, averaged = self._averaged(last)
-        add(averaged, mean)
-        evaluations = run.evaluations
-        evaluators = evaluations.evaluators.sample(plan, last) if evaluations.enabled else {}
-        if is_shared(run.spec, run.state.plan) and not plan.robust:
-            nodes = list(dict.fromkeys([*evaluators, *run.roster.saving]))
-            sources = run.planner.mean_sources(run.spec, run.state, nodes, mean_holder)
-            for node in sources.keys() - {mean_holder}:
-                source = sources[node]
-                add(Counter([(node, source)]), mean if source == mean_holder else whole)
-        else:
-            add(fetches(plan, last, evaluators), half_step)
-        return received, sent
 
     def _fetched_bytes(self) -> float:
         """Return the size of a model between nodes, which may be compressed."""
         reports = [one for own in self.measured.values() for one in _with_fetches(own)]
         fetched = sum(one.bytes_fetched for one in reports)
         return fetched / max(1, sum(one.fetches for one in reports))
-
-    def _averaged(self, round: int) -> tuple[int, Counter[Pair]]:
-        """Return the node that computes the mean model after ``round``, and what it fetches."""
-        run, active = self.run, self.plan.active(round)
-        slots = run.planner.serving(run.spec, list(holders(self.plan, round).values()))
-        serving = [active[slot] for slot in slots]
-        reader = run.planner.averagers(list(run.roster.live) if self._sequential else serving)[0]
-        if self.plan.robust:
-            serving = []  # the server gets them all
-        return reader, Counter((reader, holder) for holder in serving if holder != reader)
 
 
 def _with_fetches(reports: Sequence[Measured]) -> list[Measured]:

@@ -61,6 +61,12 @@ def test_nobody_waits_for_the_evaluation_of_an_idle_node() -> None:
     assert max(finish_times(plan, replace(speed, sequential=True), 1, 4, 2).values()) == 34
 
 
+def test_with_private_layers_the_next_holder_waits_for_that_evaluation() -> None:
+    plan = Plan(from_spec("alone", 1), Teleport(100, 1, seed=0), 4)
+    speed = MeasuredSpeed([1.0] * 100, [1.0] * 100, [10.0] * 100, postpones=False)
+    assert list(finish_times(plan, speed, 1, 4, evaluate_every=2).values()) == [11, 22, 33, 34]
+
+
 def test_one_node_after_another_takes_the_sum() -> None:
     speed = MeasuredSpeed([1.0, 2.0, 3.0], [1.0, 2.0, 3.0], [0.0] * 3, sequential=True)
     assert max(finish_times(gossip("ring", 3), speed, 1, 4).values()) == 24

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import re
 import sys
+import time
 from collections import Counter
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -17,6 +19,7 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp.strategy import FedAvg
 
 from common.apps import Calls, by_flower, initial, over_grpc, peers, play, quadratic_app, to_vector
+from flower_projects import EVERYWHERE, Project
 from flwr_gossip.clients import evaluation, gossip_mod, reports
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.flower_internals import from_record
@@ -31,6 +34,8 @@ from flwr_gossip.strategies import (
     TeleportationSearch,
     serverless,
 )
+from flwr_gossip.strategies.live.leases import Leases
+from flwr_gossip.strategies.runtimes import deployment
 from flwr_gossip.strategies.strategy import Decentralized
 from flwr_gossip.strategies.trials import rehearsal
 
@@ -179,12 +184,64 @@ def test_a_flower_message_counts_for_each_lease_or_else_for_each_order(
         assert forecast_of(strategy, quadratic_app(), 2, 3, **start).num_messages == messages
 
 
+class Own(FedAvg):
+    """Counts as code of the project, so that each step is an order."""
+
+
 def test_a_callback_of_serverless_adds_no_traffic_between_the_nodes() -> None:
     plain, reading = (
-        forecast_of(serverless(FedAvg(), rehearsal=True), quadratic_app(), 3, 4, **start)
+        forecast_of(serverless(Own(), rehearsal=True), quadratic_app(), 3, 4, **start)
         for start in ({}, {"evaluate_fn": first_of})
     )
     assert [one.bytes_sent for one in reading.sites] == [one.bytes_sent for one in plain.sites]
+
+
+@EVERYWHERE
+@pytest.mark.usefixtures("running_clock", "patient_probes")
+@pytest.mark.parametrize("fraction", [1.0, 0.5])
+def test_the_traffic_of_a_strategy_that_orders_each_step(fraction: float, over_peers: bool) -> None:
+    def run(**options: Any) -> Any:
+        project = Project(rounds=3, initial=[np.ones(30_000)], over_peers=over_peers)
+        strategy = serverless(FedAvg(fraction_train=fraction), seed=1, **options)
+        return project.start(strategy, evaluate_fn=lambda *_: None)
+
+    sites = run(rehearsal=True).forecast.sites
+    # In a simulation, it depends on the draw whether the node with the mean trains next.
+    leeway = 2 * 240_000 if fraction < 1 and not over_peers else 0
+    wanted = run().traffic.bytes_between_clients
+    assert sum(site.bytes_sent for site in sites) == pytest.approx(wanted, abs=leeway + 20_000)
+
+
+@pytest.mark.slow
+def test_the_nodes_that_train_alone_get_no_order_for_each_round() -> None:
+    def messages(compare: str) -> int:
+        strategy = serverless(FedAvg(), rehearsal=True, compare=compare)
+        start = {"grid": {"max_workers": 2}, "evaluate_fn": first_of}
+        with by_flower():
+            return forecast_of(strategy, quadratic_app(), 2, ROUNDS, **start).num_messages
+
+    assert messages("none") == ROUNDS < messages("alone") < ROUNDS + 10
+
+
+@pytest.mark.slow
+def test_each_renewal_of_the_leases_counts_as_long_as_their_start(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    wait, waited_s = Leases.wait_for_turn, [0.0]
+
+    def wait_long(leases: Leases) -> None:
+        waited_s[0] = waited_s[0] or 1000.0
+        wait(leases)
+
+    clock = SimpleNamespace(monotonic=lambda: time.monotonic() + waited_s[0])
+    monkeypatch.setattr(Leases, "wait_for_turn", wait_long)
+    monkeypatch.setattr(deployment, "time", clock)
+    monkeypatch.setattr(rehearsal, "_LONGEST_S", 0.0)
+    with peers(2) as hosts:
+        strategy = Gossip(rehearsal=True, rounds_per_message=2)
+        forecast = forecast_of(strategy, quadratic_app(), 2, 10, grid=over_grpc(hosts))
+    assert forecast.num_messages == 5
+    assert 4000 < forecast.seconds < 5000
 
 
 def test_a_node_that_fails_is_named() -> None:
