@@ -23,6 +23,7 @@ from flwr.app import ConfigRecord, Context, Message, MessageType, RecordDict
 
 from ..server_free.errors import FlowerVersionError, GossipError, ModError, PlanMismatch
 from ..server_free.flower_internals import ClientAppCallable, Placement, find_placement
+from ..server_free.flower_strategies import why_unsupported
 from ..server_free.leases.lease_messages import LeaseReply, LeaseRequest
 from ..server_free.messages import (
     MAX_SECONDS,
@@ -41,7 +42,6 @@ from ..server_free.peers.client.connect import describe as describe_peer
 from ..server_free.peers.types import WIRE_VERSION
 from ..server_free.support.logs import log
 from ..server_free.support.versions import mixed_versions
-from ..server_free.unsupported import why_unsupported
 from .evaluation import run_evaluation
 from .lease import serve_lease
 from .segment import run_segment

@@ -1,6 +1,6 @@
-"""Flower's strategies that read the model of each node, and the nearest thing without a server.
+"""Flower's strategies and mods that need a server, and the nearest thing without one.
 
-``serverless`` and ``flwr-gossip convert`` refuse these by their class, before anything trains. Any
+``serverless`` and ``flwr-gossip convert`` refuse these by their name, before anything trains. Any
 other strategy runs, and is stopped only if it does read a single node's numbers.
 """
 
@@ -31,6 +31,13 @@ _ADVICE = {
 }
 """Names of either API, as patterns -> why they need a server, and what to do."""
 
+_FEATURES = {
+    "secagg": "secure aggregation",
+    "fixedclipping_mod": "central differential privacy",
+    "adaptiveclipping_mod": "central differential privacy",
+}
+"""Part of a mod's name, which also occurs in its error messages -> name of the feature."""
+
 
 def base_advice(name: str) -> str:
     """Return what to do instead of Flower's class ``name``, or "" if it may need no server."""
@@ -38,4 +45,19 @@ def base_advice(name: str) -> str:
     for pattern, advice in _ADVICE.items():
         if re.fullmatch(pattern, name):
             return f"{name} {advice}"
+    return ""
+
+
+def why_unsupported(text: str) -> str:
+    """Return advice if ``text``, a mod's name or an error message, names an unsupported mod.
+
+    Otherwise return "".
+    """
+    for mark, feature in _FEATURES.items():
+        if mark in text:
+            return (
+                f"The ClientApp uses {feature}, which needs a server that sees all updates. Remove "
+                "its mod from ClientApp(mods=[...]), or use one of Flower's own strategies. "
+                "docs/when-not.md describes other ways to protect a model."
+            )
     return ""

@@ -12,8 +12,8 @@ from flwr.app import Error
 
 from ...server_free.errors import ModError
 from ...server_free.flower_internals import ErrorCode
+from ...server_free.flower_strategies import why_unsupported
 from ...server_free.support.logs import brief
-from ...server_free.unsupported import why_unsupported
 
 _MAX_REASON = 400
 _WRAPPED = re.compile(r"<class '(?:[\w.]+\.)?(\w+)'>:<'(.*)'>", re.DOTALL)

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from ...server_free.arrays.models import Signature
 from ...server_free.errors import GossipError, ModError, PlanError
 from ...server_free.flower_internals import content_bytes
+from ...server_free.flower_strategies import why_unsupported
 from ...server_free.messages import (
     EvaluationRequest,
     MissingModel,
@@ -25,7 +26,6 @@ from ...server_free.messages import (
     WorkRequest,
 )
 from ...server_free.support.logs import WaitLog, brief, log, node_list
-from ...server_free.unsupported import why_unsupported
 from .client_errors import lacks_evaluate, reason_of
 from .first_shapes import agreed_shapes, may_change_shapes
 from .interims import EndedRounds, Interims

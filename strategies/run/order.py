@@ -42,7 +42,11 @@ class Policy:
 
 
 class Task(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The work of one node besides its rounds; the fields are those of :class:`.SegmentRequest`."""
+    """The work of one node besides its rounds; the fields are those of :class:`.SegmentRequest`.
+
+    It is no part of that class, since checkpoints store it: they must open in every later release,
+    while a request changes with the protocol.
+    """
 
     evaluate_after: list[int] = []
     evaluate_idle: list[int] = []

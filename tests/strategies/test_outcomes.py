@@ -9,6 +9,7 @@ import pytest
 from flwr.app import MetricRecord
 
 from common.apps import Crash, initial, play, quadratic_app
+from flwr_gossip.server_free.messages import EvaluationRequest, SegmentRequest
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
 from flwr_gossip.strategies.loop.training_run import TrainingRun
@@ -44,6 +45,16 @@ def train(strategy, **start):
 
 def contents(result):
     return {field.name: getattr(result, field.name) for field in fields(result)}
+
+
+@pytest.mark.parametrize(
+    ("task", "request_"), [(Task, SegmentRequest), (EvaluationTask, EvaluationRequest)]
+)
+def test_a_task_has_the_fields_and_the_defaults_of_its_request(task, request_):
+    def described(kind):
+        return {one.name: (one.type, one.default) for one in msgspec.structs.fields(kind)}
+
+    assert described(task).items() <= described(request_).items()
 
 
 def test_merging_appends_updates_and_replaces():

@@ -9,8 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
 
-from ....server_free.flower_strategies import base_advice
-from ....server_free.unsupported import why_unsupported
+from ....server_free.flower_strategies import base_advice, why_unsupported
 from .conversion import Conversion
 from .old_flower import old_calls, refused_arguments, removed
 from .single_models import ADVICE, single_model_uses
