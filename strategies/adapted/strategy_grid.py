@@ -37,7 +37,11 @@ class StrategyGrid:
     def begin_loop(self) -> None:
         """Note that Flower's own loop runs the rounds."""
         self._has_flowers_loop = True
-        self._rounds_before = self._driven.round - self._driven.run.spec.resumed
+        driven = self._driven
+        self._rounds_before = driven.round - driven.run.spec.resumed
+        if self._rounds_before and not driven.run.spec.orders_models:
+            remedy = f"With {driven.strategy.planned_by}, a run has only one. Leave that out."
+            driven.refusals.refuse("begins a second loop", driven.round + 1, remedy)
 
     def round_of(self, server_round: int) -> int:
         """Return the round of the run for one of the loop: each loop of a start counts from 1."""

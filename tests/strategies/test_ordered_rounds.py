@@ -250,6 +250,8 @@ def test_a_start_of_the_project_may_run_flowers_loop_twice(first, over_peers):
     assert seen == 2 * [*range(first + 1), *range(4)]
     assert list(ours.train_metrics_clientapp) == list(theirs.train_metrics_clientapp) == [1, 2, 3]
     assert ours.plan.num_rounds == first + 3
+    with pytest.raises(PlanError, match=f"second loop in round {first + 1}. With the topology"):
+        Project(rounds=3).start(serverless(TwoPhases(), topology="ring"), evaluate_fn=read)
 
 
 def test_with_a_checkpoint_a_step_of_the_optimizer_cannot_be_discarded(tmp_path):
