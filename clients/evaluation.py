@@ -11,7 +11,7 @@ from flwr.app import ArrayRecord, Message, MetricRecord, RecordDict
 from ..server_free.arrays.layouts import ArrayLayout
 from ..server_free.arrays.models import Model, content_digest, short
 from ..server_free.errors import one_line
-from ..server_free.flower_internals import from_record
+from ..server_free.flower_internals import from_record, to_record
 from ..server_free.messages import GIVEN_RECORD, EvaluationRequest, Findings
 from ..server_free.peers.late_models import awaited_path, final_metadata
 from ..server_free.runs.saved_models import ModelInfo, save_model
@@ -37,7 +37,7 @@ class _Fetched:
 def run_evaluation(request: EvaluationRequest, code: UserCode, msg: Message) -> Message:
     """Evaluate or save a model, or both, and return the reply to the ServerApp.
 
-    The reply has a report and the user's metrics, but no arrays.
+    The reply has a report and the user's metrics, and the model if the request asks for it.
     """
     run = request.run
     config = user_config(request, msg.content)
@@ -69,6 +69,8 @@ def run_evaluation(request: EvaluationRequest, code: UserCode, msg: Message) -> 
     )
     if request.evaluate:
         content["metrics"] = MetricRecord(metrics)
+    if request.collect and fetched.model is not None:
+        content[run.arrays_key] = to_record(fetched.model)
     return Message(content, reply_to=msg)
 
 

@@ -351,7 +351,8 @@ class EvaluationRequest(Request, frozen=True, kw_only=True):
     :func:`.late_models.signed_text`. If none has it, it is the mixed model of ``slot``.
 
     After the last round, ``save_as`` is the name of the strategy. If its peer names a folder, the
-    client then saves the model there. Without ``evaluate`` it does nothing else.
+    client then saves the model there. Without ``evaluate`` it does nothing else. With ``collect``,
+    the reply has the model.
     """
 
     KIND: ClassVar[str] = "evaluation"
@@ -362,6 +363,7 @@ class EvaluationRequest(Request, frozen=True, kw_only=True):
     digest: str = ""
     final_signature: bytes = b""
     evaluate: bool = True
+    collect: bool = False
     save_as: str = ""
 
     @property

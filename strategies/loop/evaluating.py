@@ -39,7 +39,8 @@ def evaluate_at_nodes(run: TrainingRun, order: EvaluationOrder, records: UserRec
     contents: dict[int, RecordDict] = {}
     metrics: dict[int, Metrics] = {}
     for node, reported in sorted(answers.reports.items()):
-        content = RecordDict({k: one for k, one in replies[node].content.items() if k != RECORD})
+        ours = (RECORD, reported.request.run.arrays_key)
+        content = RecordDict({k: one for k, one in replies[node].content.items() if k not in ours})
         if isinstance(record := content.get("metrics"), MetricRecord):
             metrics[node] = dict(record.items())
         contents[node] = reported.evaluate_records.get(order.round, content)

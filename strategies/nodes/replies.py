@@ -133,7 +133,7 @@ def read_reply(request: WorkRequest, content: RecordDict, asked: Asked | None = 
         trained = {round: _records(one) for round, one in report.train_records.items()}
         name = "evaluate_records"
         evaluated = {round: _records(one) for round, one in report.evaluate_records.items()}
-        if report.averaged or (isinstance(request, SegmentRequest) and request.collect):
+        if report.averaged or request.collect:
             name = request.run.arrays_key
             model = _model(content.get(name), request.run)
     except (GossipError, ValueError, IndexError, TypeError) as error:

@@ -113,6 +113,7 @@ class EvaluationTask(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
 
     slot: int
     evaluate: bool = True
+    collect: bool = False
     holders: list[int] = []
 
 

@@ -249,8 +249,9 @@ class OrderClock(Timekeeper):
             return self._train(order, model.number, records, lambda own: send(own, real))
         if order.model and order.model.upload:
             self._where.at_server.add(order.model.upload)
-        elif isinstance(order, SegmentOrder) and any(one.collect for one in order.tasks.values()):
-            self._where.collect(model.number, self.spec.model_bytes, order.last)
+        elif any(one.collect for one in order.tasks.values()):
+            round = order.last if isinstance(order, SegmentOrder) else order.round
+            self._where.collect(model.number, self.spec.model_bytes, round)
         return send(order, real)
 
     def take(self) -> Outcome:

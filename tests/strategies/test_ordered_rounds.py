@@ -21,6 +21,8 @@ from flwr_gossip.server_free.peers.types import Missing
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.runs.saved_models import list_models
 from flwr_gossip.strategies import Gossip, serverless
+from flwr_gossip.strategies.loop.training_run import TrainingRun
+from flwr_gossip.strategies.run.order import SegmentOrder
 
 pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")
 
@@ -76,6 +78,26 @@ def test_each_mean_is_computed_once(fraction_evaluate, carrier):
     # In parts, each of four nodes fetches 1.5 models in a round.
     assert 5 * 6 <= ours.traffic.bytes_between_clients / LARGE_BYTES < 5 * 6.1
     assert 4 + 5 <= ours.traffic.bytes_through_server / LARGE_BYTES < 4 + 5 + 1
+
+
+@EVERYWHERE
+@pytest.mark.parametrize(("reads", "orders", "sent"), [((1, 2, 3, 4, 5), 1, 5), ((2, 4), 3, 3)])
+def test_a_mean_that_is_read_in_each_round_comes_with_the_evaluation(
+    reads, orders, sent, over_peers, monkeypatch
+):
+    def noting(self, order, *args, **kwargs):
+        if any(task.collect for task in order.tasks.values()):
+            asked.append(isinstance(order, SegmentOrder))
+        return carry_out(self, order, *args, **kwargs)
+
+    asked, carry_out = [], TrainingRun.carry_out
+    monkeypatch.setattr(TrainingRun, "carry_out", noting)
+    start = {"evaluate_fn": lambda round, arrays: read(round, arrays) if round in reads else None}
+    ours, theirs = both(FedAvg, over_peers, start=start)
+    for round in reads:
+        wanted = theirs.evaluate_metrics_serverapp[round]["first"]
+        assert ours.evaluate_metrics_serverapp[round]["first"] == pytest.approx(wanted)
+    assert (sum(asked), len(asked)) == (orders, sent)
 
 
 @pytest.mark.slow

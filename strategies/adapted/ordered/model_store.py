@@ -54,6 +54,8 @@ class ModelStore:
     records: WeakKeyDictionary[ModelRef, ArrayRecord] = field(default_factory=WeakKeyDictionary)
     """The models that the ServerApp has."""
     _at_nodes: WeakKeyDictionary[ModelRef, ModelAtNodes] = field(default_factory=WeakKeyDictionary)
+    _arrived: WeakKeyDictionary[ModelRef, Model] = field(default_factory=WeakKeyDictionary)
+    """The models that nodes have sent, until code reads them."""
     _newest: ModelAtNodes = field(default_factory=ModelAtNodes)  # the latest one that nodes stored
     _has_uploaded: bool = False
 
@@ -90,12 +92,27 @@ class ModelStore:
     def record(self, ref: ModelRef) -> ArrayRecord:
         """Return a model as the strategy gets it; raises ``PeerError`` if no node delivers it."""
         if ref not in self.records:
-            model = self._settle(ref, collect=True)
+            if ref not in self._arrived:
+                self._settle(ref, collect=True)
+            model = self._arrived.pop(ref)
             initial = self.run.spec.initial
             layout = replace(initial.layout, names=self._at_nodes[ref].names)
             self.records[ref] = to_record(layout.arranged(initial.completed(model)))
             self.fetched.add(self.run.state.last)
         return self.records[ref]
+
+    def sender_of(self, ref: ModelRef, nodes: Sequence[int]) -> int | None:
+        """Return which of the nodes that evaluate a model sends it along, if any.
+
+        One does if code has read the means of the last two rounds, which saves an order.
+        """
+        last, model = self.last, self._at_nodes.get(ref)
+        is_new_mean = model is not None and model.weights and model.round == last.round
+        if not is_new_mean or ref in self.records or ref in self._arrived:
+            return None
+        if last.round < 2 or not {last.round - 1, last.round - 2} - {0} <= self.fetched:
+            return None
+        return next(iter(self._fittest(nodes, set()).intersection(nodes)), None)
 
     def is_initial(self, ref: ModelRef) -> bool:
         """Return whether this is the initial model."""
@@ -143,9 +160,12 @@ class ModelStore:
         return order_for(self.run, model, nodes, trains, averagers)
 
     def add_answers(self, ref: ModelRef, order: ModelOrder, answers: Answers) -> None:
-        """Take note of the nodes that have stored a model in an order."""
+        """Take note of the nodes that have stored a model in an order, or sent it."""
         if order.averagers:  # a peer takes no other average of the same round
             self.last = with_fields(self.last, averagers=())
+        for reported in answers.reports.values():
+            if reported.model and not reported.report.failure:
+                self._arrived[ref] = reported.model
         keepers = order.keepers & answers.reports.keys() & self.run.roster.live
         self._at_nodes[ref] = kept(self._at_nodes[ref], keepers, answers.last)
         if keepers:
@@ -174,8 +194,8 @@ class ModelStore:
         can_compute = bool(model.weights) and model.round >= self.last.round
         return model.number == INITIAL_NUMBER or can_compute or bool(self._holders(model))
 
-    def _settle(self, ref: ModelRef, collect: bool) -> Model:
-        """Have a model stored under the last round, and return it if it is to be collected."""
+    def _settle(self, ref: ModelRef, collect: bool) -> None:
+        """Have a model stored under the last round, and perhaps sent to the ServerApp."""
         tried: set[int] = set()
         for _ in range(_MAX_TRIES):
             if self.is_at_nodes(ref):
@@ -195,7 +215,7 @@ class ModelStore:
             self.add_answers(ref, order, answers)
             reported = answers.reports.get(sender)
             if reported and not reported.report.failure and (reported.model or not collect):
-                return reported.model or {}
+                return
         self.run.roster.check_alive()
         raise PeerError(
             f"{self.name} needs a model after round {self.run.state.last}, but no node has "

@@ -141,7 +141,8 @@ class OrderedRounds:
             model = store.order(
                 wave.model, nodes, False, store.make_ready(wave.model, nodes, False)
             )
-            tasks = dict.fromkeys(nodes, EvaluationTask(slot=0))
+            sender = store.sender_of(wave.model, nodes)
+            tasks = {node: EvaluationTask(slot=0, collect=node == sender) for node in nodes}
             order = EvaluationOrder(round=round, tasks=tasks, model=model)
             own = replace(wave.records(sent, timeout_s), late=store.last.late)
             evaluated = evaluate_at_nodes(run, order, own)
