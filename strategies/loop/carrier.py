@@ -213,8 +213,9 @@ class MessageCarrier:
                 content[PRIVATE_RECORD] = spec.initial.private
         if records.upload is not None:
             content[UPLOAD_RECORD] = records.upload
-        is_segment = isinstance(request, SegmentRequest)
-        if is_segment and (request.evaluate_after or request.evaluate_idle):
+        if isinstance(request, SegmentRequest) and (
+            request.evaluate_after or request.evaluate_idle
+        ):
             content[EVALUATION_RECORD] = spec.evaluate_config
         if spec.initial.layout.has_stand_ins and _needs_initial(request):
             content[GIVEN_RECORD] = spec.initial.whole
