@@ -26,6 +26,7 @@ from flwr_gossip.server_free.runs.writer import RUNS_VARIABLE
 from harness.local_processes import private_folder, program_path
 from typical_app import VARIANTS, Case, write_app
 
+LONGEST_S = 3600.0
 TORCH = "PyTorch"
 TORCH_APP = Path(__file__).parents[1] / "examples" / "convert_existing" / "fedavg"
 
@@ -35,7 +36,9 @@ def cpu_seconds(arguments: Sequence[str], folder: Path) -> float:
     environment = os.environ | {RUNS_VARIABLE: str(folder / "runs"), "OMP_NUM_THREADS": "1"}
     command = [program_path("flwr-gossip"), *arguments]
     before = resource.getrusage(resource.RUSAGE_CHILDREN)
-    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
+    done = subprocess.run(
+        command, cwd=folder, env=environment, capture_output=True, text=True, timeout=LONGEST_S
+    )
     after = resource.getrusage(resource.RUSAGE_CHILDREN)
     if done.returncode:
         raise RuntimeError(f"flwr-gossip {arguments[0]} has failed:\n{done.stderr[-3000:]}")

@@ -32,12 +32,18 @@ def num_parts(topology: Topology, live: Sequence[int]) -> int:
     """
     rounds = range(1, min(topology.period or MOST_PHASES, MOST_PHASES) + 1)
     rows = [(node, topology.weights(node, round)) for round in rounds for node in live]
-    if rows and rows[0][1].keys() >= set(live) and all(rows[0][0] in row for _, row in rows):
-        return 1  # one node exchanges with all, and scipy takes long to import
+    if rows and _has_hub(rows, live):
+        return 1  # without scipy, which takes long to import
     heads = [node for node, row in rows for _ in row]
     tails = [sender for _, row in rows for sender in row]
     labels = connected_parts(topology.num_nodes, heads, tails)
     return len(set(labels[list(live)].tolist()))
+
+
+def _has_hub(rows: Sequence[tuple[int, Weights]], live: Sequence[int]) -> bool:
+    """Return whether the first node reads all ``live`` ones, and all of them read it."""
+    hub, senders = rows[0]
+    return senders.keys() >= set(live) and all(hub in row for _, row in rows)
 
 
 def extended(topology: Topology, live: Sequence[int], later: Sequence[Topology]) -> Topology:

@@ -114,8 +114,8 @@ class DrivenRun:
     def is_due(self, round: int, evaluating: bool = False) -> bool:
         """Return whether the strategy's code is to run for a round, or for its evaluation.
 
-        It does not for the rounds before a checkpoint, nor for those after an early stop. To know
-        that of a new round, the one before it is ended first.
+        It does not for the rounds before a checkpoint, nor for those after an early stop. Asking
+        about a new round completes the previous one, since that may stop the run.
         """
         if self.refusals.first:
             raise self.refusals.first

@@ -20,7 +20,8 @@ def serverless(
     """Return a strategy that gives the result of ``strategy``, while the nodes do the averaging.
 
     The strategy runs as it is written: the nodes that it selects train with its configs, and they
-    compute the means that it asks for. The ServerApp fetches a mean only if code reads it.
+    compute the means that it asks for. The ServerApp fetches a mean only if code reads it, or has
+    read those of the last two rounds.
 
     Parameters
     ----------

@@ -44,7 +44,7 @@ class StrategyGrid:
             driven.refusals.refuse("begins a second loop", driven.round + 1, remedy)
 
     def round_of(self, server_round: int) -> int:
-        """Return the round of the run for one of the loop: each loop of a start counts from 1."""
+        """Return the run's round for a ``server_round``, which each loop counts from 1."""
         return self._rounds_before + server_round
 
     def expect(self, round: int) -> None:

@@ -8,16 +8,17 @@ from typing import Any
 
 @dataclass(frozen=True, slots=True)
 class HeldModel:
-    """Flower's loop shows each model that it goes on with. A loop of the project does not.
+    """The model with which a strategy goes on after a round.
 
-    That one counts as holding the model that it has sent or averaged last.
+    Flower's loop passes it to the run. A project's own loop does not, so the model that it has sent
+    or averaged last is taken instead.
     """
 
     model: Any
     replaces: Any = None
     """After a resume, the initial model, which the loop holds until it gets another one."""
     last_used: Any = None
-    """The model that was sent or averaged last, while the loop has not shown its own."""
+    """The model that was sent or averaged last, until the loop passes one."""
 
     def instead_of(self, model: Any) -> Any:
         """Return the model that code of the project gets if the loop passes ``model``."""

@@ -102,17 +102,18 @@ class ModelStore:
         return self.records[ref]
 
     def sender_of(self, ref: ModelRef, nodes: Sequence[int]) -> int | None:
-        """Return which of the nodes that evaluate a model sends it along, if any.
+        """Return the evaluating node that also sends the model to the ServerApp, if any.
 
-        One does if code has read the means of the last two rounds, which saves an order.
+        Code that has read the last two means will probably read this one, so an order is saved.
         """
-        last, model = self.last, self._at_nodes.get(ref)
-        is_new_mean = model is not None and model.weights and model.round == last.round
-        if not is_new_mean or ref in self.records or ref in self._arrived:
+        model, round = self._at_nodes.get(ref), self.last.round
+        is_new_mean = model is not None and model.weights and model.round == round
+        is_at_server = ref in self.records or ref in self._arrived
+        rounds_before = set(range(max(1, round - 2), round))
+        is_read_regularly = rounds_before and rounds_before <= self.fetched
+        if not is_new_mean or is_at_server or not is_read_regularly:
             return None
-        if last.round < 2 or not {last.round - 1, last.round - 2} - {0} <= self.fetched:
-            return None
-        return next(iter(self._fittest(nodes, set()).intersection(nodes)), None)
+        return min(self._fittest(nodes, tried=set()).intersection(nodes), default=None)
 
     def is_initial(self, ref: ModelRef) -> bool:
         """Return whether this is the initial model."""
