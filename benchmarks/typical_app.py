@@ -9,9 +9,15 @@ that of the first variant, stands for all. It takes about 15 s for each round.
 Wall and CPU time count from ``flwr run`` to its end, the latter for all processes. The time of a
 round is the median from one training of a node to its next. A site's memory is the anonymous and
 shared memory of its SuperNode, ClientApp and peer. Bytes of the converted app are those in its log.
+Each final model is compared with that of FedAvg in a simulation of the unconverted app.
+
+``--sites`` puts the converted app into network namespaces, which needs root. With "ca", the peers
+have open ports and certificates of a CA. With "closed", they are behind NATs and a proxy, and use a
+relay on the SuperLink's machine. ``--round-trip-ms`` is the time between any two machines and back.
 
     python benchmarks/typical_app.py [--quick] [--variants plain,evaluate-fn,old-api] [--rounds 50]
         [--parameters 60000] [--nodes 4] [--only-converted] [--log]
+        [--sites loopback|ca|closed] [--round-trip-ms 0]
 """
 
 from __future__ import annotations
@@ -26,23 +32,28 @@ import threading
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from pathlib import Path
 from statistics import median
 from typing import Any
 from unittest.mock import patch
 
+import numpy as np
 from rich.console import Console
 from rich.table import Table
 
 from common.workers import anonymous_bytes, cpu_s, shared_bytes
 from flwr_gossip.server_free.runs.writer import RUNS_VARIABLE
-from harness.local_flower import Value, run_app, superlink, supernodes
+from harness.local_flower import SuperLink, Value, run_app, superlink, supernodes
 from harness.local_processes import private_folder, program_path
+from harness.local_servers import pairs
+from harness.machines import Link, as_script, machines
+from harness.sites import RELAY_PORT, closed, deployed
 
 APP = Path(__file__).parent / "common" / "quickstart_app"
 VARIANTS = ("plain", "evaluate-fn", "old-api")
+SITES = ("loopback", "ca", "closed")
 SAMPLE_S = 0.2
 UNITS = {"B": 1.0, "kB": 1e3, "MB": 1e6, "GB": 1e9, "TB": 1e12}
 
@@ -51,12 +62,14 @@ Figures = dict[str, float]
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """The size of the runs."""
+    """The size of the runs, and the network of the converted app."""
 
     rounds: int
     parameters: int
     nodes: int
     train_s: float = 0.2
+    sites: str = "loopback"
+    round_trip_s: float = 0.0
 
     def run_config(self, variant: str, folder: Path) -> dict[str, Value]:
         """Return the settings of the app, which writes its notes to ``folder``."""
@@ -80,6 +93,48 @@ def write_app(folder: Path, variant: str) -> Path:
     settings = app / "pyproject.toml"
     settings.write_text(settings.read_text().replace(unused, used))
     return app
+
+
+def use_relay(app: Path, address: str) -> None:
+    """Give the converted app a relay, as its user would."""
+    (source,) = app.glob("typical/*_api.py")
+    call = f'serverless(strategy, relay="{address}")'
+    source.write_text(source.read_text().replace("serverless(strategy)", call))
+
+
+@contextmanager
+def deployment(case: Case, app: Path, has_peers: bool) -> Iterator[tuple[SuperLink, list[int]]]:
+    """Yield a SuperLink for the app, and the processes of its sites if they are on loopback."""
+    if case.sites == "loopback" or not has_peers:
+        with superlink() as link, supernodes(link, case.nodes, peers=has_peers) as sites:
+            yield link, [site.process.pid for site in sites]
+        return
+    names = ["superlink", *(f"site-{node}" for node in range(case.nodes))]
+    with machines(names, Link(delay_s=case.round_trip_s / 4)) as network:
+        coordinator = network.all[0]
+        if case.sites == "closed":
+            use_relay(app, f"{coordinator.address}:{RELAY_PORT}")
+        place_sites = closed if case.sites == "closed" else deployed
+        with place_sites(network) as link, coordinator.inside():
+            yield link, []
+
+
+def saved_model(folder: Path) -> np.ndarray:
+    """Return the final model of a run as one vector."""
+    with np.load(folder / "model.npz") as arrays:
+        return np.concatenate(list(arrays.values()))
+
+
+def fedavg_model(case: Case, variant: str) -> np.ndarray:
+    """Return the final model of the unconverted app, from a simulation."""
+    with private_folder() as folder:
+        config = replace(case, train_s=0.0).run_config(variant, folder)
+        command = [program_path("flwr-gossip"), "simulate", str(write_app(folder, variant))]
+        command += ["--nodes", str(case.nodes), "--run-config", pairs(config)]
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        if done.returncode:
+            raise RuntimeError(f"the simulation of FedAvg has failed:\n{done.stderr[-3000:]}")
+        return saved_model(folder)
 
 
 def parents() -> dict[int, int]:
@@ -170,8 +225,8 @@ def measure(case: Case, variant: str, is_converted: bool, shows_log: bool = Fals
         if is_converted:
             command = [program_path("flwr-gossip"), "convert", str(app), "--apply"]
             subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
-        with superlink() as link, supernodes(link, case.nodes, peers=is_converted) as sites:
-            usage = Usage([site.process.pid for site in sites])
+        with deployment(case, app, has_peers=is_converted) as (link, sites):
+            usage = Usage(sites)
             before_s, began = usage.sample(), time.time()
             with usage.sampled():
                 run = run_app(
@@ -182,7 +237,9 @@ def measure(case: Case, variant: str, is_converted: bool, shows_log: bool = Fals
                     on_line=print if shows_log else None,
                 )
             used_s = usage.sample() - before_s
+        load = os.getloadavg()[0]
         noted = noted_figures(folder, case, began)
+        difference = np.abs(saved_model(folder) - fedavg_model(case, variant)).max()
     between, through = 0.0, float(run.bytes_from_nodes + run.bytes_to_nodes)
     if is_converted:  # the SuperLink does not see what goes over the leases
         between, through = logged_bytes(run.text)
@@ -191,10 +248,11 @@ def measure(case: Case, variant: str, is_converted: bool, shows_log: bool = Fals
         "wall time, s": run.seconds,
         "CPU time, s": used_s,
         **noted,
+        "largest difference of a weight": float(difference),
         "models to other sites, per site and round": between / models / case.nodes,
         "models through the server, per round": through / models,
-        "peak of a site, MB": usage.peak_bytes / 1e6,
-        "load average": os.getloadavg()[0],
+        "peak of a site, MB": usage.peak_bytes / 1e6 if sites else float("nan"),
+        "load average": load,
     }
 
 
@@ -203,7 +261,7 @@ def table_of(case: Case, fedavg: Figures, converted: dict[str, Figures]) -> Tabl
     title = f"{case.nodes} nodes, {case.rounds} rounds, {case.parameters:,} parameters"
     table = Table("", *(["FedAvg"] if fedavg else []), *converted, title=title)
     for name in next(iter(converted.values())):
-        digits = 7 if "weight" in name else 2
+        digits = 8 if "weight" in name else 2
         cells = [f"{fedavg[name]:.{digits}f}"] if fedavg else []
         for figures in converted.values():
             ratio = f" ({figures[name] / fedavg[name]:.2f})" if fedavg.get(name) else ""
@@ -222,17 +280,28 @@ def main() -> None:
     parser.add_argument("--nodes", type=int, default=4)
     parser.add_argument("--only-converted", action="store_true", help="leave out FedAvg")
     parser.add_argument("--log", action="store_true", help="print the output of the runs")
+    parser.add_argument("--sites", choices=SITES, default=SITES[0])
+    parser.add_argument("--round-trip-ms", type=float, default=0.0)
     options = parser.parse_args()
     variants = ["evaluate-fn"] if options.quick else options.variants.split(",")
     if not set(variants) <= set(VARIANTS):
         parser.error(f"--variants is {options.variants!r}, allowed are {', '.join(VARIANTS)}")
     if options.rounds < 2:
         parser.error(f"--rounds is {options.rounds}, but it takes 2 to time a round")
-    case = Case(2 if options.quick else options.rounds, options.parameters, options.nodes)
+    if options.round_trip_ms and options.sites == "loopback":
+        parser.error("--round-trip-ms needs --sites ca or --sites closed")
+    case = Case(
+        rounds=2 if options.quick else options.rounds,
+        parameters=options.parameters,
+        nodes=options.nodes,
+        sites=options.sites,
+        round_trip_s=options.round_trip_ms / 1000,
+    )
     converted = {one: measure(case, one, True, options.log) for one in variants}
     fedavg = {} if options.only_converted else measure(case, variants[0], False, options.log)
     Console(width=120).print(table_of(case, fedavg, converted))
 
 
 if __name__ == "__main__":
-    main()
+    with as_script():
+        main()

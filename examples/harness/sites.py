@@ -1,4 +1,4 @@
-"""A SuperLink and one site on each of the other simulated machines, with mutual TLS."""
+"""A SuperLink and one site on each of the other simulated machines, with open or closed ports."""
 
 from __future__ import annotations
 
@@ -7,12 +7,14 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
 
+from harness import firewalls
 from harness.local_flower import Certificates, Program, SuperLink, Value, superlink, supernode
-from harness.local_processes import private_folder
+from harness.local_processes import private_folder, program_path, read, start
+from harness.local_servers import READY_S, environment
 from harness.machines import Machine, Machines
 from harness.services import issue
 
-PEER_PORT = 9400
+PEER_PORT, RELAY_PORT = 9400, 9443
 
 
 @contextmanager
@@ -24,16 +26,48 @@ def deployed(network: Machines) -> Iterator[SuperLink]:
     first, *others = network.all
     with ExitStack() as stack:
         folder = stack.enter_context(private_folder())
-        files = certificates(folder, first, "127.0.0.1")
-        with first.inside():
-            link = stack.enter_context(superlink(files, host="0.0.0.0"))
-        port = link.address.rpartition(":")[2]
-        link = replace(link, address=f"{first.address}:{port}")
+        link = stack.enter_context(_superlink_on(first, folder))
         for index, place in enumerate(others):
             ours = certificates(folder, place)
             with place.inside():
                 stack.enter_context(site(link, place, ours, index, len(others)))
         yield link
+
+
+@contextmanager
+def closed(network: Machines) -> Iterator[SuperLink]:
+    """Like :func:`deployed`, but with stock SuperNodes, which reach a relay at ``RELAY_PORT``.
+
+    The last site is behind an HTTP proxy, and the others are behind a NAT.
+    """
+    first, *routers = network.all
+    with ExitStack() as stack:
+        folder = stack.enter_context(private_folder())
+        link = stack.enter_context(_superlink_on(first, folder))
+        home = link.log.parent  # where the ServerApp finds the relay's token
+        command = [program_path("flwr-gossip"), "relay", "--listen", f"0.0.0.0:{RELAY_PORT}"]
+        with first.inside():
+            relay = stack.enter_context(start("relay", command, home, environment(home)))
+        relay.wait_ready(lambda: "The relay listens" in read(relay.log), READY_S)
+        for index, router in enumerate(routers):
+            proxy = folder / "proxy" if router == routers[-1] else None
+            place = stack.enter_context(firewalls.behind(router, proxy))
+            env = {"https_proxy": firewalls.PROXY if proxy else "", "no_proxy": "127.0.0.1"}
+            config: dict[str, Value] = {"partition-id": index, "num-partitions": len(routers)}
+            config["gossip-peer"] = "auto"
+            with place.inside():
+                stack.enter_context(supernode(link, config, name=place.name, env=env))
+        yield link
+
+
+@contextmanager
+def _superlink_on(place: Machine, folder: Path) -> Iterator[SuperLink]:
+    files = certificates(folder, place, "127.0.0.1")
+    with ExitStack() as stack:
+        with place.inside():
+            link = stack.enter_context(superlink(files, host="0.0.0.0"))
+        port = link.address.rpartition(":")[2]
+        yield replace(link, address=f"{place.address}:{port}")
 
 
 def site(

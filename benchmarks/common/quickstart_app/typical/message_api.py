@@ -34,7 +34,7 @@ def evaluate_at_server(server_round: int, arrays: ArrayRecord) -> MetricRecord:
 
 @server_app.main()
 def main(grid: Grid, context: Context) -> None:
-    """Train, and note the result."""
+    """Train, and save the result."""
     config = context.run_config
     strategy = FedAvg(min_train_nodes=config["nodes"], min_available_nodes=config["nodes"])
     result = strategy.start(
@@ -44,4 +44,4 @@ def main(grid: Grid, context: Context) -> None:
         num_rounds=config["rounds"],
         evaluate_fn=evaluate_at_server if config["evaluate-fn"] else None,
     )
-    task.note(context, "result", weight=task.loss(result.arrays.to_numpy_ndarrays()))
+    task.save(context, result.arrays.to_numpy_ndarrays())

@@ -1,8 +1,5 @@
 """The same with a ``server_fn``, whose strategy saves the model in each round."""
 
-from pathlib import Path
-
-import numpy as np
 from flwr.client import ClientApp, NumPyClient
 from flwr.common import Context, ndarrays_to_parameters, parameters_to_ndarrays
 from flwr.server import ServerApp, ServerAppComponents, ServerConfig
@@ -37,9 +34,7 @@ class Saving(FedAvg):
         """Average the models, and save the result."""
         parameters, metrics = super().aggregate_fit(server_round, results, failures)
         if parameters is not None:
-            arrays = parameters_to_ndarrays(parameters)
-            np.savez(Path(self.context.run_config["folder"]) / "model.npz", *arrays)
-            task.note(self.context, "result", weight=task.loss(arrays))
+            task.save(self.context, parameters_to_ndarrays(parameters))
         return parameters, metrics
 
 

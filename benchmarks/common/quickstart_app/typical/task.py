@@ -17,6 +17,12 @@ def note(context, event, **values):
         file.write(line + "\n")
 
 
+def save(context, arrays):
+    """Save the newest model, and note it."""
+    np.savez(Path(context.run_config["folder"]) / "model.npz", *arrays)
+    note(context, "result", weight=loss(arrays))
+
+
 def initial(context):
     """Return the first model. Its arrays differ, since Flower sends equal ones only once."""
     size = context.run_config["parameters"] // NUM_ARRAYS
