@@ -137,14 +137,14 @@ class Lease:
         asked = self._asked
         return asked is not None and asked.message_id == reply.metadata.reply_to_message_id
 
-    def take_next(self) -> bytes:
+    def take_next(self) -> Sequence[bytes]:
         """Return the first waiting message for the peer; it is now the running one."""
         parcel = self.running = self.waiting.popleft()
         self.num_sent += 1
         if parcel.initial is None or parcel.initial is not self.site.initial:
-            return b"".join(parcel.pieces)
+            return parcel.pieces
         self.site = self.site._replace(initial=None)  # the client gives its copy away
-        return b"".join(parcel.short)
+        return parcel.short
 
     def finish(self) -> PackedMessage | None:
         """Return the running message, which no longer is."""

@@ -286,7 +286,7 @@ class Leases:
             while lease.waiting and not self.box.is_wanted(lease.waiting[0].id):
                 lease.waiting.popleft()
             if lease.waiting:
-                self.lines.send(node_id, lease.take_next())
+                self.lines.send(node_id, *lease.take_next())
 
     def _hang_up(self, node_id: int, lease: Lease) -> None:
         self.lines.end(node_id)

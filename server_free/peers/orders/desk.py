@@ -22,6 +22,7 @@ from ..peer_pb2_grpc import DesksStub
 from ..tunnel.connection import race
 from .invitation import Invitation
 from .stream import Content, Parcel, Stream
+from .stripes import decode_stripes
 
 
 class LeaseEnded(PeerError):
@@ -29,7 +30,7 @@ class LeaseEnded(PeerError):
 
 
 class Desk:
-    """The client's end of a line. Any thread may call its methods, also during a fork.
+    """The client's end of a line. One thread takes its orders, and any may report or fork.
 
     Parameters
     ----------
@@ -59,6 +60,7 @@ class Desk:
         self._is_open: bool = False
         self._is_called = False
         self._heard_at = time.monotonic()
+        self._striped: _StripedOrder | None = None  # belongs to the thread that takes the orders
         # The rest belongs to the loop.
         self._id = secrets.token_bytes(16)
         self._visits = 0
@@ -70,7 +72,7 @@ class Desk:
                 thread.loop.call_soon_threadsafe(self._sit_down, timeout_s)
                 self._changed.wait_for(lambda: self._is_open or self._error)
                 if not self._is_open:
-                    self.next(0.0)  # raises the error
+                    self._next_parcel(0.0)  # raises the error
         except BaseException:
             self._loop.close(partial(self._leave, for_good=True))
             raise
@@ -79,7 +81,9 @@ class Desk:
     @property
     def silent_s(self) -> float:
         """Seconds since the ServerApp was last heard, or else since the desk was opened."""
-        return time.monotonic() - self._heard_at
+        striped = self._striped
+        desks = [self, *striped.desks] if striped else [self]
+        return time.monotonic() - max(desk._heard_at for desk in desks)
 
     @property
     def is_delivered(self) -> bool:
@@ -97,15 +101,18 @@ class Desk:
 
         Raises ``LeaseEnded`` after the last order, and ``PeerUnreachable`` if the own peer is gone.
         """
-        with self._changed:
-            self._changed.wait_for(lambda: self._orders or self._error, timeout_s)
-            if self._orders:
-                order = self._orders.popleft()
-                self._stream.release(order)
+        if self._striped is None:
+            order = self._next_parcel(timeout_s)
+            if order is None:
+                return None
+            if order.content != Content.STRIPED:
                 return order.number, order.data
-            if self._error:
-                raise self._error
-            return None
+            self._striped = _StripedOrder(order, self._local, self._return_s)
+        whole = self._striped.take(timeout_s)
+        if whole is not None:
+            self._heard_at = time.monotonic()
+            self._striped = None
+        return whole
 
     def report(self, number: int, data: bytes, is_final: bool = True) -> None:
         """Queue a report on an order. An interim one with ``number`` 0 belongs to no order."""
@@ -134,12 +141,25 @@ class Desk:
         finally:
             self._loop.close(partial(self._leave, for_good=True))
             self._fail(PeerError("this desk is closed"))
+            if self._striped:
+                self._striped.close()
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *exception: object) -> None:
         self.close()
+
+    def _next_parcel(self, timeout_s: float | None) -> Parcel | None:
+        with self._changed:
+            self._changed.wait_for(lambda: self._orders or self._error, timeout_s)
+            if self._orders:
+                order = self._orders.popleft()
+                self._stream.release(order)
+                return order
+            if self._error:
+                raise self._error
+            return None
 
     def _has_moved(self, acknowledged: int) -> bool:
         return self._stream.acknowledged > acknowledged or self._error is not None
@@ -232,6 +252,36 @@ class Desk:
         self._visits += 1
         self._channel = None
         await channel.close()
+
+
+class _StripedOrder:
+    """The desks at which the stripes of one order arrive, all at the same time."""
+
+    def __init__(self, order: Parcel, local: str, return_s: float) -> None:
+        self._number = order.number
+        self._stripes: list[bytes] = []
+        self.desks: list[Desk] = []
+        try:
+            for invitation in decode_stripes(order.data):
+                self.desks.append(Desk(local, invitation, timeout_s=return_s, return_s=return_s))
+        except BaseException:
+            self.close()
+            raise
+
+    def take(self, timeout_s: float | None) -> tuple[int, bytes] | None:
+        """Return the whole order, or None if the next stripe does not arrive in time."""
+        for desk in self.desks[len(self._stripes) :]:
+            stripe = desk._next_parcel(timeout_s)
+            if stripe is None:
+                return None
+            self._stripes.append(stripe.data)
+            desk.close(0.0)  # its peer tells the ServerApp
+        return self._number, b"".join(self._stripes)
+
+    def close(self) -> None:
+        """Leave all desks."""
+        for desk in self.desks:
+            desk.close(0.0)
 
 
 async def _expire(answered: asyncio.Event, within_s: float) -> None:

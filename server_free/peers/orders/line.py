@@ -20,7 +20,7 @@ from ..server.local_service import CRASHED
 from ..tunnel.connection import race
 from ..types import WIRE_VERSION
 from .invitation import Invitation, call_text
-from .stream import Content, Parcel, Stream
+from .stream import Content, Parcel, Pieces, Stream
 from .ways import RETRY_S, PeerAddress, Ways, reason_of
 
 TICK_S = 0.5
@@ -85,8 +85,8 @@ class OrderLine:
         on_event: Callable[[OrderLine, Event], None],
     ) -> None:
         self._node = node
-        self._seat = seat
-        self._peer = peer
+        self.seat = seat
+        self.peer = peer
         self._desk = invitation.desk
         self._secret = secret
         self._silence_s = silence_s
@@ -102,13 +102,14 @@ class OrderLine:
         self._ended_at: float | None = None
         self._finished = False
         self.problem = "it has not been called yet"
+        self.round_trip_s = 0.0  # until the peer's first answer to the latest call
 
-    def send(self, order: bytes) -> int:
+    def send(self, order: Pieces, content: Content = Content.FINAL) -> int:
         """Queue an order and return its number."""
         number = self._num_orders + 1
         self._open_orders.add(number)  # first: the report may arrive at once
         if not self._finished:
-            self._stream.put(Parcel(Content.FINAL, number, order))
+            self._stream.put_pieces(content, number, order)
         self._num_orders = number
         return number
 
@@ -145,7 +146,7 @@ class OrderLine:
         while not self._finished:
             channel, self._spare = self._spare, None
             if channel is None:
-                channel = await ways.connect(self._peer, self._seat, self._note)
+                channel = await ways.connect(self.peer, self.seat, self._note)
             try:
                 await race(self._call(channel), self._replace_if_silent(ways))
             finally:
@@ -158,7 +159,7 @@ class OrderLine:
         """
 
         async def dial() -> None:
-            self._spare = await ways.connect(self._peer, self._seat, lambda reason: None)
+            self._spare = await ways.connect(self.peer, self.seat, lambda reason: None)
 
         async def hear_again(since_s: float) -> None:
             while self._silent_s >= since_s:
@@ -205,12 +206,16 @@ class OrderLine:
         await asyncio.Future()  # the reader gets the rest, and then the reason
 
     async def _read(self, call: Any) -> None:
+        called_at: float | None = time.monotonic()
         while not self._finished:
             envelope = await call.read()
             if envelope is grpc.aio.EOF:
                 return
             if envelope is None:  # gRPC's result for bytes that it cannot parse
                 raise WireError("its peer sent an invalid message")
+            if called_at is not None:
+                self.round_trip_s = time.monotonic() - called_at
+                called_at = None
             # The peer speaks for a client that is busy, but not for one that was never heard.
             if self._last_told is not None and self._last_told is not Unanswered:
                 self._silent_s = 0.0

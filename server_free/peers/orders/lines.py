@@ -6,11 +6,11 @@ import asyncio
 import secrets
 import threading
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Self
 
-from ...errors import PeerError
+from ...errors import MailboxFull, PeerError
 from ..event_loop import ForkSafeLoop, Tasks, suspend_during_forks
 from ..server.mailbox import DEFAULT_MAX_BYTES
 from ..tunnel.tickets import Ticket, Token
@@ -22,6 +22,8 @@ from .line import Event as Event
 from .line import Gone as Gone
 from .line import OrderLine
 from .line import Unanswered as Unanswered
+from .stream import Content, Pieces, cut
+from .stripes import encode_stripes, stripe_bytes
 from .ways import NO_NODE, PeerAddress, Ways
 
 FAREWELL_S = 2.0
@@ -58,10 +60,11 @@ class Lines:
         # The relays take this for a run of its own, so the tunnels of the training are unaffected.
         self._name = f"orders-{secrets.token_hex(16)}"
         self._ways = Ways(identity)
-        self._changed = threading.Condition()  # guards the next five
+        self._changed = threading.Condition()  # guards the next six
         self._num_invited = 0
         self._current: dict[int, OrderLine] = {}  # by node
         self._unfinished: set[OrderLine] = set()  # also ended ones whose client may not know yet
+        self._stripes: dict[OrderLine, int] = {}  # with the node, until they finish or are ended
         self._events: deque[tuple[OrderLine, Event]] = deque()
         self._is_woken = False
         self._running: set[OrderLine] = set()  # belongs to the loop
@@ -81,28 +84,30 @@ class Lines:
                 self._num_invited += 1
             self._ways.renew(self._tickets(NO_NODE))
             tickets = self._tickets(seat) if peer.is_secure else []
-            invitation = Invitation(
-                desk=secrets.token_bytes(DESK_BYTES),
-                key=secrets.token_bytes(KEY_BYTES),
-                server=self._identity[1].decode(),
-                max_bytes=self._max_bytes,
-                tickets=tuple(ticket.encode() for ticket in tickets),
-            )
-            line = OrderLine(
-                node, seat, peer, invitation, self._identity[0], self._silence_s, self._add
-            )
+            line, invitation = self._new_line(node, seat, peer, self._max_bytes, tickets)
             with self._changed:
                 self._current[node] = line
                 self._unfinished.add(line)
             thread.loop.call_soon_threadsafe(self._dial)
-        return invitation.encode()
+        return invitation
 
-    def send(self, node: int, order: bytes) -> int:
-        """Queue an order and return its number, which counts from 1 for each invitation."""
+    def send(self, node: int, *pieces: bytes) -> int:
+        """Queue the order in ``pieces``, and return its number: 1 for an invitation's first."""
+        size = sum(map(len, pieces))
+        if size > self._max_bytes:
+            raise MailboxFull(f"a message has {size} bytes, allowed are {self._max_bytes}")
         with self._changed:
             if node not in self._current:
                 raise PeerError(f"there is no line to node {node}; invite it first")
-            return self._current[node].send(order)
+            line = self._current[node]
+            width = stripe_bytes(size, line.round_trip_s, len(self._stripes), len(self._current))
+            if width == size:
+                return line.send(pieces)
+            invitations = [self._send_stripe(node, line, one) for one in cut(pieces, width)]
+            number = line.send([encode_stripes(invitations)], Content.STRIPED)
+        with self._loop.in_use() as thread:
+            thread.loop.call_soon_threadsafe(self._dial)
+        return number
 
     def receive(self, timeout_s: float | None = None) -> Event | None:
         """Return the next event of any node, or None after the timeout or a :meth:`wake`."""
@@ -132,6 +137,9 @@ class Lines:
             if line := self._current.pop(node, None):
                 line.end()
                 self._events = deque(entry for entry in self._events if entry[0] is not line)
+            for stripe in [one for one, its in self._stripes.items() if its == node]:
+                del self._stripes[stripe]
+                stripe.end()
 
     def close(self) -> None:
         """End all lines; further calls do nothing."""
@@ -151,6 +159,30 @@ class Lines:
 
     def __exit__(self, *exception: object) -> None:
         self.close()
+
+    def _new_line(
+        self, node: int, seat: int, peer: PeerAddress, max_bytes: int, tickets: Sequence[Ticket]
+    ) -> tuple[OrderLine, bytes]:
+        """Return a line that is not running yet, and the invitation to its desk."""
+        key, certificate = self._identity
+        invitation = Invitation(
+            desk=secrets.token_bytes(DESK_BYTES),
+            key=secrets.token_bytes(KEY_BYTES),
+            server=certificate.decode(),
+            max_bytes=max_bytes,
+            tickets=tuple(ticket.encode() for ticket in tickets),
+        )
+        line = OrderLine(node, seat, peer, invitation, key, self._silence_s, self._add)
+        return line, invitation.encode()
+
+    def _send_stripe(self, node: int, main: OrderLine, stripe: Pieces) -> bytes:
+        """Queue a stripe on a new line, whose events are dropped, and return the invitation."""
+        # No tickets: the relays reach all desks of the peer by the seat of the main one.
+        line, invitation = self._new_line(node, main.seat, main.peer, sum(map(len, stripe)), ())
+        line.send(stripe)
+        self._stripes[line] = node
+        self._unfinished.add(line)
+        return invitation
 
     def _tickets(self, seat: int) -> list[Ticket]:
         return [token.ticket(relay, self._name, seat) for relay, token in self._tokens.items()]
@@ -175,6 +207,7 @@ class Lines:
             self._running.discard(line)
             with self._changed:
                 self._unfinished.discard(line)
+                self._stripes.pop(line, None)
                 self._changed.notify_all()
 
     async def _disconnect(self) -> None:

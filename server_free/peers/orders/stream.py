@@ -18,6 +18,7 @@ import os
 import struct
 import threading
 from collections import deque
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from enum import IntEnum
@@ -40,6 +41,9 @@ _ACKNOWLEDGE_AFTER = 64
 _HEADER = struct.Struct(">QQQ?BQQ")
 _NONCE_BYTES = 12
 
+Pieces = Sequence[bytes | memoryview]
+"""Data that are not joined, so that the messages to many nodes can share the arrays of a model."""
+
 
 class Content(IntEnum):
     """The kind of a message."""
@@ -50,6 +54,8 @@ class Content(IntEnum):
     FINAL = 2
     """An order, or the last report on one."""
     END = 3
+    STRIPED = 4
+    """Stands for a large order; see :mod:`.stripes`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +65,31 @@ class Parcel:
     content: Content
     number: int = 0
     data: bytes = b""
+
+
+def cut(pieces: Pieces, size: int) -> Iterator[Pieces]:
+    """Yield the data in parts of ``size`` bytes, without copying them. The last may be shorter."""
+    part: list[memoryview] = []
+    room = size
+    for piece in pieces:
+        rest = memoryview(piece)
+        while len(rest) > room:
+            yield [*part, rest[:room]]
+            rest = rest[room:]
+            part = []
+            room = size
+        part.append(rest)
+        room -= len(rest)
+    yield part
+
+
+class _Chunk(NamedTuple):
+    """A part of a message with ``size`` bytes."""
+
+    content: Content
+    number: int = 0
+    size: int = 0
+    pieces: Pieces = ()
 
 
 class FrameHeader(NamedTuple):
@@ -116,12 +147,13 @@ class Stream:
         self._outward = orders if gives_orders else reports
         self._inward = reports if gives_orders else orders
         self._chunk_bytes = ORDER_CHUNK_BYTES if gives_orders else REPORT_CHUNK_BYTES
+        self._max_content = Content.END if gives_orders else Content.STRIPED  # that it takes
         self._max_bytes = max_bytes
         self._lock = threading.Lock()
         self._writer: tuple[asyncio.AbstractEventLoop, asyncio.Event] | None = None
         # Sending.
         self._serial = 0
-        self._unacknowledged: deque[tuple[Parcel, memoryview]] = deque()
+        self._unacknowledged: deque[_Chunk] = deque()
         self._unacknowledged_bytes = 0
         self.acknowledged = 0  # the position of the first of them
         self._cursor = 0  # the position to send next
@@ -143,18 +175,22 @@ class Stream:
 
     def put(self, parcel: Parcel) -> None:
         """Queue a message; raises ``MailboxFull`` if it is too large or too much is waiting."""
-        data = memoryview(parcel.data)
-        if len(data) > self._max_bytes:
-            raise MailboxFull(f"a message has {len(data)} bytes, allowed are {self._max_bytes}")
+        self.put_pieces(parcel.content, parcel.number, [parcel.data])
+
+    def put_pieces(self, content: Content, number: int, pieces: Pieces) -> None:
+        """Like :meth:`put`, for a message whose data are in pieces."""
+        size = sum(map(len, pieces))
+        if size > self._max_bytes:
+            raise MailboxFull(f"a message has {size} bytes, allowed are {self._max_bytes}")
         with self._lock:
-            if data and self._unacknowledged_bytes > self._max_bytes:
+            if size and self._unacknowledged_bytes > self._max_bytes:
                 raise MailboxFull(
                     f"{self._unacknowledged_bytes} bytes of earlier messages have not been "
                     f"delivered, allowed are {self._max_bytes}"
                 )
-            for start in range(0, max(1, len(data)), self._chunk_bytes):
-                self._unacknowledged.append((parcel, data[start : start + self._chunk_bytes]))
-            self._unacknowledged_bytes += len(data)
+            for part in cut(pieces, self._chunk_bytes):
+                self._unacknowledged.append(_Chunk(content, number, size, part))
+            self._unacknowledged_bytes += size
         self._wake_writer()
 
     def rewind(self) -> None:
@@ -168,18 +204,18 @@ class Stream:
         """Return the next frame to send. If there is none but one ``is_due``, a heartbeat."""
         with self._lock:
             position = self._cursor
-            parcel, chunk = Parcel(Content.NOTHING), memoryview(b"")
+            chunk = _Chunk(Content.NOTHING)
             if position < self.acknowledged + len(self._unacknowledged):
-                parcel, chunk = self._unacknowledged[position - self.acknowledged]
+                chunk = self._unacknowledged[position - self.acknowledged]
                 self._cursor += 1
             elif not (is_due or self._owes_answer):
                 return None
             self._serial += 1
-            about = parcel.content, parcel.number, len(parcel.data)
+            about = chunk.content, chunk.number, chunk.size
             header = FrameHeader(self._serial, self._received, position, self._missed, *about)
             self._told = self._received
             self._owes_answer = self._missed = False
-        return self._outward.close(header, chunk)
+        return self._outward.close(header, b"".join(chunk.pieces))
 
     def accept(self, frame: bytes) -> AcceptedFrame | None:
         """Take a frame from the network; return None if it is forged or replayed.
@@ -235,7 +271,7 @@ class Stream:
         if not 0 <= num_new <= len(self._unacknowledged):
             raise WireError(f"it acknowledges {header.received} chunks, which cannot be")
         for _ in range(num_new):
-            self._unacknowledged_bytes -= len(self._unacknowledged.popleft()[1])
+            self._unacknowledged_bytes -= sum(map(len, self._unacknowledged.popleft().pieces))
         self.acknowledged = header.received
         if header.missed or self._cursor < header.received:
             self._cursor = header.received
@@ -247,7 +283,7 @@ class Stream:
         if header.position != self._received or header.content == Content.NOTHING:
             return None
         if self._begun is None:
-            if header.content > Content.END or header.size > self._max_bytes:
+            if header.content > self._max_content or header.size > self._max_bytes:
                 raise WireError(
                     f"it sent a message of kind {header.content} with {header.size} bytes, "
                     f"allowed are {self._max_bytes}"

@@ -93,6 +93,18 @@ def empty_reply(msg: Message, ctxt: Context) -> Message:
     return Message(RecordDict(), reply_to=msg)
 
 
+def order_sizes(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """Return a list that gets the size of each order that goes through a peer."""
+    sizes, send = [], lines.Lines.send
+
+    def measured(self: lines.Lines, node: int, *pieces: bytes) -> int:
+        sizes.append(sum(map(len, pieces)))
+        return send(self, node, *pieces)
+
+    monkeypatch.setattr(lines.Lines, "send", measured)
+    return sizes
+
+
 def test_one_message_carries_a_whole_run_and_the_grid_is_restored(caplog) -> None:
     with deployment(quadratic_app()) as grid:
         before = dict(vars(grid))
@@ -108,8 +120,7 @@ def test_one_message_carries_a_whole_run_and_the_grid_is_restored(caplog) -> Non
 
 
 def test_the_initial_arrays_come_with_the_lease_and_are_not_kept(monkeypatch) -> None:
-    sizes, attached, send = [], [], lines.Lines.send
-    monkeypatch.setattr(lines.Lines, "send", lambda *a: sizes.append(len(a[2])) or send(*a))
+    sizes, attached = order_sizes(monkeypatch), []
     app = CrashingApp(mods=[gossip_mod])
     app.on_message = lambda message: attached.append(message)
 

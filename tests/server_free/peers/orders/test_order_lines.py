@@ -24,7 +24,7 @@ from flwr_gossip.server_free.peers import wire
 from flwr_gossip.server_free.peers.addresses import HostPort
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.event_loop import LoopThread
-from flwr_gossip.server_free.peers.orders import line, stream, ways
+from flwr_gossip.server_free.peers.orders import line, stream, stripes, ways
 from flwr_gossip.server_free.peers.orders.desk import Desk, LeaseEnded
 from flwr_gossip.server_free.peers.orders.invitation import Invitation, call_text
 from flwr_gossip.server_free.peers.orders.lines import AtDesk, DeskReport, Gone, Lines, Unanswered
@@ -60,6 +60,13 @@ def hasty(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ways, "HEAD_START_S", 0.1)
     monkeypatch.setattr(server, "PING_S", 0.1)
     monkeypatch.setattr(site, "REDIAL_S", 0.5)
+
+
+@pytest.fixture
+def far(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let ``LARGE`` travel in three stripes."""
+    monkeypatch.setattr(stripes, "WORTHWHILE_S", 0.0)
+    monkeypatch.setattr(stripes, "MIN_STRIPE_BYTES", len(LARGE) // 3)
 
 
 class RestartingRelay:
@@ -168,6 +175,53 @@ def test_a_nat_that_forgets_in_the_middle_of_a_report_loses_nothing(stack: ExitS
     exchange(lines, desk, LARGE)
     exchange(lines, desk, b"next")
     assert nat.connections >= 2
+
+
+@pytest.mark.usefixtures("hasty", "far")
+@pytest.mark.slow_but_first
+@pytest.mark.parametrize("mishap", ["none", "forget"])
+def test_a_large_order_takes_several_connections_and_keeps_its_place(
+    stack: ExitStack, mishap: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ways, "ATTEMPT_S", 2.0)  # the NAT may forget a handshake
+    host = stack.enter_context(PeerHost())
+    nat = stack.enter_context(closing(Nat(host.address)))
+    lines, desk = open_line(stack, host, nat.address)
+    before = nat.connections
+    orders = [b"before", LARGE, b"after"]
+    for order in orders:
+        lines.send(NODE, order[:5], order[5:])
+    assert desk.next(LONGEST_S) == (1, b"before")
+    if mishap == "forget":
+        nat.forget()
+    assert [desk.next(LONGEST_S) for _ in range(2)] == [(2, LARGE), (3, b"after")]
+    assert nat.connections >= before + 3
+    with lines._changed:
+        assert lines._changed.wait_for(lambda: len(lines._unfinished) == 1, LONGEST_S)
+    assert (lines._stripes, lines.receive(0)) == ({}, None)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("hasty", "far")
+def test_stripes_pass_a_relay(stack: ExitStack, tmp_path: Path) -> None:
+    relay = RestartingRelay(stack, tmp_path / "relay")
+    host = stack.enter_context(PeerHost(own_key=True))
+    lines, desk = open_line(stack, host, f"127.0.0.1:{free_port()}", tokens=relay.tokens)
+    before = relay.nat.connections
+    exchange(lines, desk, LARGE)
+    assert relay.nat.connections >= before + 2 * 3
+
+
+def test_only_orders_that_would_take_long_are_striped_and_the_stripes_are_bounded() -> None:
+    def count(size: int, round_trip_s: float, num_open: int = 0, num_nodes: int = 4) -> int:
+        return -(-size // stripes.stripe_bytes(size, round_trip_s, num_open, num_nodes))
+
+    assert [count(size, 0.2) for size in (1, 1_100_000, 2_200_000, 20_000_000)] == [1, 1, 4, 16]
+    assert count(20_000_000, 0.001) == 1
+    assert [count(20_000_000, 0.2, 96, nodes) for nodes in (4, 24, 1000)] == [16, 4, 1]
+    for data in (b"", stripes.encode_stripes([]), stripes.encode_stripes([b""] * 17)):
+        with pytest.raises(WireError, match="list of stripes"):
+            stripes.decode_stripes(data)
 
 
 @pytest.mark.slow

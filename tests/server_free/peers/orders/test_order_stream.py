@@ -81,7 +81,7 @@ def test_whatever_the_other_end_seals_is_taken_within_limits_or_refused(directio
             for serial in range(1, 9):
                 received = rng.choice([0] * 30 + numbers)
                 position = rng.choice([serial - 1] * 10 + numbers)
-                content = rng.choice([0, 1, 2, 3] * 4 + [4, 255])
+                content = rng.choice([0, 1, 2, 3, 4] * 4 + [5, 255])
                 about = rng.random() < 0.5, content, rng.choice(numbers), rng.choice(numbers)
                 chunk = rng.randbytes(rng.choice([0, 0, 1, 2, 16, MAX_BYTES]))
                 frame = seal.close(FrameHeader(serial, received, position, *about), chunk)
@@ -92,7 +92,8 @@ def test_whatever_the_other_end_seals_is_taken_within_limits_or_refused(directio
         except WireError as error:
             outcomes.add(" ".join(str(error).split()[1:4:2]).rstrip("0123456789"))
     refusals = {"acknowledges chunks,", "sent message", "sent chunk"}
-    assert outcomes == {Content.INTERIM, Content.FINAL, Content.END, *refusals}
+    striped = [Content.STRIPED] if direction == b"orders" else []
+    assert outcomes == {Content.INTERIM, Content.FINAL, Content.END, *striped, *refusals}
 
 
 def test_a_damaged_invitation_is_refused_or_valid() -> None:
@@ -106,6 +107,13 @@ def test_a_damaged_invitation_is_refused_or_valid() -> None:
             num_valid += 1
     assert 0 < num_valid < 1000
     assert KEY.decode() not in repr(Invitation.decode(good))
+
+
+@pytest.mark.parametrize("size", [1, 2, 3, 7, 12, 13])
+def test_pieces_are_cut_into_equal_parts(size: int) -> None:
+    pieces, whole = [b"", b"abc", b"d", b"", b"efghijkl", b""], b"abcdefghijkl"
+    parts = [b"".join(part) for part in stream.cut(pieces, size)]
+    assert parts == [whole[start : start + size] for start in range(0, len(whole), size)]
 
 
 def test_a_sender_holds_only_so_much() -> None:

@@ -1,0 +1,54 @@
+"""Large orders travel in stripes, each over a line and a connection of its own.
+
+A peer's port is open to strangers, so it takes only about 110 kB of a connection in a round trip.
+A larger window would let them fill its memory. So the order is replaced by invitations to further
+desks, each of which gets one stripe, with the same protection as any order.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Annotated
+
+import msgspec
+
+from ...errors import WireError
+from ...support.logs import brief
+
+MAX_STRIPES = 16
+MIN_STRIPE_BYTES = 512 << 10
+"""Opening a line takes as long as sending two of these, so only three or more gain time."""
+SHARED_STRIPES = 96
+"""With so many on their way, each node gets only its share of that: each takes file descriptors."""
+WORTHWHILE_S = 1.0
+"""An order that takes less over one line is left whole, since handshakes cost processor time."""
+_BYTES_PER_ROUND_TRIP = 110_000
+
+_Invitations = Annotated[list[bytes], msgspec.Meta(min_length=1, max_length=MAX_STRIPES)]
+
+
+def stripe_bytes(size: int, round_trip_s: float, num_open: int, num_nodes: int) -> int:
+    """Return the size of an order's stripes, or ``size`` if it is sent whole.
+
+    ``num_open`` stripes are on their way already, to any of the ``num_nodes`` nodes.
+    """
+    count = min(MAX_STRIPES, size // MIN_STRIPE_BYTES)
+    if count < 3 or size / _BYTES_PER_ROUND_TRIP * round_trip_s < WORTHWHILE_S:
+        return size
+    if num_open >= SHARED_STRIPES:
+        count = min(count, SHARED_STRIPES // num_nodes)
+    return math.ceil(size / max(1, count))
+
+
+def encode_stripes(invitations: Sequence[bytes]) -> bytes:
+    """Return what is sent in place of an order."""
+    return msgspec.msgpack.encode(invitations)
+
+
+def decode_stripes(data: bytes) -> list[bytes]:
+    """Return the invitations for the stripes of an order; raises ``WireError``."""
+    try:
+        return list(msgspec.msgpack.decode(data, type=_Invitations))
+    except (msgspec.DecodeError, RecursionError) as error:
+        raise WireError(f"the list of stripes is malformed: {brief(str(error))}") from None
