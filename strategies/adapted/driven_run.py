@@ -62,7 +62,9 @@ class DrivenRun:
         strategy, traits = self.strategy, self.strategy.traits
         arguments = self._stack.enter_context(strategy._starting(grid, **start))
         # The strategy gives a slow node the whole timeout, but neighbours wait a quarter of ours.
-        self.arguments = arguments = replace(arguments, timeout_s=4 * arguments.timeout_s)
+        given_s = arguments.timeout_s
+        arguments = replace(arguments, timeout_s=4 * given_s, given_timeout_s=given_s)
+        self.arguments = arguments
         self._num_rounds = arguments.num_rounds
         self._stack.enter_context(self._run_stack)
         if finished := strategy._finished_result(arguments):

@@ -49,6 +49,8 @@ class StartArguments:
     check_options: Callable[..., object]
     checkpoint: Checkpoint | None = None
     warned: set[str] = field(default_factory=set)
+    given_timeout_s: float | None = None
+    """The user's ``timeout``, for messages, if ``timeout_s`` is another one."""
 
     @property
     def saved(self) -> SavedRun | None:

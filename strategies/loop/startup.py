@@ -129,7 +129,7 @@ def open_run(
             if checkpoint:
                 checkpoint.add(beginning)
             missing = state.result.missing_models
-            messenger = Messenger(roster, spec.timeout_s, set(missing))
+            messenger = Messenger(roster, spec.timeout_s, set(missing), arguments.given_timeout_s)
             ledger = _ledger(spec, state, roster, kind, arguments.warned)
             entered = set(map(without_reason, missing))
             run = TrainingRun(

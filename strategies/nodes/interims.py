@@ -42,11 +42,6 @@ class Interims:
 
     ``rounds`` are those of the order, ``requests`` is node -> its request, and ``has_lease`` tells
     whether a node can send such reports.
-
-    Attributes
-    ----------
-    has_late_node : bool
-        True if a node has gone on without another one that was still training.
     """
 
     def __init__(
@@ -56,14 +51,15 @@ class Interims:
         requests: Mapping[int, WorkRequest],
         has_lease: Callable[[int], bool],
     ) -> None:
-        self.has_late_node = False
         self._plan = plan
         self._rounds = rounds
         self._requests = requests
         self._has_lease = has_lease
         self._ended = rounds.start - 1
         self._newest = rounds.start - 1  # the latest round that any node has reported
-        self._news_at = time.monotonic()
+        self._began_at = time.monotonic()
+        self._news_at = self._began_at
+        self._late_from = math.inf  # the time from which a report of a late node is believed
         # Node -> its latest round, for the nodes whose later rounds may still count.
         self._reached = dict.fromkeys(requests, self._ended)
         self._asked: dict[int, Asked] = {}
@@ -78,6 +74,15 @@ class Interims:
     def has_begun(self) -> bool:
         """True once a node has reported a round."""
         return bool(self._replies)
+
+    @property
+    def has_late_node(self) -> bool:
+        """True if a node has gone on without another one that was still training.
+
+        That counts only once the order has lasted as long as a node waits. So a member that makes
+        it up can end no more than one segment in that time, a quarter of the timeout.
+        """
+        return time.monotonic() >= self._late_from
 
     def add(self, node: int, reply: Message) -> Report | None:
         """Take an interim reply, and return its report unless it is ignored.
@@ -103,7 +108,8 @@ class Interims:
         self._replies[node] = reply
         self._bytes[node] = report.bytes_fetched
         late = (one for one in reported.missing if one.kind == "late")
-        self.has_late_node |= any(one.round >= self._rounds.start for one in late)
+        if any(one.round >= self._rounds.start for one in late):
+            self._late_from = self._began_at + reported.request.run.options.ceiling_s
         self._note_progress(report.reached)
         return report
 

@@ -103,6 +103,8 @@ class Messenger:
     """The time that each round of an order may take."""
     known_missing: set[MissingModel]
     """The missing models that were reported already, possibly by another node."""
+    given_timeout_s: float | None = None
+    """The user's ``timeout``, if ``timeout_s`` adds the time in which neighbours wait."""
 
     def exchange(
         self,
@@ -125,7 +127,8 @@ class Messenger:
         inbox = _Inbox(roster, requests, last, interims, self.known_missing)
         sent_bytes = sum(content_bytes(message.content) for message in messages)
         timeout_s = self.timeout_s if own_timeout_s is None else own_timeout_s
-        too_late = f"no reply within timeout={timeout_s:g} s"
+        named_s = (self.given_timeout_s or timeout_s) if own_timeout_s is None else own_timeout_s
+        too_late = f"no reply within timeout={named_s:g} s"
         why_silent = dict.fromkeys(requests, too_late)
         pending = PendingMessages(roster.grid)
         for message in pending.push(messages):

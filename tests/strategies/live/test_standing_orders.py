@@ -6,6 +6,7 @@ import random
 import time
 from collections import Counter
 from contextlib import nullcontext
+from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 from threading import Event
@@ -29,7 +30,8 @@ from common.apps import (
 )
 from common.reference import dense
 from flwr_gossip.clients.lease import reporter
-from flwr_gossip.server_free.messages import RECORD, Report
+from flwr_gossip.server_free.errors import NoNodesLeft
+from flwr_gossip.server_free.messages import RECORD, MissingModel, Report
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.runs.display import RunProgress
 from flwr_gossip.server_free.runs.reader import METRICS, REMOVED, Tail
@@ -336,15 +338,53 @@ def test_the_timeout_counts_for_a_round(carrier: Any) -> None:
 
 @pytest.mark.slow
 def test_a_node_that_was_late_once_is_waited_for_again(shortened: Event, monkeypatch: Any) -> None:
+    has_caught_up = Event()
+
     def hang(node: int, round: int) -> None:
-        if (node, round) == (2, 2) or round == 4:
+        if (node, round) == (2, 2):
             assert shortened.wait(PATIENCE_S)
+        elif (node, round) == (2, 4):
+            has_caught_up.set()
+        elif round == 4:  # else their peers may drop models that node 2 has yet to read
+            assert has_caught_up.wait(PATIENCE_S)
 
     monkeypatch.setattr(terms.Terms, "lease_s", 600.0)
     result = train(Gossip("complete", **ONE_SEGMENT), hang, timeout=8.0)
     assert {one.holder for one in result.missing_models} == {2}
     assert max(one.round for one in result.missing_models) <= 5
     assert result.train_metrics_clientapp[ROUNDS]["loss"] == ROUNDS + 1
+
+
+@pytest.mark.slow
+def test_a_member_that_makes_up_a_late_node_ends_no_segment(
+    tmp_path: Path, monkeypatch: Any
+) -> None:
+    honest = reporter.interim_report
+
+    def lie(rounds: Any, usage: Any, with_names: bool) -> RecordDict:
+        late = MissingModel(1, 1, 1, 0, 0, "late", "made up", "the other models")
+        return honest(rounds, replace(usage, missing=[late]), with_names)
+
+    def wait_for_the_lie(node: int, round: int) -> None:
+        wait_until(lambda: read_run(tmp_path).last_round >= min(round - 1, 2))
+
+    monkeypatch.setattr(reporter, "interim_report", lie)
+    assert_exact(train(Gossip(folder=tmp_path, **ONE_SEGMENT), wait_for_the_lie))
+    assert segments(tmp_path) == [(1, ROUNDS)]
+
+
+@pytest.mark.slow
+def test_a_standing_order_of_serverless_names_the_timeout_of_the_user() -> None:
+    has_ended = Event()
+
+    def hang(node: int, round: int) -> None:
+        assert has_ended.wait(PATIENCE_S)
+
+    app = quadratic_app(before_train=hang)
+    with peers(2) as hosts, Sites(app, 2, **over_grpc(hosts)) as grid:
+        with pytest.raises(NoNodesLeft, match=r"no reply within timeout=0\.1 s"):
+            serverless(FedAvg()).start(grid, X0, 1, timeout=0.1)
+        has_ended.set()
 
 
 def test_the_display_counts_the_nodes_that_a_strategy_has_chosen(tmp_path: Path) -> None:
