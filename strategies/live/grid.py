@@ -53,7 +53,8 @@ class LiveGrid:
         self._direct: set[str] = set()  # the unanswered messages that Flower carries
         self._is_ended = False
         self._close: Callable[[], object] | None = getattr(grid, "close", None)
-        lines = Lines(identity, tokens, terms.call_s, max_bytes=machine_bytes())
+        # A reply is copied several times, and one node must not be able to use up the memory.
+        lines = Lines(identity, tokens, terms.call_s, max_bytes=machine_bytes() // 4)
         self.leases = Leases(lines, self._box, terms)
         self._keeper = Keeper(self.leases, self._flower)
         self._replacements: dict[str, Any] = {

@@ -22,7 +22,7 @@ from ...server_free.support.logs import WaitLog, brief, listed, log, warn_once
 from .gate import Gate, GateStep
 from .lease import Lease, LeaseSite, PackedMessage, Phase
 from .reply_box import ReplyBox
-from .terms import LEASE_S, Terms
+from .terms import Terms
 
 _UNCALLED = (
     "The ServerApp cannot call the peer of %s: %s. Flower's messages carry its orders "
@@ -102,8 +102,9 @@ class Leases:
             log(DEBUG, "The leases end, and new ones are asked for.")
             self._num_rounds = num_rounds
             self._due_at = math.inf
-            uncalled = self._uncalled.items()  # they are tried again now and then
-            self._uncalled = {id: one for id, one in uncalled if now - one[1] < LEASE_S}
+            for node_id, (_, failed_at) in list(self._uncalled.items()):
+                if now - failed_at >= self.terms.lease_s:  # it gets another try
+                    del self._uncalled[node_id]
             for node_id, lease in self._leases.items():
                 if lease.phase is not Phase.ASKED or node_id not in sites:  # else it is still new
                     lease.expire(Lease(sites[node_id]) if node_id in sites else None)
@@ -333,8 +334,10 @@ def _deliver(box: ReplyBox, data: bytes, asked: Message, is_final: bool = True) 
     except WireError as error:
         box.put_error(asked, Error(ErrorCode.UNKNOWN, f"its reply is invalid: {error}"))
         return
-    if is_final or reply.has_content():
-        box.put(reply, is_final)
+    if is_final:
+        box.put(reply)
+    elif reply.has_content():
+        box.put_interim(reply, len(data))
 
 
 def _settle_running(box: ReplyBox, lease: Lease, told: LeaseReply) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Collection, Iterable
+from dataclasses import dataclass, field
 from itertools import count
 from uuid import uuid4
 
@@ -16,12 +17,26 @@ from ...server_free.flower_internals import ErrorCode, set_message_id
 ATTRIBUTE = "_flwr_gossip_reply_box"
 """The attribute of a grid whose messages go over leases."""
 
+MAX_INTERIM_BYTES = 256 << 20
+"""Limits the unread interim replies to one message, of which a node can send any number."""
+
+_MESSAGE_BYTES = 4096
+"""The memory of a message beyond its content."""
+
 _EXPIRED = "Error: Message Unavailable - The message has expired before its reply came."
 
 
 def reply_box_of(grid: Grid) -> ReplyBox | None:
     """Return the reply box of a grid whose messages go over leases, else None."""
     return getattr(grid, "__dict__", {}).get(ATTRIBUTE)
+
+
+@dataclass(slots=True)
+class _Unread:
+    """The interim replies to one message."""
+
+    replies: list[Message] = field(default_factory=list)
+    num_bytes: int = 0
 
 
 class ReplyBox:
@@ -32,7 +47,8 @@ class ReplyBox:
         self._open: dict[str, Message] = {}  # without content; until the reply is pulled
         self._of_project: set[str] = set()
         self._replies: dict[str, Message] = {}
-        self._interim: dict[str, list[Message]] = {}
+        self._interim: dict[str, _Unread] = {}
+        self._flooded: set[str] = set()  # all their further interim replies are dropped
         self._failure: BaseException | None = None
         self._prefix = f"lease-{uuid4().hex}-"
         self._numbers = count(1)
@@ -68,16 +84,26 @@ class ReplyBox:
             self._expire([message_id])
             return message_id in self._open and message_id not in self._replies
 
-    def put(self, reply: Message, is_final: bool = True) -> None:
+    def put(self, reply: Message) -> None:
         """Keep a reply and wake its sender. One that comes too late is dropped, as in Flower."""
         asked = reply.metadata.reply_to_message_id
         with self._changed:
-            if not self.is_wanted(asked):
-                return
-            if is_final:
+            if self.is_wanted(asked):
                 self._replies[asked] = reply
-            else:
-                self._interim.setdefault(asked, []).append(reply)
+                self._changed.notify_all()
+
+    def put_interim(self, reply: Message, num_bytes: int) -> None:
+        """Keep an interim reply, unless too many are unread. The final one has it all again."""
+        asked = reply.metadata.reply_to_message_id
+        with self._changed:
+            if not self.is_wanted(asked) or asked in self._flooded:
+                return
+            unread = self._interim.setdefault(asked, _Unread())
+            unread.num_bytes += num_bytes + _MESSAGE_BYTES
+            if unread.num_bytes > MAX_INTERIM_BYTES:
+                self._flooded.add(asked)  # after a gap, rounds would be averaged without this node
+                return
+            unread.replies.append(reply)
             self._changed.notify_all()
 
     def put_error(self, asked: Message, error: Error) -> None:
@@ -109,7 +135,8 @@ class ReplyBox:
     def take_interim(self, message_ids: Iterable[str]) -> list[Message]:
         """Return the interim replies to these messages; each only once."""
         with self._changed:
-            return [reply for one in message_ids for reply in self._interim.pop(one, ())]
+            found = [self._interim.pop(one) for one in message_ids if one in self._interim]
+        return [reply for unread in found for reply in unread.replies]
 
     def forget(self, message_ids: Iterable[str]) -> None:
         """Drop all replies to these messages, and do not send those that still wait."""
@@ -131,8 +158,11 @@ class ReplyBox:
             self._changed.wait_for(has_news, timeout_s)
 
     def _close(self, message_id: str) -> None:
+        if message_id in self._of_project:  # its code knows nothing of interim replies
+            self._interim.pop(message_id, None)
         self._open.pop(message_id, None)
         self._of_project.discard(message_id)
+        self._flooded.discard(message_id)
 
     def _expire(self, message_ids: Iterable[str]) -> None:
         """Answer the messages whose time to live has passed, as the SuperLink does."""

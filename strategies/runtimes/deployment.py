@@ -15,6 +15,7 @@ from ...server_free.messages import SegmentRequest, WorkRequest
 from ...server_free.peers.types import MAX_HOLD_S
 from ...server_free.plans import Plan
 from ...server_free.reachability import targets
+from ...server_free.schedules import Chosen
 from ...server_free.support.logs import log
 from ..live.grid import open_leases
 from ..live.lease import LeaseSite
@@ -31,6 +32,9 @@ from .runtime import START_S, PeerSetup, Runtime
 
 if TYPE_CHECKING:
     from ..live.leases import Leases
+
+_LOOK_AHEAD = 1000
+"""Rounds of a plan in which the nodes that train get the initial arrays before the first one."""
 
 
 class Deployment(Runtime):
@@ -55,7 +59,7 @@ class Deployment(Runtime):
             terms = Terms(spec.timeout_s, settings.peer_timeout, length, bool(tokens))
             self._leases = open_leases(roster.grid, spec.identity, tokens, terms)
             began = time.monotonic()
-            self._hold_leases(spec, started=())
+            self._hold_leases(spec, _sure_to_work(spec, plan, roster))
             self.lease_start_s = time.monotonic() - began
         if self._relays:
             self._relays.check()
@@ -105,11 +109,11 @@ class Deployment(Runtime):
     ) -> dict[int, dict[str, Any]]:
         """Return for each node whom it probes, whom it cannot read, and its relays."""
         roster = self._roster
-        self._hold_leases(spec, started)  # also for the nodes that have joined or returned
+        starting = sorted(set(nodes) - started)
+        self._hold_leases(spec, starting)  # also for the nodes that have joined or returned
         if isinstance(order, SegmentOrder):
             self._num_orders += 1
         relaying = roster.connections.relays(roster.live)
-        starting = sorted(set(nodes) - started)
         found = {}
         for node in nodes:
             fields = roster.connections.request_fields(node, relaying)
@@ -141,12 +145,12 @@ class Deployment(Runtime):
             log(WARNING, text, request.last, one_line(error))
             return None
 
-    def _hold_leases(self, spec: RunSpec, started: Collection[int]) -> None:
-        """Give leases to the nodes that have none; the ``started`` ones have the initial arrays."""
+    def _hold_leases(self, spec: RunSpec, starting: Collection[int]) -> None:
+        """Give leases to the nodes that have none, with the initial arrays if they are starting."""
         if self._leases is None:
             return
         members, sites = self._roster.members, self._sites()
-        for node in self._roster.live.difference(started):
+        for node in self._roster.live.intersection(starting):
             node_id = members[node].node_id
             sites[node_id] = sites[node_id]._replace(initial=spec.initial.shared)
         self._leases.hold(sites, [members[node].node_id for node in self._roster.removed])
@@ -215,6 +219,20 @@ def can_lease(roster: Roster) -> bool:
     here = socket.gethostname(), os.getpid()
     replies = [member.join_reply for member in roster.members]
     return not any(one.simulated or (one.host, one.process) == here for one in replies)
+
+
+def _sure_to_work(spec: RunSpec, plan: Plan, roster: Roster) -> set[int]:
+    """Return the nodes that will need the initial arrays, as far as is known before a run.
+
+    Any other node gets them with its first order, if it ever has one.
+    """
+    if not plan.has_idle_nodes:
+        return roster.live
+    if isinstance(plan.schedule, Chosen):
+        return set()
+    rounds = range(spec.resumed + 1, plan.num_rounds + 1)[:_LOOK_AHEAD]
+    active = {node for round in rounds for node in plan.active(round)}
+    return active | roster.evaluating if spec.settings.fraction_evaluate == 1 else active
 
 
 def _start_s(spec: RunSpec) -> float:

@@ -8,7 +8,7 @@ import time
 import weakref
 from collections import Counter
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
@@ -16,6 +16,7 @@ import numpy as np
 import pytest
 from flwr.app import ArrayRecord, ConfigRecord, Context, Error, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
+from flwr.serverapp.strategy import FedAvg
 
 from common.apps import (
     TIMEOUT_S,
@@ -36,8 +37,8 @@ from flwr_gossip.server_free.flower_internals import ErrorCode
 from flwr_gossip.server_free.messages import INITIAL_RECORD, RECORD
 from flwr_gossip.server_free.peers.orders import lines
 from flwr_gossip.server_free.simulation import InProcessGrid
-from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
-from flwr_gossip.strategies.live import gate, terms
+from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
+from flwr_gossip.strategies.live import gate, reply_box, terms
 from flwr_gossip.strategies.nodes.joining import assemble
 from flwr_gossip.strategies.nodes.pending_messages import PendingMessages
 
@@ -138,6 +139,34 @@ def test_the_initial_arrays_come_with_the_lease_and_are_not_kept(monkeypatch) ->
     np.testing.assert_array_equal(result.arrays.to_numpy_ndarrays(), [model])
     assert 0 < max(sizes) < 10_000
     assert result.traffic.bytes_through_server > 2 * model.nbytes
+
+
+@pytest.mark.slow_but_first
+@pytest.mark.parametrize("is_chosen", [False, True])
+def test_a_node_that_stays_idle_gets_no_initial_arrays(is_chosen: bool, monkeypatch) -> None:
+    sizes, app = order_sizes(monkeypatch), ClientApp(mods=[gossip_mod])
+
+    @app.train()
+    def unchanged(msg: Message, ctxt: Context) -> Message:
+        metrics = MetricRecord({"num-examples": 1})
+        content = RecordDict({"arrays": msg.content["arrays"], "metrics": metrics})
+        return Message(content, reply_to=msg)
+
+    class Watching(Flower):
+        def call(self, message: Message) -> Message:
+            attached.append(INITIAL_RECORD in message.content)
+            return super().call(message)
+
+    attached: list[bool] = []
+    model = np.arange(10_000.0)
+    strategy: Any = Teleportation(1, "alone", fraction_evaluate=0.0)
+    if is_chosen:
+        strategy = serverless(FedAvg(0.1, fraction_evaluate=0.0, min_train_nodes=1))
+    with deployment(app, kind=Watching) as grid:
+        result = strategy.start(grid, ArrayRecord([model]), 1, TIMEOUT_S)
+    np.testing.assert_array_equal(result.arrays.to_numpy_ndarrays(), [model])
+    in_orders = sum(size > model.nbytes for size in sizes)
+    assert (sum(attached), in_orders) == ((0, 1) if is_chosen else (1, 0))
 
 
 def test_messages_of_the_project_reach_its_functions_with_their_mods_and_context() -> None:
@@ -244,6 +273,25 @@ def test_interim_replies_come_before_the_reply_and_only_over_a_lease() -> None:
         assert ask() == [[False, False]]
 
 
+def test_unread_interim_replies_are_bounded_and_have_no_gap() -> None:
+    box = reply_box.ReplyBox()
+    with InProcessGrid(quadratic_app(), 1) as grid:
+        ours, theirs = asked = [query(*grid.get_node_ids()) for _ in range(2)]
+        ids = list(grid.push_messages(asked))
+        for message in asked:
+            box.add(message, is_of_project=message is theirs)
+        reply = Message(RecordDict(), reply_to=ours)
+        for _ in range(9):
+            box.put_interim(reply, reply_box.MAX_INTERIM_BYTES // 4)
+        assert box.take_interim(ids) == [reply] * 3
+        box.put_interim(reply, 1)
+        box.put_interim(Message(RecordDict(), reply_to=theirs), 1)
+        for message in asked:
+            box.put(Message(RecordDict(), reply_to=message))
+    assert len(box.take(ids)) == 2
+    assert box.take_interim(ids) == []
+
+
 def test_a_client_keeps_no_message_alive() -> None:
     app, kept = quadratic_app(), []
 
@@ -298,6 +346,15 @@ def test_flower_carries_the_orders_of_a_node_that_cannot_be_called(caplog) -> No
     (warning,) = (one.getMessage() for one in caplog.records if one.levelname == "WARNING")
     assert warning.startswith("The ServerApp cannot call the peer of node 1 (partition-id 1): at ")
     assert "start 'flwr-gossip relay'" in warning
+
+
+@pytest.mark.slow
+def test_a_node_that_could_not_be_called_is_tried_again_after_a_lease(monkeypatch) -> None:
+    monkeypatch.setattr(terms, "LEASE_S", 0.0)
+    with deployment(quadratic_app()) as grid, ExitStack() as outage:
+        outage.enter_context(unreachable_server(grid.hosts[1:]))
+        assert_exact(train(grid, meanwhile=outage.close))
+    assert grid.carried[1] == {JOIN: 1, LEASE: 2, SEGMENT: 1}
 
 
 @pytest.mark.slow
@@ -483,6 +540,36 @@ def test_two_runs_that_hold_one_site_each_take_turns(monkeypatch, caplog) -> Non
                 assert_exact(result)
     assert "The other nodes are released, and asked again." in caplog.text
     assert "without waiting for" not in caplog.text
+
+
+@pytest.mark.slow
+def test_a_second_run_gets_its_turn_between_the_leases_of_the_first() -> None:
+    supernodes = [ThreadPoolExecutor(1) for _ in range(2)]  # one message at a time, oldest first
+    second: list[Future[GossipResult]] = []
+
+    class Shared(Flower):
+        def call(self, message: Message) -> Message:
+            node = self.ids.index(message.metadata.dst_node_id)
+            return supernodes[node].submit(super().call, message).result()
+
+    def is_second_done(round: int, result: GossipResult) -> bool:
+        if round == 1:
+            second.append(pool.submit(train, grids[1]))
+        return second[0].done()
+
+    with ExitStack() as stack:
+        for one in supernodes:
+            stack.enter_context(one)
+        hosts = stack.enter_context(peers(2))
+        grids = [stack.enter_context(Shared(quadratic_app(), 2, **over_grpc(hosts))) for _ in "ab"]
+        pool = stack.enter_context(ThreadPoolExecutor(1))
+        strategy = Gossip("complete", rounds_per_message=1, evaluate_every=1, fraction_evaluate=0.0)
+        first = strategy.start(
+            grids[0], initial("float64"), 200, TIMEOUT_S, should_stop=is_second_done
+        )
+    assert 1 < first.plan.num_rounds < 200
+    assert_exact(first, first.plan.num_rounds)
+    assert_exact(second[0].result())
 
 
 def test_the_wait_for_a_lease_counts_toward_no_timeout(monkeypatch) -> None:
