@@ -113,6 +113,11 @@ class Project:
             }
             return Message(RecordDict(records), reply_to=message)
 
+        @app.train("unasked")
+        def train_unasked(message, context):
+            return Message(RecordDict({"arrays": ArrayRecord(self.initial)}), reply_to=message)
+
+        @app.train("size")
         @app.query()
         def query(message, context):
             about = MetricRecord({"size": SIZES[context.node_config["partition-id"] % 6]})

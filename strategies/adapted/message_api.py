@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass, field
@@ -64,6 +64,8 @@ class MessageApiStrategy(Facade):
                 "with round 1. Leave resume out, or move that code to evaluate_fn or on_round."
             )
         start = dict(given, should_stop=should_stop, on_round=on_round)
+        if driven.strategy.settings.rehearsal and not _takes_flowers_arguments(evaluate_fn):
+            start["evaluate_fn"] = None  # only the strategy's own start knows how to call it
         if isinstance(strategy, FedProx):  # for a rehearsal and for training alone
             mu = {"proximal-mu": strategy.proximal_mu}
             start["train_config"] = ConfigRecord({**(given.get("train_config") or {}), **mu})
@@ -81,10 +83,7 @@ class MessageApiStrategy(Facade):
             driven.open(real, content, methods, **start)
             if not driven.is_open:
                 return driven.close()
-            theirs = strategy.start(
-                *(swaps.get(id(value), value) for value in args),
-                **{name: swaps.get(id(value), value) for name, value in kwargs.items()},
-            )
+            theirs = _call_with(swaps, strategy.start, args, kwargs)
             has_own = isinstance(theirs, Result) and "start" in traits.overridden and theirs.arrays
         result = driven.close(content_of(theirs.arrays) if has_own else None)
         if type(theirs) is not Result:
@@ -114,6 +113,17 @@ def _has_own_should_stop(strategy: Strategy) -> bool:
     """Return whether a ``start`` of the project has that argument, and so calls it itself."""
     is_own = type(strategy).start is not Strategy.start
     return is_own and "should_stop" in signature(strategy.start).parameters
+
+
+def _takes_flowers_arguments(evaluate_fn: Any) -> bool:
+    """Return whether a function can be called with a round and a model."""
+    try:
+        signature(evaluate_fn).bind(0, ArrayRecord())
+    except TypeError:
+        return False
+    except ValueError:  # a builtin has no signature
+        pass
+    return True
 
 
 def _arguments(strategy: Strategy, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
@@ -146,22 +156,46 @@ def _with_content(arrays: ArrayRecord, content: Any) -> ArrayRecord:
     return arrays if content is content_of(arrays) else record_with(content)
 
 
-@dataclass(frozen=True, slots=True)
 class _ServerEvaluation:
-    """Calls an ``evaluate_fn`` when it is due, and records its metrics."""
+    """Calls an ``evaluate_fn`` when it is due, and records its metrics.
 
-    driven: DrivenRun
-    grid: StrategyGrid
-    function: EvaluateFn
+    A ``start`` of the project may give it any arguments, and count its rounds in any way. So the
+    round is that of the latest training.
+    """
 
-    def __call__(self, server_round: int, arrays: ArrayRecord) -> MetricRecord | None:
-        driven, round = self.driven, self.grid.round_of(server_round)
+    __slots__ = ("__wrapped__", "_driven", "_grid")
+
+    def __init__(self, driven: DrivenRun, grid: StrategyGrid, function: EvaluateFn) -> None:
+        self._driven = driven
+        self._grid = grid
+        self.__wrapped__ = function
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(object.__getattribute__(self, "__wrapped__"), name)
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        driven, round = self._driven, self._grid.latest_round
         if not driven.is_due(round, evaluating=True):
             return None
-        metrics = self.function(server_round, _handed(driven, arrays))
+        models = [one for one in (*args, *kwargs.values()) if isinstance(one, ArrayRecord)]
+        swaps = {id(one): _handed(driven, one) for one in models[:1]}
+        metrics = _call_with(swaps, self.__wrapped__, args, kwargs)
         if metrics is not None:
             driven.add_server_metrics(round, metrics)
         return metrics
+
+
+def _call_with(
+    swaps: Mapping[int, object],
+    function: Callable[..., Any],
+    args: tuple[Any, ...],
+    kwargs: dict[str, Any],
+) -> Any:
+    """Call a function with other values for the arguments whose ids are in ``swaps``."""
+    return function(
+        *(swaps.get(id(value), value) for value in args),
+        **{name: swaps.get(id(value), value) for name, value in kwargs.items()},
+    )
 
 
 class _Ended(BaseException):

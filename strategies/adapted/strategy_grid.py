@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from math import inf
-from typing import Any
+from typing import Any, NoReturn
 from uuid import uuid4
 
 from flwr.app import ArrayRecord, ConfigRecord, Error, Message, MessageType, RecordDict
@@ -27,6 +27,7 @@ class StrategyGrid:
         self._driven = run
         self._grid = grid
         self._next_round = 0  # that of the next train messages, if Flower's loop has said so
+        self.latest_round = 0  # the last one that was asked for, even if it was not due
         self._has_flowers_loop = False
         self._rounds_before = 0  # those of earlier loops in the same start
         self._pulled: dict[str, Message] = {}  # replies that wait for pull_messages
@@ -63,7 +64,7 @@ class StrategyGrid:
         others = [one for one in messages if not _kind(one)]
         replies = [reply for _, reply in self._answered(messages, timeout) if reply]
         if others:
-            replies += self._grid.send_and_receive(others, timeout=timeout)
+            replies += self._checked(self._grid.send_and_receive(others, timeout=timeout))
         return replies
 
     def push_messages(self, messages: Iterable[Message]) -> list[str]:
@@ -91,8 +92,21 @@ class StrategyGrid:
         others = [one for one in ids if one not in self._pulled]
         replies = [self._pulled.pop(one) for one in ids if one in self._pulled]
         if wanted is None and not replies:
-            return list(self._grid.pull_messages())  # type: ignore[call-arg]
-        return [*replies, *(self._grid.pull_messages(others) if others else ())]
+            return self._checked(self._grid.pull_messages())  # type: ignore[call-arg]
+        return replies + self._checked(self._grid.pull_messages(others) if others else ())
+
+    def _checked(self, replies: Iterable[Message]) -> list[Message]:
+        """Return the replies to messages that were passed on, unless these were a training."""
+        replies = list(replies)
+        for reply in replies:
+            is_train = reply.metadata.message_type.partition(".")[0] == MessageType.TRAIN
+            if is_train and reply.has_content() and reply.content.array_records:
+                self._refuse_without_model()
+        return replies
+
+    def _refuse_without_model(self) -> NoReturn:
+        remedy = "The nodes train a model that is sent to them: add an ArrayRecord."
+        self._driven.refusals.refuse("sends no model", self._driven.round + 1, remedy)
 
     def _answered(
         self, messages: list[Message], timeout: float | None
@@ -112,6 +126,7 @@ class StrategyGrid:
         is_round = train or self._next_round > driven.round
         if is_round:
             driven.reach(round)
+            self.latest_round = round
         if is_round and driven.is_due(round):
             replies += driven.train(round, self._sent(train), _deadline(train, timeout))
         else:
@@ -127,8 +142,7 @@ class StrategyGrid:
             content, metadata = message.content, message.metadata
             key = model_key(content, settings.arrayrecord_key)
             if key is None:
-                remedy = "The nodes train a model that is sent to them: add an ArrayRecord."
-                self._driven.refusals.refuse("sends no model", self._driven.round + 1, remedy)
+                self._refuse_without_model()
             records = RecordDict({name: one for name, one in content.items() if name != key})
             configs = [name for name, one in records.items() if isinstance(one, ConfigRecord)]
             is_usual = settings.configrecord_key in configs or not configs
@@ -148,10 +162,12 @@ def model_key(content: RecordDict, usual: str) -> str | None:
 
 def _kind(message: Message) -> str:
     """Return "train" or "evaluate"; "" for a message that has nothing to do with the model."""
-    kind = message.metadata.message_type.partition(".")[0]
-    if kind == MessageType.EVALUATE and model_key(message.content, "") is not None:
+    kind, _, action = message.metadata.message_type.partition(".")
+    if kind == MessageType.TRAIN and not action:
         return kind
-    return kind if kind == MessageType.TRAIN else ""
+    # Projects also name actions such as "train.statistics" that only ask the nodes something.
+    has_model = model_key(message.content, "") is not None
+    return kind if has_model and kind in (MessageType.TRAIN, MessageType.EVALUATE) else ""
 
 
 def _deadline(messages: list[Message], timeout: float | None) -> float:
