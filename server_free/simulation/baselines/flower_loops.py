@@ -5,7 +5,7 @@ On a grid that needs neither, each wrapper passes the call on.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from functools import partial, wraps
@@ -157,9 +157,10 @@ def _polls(start: Callable[..., Any]) -> bool:
 
 def _recorded_evaluation(evaluate_fn: EvaluateFn, recorder: ServerRecorder) -> EvaluateFn:
     @wraps(evaluate_fn)
-    def evaluate(server_round: int, arrays: ArrayRecord) -> MetricRecord | None:
-        metrics = evaluate_fn(server_round, arrays)
-        if metrics is not None:
+    def evaluate(*args: Any, **kwargs: Any) -> Any:
+        metrics = evaluate_fn(*args, **kwargs)  # a start of the project may pass anything
+        if isinstance(metrics, Mapping):
+            server_round = args[0] if args and type(args[0]) is int else None
             recorder.evaluated(server_round, dict(metrics), ends_round=True)
         return metrics
 

@@ -47,7 +47,7 @@ class ServerRecorder:
             for reply in replies:
                 self._rows.received(reply)
 
-    def evaluated(self, server_round: int, metrics: Metrics, ends_round: bool) -> None:
+    def evaluated(self, server_round: int | None, metrics: Metrics, ends_round: bool) -> None:
         """Record the server's evaluation. In the old API, that of the nodes is still to come."""
         self._rows.evaluated(server_round, metrics)
         if ends_round:

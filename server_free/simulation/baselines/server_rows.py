@@ -109,9 +109,10 @@ class ServerRows:
         else:
             self._round.metrics.setdefault(kind, {})[node] = metrics
 
-    def evaluated(self, server_round: int, metrics: Metrics) -> None:
-        """Note the server's evaluation."""
-        row = ServerEvaluationRow(server_round, self._seconds(), metrics, self._simulated())
+    def evaluated(self, server_round: int | None, metrics: Metrics) -> None:
+        """Note the server's evaluation; without a round, as that of the latest messages."""
+        number = self._round.number if server_round is None else server_round
+        row = ServerEvaluationRow(number, self._seconds(), metrics, self._simulated())
         self._round.on_server.append(row)
 
     def mean_trained(self) -> int:

@@ -256,6 +256,22 @@ def test_rounds_are_counted_if_the_strategy_does_not_tell_them(runs: Path) -> No
     assert run.evaluations[-1].metrics == {"loss": 0.5, "loss-min": 0.5, "loss-max": 0.5}
 
 
+def test_a_start_of_the_project_may_call_evaluate_fn_in_any_way(runs: Path) -> None:
+    class Calling(FedAvg):
+        def start(self, grid: Grid, arrays: ArrayRecord, evaluate_fn: Any) -> Any:  # type: ignore[override]
+            first = evaluate_fn(0, arrays, 2.0)
+            grid.send_and_receive(self.configure_train(1, arrays, ConfigRecord(), grid))
+            return first, evaluate_fn(model=arrays, scale=3.0), evaluate_fn(scale=None)
+
+    def scaled(step: int = 0, model: Any = None, scale: float | None = None) -> Any:
+        return {"scale": scale} if scale else 0.25
+
+    found = simulated(lambda grid: Calling().start(grid, initial(), evaluate_fn=scaled))
+    assert found == ({"scale": 2.0}, {"scale": 3.0}, 0.25)
+    rows = only_run(runs).server_evaluations
+    assert [(row.round, row.metrics) for row in rows] == [(0, {"scale": 2.0}), (1, {"scale": 3.0})]
+
+
 def test_strategies_of_this_package_are_recorded_once(runs: Path) -> None:
     before = Strategy.start, OwnStart.start, Gossip.start
     simulated(lambda grid: Gossip("ring").start(grid, initial(), 1))
