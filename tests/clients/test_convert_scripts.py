@@ -142,6 +142,17 @@ fl.simulation.start_simulation(**arguments)"""
     assert bool(plan_conversion(write(tmp_path, {"main.py": script})).obstacles) == is_refused
 
 
+@pytest.mark.parametrize("folder", ["archive/v1", "Old", "_legacy"])
+def test_a_retired_copy_is_not_the_main_server(tmp_path, folder):
+    files = {f"{folder}/run.sh": "python server.py &\n" + "python client.py &\n" * 2}
+    for place in (folder, "training"):
+        files |= {f"{place}/server.py": SERVER, f"{place}/client.py": CLIENT}
+    project = write(tmp_path / "backup", files)
+    assert config_of(project)["server-command"] == "training/server.py"
+    assert config_of(project)["client-command"] == "training/client.py"
+    assert f"--server chooses another: {folder}/server.py" in str(plan_conversion(project).notes)
+
+
 def at_port(text, port):
     return text.replace("start_server(", f"start_server(server_address='[::]:{port}'").replace(
         "client=None", f"client=None, server_address='localhost:{port}'"

@@ -25,6 +25,7 @@ _STARTS = {
 _NUMBER = re.compile(r"[_-]?(\d+|(?<=[_-])[A-Za-z]\b|(?<=[a-z])[A-Z]\b)")
 # The word before a number that counts sites, and not versions or experiments.
 _NUMBERED = re.compile(rf"(?i).*({SITE})(s/)?|(.*[/_-])?[a-uw-z]")
+_RETIRED = re.compile(r"(?i)_*(archived?|archives|backups?|deprecated|legacy|obsolete|old)_*")
 
 Roles = Mapping[Path, set[str]]
 """Script -> what it starts: "server", "simulation" or "client"."""
@@ -135,6 +136,7 @@ def likeliest_servers(
             path in with_named,
             sum(_nearness(path, client) for client in clients),
             bool(wanted_ports and wanted_ports & ports(path)),
+            -sum(bool(_RETIRED.fullmatch(name)) for name in path.parts),
             is_shown or not own >= {"server", "client"},  # else it may only launch the others
             is_shown or "simulation" in own or bool(own_clients(path, roles)),
             path in in_programs,
