@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import secrets
 import threading
 import time
@@ -23,6 +24,9 @@ from ..tunnel.connection import race
 from .invitation import Invitation
 from .stream import Content, Parcel, Stream
 from .stripes import decode_stripes
+
+_SWEEP_S = 0.1
+"""Seconds between two looks at the stripes behind the one that is awaited."""
 
 
 class LeaseEnded(PeerError):
@@ -259,7 +263,7 @@ class _StripedOrder:
 
     def __init__(self, order: Parcel, local: str, return_s: float) -> None:
         self._number = order.number
-        self._stripes: list[bytes] = []
+        self._stripes: dict[Desk, bytes] = {}
         self.desks: list[Desk] = []
         try:
             for invitation in decode_stripes(order.data):
@@ -269,14 +273,21 @@ class _StripedOrder:
             raise
 
     def take(self, timeout_s: float | None) -> tuple[int, bytes] | None:
-        """Return the whole order, or None if the next stripe does not arrive in time."""
-        for desk in self.desks[len(self._stripes) :]:
-            stripe = desk._next_parcel(timeout_s)
-            if stripe is None:
+        """Return the whole order, or None if it is not complete in time."""
+        ends = time.monotonic() + (math.inf if timeout_s is None else timeout_s)
+        while True:
+            missing = [desk for desk in self.desks if desk not in self._stripes]
+            if not missing:
+                return self._number, b"".join(self._stripes[desk] for desk in self.desks)
+            # In any order: if a proxy limits the connections, the first may wait for the others.
+            wait_s = min(_SWEEP_S, ends - time.monotonic())
+            for desk in missing:
+                stripe = desk._next_parcel(wait_s if desk is missing[0] else 0.0)
+                if stripe is not None:
+                    self._stripes[desk] = stripe.data
+                    desk.close(0.0)  # its peer tells the ServerApp
+            if time.monotonic() >= ends and len(self._stripes) < len(self.desks):
                 return None
-            self._stripes.append(stripe.data)
-            desk.close(0.0)  # its peer tells the ServerApp
-        return self._number, b"".join(self._stripes)
 
     def close(self) -> None:
         """Leave all desks."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import subprocess
 import sys
@@ -199,6 +200,23 @@ def test_a_large_order_takes_several_connections_and_keeps_its_place(
     with lines._changed:
         assert lines._changed.wait_for(lambda: len(lines._unfinished) == 1, LONGEST_S)
     assert (lines._stripes, lines.receive(0)) == ({}, None)
+
+
+@pytest.mark.usefixtures("far")
+@pytest.mark.slow_but_first
+def test_stripes_arrive_if_the_first_must_wait_for_the_connections_of_the_others(
+    stack: ExitStack, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def one_at_a_time(self: line.OrderLine, ways: ways.Ways) -> None:
+        while self is not list(lines._stripes)[-1]:
+            await asyncio.sleep(0.01)
+        await run(self, ways)
+
+    run = line.OrderLine.run
+    lines, desk = open_line(stack, stack.enter_context(PeerHost()))
+    monkeypatch.setattr(line.OrderLine, "run", one_at_a_time)
+    lines.send(NODE, LARGE)
+    assert desk.next(LONGEST_S) == (1, LARGE)
 
 
 @pytest.mark.slow
