@@ -34,7 +34,7 @@ class Gate:
 
     awaited: set[int]
     longest_s: float
-    """The limit for all waits together, from the first lease that has begun."""
+    """The limit for all waits together in which the run holds some of its leases."""
     deadline: float
     """The time at which the wait ends even if none has."""
     transfer_s: float = 0.0
@@ -42,7 +42,8 @@ class Gate:
     opened: threading.Event = field(default_factory=threading.Event)
     _patience_s: float = field(default_factory=lambda: PATIENCE_S)
     _release_at: float | None = None
-    _give_up_at: float | None = None
+    _held_s: float = 0.0
+    _held_at: float | None = None  # the time of the previous step, if a lease had begun then
     # Not the global generator: the project's strategy samples with it, and two runs may seed alike.
     _random: random.Random = field(default_factory=random.SystemRandom)
 
@@ -52,14 +53,17 @@ class Gate:
             return GateStep.OPEN
         if now >= self.deadline:
             return GateStep.GIVE_UP
-        if not num_begun:  # this run is in nobody's way
+        if not num_begun:  # this run is in nobody's way, and another one may have its turn
+            self._held_at = None
+            self._release_at = None
             return GateStep.WAIT
-        if self._give_up_at is None:
-            self._give_up_at = now + self.longest_s
+        if self._held_at is not None:
+            self._held_s += now - self._held_at
+        self._held_at = now
         if self._release_at is None:
             patience_s = self._patience_s * self._random.uniform(1.0, 2.0)
             self._release_at = now + self.transfer_s + patience_s
-        if now >= self._give_up_at:
+        if self._held_s >= self.longest_s:
             return GateStep.GIVE_UP
         if now < self._release_at:
             return GateStep.WAIT

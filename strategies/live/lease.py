@@ -36,7 +36,7 @@ class LeaseSite(NamedTuple):
         address = parse_host_port(self.join_reply.peer, "the address of a peer")
         try:
             socket.create_connection((address.host, address.port), timeout_s).close()
-        except OSError:
+        except (OSError, UnicodeError):  # the latter for a name that no host can have
             return True
         return False
 
@@ -104,6 +104,16 @@ class Lease:
     def is_changing(self) -> bool:
         """True if a reply of Flower may come at any moment."""
         return self.phase is not Phase.LIVE
+
+    @property
+    def has_answered(self) -> bool:
+        """True if the node has answered a message of this lease."""
+        return self.num_sent > (1 if self.running else 0)
+
+    def goes_on_with(self, site: LeaseSite) -> bool:
+        """Return whether further messages would reach the peer of ``site`` over a lease."""
+        following = self.successor if self.is_expired else self
+        return following is not None and following.site.peer == site.peer
 
     def expire(self, successor: Lease | None) -> None:
         """End the lease after the running message."""

@@ -18,17 +18,12 @@ from ...server_free.leases.lease_messages import LeaseReply
 from ...server_free.messages import MAX_COUNT, MAX_TEXT, RECORD, read
 from ...server_free.peers.orders.lines import AtDesk, DeskReport, Gone, Lines
 from ...server_free.peers.orders.ways import PeerAddress
-from ...server_free.support.logs import WaitLog, brief, listed, log, warn_once
+from ...server_free.support.logs import WaitLog, brief, listed, log
+from .fallbacks import Fallbacks
 from .gate import Gate, GateStep
 from .lease import Lease, LeaseSite, PackedMessage, Phase
 from .reply_box import ReplyBox
 from .terms import Terms
-
-_UNCALLED = (
-    "The ServerApp cannot call the peer of %s: %s. Flower's messages carry its orders "
-    "instead, which takes several seconds for each. Let the ServerApp's machine reach that port, "
-    "or start 'flwr-gossip relay' and give the strategy relay=\"HOST:PORT\"."
-)
 
 _LOOK_S = 2.0
 """Seconds between two looks at the sites whose leases are missing."""
@@ -50,16 +45,15 @@ class Leases:
     terms: Terms
     changed: threading.Event = field(default_factory=threading.Event)
     """Set when there is something to send through Flower, or to expect from it."""
+    fallbacks: Fallbacks = field(default_factory=Fallbacks)
     _lock: threading.RLock = field(default_factory=threading.RLock)
     _leases: dict[int, Lease] = field(default_factory=dict)
     _gate: Gate | None = None
-    _has_begun: bool = False
+    _needs_gate: bool = True  # the next leases are new for all nodes
     _due_at: float = math.inf
+    _used_at: float = 0.0  # the latest time at which the run had an order for the nodes
     _num_rounds: int = 0  # of the current leases
     _for_flower: list[PackedMessage] = field(default_factory=list)
-    _uncalled: dict[int, tuple[LeaseSite, float]] = field(default_factory=dict)  # with the time
-    _cut: set[int] = field(default_factory=set)  # their next message goes through Flower
-    _logged: set[str] = field(default_factory=set)
 
     # ----- called by the run
 
@@ -80,39 +74,32 @@ class Leases:
                 elif node_id in removed:
                     other.expire(None)
             for node_id, site in sites.items():
+                self.fallbacks.retry_if_moved(node_id, site)
                 lease = self._leases.get(node_id)
-                if lease is None and self._may_lease(node_id, site):
+                if lease is None and self.fallbacks.allows_lease(node_id):
                     self._leases[node_id] = Lease(site)
                     self.changed.set()
-                elif lease is not None and (lease.successor or lease).site.peer != site.peer:
+                elif lease is not None and not lease.goes_on_with(site):
                     lease.expire(Lease(site))
-            if not self._has_begun:
-                self._has_begun = True
-                self._gate = _gate_for(sites, self.terms)
+            if self._needs_gate:
+                self._needs_gate = False
+                # A node that still works on an earlier message follows when it is done.
+                busy = {node_id for node_id, lease in self._leases.items() if lease.running}
+                awaited = {node_id: site for node_id, site in sites.items() if node_id not in busy}
+                self._gate = _gate_for(awaited, self.terms)
+            self._used_at = time.monotonic()
             self._advance()
 
     def begin_rounds(self, num_rounds: int, sites: Mapping[int, LeaseSite]) -> None:
         """Renew all leases before these rounds, if that is due; only ``sites`` get a new one."""
         with self._lock:
-            now, most = time.monotonic(), self.terms.num_rounds or math.inf
-            is_new = self._num_rounds == 0
+            has_too_many = self._num_rounds + num_rounds > (self.terms.num_rounds or math.inf)
+            is_due = has_too_many or time.monotonic() >= self._due_at
+            if is_due and self._num_rounds:  # new leases serve at least one segment
+                log(DEBUG, "The leases end, and new ones are asked for.")
+                self._expire_all()
+                self.hold(sites)
             self._num_rounds += num_rounds
-            if is_new or (now < self._due_at and self._num_rounds <= most):
-                return
-            log(DEBUG, "The leases end, and new ones are asked for.")
-            self._num_rounds = num_rounds
-            self._due_at = math.inf
-            for node_id, (_, failed_at) in list(self._uncalled.items()):
-                if now - failed_at >= self.terms.lease_s:  # it gets another try
-                    del self._uncalled[node_id]
-            for node_id, lease in self._leases.items():
-                if lease.phase is not Phase.ASKED or node_id not in sites:  # else it is still new
-                    lease.expire(Lease(sites[node_id]) if node_id in sites else None)
-            # A node that still works on an earlier message follows when it is done.
-            busy = {node_id for node_id, lease in self._leases.items() if lease.running}
-            awaited = {node_id: site for node_id, site in sites.items() if node_id not in busy}
-            self._gate = _gate_for(awaited, self.terms)
-            self.hold(sites)
 
     def wait_for_turn(self) -> None:
         """Wait until the leases have begun, so that this time counts toward no order's timeout."""
@@ -138,8 +125,8 @@ class Leases:
     def accept(self, node_id: int) -> bool:
         """Return whether a message for this node goes over its lease."""
         with self._lock:
-            self._cut.discard(node_id)
-            return node_id in self._leases
+            self.fallbacks.add_message(node_id)
+            return self.has_lease(node_id)
 
     def send(self, parcel: PackedMessage) -> None:
         """Send a message for which :meth:`accept` was true; its reply comes to the reply box."""
@@ -153,10 +140,10 @@ class Leases:
                 self._for_flower.append(parcel)
                 self.changed.set()
 
-    def is_live(self, node_id: int) -> bool:
-        """Return whether the node has a lease, or will have one for its next message."""
+    def has_lease(self, node_id: int) -> bool:
+        """Return whether the node has a lease now, which may still be starting."""
         with self._lock:
-            return node_id not in self._uncalled and node_id not in self._cut
+            return node_id in self._leases
 
     @property
     def left_s(self) -> float:
@@ -189,6 +176,7 @@ class Leases:
     def for_flower(self) -> tuple[list[Message], list[PackedMessage]]:
         """Return the messages that begin leases now, and those that take Flower's way after all."""
         with self._lock:
+            self._release_if_unused()
             self._advance()
             now, requests = time.monotonic(), []
             for node_id, lease in self._leases.items():
@@ -208,6 +196,8 @@ class Leases:
                 lease.phase = Phase.LIVE
                 self._advance()
             elif isinstance(event, Gone):  # Flower's reply will say why
+                if event.crashed:  # that may take a minute, in which further orders are written
+                    self.fallbacks.add_crash(event.node)
                 self._hang_up(event.node, lease)
             elif lease.running and event.number == lease.num_sent:
                 asked = lease.running.bare
@@ -226,29 +216,45 @@ class Leases:
             problem = self.lines.problem(node_id) if lease.phase is Phase.ASKED else ""
             self.lines.end(node_id)
             if reply.has_error():
+                self.fallbacks.add_crash(node_id)
+                if reply.error.code == ErrorCode.CLIENT_APP_CRASHED and lease.has_answered:
+                    self.fallbacks.log_crash(lease.site)
                 _pass_on_error(self.box, lease, reply.error)
                 self._remove(node_id, lease.successor)
                 return
             told = _read_reply(reply)
             _settle_running(self.box, lease, told)
             if told.ending == "uncalled":
-                self._uncalled[node_id] = lease.site, time.monotonic()
-                name = lease.site.name
-                why = brief(told.reason or problem or "no answer", MAX_TEXT)
-                if not lease.is_expired or lease.successor:
-                    warn_once(self._logged, name, _UNCALLED, name, why)
+                self.fallbacks.add_uncalled(node_id, lease.site)
+                if not lease.is_expired or lease.successor:  # else it was not needed any more
+                    self.fallbacks.log_uncalled(lease.site, told.reason or problem)
             elif told.ending == "cut":
-                log(DEBUG, "The lease of %s has ended: %s", lease.site.name, brief(told.reason))
-                if not lease.waiting:  # if its peer is gone, a new lease would only delay the error
-                    self._cut.add(node_id)
+                self.fallbacks.log_cut(lease.site, told.reason)
+                if not lease.waiting:
+                    self.fallbacks.add_cut(node_id)
             self._remove(node_id, lease.successor if told.ending == "told" else None)
 
     # ----- with the lock held
 
-    def _may_lease(self, node_id: int, site: LeaseSite) -> bool:
-        if node_id in self._uncalled and self._uncalled[node_id][0].peer != site.peer:
-            del self._uncalled[node_id]
-        return self.is_live(node_id)
+    def _expire_all(self) -> None:
+        """Let the leases end, so that the next :meth:`hold` asks for new ones together."""
+        for lease in self._leases.values():
+            if lease.phase is not Phase.ASKED:  # else it is still new
+                lease.expire(None)
+        self.fallbacks.retry_older(self.terms.lease_s)
+        self._needs_gate = True
+        self._due_at = math.inf
+        self._num_rounds = 0
+
+    def _release_if_unused(self) -> None:
+        """End overdue leases while the project's code waits, perhaps for another run to end."""
+        now = time.monotonic()
+        running = {lease.running.id for lease in self._leases.values() if lease.running}
+        if running - self.box.ids_of_project():
+            self._used_at = now
+        elif now >= max(self._due_at, self._used_at + self.terms.unused_s):
+            log(DEBUG, "The leases end, since the run has no order for its nodes.")
+            self._expire_all()
 
     def _advance(self) -> None:
         if self._gate:

@@ -8,6 +8,9 @@ LEASE_S = 600.0
 """Seconds after which the leases end, so that other runs get their turn, and Flower saves each
 node's ``Context.state``. New ones cost 6 to 10 s."""
 
+UNUSED_S = 60.0
+"""Seconds without an order after which leases that are due end, without new ones."""
+
 CALL_S = 10.0
 """Seconds for which a client waits for the first call, unless ``peer_timeout`` is more."""
 
@@ -26,6 +29,11 @@ class Terms:
     def lease_s(self) -> float:
         """The length of a lease."""
         return LEASE_S
+
+    @property
+    def unused_s(self) -> float:
+        """The time for which a run without orders keeps leases that are due."""
+        return UNUSED_S
 
     @property
     def longest_wait_s(self) -> float:

@@ -69,6 +69,7 @@ class MessageCarrier:
         """Give the order to its live nodes, and return their answers."""
         spec, plan = briefing.spec, briefing.plan
         nodes = [node for node in order.tasks if node in self.roster.live]
+        self.start_anew(self.runtime.take_crashed())  # they may have lost their private arrays
         further = self.runtime.request_fields(spec, plan, order, nodes, self._started)
         if isinstance(order, SegmentOrder):
             requests = self._segment_requests(order, sorted(nodes), records, briefing, further)
@@ -79,7 +80,7 @@ class MessageCarrier:
         outgoing = [(request, self._message(request, records, spec)) for request in requests]
         self._started.update(nodes)
         by_node = {request.node: request for request in requests}
-        interims = Interims(plan, range(first, last + 1), by_node, self.runtime.is_live)
+        interims = Interims(plan, range(first, last + 1), by_node, self.runtime.has_lease)
         return self.messenger.exchange(
             outgoing, last, interims, expected_s, meanwhile, records.timeout_s
         )

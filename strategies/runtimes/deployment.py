@@ -68,17 +68,25 @@ class Deployment(Runtime):
     @property
     def all_live(self) -> bool:
         """True if the orders of all live nodes go over leases."""
-        return all(map(self.is_live, self._roster.live))
+        if self._leases is None:
+            return False
+        node_ids = (self._roster.members[node].node_id for node in self._roster.live)
+        return all(map(self._leases.fallbacks.allows_lease, node_ids))
 
     @property
     def lease_s(self) -> float:
         """Seconds until the leases are due to end, between two rounds."""
         return self._leases.left_s if self._leases else math.inf
 
-    def is_live(self, node: int) -> bool:
-        """Return whether the orders of a node go over a lease, which may still be starting."""
+    def has_lease(self, node: int) -> bool:
+        """Return whether a node has a lease now, which may still be starting."""
         node_id = self._roster.members[node].node_id
-        return self._leases is not None and self._leases.is_live(node_id)
+        return self._leases is not None and self._leases.has_lease(node_id)
+
+    def take_crashed(self) -> set[int]:
+        """Return the nodes whose ClientApps have died in a lease since the last call."""
+        node_ids = self._leases.fallbacks.take_crashed() if self._leases else ()
+        return set(map(self._roster.node_of, node_ids))
 
     def start_segment(self, order: SegmentOrder) -> Outcome:
         """Renew the leases if they are due: no round is at work now."""

@@ -84,9 +84,13 @@ class Runtime(ABC):
         """Seconds until the leases are due to end, between two rounds."""
         return math.inf
 
-    def is_live(self, node: int) -> bool:
-        """Return whether the orders of a node go over a lease, which may still be starting."""
+    def has_lease(self, node: int) -> bool:
+        """Return whether a node has a lease now, which may still be starting."""
         return False
+
+    def take_crashed(self) -> set[int]:
+        """Return the nodes whose ClientApps have died in a lease since the last call."""
+        return set()
 
     @abstractmethod
     def begin(self, spec: RunSpec, plan: Plan) -> Outcome:

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import gc
+import math
 import threading
 import time
 import weakref
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
+from copy import deepcopy
 from typing import Any
 
 import numpy as np
@@ -34,11 +36,14 @@ from flwr_gossip.clients import gossip_mod
 from flwr_gossip.clients.lease import has_lease, send_interim
 from flwr_gossip.server_free.errors import RosterError
 from flwr_gossip.server_free.flower_internals import ErrorCode
-from flwr_gossip.server_free.messages import INITIAL_RECORD, RECORD
+from flwr_gossip.server_free.messages import INITIAL_RECORD, RECORD, JoinReply
 from flwr_gossip.server_free.peers.orders import lines
+from flwr_gossip.server_free.peers.orders.desk import Desk
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
 from flwr_gossip.strategies.live import gate, reply_box, terms
+from flwr_gossip.strategies.live.lease import LeaseSite
+from flwr_gossip.strategies.nodes.interims import Interims
 from flwr_gossip.strategies.nodes.joining import assemble
 from flwr_gossip.strategies.nodes.pending_messages import PendingMessages
 
@@ -92,6 +97,13 @@ def query(node_id: int, action: str = "", ttl: float | None = None, **config: An
 
 def empty_reply(msg: Message, ctxt: Context) -> Message:
     return Message(RecordDict(), reply_to=msg)
+
+
+def wait_until(condition: Callable[[], bool]) -> None:
+    deadline = time.monotonic() + TIMEOUT_S
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.005)
 
 
 def order_sizes(monkeypatch: pytest.MonkeyPatch) -> list[int]:
@@ -382,6 +394,60 @@ def test_a_client_ends_its_lease_when_the_server_falls_silent(monkeypatch) -> No
     assert grid.carried[0] == {JOIN: 1, LEASE: 2, "query": 1}
 
 
+@pytest.mark.slow
+def test_a_segment_that_flower_carries_after_a_cut_has_the_timeout_of_all_its_rounds(
+    monkeypatch, caplog
+) -> None:
+    caplog.set_level("INFO", "flwr")
+    deadline, waits = Interims.deadline, []
+
+    def noting(self: Interims, timeout_s: float, last: int, silent: Any) -> float:
+        due = deadline(self, timeout_s, last, silent)
+        if last == 4 and silent:
+            waits.append(round((due - time.monotonic()) / timeout_s))
+        return due
+
+    def cut(round: int, arrays: ArrayRecord) -> None:
+        if round == 2:
+            monkeypatch.setattr(Desk, "silent_s", math.inf)
+            wait_until(lambda: caplog.text.count("has ended early: the ServerApp has been") == 2)
+
+    monkeypatch.setattr(Interims, "deadline", noting)
+    with deployment(quadratic_app()) as grid:
+        strategy = Gossip("complete", evaluate_every=2, fraction_evaluate=0.0, rounds_per_message=4)
+        result = strategy.start(grid, initial("float64"), 4, 1000, evaluate_fn=cut)
+    assert_exact(result, 4)
+    assert [one[SEGMENT] for one in grid.carried] == [1, 1]
+    assert waits[0] == 2
+
+
+@pytest.mark.slow_but_first
+def test_leases_that_are_due_end_while_the_code_of_the_project_waits(monkeypatch) -> None:
+    def wait_for_the_supernodes() -> None:
+        with monkeypatch.context() as patch:
+            patch.setattr(terms, "UNUSED_S", 0.0)
+            wait_until(lambda: not grid._running)
+
+    monkeypatch.setattr(terms, "LEASE_S", 0.0)
+    with deployment(quadratic_app()) as grid:
+        assert_exact(train(grid, meanwhile=wait_for_the_supernodes))
+    assert grid.carried == [{JOIN: 1, LEASE: 2}] * 2
+
+
+@pytest.mark.parametrize("host", ["a..b", "x" * 64])
+def test_a_site_with_an_impossible_name_is_down(host: str) -> None:
+    reply = JoinReply(
+        partition=0,
+        num_partitions=1,
+        name="",
+        peer=f"{host}:1",
+        host="",
+        process=0,
+        simulated=False,
+    )
+    assert LeaseSite("node 0", reply).is_down(1.0)
+
+
 class Mortal(Flower):
     """Has Flower's replies to a ClientApp that dies, and a list of nodes that are offline."""
 
@@ -391,9 +457,12 @@ class Mortal(Flower):
         return [one for one in super().get_node_ids() if one not in self.offline]
 
     def call(self, message: Message) -> Message:
+        node_id = message.metadata.dst_node_id
+        saved = deepcopy(self._contexts.get(node_id))
         try:
             return super().call(message)
         except SystemExit:
+            self._contexts[node_id] = saved
             return Message(Error(ErrorCode.CLIENT_APP_CRASHED, "it died"), reply_to=message)
 
 
@@ -413,6 +482,35 @@ def test_a_crash_costs_one_message_and_the_node_gets_a_new_lease() -> None:
     with deployment(app, kind=Mortal) as grid:
         assert_exact(train(grid, meanwhile=ask))
     assert grid.carried == [{JOIN: 1, LEASE: 2, "query": 1}, {JOIN: 1, LEASE: 1}]
+
+
+@pytest.mark.slow_but_first
+def test_a_node_that_crashes_outside_a_training_gets_its_private_layers_again(caplog) -> None:
+    app, seen = ClientApp(mods=[gossip_mod]), []
+
+    @app.train()
+    def add_one(msg: Message, ctxt: Context) -> Message:
+        arrays = [one + 1 for one in msg.content["arrays"].to_numpy_ndarrays()]
+        if ctxt.node_id == grid.ids[0]:
+            seen.append(arrays[1].tolist())
+        records = {"arrays": ArrayRecord(arrays), "metrics": MetricRecord({"num-examples": 1})}
+        return Message(RecordDict(records), reply_to=msg)
+
+    @app.query()
+    def die(msg: Message, ctxt: Context) -> Message:
+        raise SystemExit
+
+    def crash(round: int, arrays: ArrayRecord) -> None:
+        if round == 1:
+            grid.send_and_receive([query(grid.ids[0])])
+
+    with deployment(app, kind=Mortal) as grid:
+        strategy = Gossip("complete", evaluate_every=1, fraction_evaluate=0.0, private=["1"])
+        model = ArrayRecord([np.zeros(3), np.zeros(1)])
+        result = strategy.start(grid, model, 3, TIMEOUT_S, evaluate_fn=crash)
+    assert seen == [[1.0], [1.0], [2.0]]
+    assert not result.failures
+    assert caplog.text.count("The ClientApp of node 0 (partition-id 0) has died. Flower saves") == 1
 
 
 @pytest.mark.slow
@@ -626,3 +724,11 @@ def test_the_gate_releases_less_and_less_often_and_gives_up_in_the_end() -> None
     assert len(releases) >= 4
     assert [now for now, step in steps.items() if step is gate.GateStep.GIVE_UP] == [900]
     assert one.step(7000.0, 2, 0) is gate.GateStep.OPEN
+
+
+def test_the_turn_of_another_run_does_not_use_up_the_patience_of_the_gate() -> None:
+    one = gate.Gate({1, 2}, longest_s=150.0, deadline=8000.0)
+    assert one.step(0.0, num_begun=1, num_missing=1) is gate.GateStep.WAIT
+    assert one.step(40.0, num_begun=1, num_missing=1) is gate.GateStep.RELEASE
+    assert one.step(40.5, num_begun=0, num_missing=2) is gate.GateStep.WAIT
+    assert one.step(640.0, num_begun=1, num_missing=1) is gate.GateStep.WAIT
