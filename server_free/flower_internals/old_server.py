@@ -108,6 +108,13 @@ def running_server() -> tuple[Any, Any, Grid] | None:
     return None
 
 
+def is_serving(thread_id: int) -> bool:
+    """Return whether a ``Server`` is still at work in a thread."""
+    frame = sys._current_frames().get(thread_id)
+    start = unwrap(old.start_grid).__code__
+    return frame is not None and any(one.f_code is start for one, _ in walk_stack(frame))
+
+
 def after_fit(server: Any, function: Callable[[], None]) -> None:
     """Call a function once when the running ``fit`` of a ``Server`` has returned."""
     if not hasattr(server, "disconnect_all_clients"):

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from logging import INFO
 from typing import Any
+from unittest.mock import patch
 
 from flwr.app import MetricRecord
 from flwr.serverapp import Grid
@@ -28,6 +30,8 @@ from .planned_rounds import PlannedRounds, policy_for
 from .refusals import Refusals
 from .rounds import Reply, Rounds, Sent
 from .server_steps import STEPS_AT_NODES, server_optimizer, without_steps
+
+_ABANDONED = "the Server has ended with an error of its own; see the ServerApp's log."
 
 
 @dataclass
@@ -104,14 +108,36 @@ class DrivenRun:
                 raise self.refusals.first
         except BaseException as error:
             cause = self.refusals.cause_of(error, self.round)
-            was_open, self.is_open, self.has_ended = self.is_open, False, True
-            try:
-                if was_open and not isinstance(cause, GossipError | KeyboardInterrupt):
-                    with suppress(GossipError):  # a model that is lost says so when it is read
-                        self.rounds.rescue()
-            finally:
-                self._stack.__exit__(type(cause), cause, cause.__traceback__)
+            self._abort(cause)
             raise cause from cause.__cause__
+
+    def end_with(self, grid: Grid, is_driven: Callable[[], bool]) -> None:
+        """Let the run fail when the grid is closed, if its loop has been left by an error.
+
+        The old API tells a strategy nothing of an error outside its methods. A loop that still
+        ``is_driven``, as when a signal handler closes the grid, must not lose its run meanwhile.
+        """
+        close = getattr(grid, "close", None)
+        if close is None:
+            return
+
+        def abort_and_close() -> None:
+            try:
+                if not is_driven():
+                    self._abort(sys.exception() or GossipError(_ABANDONED))
+            finally:
+                close()
+
+        self._stack.enter_context(patch.object(grid, "close", abort_and_close))
+
+    def _abort(self, cause: BaseException) -> None:
+        was_open, self.is_open, self.has_ended = self.is_open, False, True
+        try:
+            if was_open and not isinstance(cause, GossipError | KeyboardInterrupt):
+                with suppress(GossipError):  # a model that is lost says so when it is read
+                    self.rounds.rescue()
+        finally:
+            self._stack.__exit__(type(cause), cause, cause.__traceback__)
 
     def is_due(self, round: int, evaluating: bool = False) -> bool:
         """Return whether the strategy's code is to run for a round, or for its evaluation.

@@ -5,13 +5,20 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from threading import get_ident
 from typing import Any
 from unittest.mock import patch
 
 from flwr.app import ArrayRecord, ConfigRecord, MessageType, MetricRecord, RecordDict
 
 from ...server_free.errors import GossipError, PlanError
-from ...server_free.flower_internals import after_fit, old, old_evaluation, running_server
+from ...server_free.flower_internals import (
+    after_fit,
+    is_serving,
+    old,
+    old_evaluation,
+    running_server,
+)
 from ...server_free.messages import OLD_METRICS, OLD_RESULT
 from ...server_free.topologies import Topology
 from ..results import GossipResult
@@ -223,6 +230,7 @@ class _Run:
         if not driven.is_open and driven.result.arrays:  # the run to resume was complete
             self.server.parameters = _parameters(driven.result.arrays)
         after_fit(self.server, close)  # not after the last round: a Server may stop earlier
+        driven.end_with(self.grid, partial(is_serving, get_ident()))
 
     def close(self) -> GossipResult:
         """End the run, and leave its final model in the server."""

@@ -11,7 +11,9 @@ from flwr.server.strategy import FaultTolerantFedAvg, FedAvg, FedProx, Krum
 from flwr.server.strategy.aggregate import aggregate
 
 from flower_projects import EVERYWHERE, INITIAL, SIZES, Project, assert_close
+from flower_state import changes, snapshot
 from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.strategies import serverless
 
 
@@ -194,6 +196,27 @@ def test_a_server_of_the_project_may_have_its_own_loop():
     assert_same(longer, Project().serve(FedAvg(), Short))
     with pytest.raises(PlanError, match="trains in round 2, but num_rounds is 1"):
         Project(rounds=1).serve(serverless(FedAvg(), topology="ring"), Short)
+
+
+@EVERYWHERE
+def test_an_error_of_an_own_server_ends_the_run_when_the_grid_is_closed(over_peers, tmp_path):
+    class Failing(Server):
+        def fit_round(self, server_round, timeout):
+            if server_round == 3:
+                kept.append(self.parameters)
+                raise KeyError("no such column")
+            return super().fit_round(server_round, timeout)
+
+    kept = []
+    two_rounds, _ = Project(rounds=2).serve(FedAvg())
+    Project(rounds=1).serve(serverless(FedAvg()))  # fills Flower's caches
+    before = snapshot()
+    strategy = serverless(FedAvg(), folder=tmp_path)
+    with pytest.raises(KeyError, match="no such column"):
+        Project(over_peers=over_peers).serve(strategy, Failing)
+    assert changes(before) == []
+    assert read_run(tmp_path).config.status == "failed"
+    assert_close(parameters_to_ndarrays(kept[0]), two_rounds)
 
 
 @pytest.mark.parametrize("skipped", [{1}, {3, 4, 5}])
