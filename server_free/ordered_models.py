@@ -11,6 +11,9 @@ INITIAL_NUMBER = 0
 KEEPERS = 3
 """Nodes that keep the start of a training, for the case that the strategy discards the round."""
 
+COPIES = 2
+"""Nodes of a deployment that store a model which they cannot compute, so that one may die."""
+
 MOST_VACANT = 2
 """Each node averages the parts of failed ones itself, which costs it one model for each."""
 

@@ -135,7 +135,7 @@ class Whereabouts:
         clock = self.clock
         holders = sorted(self.holders.get(number, ()))
         if number in self.at_server and not clock.online(clock.now)[holders].any():
-            return [order_clock.upload(clock, nodes, size, round)]
+            return order_clock.upload(clock, nodes, size, round)
         online = clock.await_any(holders, f"the model for round {round}")
         return holders if len(online) + MOST_HOLDERS > len(holders) else online
 

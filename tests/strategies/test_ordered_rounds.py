@@ -12,8 +12,9 @@ from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedProx, Strategy
 from safetensors.numpy import load_file
 
-from common.apps import by_flower
+from common.apps import by_flower, peers
 from flower_projects import EVERYWHERE, Project, assert_close
+from flwr_gossip.clients.exchange.mean import OrderedExchange
 from flwr_gossip.clients.exchange.validator import ModelValidator
 from flwr_gossip.server_free.errors import GossipError, PlanError
 from flwr_gossip.server_free.peers.server.host import PeerHost
@@ -333,6 +334,48 @@ def test_dropped_replies_never_replace_those_that_are_lost(monkeypatch):
     monkeypatch.setattr(ModelValidator, "accept", losing)
     with pytest.raises(GossipError):
         Project(rounds=1).start(serverless(OnlyOne(fraction_evaluate=0.0)))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("changes", [True, False], ids=["uploaded", "earlier mean"])
+def test_a_peer_that_dies_with_a_model_of_the_strategy_costs_only_its_node(changes, monkeypatch):
+    class Deciding(FedAvg):
+        def aggregate_train(self, server_round, replies):
+            arrays, metrics = super().aggregate_train(server_round, replies)
+            if server_round == 1:
+                self.first = arrays
+            elif server_round == 3 and changes:
+                arrays["0"] = Array(0.5 * arrays["0"].numpy())
+            elif server_round == 3:
+                arrays = self.first
+            return arrays, metrics
+
+    def dying(self, order, *args, **kwargs):
+        if order.first == order.last == 4:
+            dead.append(order.model.model.holders[0])
+            hosts[dead[0]].stop()
+        return carry_out(self, order, *args, **kwargs)
+
+    dead, carry_out = [], TrainingRun.carry_out
+    monkeypatch.setattr(TrainingRun, "carry_out", dying)
+    monkeypatch.setattr("flwr_gossip.strategies.nodes.messenger._GRACE_S", 0.1)
+    with peers(4) as hosts:
+        strategy = serverless(Deciding(fraction_evaluate=0.0), peer_timeout=1.0)
+        ours = Project(rounds=4, hosts=hosts).start(strategy)
+    theirs = Project(rounds=4, failures={(dead[0], 4)}).start(Deciding(fraction_evaluate=0.0))
+    assert_close(ours.arrays, theirs.arrays)
+    assert list(ours.failures) == dead
+
+
+def test_an_earlier_mean_that_is_lost_is_not_replaced_by_another_model(monkeypatch):
+    class Discarding(FedAvg):
+        def aggregate_train(self, server_round, replies):
+            if server_round == 4:
+                monkeypatch.setattr(OrderedExchange, "_fetched", lambda *_, **__: None)
+            return super().aggregate_train(server_round, replies if server_round == 1 else [])
+
+    with pytest.raises(GossipError, match="round 5: no node has delivered the model"):
+        Project().start(serverless(Discarding(fraction_evaluate=0.0)))
 
 
 @pytest.mark.parametrize("last", [1, 2, 3, 4, 5])

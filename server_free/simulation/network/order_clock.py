@@ -17,7 +17,7 @@ from typing import NamedTuple
 import numpy as np
 
 from ...errors import NoNodesLeft
-from ...ordered_models import KEEPERS, MOST_HOLDERS, passing_tree
+from ...ordered_models import COPIES, KEEPERS, MOST_HOLDERS, passing_tree
 from .jobs import Job, Node, Round, Transfer
 from .networks import Network
 from .server_clock import LOST_MESSAGE, LOST_REPLY, OFFLINE, WaitingClock
@@ -244,14 +244,16 @@ def collect(clock: TransferClock, holders: Collection[int], size: int, round: in
     raise NoNodesLeft(f"no node stays online long enough to send the model of round {round}.")
 
 
-def upload(clock: TransferClock, nodes: Collection[int], size: int, round: int) -> int:
-    """Play until one of these nodes has a model from the server, and has said so; return it."""
+def upload(clock: TransferClock, nodes: Collection[int], size: int, round: int) -> list[int]:
+    """Play until some of these nodes have a model from the server and have said so; return them."""
     for tries in range(_MAX_TRIES):
-        receiver = clock.await_any(nodes, f"a turn in round {round}")[0]
+        asked = clock.await_any(nodes, f"a turn in round {round}")[:COPIES]
         draw = round + (tries + 1) * _DRAWS_PER_STEP
-        if not _at_fault(clock.move_all([Move(SERVER, receiver, size)], draw)):
-            signal(clock, [receiver], round)
-            return receiver
+        ended = clock.move_all([Move(SERVER, node, size) for node in asked], draw)
+        receivers = sorted(move.receiver for move, one in ended.items() if not one.reason)
+        if receivers:
+            signal(clock, receivers, round)
+            return receivers
     raise NoNodesLeft(f"no node stays online long enough to get the model of round {round}.")
 
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from ....server_free.ordered_models import (
+    COPIES,
     KEEPERS,
     MOST_VACANT,
     ModelAtNodes,
@@ -29,10 +30,34 @@ class LastRound:
     """Slot -> its node, or ``VACANT`` if it has failed; empty once the parts have been averaged."""
     late: frozenset[int] = frozenset()
 
+    def can_compute(self, model: ModelAtNodes) -> bool:
+        """Return whether a model is a mean of trained models that the peers still have."""
+        return bool(model.weights) and model.round >= self.round
+
 
 def is_concurrent(run: TrainingRun) -> bool:
     """Return whether the nodes of an order can wait for each other, and gain by sharing work."""
     return run.runtime.deployed and not run.runtime.sequential
+
+
+def num_copies(run: TrainingRun) -> int:
+    """Return how many nodes store a model that they could not compute again."""
+    return COPIES if run.runtime.deployed else 1
+
+
+def fittest(
+    run: TrainingRun,
+    last: LastRound,
+    preferred: Collection[int],
+    tried: Collection[int] = (),
+    most: int = 1,
+) -> frozenset[int]:
+    """Return the nodes that are asked next to store or send a model, if there are any."""
+    able = run.planner.averagers(sorted(run.roster.live.difference(tried)))
+    timely = [node for node in able if node not in last.late]
+    others = set(timely).difference(preferred)
+    timely.sort(key=lambda node: node in others)
+    return frozenset((timely or able)[:most])
 
 
 def averagers_of(run: TrainingRun, model: ModelAtNodes, last: LastRound) -> tuple[int, ...]:

@@ -29,7 +29,7 @@ from ...loop.training_run import TrainingRun
 from ...nodes.messenger import Answers
 from ...run.order import SegmentOrder, Task, UserRecords
 from ..arrays.sealed import Weights
-from .model_orders import LastRound, averagers_of, kept, order_for
+from .model_orders import LastRound, averagers_of, fittest, kept, num_copies, order_for
 from .uploads import shared_form
 
 _MAX_TRIES = 3
@@ -113,7 +113,7 @@ class ModelStore:
         is_read_regularly = rounds_before and rounds_before <= self.fetched
         if not is_new_mean or is_at_server or not is_read_regularly:
             return None
-        return min(self._fittest(nodes, tried=set()).intersection(nodes), default=None)
+        return min(fittest(self.run, self.last, nodes).intersection(nodes), default=None)
 
     def is_initial(self, ref: ModelRef) -> bool:
         """Return whether this is the initial model."""
@@ -157,8 +157,7 @@ class ModelStore:
         model = self._at_nodes[ref]
         if model.number == INITIAL_NUMBER:
             return ModelOrder()
-        model = replace(model, holders=self._holders(model))
-        return order_for(self.run, model, nodes, trains, averagers)
+        return order_for(self.run, self._available(model), nodes, trains, averagers)
 
     def add_answers(self, ref: ModelRef, order: ModelOrder, answers: Answers) -> None:
         """Take note of the nodes that have stored a model in an order, or sent it."""
@@ -187,12 +186,20 @@ class ModelStore:
             return ()
         return tuple(node for node in model.holders if node in self.run.roster.live)
 
+    def _available(self, model: ModelAtNodes) -> ModelAtNodes:
+        """Return a model with only those ways to it that still exist.
+
+        Nodes that computed an earlier mean would replace its missing parts by other models.
+        """
+        weights = model.weights if self.last.can_compute(model) else {}
+        return replace(model, holders=self._holders(model), weights=weights)
+
     def is_at_nodes(self, ref: ModelRef) -> bool:
         """Return whether the nodes have a model or can compute it."""
         model = self._at_nodes.get(ref)
         if model is None:
             return False
-        can_compute = bool(model.weights) and model.round >= self.last.round
+        can_compute = self.last.can_compute(model)
         return model.number == INITIAL_NUMBER or can_compute or bool(self._holders(model))
 
     def _settle(self, ref: ModelRef, collect: bool) -> None:
@@ -210,7 +217,7 @@ class ModelStore:
             sender = self.run.planner.averagers(sorted(order.keepers))[0]
             answers = self._carry_out(order, sender if collect else None, upload)
             tried.add(sender)
-            if upload is not None and sender not in self.run.roster.live:
+            if upload is not None and order.keepers.isdisjoint(self.run.roster.live):
                 del self._at_nodes[ref]
                 continue
             self.add_answers(ref, order, answers)
@@ -225,17 +232,18 @@ class ModelStore:
 
     def _own_order(self, ref: ModelRef, tried: set[int]) -> ModelOrder:
         """Return the order for a model that the nodes have or can compute."""
-        model = self._at_nodes[ref]
-        model = replace(model, holders=self._holders(model))
+        model = self._available(self._at_nodes[ref])
         if averagers := averagers_of(self.run, model, self.last):
             keepers = frozenset(averagers) - {VACANT}
             return ModelOrder(model=model, averagers=averagers, keepers=keepers)
         active = self.run.state.plan.active(model.round) if model.weights else ()
         preferred = model.holders or [active[slot] for slot in model.weights]
-        return ModelOrder(model=model, keepers=self._fittest(preferred, tried))
+        copies = 1 if self.last.can_compute(model) else num_copies(self.run)
+        keepers = fittest(self.run, self.last, preferred, tried, copies)
+        return ModelOrder(model=model, keepers=keepers)
 
     def _upload_order(self, ref: ModelRef, tried: set[int]) -> tuple[ModelOrder, ArrayRecord]:
-        """Return the order that gives a model of the ServerApp to one node, and that model."""
+        """Return the order that gives a model of the ServerApp to some nodes, and that model."""
         spec = self.run.spec
         shared = shared_form(self.records[ref], spec.initial, self.run.state.names)
         source = ModelAtNodes()
@@ -243,21 +251,15 @@ class ModelStore:
             source = replace(self._newest, holders=self._holders(self._newest))
         number = next(self._numbers)
         self._at_nodes[ref] = ModelAtNodes(number=number, names=shared.names)
+        active = self.run.state.plan.active(max(1, self.last.round))
+        keepers = fittest(self.run, self.last, active, tried, num_copies(self.run))
         if not self._has_uploaded:
             self._has_uploaded = True
             text = (
                 "%s sends a model that the nodes do not have. Each such model costs the server %s."
             )
-            log(INFO, text, self.name, size_text(spec.model_bytes))
-        keepers = self._fittest(self.run.state.plan.active(max(1, self.last.round)), tried)
+            log(INFO, text, self.name, size_text(len(keepers) * spec.model_bytes))
         return ModelOrder(model=source, keepers=keepers, upload=number), to_record(shared.model)
-
-    def _fittest(self, preferred: Collection[int], tried: set[int]) -> frozenset[int]:
-        """Return the one node that is asked next, or none."""
-        able = self.run.roster.live - tried
-        timely = able - self.last.late
-        nodes = timely.intersection(preferred) or timely or able
-        return frozenset(self.run.planner.averagers(sorted(nodes))[:1])
 
     def _carry_out(
         self, model: ModelOrder, sender: int | None, upload: ArrayRecord | None
