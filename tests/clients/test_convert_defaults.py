@@ -342,6 +342,23 @@ def test_stale_components_are_replaced_by_the_only_apps(tmp_path):
     assert any("there is no module old_server" in note for note in conversion.notes)
 
 
+@pytest.mark.parametrize(
+    "line", ["from .task import size", "from sums.task import size", "import sums.task", ""]
+)
+def test_a_project_file_inside_the_package_is_to_be_moved(tmp_path, line):
+    project = PROJECT.replace("NAME_", "sums.")
+    files = {"server.py": f"{line}\n{SERVER}", "client.py": CLIENT, "task.py": "size = 1"}
+    package = write(tmp_path / "sums", files | {"pyproject.toml": project})
+    if not line:  # then the modules work under their own names
+        assert 'serverapp = "server:app"' in plan_conversion(tmp_path).text("pyproject.toml")
+        return
+    with pytest.raises(PlanError, match="inside the package sums") as caught:
+        plan_conversion(tmp_path)
+    assert f"Move the file to {tmp_path}," in str(caught.value)
+    (package / "pyproject.toml").rename(tmp_path / "pyproject.toml")
+    assert "serverless(" in plan_conversion(tmp_path).text("sums/server.py")
+
+
 def test_a_stale_module_name_is_answered_with_the_real_apps(tmp_path):
     (make_app(tmp_path) / "pyproject.toml").write_text(PROJECT.replace("NAME", "old"))
     write(tmp_path, {"other.py": "app = ServerApp()"})

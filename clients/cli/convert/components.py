@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from ....server_free.errors import PlanError
-from .source.modules import Module, find_module, project_files
+from .source.modules import Module, find_module, project_files, read_modules
 
 _CLASSES = {"serverapp": "ServerApp", "clientapp": "ClientApp"}
 
@@ -41,12 +41,14 @@ def why_stale(folder: Path, components: Mapping[str, Any], key: str) -> str:
 def settle_components(file: Path, stated: Mapping[str, Any]) -> dict[str, str]:
     """Return both components. The project's only app of a kind replaces a stale one.
 
-    Raises ``PlanError``, with the apps that do exist, if a component is left without a module.
+    Raises ``PlanError``, with the apps that do exist, if a component is left without a module,
+    or if ``file`` lies inside the package that a component names.
     """
     folder = file.parent
     components = {}
     for key, kind in _CLASSES.items():
         reference = stated.get(key)
+        _check_outside_package(file, stated, key)
         apps = defined_apps(folder, kind) if is_stale(folder, reference) else []
         if len(apps) == 1:
             reference = apps[0]
@@ -58,6 +60,28 @@ def settle_components(file: Path, stated: Mapping[str, Any]) -> dict[str, str]:
             raise PlanError(f"{why_stale(folder, stated, key)} {advice}")
         components[key] = str(reference)
     return components
+
+
+def _check_outside_package(file: Path, stated: Mapping[str, Any], key: str) -> None:
+    """Raise ``PlanError`` if a component's code can only be imported from a folder above."""
+    folder = file.parent.resolve()
+    package, _, name = str(stated.get(key)).partition(":")[0].partition(".")
+    files = find_module(name, (folder,)) if name and package == folder.name else []
+    if not files or not is_stale(folder, stated[key]):
+        return
+    modules = read_modules(files, (folder,))
+    imported = [
+        full
+        for module in modules
+        for full in (*module.names.values(), *module.starred)
+        if module.path.parent == folder or not full.startswith(".")
+    ]
+    if any(full.partition(".")[0] in ("", package) for full in imported):
+        raise PlanError(
+            f"{why_stale(file.parent, stated, key)} This file lies inside the package {package}, "
+            f"and Flower imports an app only from the folder of its {file.name}. Move the file "
+            f"to {folder.parent}, or its [tool.flwr] tables if one is there, and convert that."
+        )
 
 
 def defined_apps(folder: Path, kind: str) -> list[str]:
