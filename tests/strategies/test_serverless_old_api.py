@@ -2,6 +2,7 @@
 
 import pickle
 from copy import deepcopy
+from threading import get_ident
 
 import numpy as np
 import pytest
@@ -13,6 +14,7 @@ from flwr.server.strategy.aggregate import aggregate
 from flower_projects import EVERYWHERE, INITIAL, SIZES, Project, assert_close
 from flower_state import changes, snapshot
 from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.flower_internals import is_serving
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.strategies import serverless
 
@@ -203,6 +205,7 @@ def test_an_error_of_an_own_server_ends_the_run_when_the_grid_is_closed(over_pee
     class Failing(Server):
         def fit_round(self, server_round, timeout):
             if server_round == 3:
+                assert is_serving(get_ident())  # closing the grid now would leave the run alone
                 kept.append(self.parameters)
                 raise KeyError("no such column")
             return super().fit_round(server_round, timeout)

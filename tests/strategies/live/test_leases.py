@@ -409,8 +409,9 @@ def test_a_segment_that_flower_carries_after_a_cut_has_the_timeout_of_all_its_ro
 
     def cut(round: int, arrays: ArrayRecord) -> None:
         if round == 2:
-            monkeypatch.setattr(Desk, "silent_s", math.inf)
-            wait_until(lambda: caplog.text.count("has ended early: the ServerApp has been") == 2)
+            with monkeypatch.context() as patch:
+                patch.setattr(Desk, "silent_s", math.inf)
+                wait_until(lambda: caplog.text.count("ended early: the ServerApp has been") == 2)
 
     monkeypatch.setattr(Interims, "deadline", noting)
     with deployment(quadratic_app()) as grid:
