@@ -104,8 +104,7 @@ class DrivenRun:
         """End the run if the block fails, or if code in it has caught a reason to stop."""
         try:
             yield
-            if self.refusals.first:
-                raise self.refusals.first
+            self.refusals.check()
         except BaseException as error:
             cause = self.refusals.cause_of(error, self.round)
             self._abort(cause)
@@ -145,8 +144,7 @@ class DrivenRun:
         It does not for the rounds before a checkpoint, nor for those after an early stop. Asking
         about a new round completes the previous one, since that may stop the run.
         """
-        if self.refusals.first:
-            raise self.refusals.first
+        self.refusals.check()
         if not self.is_open or 0 < self.run.spec.resumed >= round:
             return False
         state = self.run.state

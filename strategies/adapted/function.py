@@ -10,6 +10,7 @@ from ...server_free.errors import PlanError
 from ...server_free.flower_internals import is_flowers
 from ...server_free.topologies import Topology
 from ..settings import Options
+from ..strategy import Decentralized
 from .facade import Facade
 from .message_api import MessageApiStrategy
 
@@ -55,6 +56,9 @@ def serverless(
     """
     if isinstance(strategy, Facade):
         raise PlanError("strategy is serverless already: call serverless(...) only once.")
+    if isinstance(strategy, Decentralized):
+        name = type(strategy).__name__
+        raise PlanError(f"{name} needs no server as it is: start it without serverless(...).")
     if isinstance(strategy, Strategy):
         return MessageApiStrategy(strategy, topology, options)
     # A proxy's start is that of the strategy inside it, which never calls the proxy.

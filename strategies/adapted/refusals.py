@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from functools import partial
 from traceback import walk_stack, walk_tb
 from types import FrameType
 from typing import NoReturn
@@ -16,7 +17,7 @@ READS = "reads the arrays of a single node"
 
 _LIBRARIES = {"flwr", __name__.partition(".")[0], "numpy", "torch", *sys.stdlib_module_names}
 
-_SEALED_TYPES = ("SealedTensor", "SumOfReplies")
+_SEALED_TYPES = ("SealedTensor", "SumOfReplies", "StackOfReplies")
 """Libraries that want real numbers raise a ``TypeError`` that names one of these classes."""
 
 
@@ -27,6 +28,19 @@ class Refusals:
     name: str
     first: PlanError | None = None
     """It is kept, since the strategy's code may catch exceptions."""
+    _doubts: list[PlanError] = field(default_factory=list)
+
+    def check(self) -> None:
+        """Raise the first reason to stop, if there is one. A doubt that remains is one by now."""
+        self.first = self.first or next(iter(self._doubts), None)
+        if self.first:
+            raise self.first
+
+    def doubt(self, deed: str, round: int) -> Callable[[], None]:
+        """Note a reason to stop at the project's running line, and return what withdraws it."""
+        error = self._error(deed, round, walk_stack(sys._getframe()))
+        self._doubts.append(error)
+        return partial(self._doubts.remove, error)
 
     def needs_server(self, deed: str, round: int) -> NoReturn:
         """End the run, because of the project's line that is running now."""

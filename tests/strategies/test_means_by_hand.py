@@ -72,6 +72,36 @@ def of_copies(models, sizes, start):
     return aggregate(list(zip(narrow, sizes, strict=True)))
 
 
+def stacked(models, sizes, start):
+    first, second = (np.stack(one) for one in layers(models))
+    return [np.average(first, axis=0, weights=sizes), second.mean(0)]
+
+
+def stacked_and_scaled(models, sizes, start):
+    first, second = (np.stack(one, axis=0) for one in layers(models))
+    shares = np.array(sizes) / sum(sizes)
+    column = shares.reshape(-1, *[1] * (first.ndim - 1))
+    return [np.sum(column * first, axis=0), np.tensordot(shares, second, axes=1)]
+
+
+def through_another_name(models, sizes, start):
+    total = [np.zeros_like(one) for one in start]
+    for own, arrays in zip(total, layers(models), strict=True):
+        for one in arrays:
+            own += one
+        own /= len(arrays)
+    return total
+
+
+def through_views(models, sizes, start):
+    total = [np.zeros_like(one) for one in start]
+    for own, arrays in zip(total, layers(models), strict=True):
+        view = own[:]
+        for one in arrays:
+            view += one / len(arrays)
+    return total
+
+
 def message_api(rule):
     class ByHand(FedAvg):
         def configure_train(self, server_round, arrays, config, grid):
@@ -112,6 +142,10 @@ RULES = [
     of_updates,
     by_layer,
     of_copies,
+    stacked,
+    stacked_and_scaled,
+    through_another_name,
+    through_views,
 ]
 
 
@@ -149,12 +183,26 @@ def into_an_alias(models):
         np.add(total, model[0], out=total)
 
 
+def some_through_another_name(models):
+    total = np.zeros(models[0][0].shape)
+    other = total
+    for model in models:
+        other += model[0]
+    return [np.nan_to_num(total), np.zeros(2)]
+
+
 @pytest.mark.parametrize(
     "look",
     [
         lambda models: np.median([one[0] for one in models], axis=0),
         lambda models: np.mean([one[0] for one in models]),
-        lambda models: np.stack([one[0] for one in models]),
+        lambda models: np.stack([one[0] for one in models]).mean(),
+        lambda models: np.stack([one[0] for one in models]).std(axis=0),
+        lambda models: np.stack([one[0] for one in models]).sum(axis=1),
+        lambda models: np.stack([one[0] for one in models]) * np.ones(3),
+        lambda models: np.median(np.stack([one[0] for one in models]), axis=0),
+        lambda models: np.stack([one[0] for one in models], axis=1),
+        lambda models: models[0][0].astype(np.float16),
         lambda models: np.abs(models[0][0] - models[1][0]),
         lambda models: models[0][0] * models[1][0],
         lambda models: models[0][0] * np.ones((2, 3)),
@@ -166,6 +214,8 @@ def into_an_alias(models):
         lambda models: pickle.dumps(models),
         lambda models: np.save(io.BytesIO(), models[0][0]),
         into_an_alias,
+        lambda models: some_through_another_name(models[1:]),
+        lambda models: some_through_another_name(models[:1]),
     ],
 )
 def test_any_other_use_of_the_numbers_is_refused(look):

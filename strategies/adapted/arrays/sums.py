@@ -8,6 +8,7 @@ model of a single node.
 from __future__ import annotations
 
 import sys
+import weakref
 from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import Any
@@ -16,6 +17,7 @@ import numpy as np
 from numpy.lib.mixins import NDArrayOperatorsMixin
 
 from .sealed import SealedTensor, Spec, TrainedModels
+from .stacks import StackOfReplies
 
 _OF_SHAPE_AND_DTYPE = (np.shape, np.ndim, np.size, np.can_cast, np.result_type)
 
@@ -24,8 +26,24 @@ _IN_PLACE = (
 )
 
 
+class _Target:
+    """A real array to which ``+=`` has added the array of a node.
+
+    The caller goes on with the sum. Any other holder of the array would miss the term, so the run
+    stops unless the array is seen to be gone, or gets the numbers of the sum.
+    """
+
+    def __init__(self, array: np.ndarray, models: TrainedModels) -> None:
+        # A view may be gone while code still holds the array that it is a part of.
+        self.array = weakref.ref(array) if array.base is None else lambda: array
+        self.release = models.refusals.doubt(_IN_PLACE, models.round)
+        array.fill(np.nan)
+
+
 class SumOfReplies(NDArrayOperatorsMixin):
     """The array ``offset + sum(weight * array of the reply)``, which passes for one of numpy."""
+
+    _target: _Target | None = None
 
     def __init__(
         self,
@@ -65,8 +83,24 @@ class SumOfReplies(NDArrayOperatorsMixin):
             if weights:
                 value = value + sum(self.weights.values()) * self.models.array(weights, self.spec)
             self.offset = np.array(value, self.dtype)
+        if (held := self._held()) is not None:
+            held[...] = self.offset
+            self.offset = held
+        self._release_target()
         self.weights = {}
         return self.offset
+
+    def _held(self) -> np.ndarray | None:
+        """Return the array that ``+=`` has replaced by this sum, if code still holds it."""
+        array = self._target.array() if self._target else None
+        if array is None:
+            self._release_target()
+        return array
+
+    def _release_target(self) -> None:
+        if self._target:
+            self._target.release()
+            self._target = None
 
     def settle(self) -> None:
         """Compute the numbers if that is possible."""
@@ -74,8 +108,9 @@ class SumOfReplies(NDArrayOperatorsMixin):
             self.numbers()
 
     def astype(self, dtype: Any, *args: Any, **kwargs: Any) -> Any:
-        """Return the sum in another floating-point dtype, or its numbers in any other."""
-        if np.dtype(dtype).kind not in "fc":
+        """Return the sum in another dtype, or its numbers if that dtype would round them."""
+        is_coarser = np.dtype(dtype).itemsize < 4 and not np.can_cast(self.dtype, dtype)
+        if np.dtype(dtype).kind not in "fc" or is_coarser:
             return self.numbers().astype(dtype, *args, **kwargs)
         offset = None if self.offset is None else self.offset.astype(dtype)
         return _like(self, self.weights, np.dtype(dtype), offset)
@@ -102,8 +137,9 @@ class SumOfReplies(NDArrayOperatorsMixin):
         return array.copy() if copy else array
 
     def __array_ufunc__(self, ufunc: np.ufunc, method: str, *inputs: Any, **kwargs: Any) -> Any:
-        for one in inputs:
-            if type(one) is SumOfReplies and one.is_mean:  # it is complete, and code changes it
+        for one in (one for one in inputs if type(one) is SumOfReplies):
+            one._held()  # code uses the sum, so the array that it has replaced may be gone
+            if one.is_mean:  # it is complete, and code changes it
                 one.numbers()
         is_plain = method == "__call__" and kwargs.keys() <= {"out"}
         found = _linear(ufunc, inputs) if is_plain else None
@@ -118,20 +154,25 @@ class SumOfReplies(NDArrayOperatorsMixin):
             raise TypeError(f"Cannot cast ufunc output from {found.dtype} to {out.dtype}")
         if type(out) is SumOfReplies:
             out.__init__(found.models, found.spec, found.weights, out.dtype, found.offset)  # type: ignore[misc]
-            return out
+            is_complete = len(out.weights) == len(out.models.forms) and _is_mean(out)
+            return out.numbers() if is_complete and out._held() is not None else out
         if _is_mean(found):
             out[...] = found.numbers()
             return out
-        # The caller of += goes on with the result. Any other holder of the array would miss the
-        # term, so it is made unusable.
-        out.fill(np.nan)
-        return found.astype(out.dtype)
+        result = _like(found, found.weights, out.dtype, found.offset)
+        result._target = _Target(out, self.models)
+        return result
 
     def __array_function__(self, function: Any, types: Any, args: Any, kwargs: Any) -> Any:
         if function in _OF_SHAPE_AND_DTYPE:
             return function(*_replaced(args, _stand_in), **kwargs)
         if function is np.zeros_like and len(args) == 1 and kwargs.keys() <= {"dtype"}:
             return _like(self, {}, np.dtype(kwargs.get("dtype") or self.dtype), None)
+        if function is np.stack and len(args) == 1 and kwargs in ({}, {"axis": 0}):
+            rows = args[0]
+            is_sealed = all(type(row) is SumOfReplies and not _is_mean(row) for row in rows)
+            if is_sealed and len({row.shape for row in rows}) == 1:
+                return StackOfReplies(rows, self.models.stop)
         return function(*_with_numbers(args), **_with_numbers(kwargs))
 
     def __len__(self) -> int:
@@ -217,7 +258,7 @@ def _added(own: SumOfReplies, inputs: tuple[Any, ...], ufunc: np.ufunc) -> SumOf
                 return None
             weights |= {p: weights.get(p, 0.0) + sign * w for p, w in one.weights.items()}
             term = one.offset
-        elif np.size(one) and np.isnan(np.asarray(one).flat[0]):  # see __array_ufunc__
+        elif np.size(one) and np.isnan(np.asarray(one).flat[0]):  # see _Target
             own.models.stop(_IN_PLACE)
         if term is not None:
             term = np.broadcast_to(sign * np.asarray(term), own.spec.shape)
