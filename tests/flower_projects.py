@@ -13,7 +13,7 @@ from flwr.clientapp import ClientApp
 from flwr.server import Server, ServerAppComponents, ServerConfig, SimpleClientManager
 from flwr.serverapp import ServerApp
 
-from common.apps import over_grpc, peers
+from common.apps import CrashingApp, over_grpc, peers
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.simulation import InProcessGrid
 
@@ -90,7 +90,7 @@ class Project:
         return stack.enter_context(Counting(app, self.num_nodes, **options))
 
     def _message_app(self):
-        app = ClientApp(mods=[gossip_mod])
+        app = CrashingApp(mods=[gossip_mod])
 
         def read(message, context):
             config = message.content["config"]

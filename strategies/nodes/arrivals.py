@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from ...server_free.errors import GossipError, RosterError
 from ...server_free.plans import Plan
 from ...server_free.runs.reader import REMOVED
-from ...server_free.support.logs import brief, log, warn_once
+from ...server_free.support.logs import WaitLog, brief, log, node_list, warn_once
 from .joining import (
     Member,
     check_keys,
@@ -72,6 +72,7 @@ class Arrivals:
     _next_look: float = 0.0
     _arrived: dict[int, Member] = field(default_factory=dict)  # replies that are not acted on yet
     _refused: set[int] = field(default_factory=set)  # Flower node ids whose last reply was in vain
+    _waited_for: set[int] = field(default_factory=set)  # absent nodes, until they return
 
     def __post_init__(self) -> None:
         self.requests = PendingMessages(self.roster.grid)
@@ -101,6 +102,28 @@ class Arrivals:
         may_enter = any(self.admits or self._arrived[one].identity in known for one in new)
         return may_enter or bool(self.leaving())
 
+    def wait_for(self, nodes: Collection[int], timeout_s: float) -> bool:
+        """Wait for the replies of absent nodes whose SuperNodes are online, once in each absence.
+
+        Returns whether :meth:`poll` has a reply of one of the ``nodes``.
+        """
+        roster = self.roster
+        absent = {roster.members[n].node_id: n for n in set(nodes) - roster.live - roster.removed}
+        awaited = {id for id, node in absent.items() if node not in self._waited_for}
+        if not awaited:
+            return False
+        self._waited_for.update(absent.values())
+        self._ask(self._arrived.keys())
+        waiting = WaitLog()
+        for replies in self.requests.poll(timeout_s):
+            self._add_replies(replies)
+            silent = awaited & self.requests.node_ids
+            if not silent:
+                break
+            names = node_list([absent[node_id] for node_id in silent])
+            waiting.update(f"still waiting for a new client of {names}")
+        return bool(absent.keys() & self._arrived.keys())
+
     def poll(self, plan: Plan, first: int | None) -> RosterChange:
         """Remove the nodes that the operator has named, and enter those that return or join.
 
@@ -123,6 +146,7 @@ class Arrivals:
                         moved.add(node)
                     roster.enter(node, member)
                     returned.append(node)
+                    self._waited_for.discard(node)
                 elif node is None and first is not None:
                     plan = self._admit(member, plan, first)
                     moved.add(plan.num_nodes - 1)

@@ -12,7 +12,7 @@ from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedProx, Strategy
 from safetensors.numpy import load_file
 
-from common.apps import by_flower, peers
+from common.apps import Crash, by_flower, peers
 from flower_projects import EVERYWHERE, Project, assert_close
 from flwr_gossip.clients.exchange.mean import OrderedExchange
 from flwr_gossip.clients.exchange.validator import ModelValidator
@@ -187,6 +187,11 @@ def test_a_wrapper_runs_as_written_and_its_queries_reach_the_nodes(over_peers):
             pass
 
     both(Largest, over_peers, rounds=3)
+
+
+def test_a_strategy_of_this_package_is_not_wrapped():
+    with pytest.raises(PlanError, match="Gossip needs no server as it is"):
+        serverless(Gossip())
 
 
 def test_a_proxy_runs_the_strategy_inside_it():
@@ -396,6 +401,22 @@ def test_a_run_resumes_with_the_model_of_its_strategy(last, killed, tmp_path):
     assert min(project.asked("evaluate")) == last + 1
     assert_close(ours.arrays, Project(rounds=6).start(Eventful()).arrays)
     assert [len(set(ours.plan.active(t)) - {-1}) for t in range(1, 7)] == [4, 4, 4, 0, 4, 4]
+
+
+@EVERYWHERE
+@pytest.mark.parametrize("fraction_evaluate", [0.0, 1.0])
+def test_a_client_that_crashes_costs_only_its_reply(fraction_evaluate, over_peers):
+    def crash(node, round):
+        if (node, round) in {(1, 2), (1, 3), (2, 5)}:
+            raise Crash("the process has ended")
+
+    ours, _ = both(
+        lambda: FedAvg(fraction_evaluate=fraction_evaluate),
+        over_peers,
+        start={"evaluate_fn": read},
+        before_train=crash,
+    )
+    assert {node: len(reasons) for node, reasons in ours.failures.items()} == {1: 2, 2: 1}
 
 
 @pytest.mark.slow

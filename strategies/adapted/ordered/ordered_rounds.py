@@ -86,6 +86,7 @@ class OrderedRounds:
         self._trained = None
         if sent and not self._strategy.optimizer:
             self._known.follow_first(sent[0].model)
+        self._let_in(sent, timeout_s, trains=True)
         waves = self._waves(sent, round, trains=True)
         if sent:
             self._held = self._held.after_use_of(sent[0].model)
@@ -131,8 +132,7 @@ class OrderedRounds:
     def evaluate(self, sent: Sequence[Sent], timeout_s: float) -> list[Reply | None]:
         """Let exactly these nodes evaluate."""
         run, store, round = self._run, self._store, self._run.state.last
-        if run.state.is_over:
-            readmit(run)  # a removed node must not get the final model
+        self._let_in(sent, timeout_s, trains=False)
         records: dict[int, RecordDict] = {}
         late: set[int] = set()
         everyone = Evaluated(round, {}, {})
@@ -227,12 +227,24 @@ class OrderedRounds:
             self._trained.close()
         self._store.fetch_kept(without=())
 
-    def _waves(self, sent: Sequence[Sent], round: int, trains: bool) -> list[_Wave]:
-        """Divide the messages for live nodes into as few orders as possible."""
-        run, roster = self._run, self._run.roster
-        if trains and any(roster.node_of(one.node_id) < 0 for one in sent):  # it has just come
+    def _let_in(self, sent: Sequence[Sent], timeout_s: float, trains: bool) -> None:
+        """Update the members if messages are for a node that has just come, or that was absent.
+
+        With Flower, a ClientApp that crashes costs one reply, since each message starts a new one.
+        """
+        run = self._run
+        nodes = {run.roster.node_of(one.node_id) for one in sent}
+        wait_s = min(timeout_s, run.spec.settings.join_timeout)
+        has_returned = run.planner.arrivals.wait_for(nodes - {-1}, wait_s)
+        if trains and (has_returned or -1 in nodes):
             readmit(run)
             run.apply(Outcome(plan=run.planner.next_plan(run.spec, run.state)))
+        elif has_returned or run.state.is_over:  # a removed node must not get the final model
+            readmit(run)
+
+    def _waves(self, sent: Sequence[Sent], round: int, trains: bool) -> list[_Wave]:
+        """Divide the messages for live nodes into as few orders as possible."""
+        roster = self._run.roster
         contents = {id(one.model): one.model for one in sent}
         refs = {key: self._ref_of(content, round) for key, content in contents.items()}
         if trains and refs and self._strategy.optimizer:
