@@ -14,11 +14,19 @@ from simulated_apps import run_app_in_process
 from source_tree import ROOT
 
 
+@pytest.fixture(scope="module")
+def runs(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The folder with the runs of the example, which are as long as those in its README."""
+    folder = tmp_path_factory.mktemp("hospitals")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("FLWR_GOSSIP_RUNS", str(folder))
+        run_app_in_process(ROOT / "examples" / "hospitals", 18, "num-server-rounds=200")
+    return folder
+
+
 @pytest.mark.slow
-def test_the_hospitals_gain_on_average(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("FLWR_GOSSIP_RUNS", str(tmp_path))
-    run_app_in_process(ROOT / "examples" / "hospitals", 18, "num-server-rounds=100")
-    together, alone = read_all(list(tmp_path.iterdir()))
+def test_the_hospitals_gain_on_average(runs: Path) -> None:
+    together, alone = read_all(list(runs.iterdir()))
     found = sites(together, alone, "c-index")
     assert sum(site.examples for site in found) == 227
     mean = overall(found, "c-index")
@@ -35,18 +43,14 @@ def test_the_hospitals_gain_on_average(tmp_path: Path, monkeypatch: pytest.Monke
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Starting with pandas version 4:Warning:lifelines")
-def test_the_common_model_is_that_of_a_cox_regression(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_common_model_is_that_of_a_cox_regression(runs: Path) -> None:
     """The reference has all patients in one table, and the hospitals as strata."""
     import pandas as pd
     from hospitals.task import FEATURES, PENALTY, load_patients
     from lifelines import CoxPHFitter
     from safetensors.numpy import load_file
 
-    monkeypatch.setenv("FLWR_GOSSIP_RUNS", str(tmp_path))
-    run_app_in_process(ROOT / "examples" / "hospitals", 18, "num-server-rounds=200")
-    (model,) = load_file(next(tmp_path.glob("*/model.safetensors"))).values()
+    (model,) = load_file(next(runs.glob("*/model.safetensors"))).values()
 
     tables = []
     for hospital in range(18):

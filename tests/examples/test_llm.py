@@ -5,7 +5,9 @@ from __future__ import annotations
 import math
 import re
 import runpy
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -52,6 +54,27 @@ def test_only_adapters_travel_and_the_result_loads_with_from_pretrained() -> Non
     assert AutoTokenizer.from_pretrained("final_model").decode(blocks[0]).startswith(" Ada from")
 
 
+@pytest.fixture
+def fast_bfloat16(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Multiply matrices of bfloat16 in float32 and round the result, as special hardware does.
+
+    On a processor without it, torch's own loops take minutes for one step of the model.
+    """
+    import torch
+
+    def widened(multiply: Callable[..., Any]) -> Callable[..., Any]:
+        def call(*tensors: Any) -> Any:
+            if {one.dtype for one in tensors if one is not None} != {torch.bfloat16}:
+                return multiply(*tensors)  # which still refuses a mix of dtypes
+            return multiply(*(None if one is None else one.float() for one in tensors)).bfloat16()
+
+        return call
+
+    monkeypatch.setattr(torch, "addmm", widened(torch.addmm))
+    monkeypatch.setattr(torch.nn.functional, "linear", widened(torch.nn.functional.linear))
+
+
+@pytest.mark.usefixtures("fast_bfloat16")
 def test_a_model_in_bfloat16_trains_adapters_in_float32() -> None:
     from safetensors.numpy import load_file
 

@@ -22,6 +22,14 @@ if program in ("flwr-clientapp", "fork_server.py"):
     # Its package also imports the SuperNode's command, and with it a database that no client uses.
     sys.modules["flwr.supernode.cli.flower_supernode"] = SimpleNamespace(flower_supernode=None)
 
+if program == "flower-superexec":
+    # The same holds for the other commands of its package, which are half of what it imports.
+    for name in ("flwr_agentapp", "flwr_connector", "flwr_model"):
+        sys.modules[f"flwr.supercore.cli.{name}"] = SimpleNamespace(**{name: None})
+
+if program == "flwr":
+    sys.modules["flwr.cli.chat"] = SimpleNamespace(chat=lambda: None)  # a fifth of its imports
+
 if program == "flower-superexec" and "START_CLIENTS_ANEW" not in os.environ:
     import functools
     import json

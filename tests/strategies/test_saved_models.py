@@ -47,6 +47,9 @@ from flwr_gossip.strategies.strategy import Decentralized
 pytestmark = pytest.mark.usefixtures("whole_segments", "running_clock", "patient_probes")
 
 ROUNDS = 6
+MANY = 20
+"""Most of these nodes are idle in a round of ``Teleportation(8)``. Each probes all others, so the
+cost of a run grows with the square of this number."""
 
 
 def train_and_save(
@@ -90,7 +93,7 @@ def saved(folder: Path) -> dict[int, tuple[Path, ModelInfo]]:
     [
         (Gossip("ring", fraction_evaluate=0.0), 5, "float16"),
         (Gossip("ring"), 16, "float64"),
-        (Teleportation(8, fraction_evaluate=0.1, peer_timeout=60.0), 64, "float32"),
+        (Teleportation(8, fraction_evaluate=0.1, peer_timeout=60.0), MANY, "float32"),
     ],
     ids=["none evaluates", "all evaluate", "some evaluate"],
 )
@@ -166,16 +169,16 @@ def test_a_rehearsal_leaves_nothing_at_the_sites(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("strategy", "nodes"),
+    ("strategy", "nodes", "carrier"),
     [
-        (Gossip("ring", rounds_per_message=2), 16),
-        (Teleportation(8, rounds_per_message=2, peer_timeout=30.0), 64),
+        (Gossip("ring", rounds_per_message=2), 16, nullcontext),
+        (Teleportation(8, rounds_per_message=2, peer_timeout=30.0), MANY, by_flower),
     ],
     ids=["gossip", "teleportation"],
 )
 @pytest.mark.slow
 def test_all_live_nodes_save_the_mean_after_failures(
-    strategy: Decentralized, nodes: int, tmp_path: Path
+    strategy: Decentralized, nodes: int, carrier: Callable[[], Any], tmp_path: Path
 ) -> None:
     """One node fails in the first round and returns, and the peer of another one dies."""
     plan = strategy.plan(nodes, ROUNDS)
@@ -187,8 +190,7 @@ def test_all_live_nodes_save_the_mean_after_failures(
         if (node, round) == (dies, 1):
             hosts[dies].stop()
 
-    # With leases, 64 clients in one process keep so many connections that files may run out.
-    with by_flower() if nodes > 16 else nullcontext():
+    with carrier():
         result = train_and_save(strategy, tmp_path, nodes, before_train=fail)
     assert result.failures.keys() == {returns, dies}
     models = saved(tmp_path)
