@@ -43,7 +43,8 @@ class Case:
     are ``FAULT:NODE:ROUND``, separated by spaces, and its "pause" is the seconds that each training
     sleeps. ``hidden``: ids of the Flower nodes that this case must not see. ``last``: an error of
     this case ends the run. ``until``: (failed, nodes) ends the case early, once at least ``failed``
-    nodes have failed and at least ``nodes`` nodes train again.
+    nodes have failed and at least ``nodes`` nodes train again. ``plain``: (Flower node id,
+    size) lets a hidden node train another model meanwhile, by an ordinary message.
     """
 
     name: str
@@ -57,6 +58,7 @@ class Case:
     hidden: tuple[int, ...] = ()
     last: bool = False
     until: tuple[int, int] | None = None
+    plain: tuple[int, int] | None = None
 
     def plan(self, num_nodes: int) -> Plan:
         """Return the expected plan, created with public names only, as a user would."""

@@ -43,13 +43,19 @@ ANSWERS = {  # of the relay, the open peer, and a closed peer
 
 def test_closed_sites_train_exactly_through_changes_and_serve_only_members() -> None:
     require_nginx()
+    log: list[str] = []
+
+    def note(line: str) -> None:
+        print(line)
+        log.append(line)
+
     with ExitStack() as stack:
         sites = Deployment(stack, all_closed=False)
         create_auth_key(sites.services.keys, "unregistered")
         with sites.routers[LATE].inside(), pytest.raises(LocalError, match="Failed to activate"):
             sites.services.stock_site("unregistered", LATE, LATE + 1, "auto", {})
         assert sites.markers_in_plain_text() > 100
-        outcome = sites.train("gossip", events=True, on_line=print)
+        outcome = sites.train("gossip", events=True, on_line=note)
         plan, last = outcome.plan, outcome.plan.num_rounds
         command = [sys.executable, str(Path(__file__).with_name("intruders.py"))]
         command += [str(sites.link.home), f"unix:{sites.folder}/peer/socket"]
@@ -58,6 +64,7 @@ def test_closed_sites_train_exactly_through_changes_and_serve_only_members() -> 
 
     print(said.decode())  # pytest shows it when the test fails
     assert outcome.is_right, str(outcome)
+    assert not any("cannot call the peer" in line for line in log)  # orders pass NATs and the proxy
     assert plan.live_in(1) == (0, 1, 2, 3)
     assert plan.live_in(last) == (0, 2, 3, LATE)
     expected = dense(plan, np.zeros(SIZE), step, last)[[0, 2, 3, LATE]].mean(axis=0)

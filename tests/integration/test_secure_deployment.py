@@ -1,7 +1,7 @@
 """Test the deployment of the guide, in which the ServerApp is killed, and later a machine.
 
-The commands, their environment and the proxy are those of ``examples/multi_machine``. The model has
-20 MB, and the SuperNodes authenticate themselves.
+The commands, their environment and the proxy are those of ``examples/multi_machine``. SuperNodes
+authenticate themselves. Leases bypass the proxy, so an ordinary message has a model of 20 MB.
 
 The SuperLink sends no error replies for offline nodes, as in Flower 1.43. After the ServerApp was
 killed, a second run resumes the training. In this run, a machine is killed while it evaluates. The
@@ -28,6 +28,7 @@ from harness.local_flower import LocalError, Program, run_app
 from harness.local_processes import free_port, private_folder, read, wait_until
 from harness.local_servers import ONE_PORT
 from harness.services import NGINX, Services, issue
+from integration.app.gossip_cases.task import initial, local_update, to_vector
 from integration.cases import APP, CLOSE, Case, Outcome, Played, check_numbers, play
 from integration.processes import kill_all, server_app_killer
 from needs_nginx import require_nginx
@@ -37,6 +38,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900
 NAMES = ("hospital-a", "hospital-b", "hospital-c", "stranger")
 LOST = 2
 SEGMENT, ROUNDS = 3, 9
+LARGE = 5_000_000
 RESUMED = Case(
     "resumed",
     "gossip",
@@ -48,7 +50,7 @@ RESUMED = Case(
         "peer_timeout": 10.0,
     },
     rounds=ROUNDS,
-    size=5_000_000,
+    size=LARGE // 2,
     config={"pause": 0.5},  # the next segment still runs when the ServerApp is killed
     timeout=3600.0,
 )
@@ -134,6 +136,7 @@ def runs(services: Services) -> Iterator[Runs]:
         resumed = replace(RESUMED, hidden=(ids[3],))
         first = replace(resumed, options={**RESUMED.options, "checkpoint": checkpoint})
         second_run = replace(resumed, options={**RESUMED.options, "resume": checkpoint})
+        second_run = replace(second_run, plain=(ids[3], LARGE))
         killer = server_app_killer(f"[ROUND {SEGMENT}/{ROUNDS}]")
         killed = play(link, [first], timeout_s=300.0, on_line=killer, check=False)
         cases = [second_run, *(replace(one, hidden=(ids[LOST],)) for one in (REHEARSED, REFUSED))]
@@ -178,8 +181,10 @@ def test_a_model_of_20_mb_passes_the_public_port(services: Services, runs: Runs)
         requests = read(services.folder / "nginx" / "access.log")
         assert '/v1/fleet/push-object HTTP/1.1" 200' in requests
     assert runs.outcome.arrays.size == RESUMED.size
+    trained = local_update(to_vector(initial(LARGE)), NAMES.index("stranger"), 1)
+    np.testing.assert_allclose(runs.outcome.models["plain"], trained, **CLOSE)
     assert runs.killed.run.bytes_to_nodes >= 20_000_000
-    assert 0 < runs.second.run.bytes_from_nodes < 1_000_000  # the final model comes over a lease
+    assert 20_000_000 <= runs.second.run.bytes_from_nodes < 21_000_000  # the rest uses the leases
 
 
 @pytest.mark.usefixtures("runs")

@@ -8,6 +8,7 @@ import pytest
 
 from flwr_gossip.server_free.peers.client.auto import LOG, is_running
 from harness.local_flower import superlink, supernode, supernodes
+from harness.local_processes import wait_until
 from integration.cases import Case, check_folder, check_whole, play
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
@@ -33,9 +34,11 @@ def test_stock_supernodes_start_their_peers() -> None:
             for node in range(NODES):
                 config = {"partition-id": node, "num-partitions": NODES, "gossip-peer": "auto"}
                 stack.enter_context(supernode(link, config, name=f"node-{node}"))
-            outcome = play(link, [case], timeout_s=600.0).outcomes[case.name]
+            played = play(link, [case], timeout_s=600.0)
             folders = list(link.home.glob("node-*/gossip/peers/*"))
             assert [is_running(folder) for folder in folders] == NODES * [True]
-        assert not any(is_running(folder) for folder in folders)
+        # A process that was killed keeps its lock until the system has cleaned it up.
+        assert wait_until(lambda: not any(map(is_running, folders)), 120.0)
         assert not any((folder / f"{LOG}.1").exists() for folder in folders)  # started only once
-    check_whole(case, outcome, NODES)
+    check_whole(case, played.outcomes[case.name], NODES)
+    assert "cannot call the peer" not in played.run.text

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from flwr.app import ArrayRecord, ConfigRecord, Context, MetricRecord, RecordDict
+from flwr.app import ArrayRecord, ConfigRecord, Context, Message, MetricRecord, RecordDict
 from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAvg, Result, Strategy
 
@@ -95,6 +95,7 @@ def play(case: dict[str, Any], grid: Any, folder: Path) -> dict[str, Any]:
             [] if searching else evaluated, records
         ),
     )
+    plain = list(grid.push_messages([plain_message(*case["plain"])])) if case["plain"] else []
     began = time.monotonic()
     result = strategy.start(
         grid,
@@ -106,6 +107,10 @@ def play(case: dict[str, Any], grid: Any, folder: Path) -> dict[str, Any]:
         **({"should_stop": should_stop} if case["until"] else {}),
     )
     models["arrays"] = to_vector(result.arrays)
+    while plain and "plain" not in models:  # the test ends a run that takes too long
+        for reply in grid.pull_messages(plain):
+            models["plain"] = to_vector(reply.content["arrays"])
+        time.sleep(0.1)
     np.savez(folder / f"{case['name']}.npz", **models)
     outcome = {"trained": trained, "evaluated": evaluated, "seconds": time.monotonic() - began}
     if isinstance(result, GossipResult):
@@ -124,6 +129,12 @@ def play(case: dict[str, Any], grid: Any, folder: Path) -> dict[str, Any]:
         outcome["values"] = {trial.num_active: trial.value for trial in result.trials}
         outcome["num_active"] = result.num_active
     return outcome
+
+
+def plain_message(node_id: int, size: int) -> Message:
+    """Return a train message like FedAvg's, which the SuperLink carries both ways."""
+    content = RecordDict({"arrays": initial(size), "config": ConfigRecord({"server-round": 1})})
+    return Message(content, node_id, "train")
 
 
 def remember(seen: Seen, records: list[RecordDict]) -> MetricRecord:
