@@ -16,7 +16,7 @@ from flwr.serverapp import Grid
 from ...server_free.errors import GossipError, PlanError
 from ...server_free.plans import VACANT
 from ...server_free.schedules import Teleport
-from ...server_free.support.logs import counted, log, size_text
+from ...server_free.support.logs import counted, log, size_text, warn_once
 from ..loop.segments import SegmentLoop
 from ..loop.startup import RunKind, open_run
 from ..loop.stop_requests import stop_requests
@@ -50,6 +50,7 @@ class DrivenRun:
     """The last one whose replies the strategy has got."""
     _loop: SegmentLoop = field(init=False)
     _num_rounds: int = 0
+    _warned: set[str] = field(default_factory=set)
 
     def __post_init__(self) -> None:
         self.refusals = Refusals(self.strategy.traits.name)
@@ -173,6 +174,30 @@ class DrivenRun:
                 f"{self.strategy.traits.name} trains in round {round}, but num_rounds is "
                 f"{self._num_rounds}; pass the real number of rounds to start."
             )
+        self._extend_to(round)
+
+    def insert_round(self) -> None:
+        """Make room for a training that the strategy starts within one of Flower's rounds.
+
+        It is a round of its own, so anything that goes by the number of a round rules it out.
+        """
+        settings, arguments = self.strategy.settings, self.arguments
+        given = {
+            "checkpoint": self.run.checkpoint,
+            "evaluate_every": (settings.evaluate_every or 1) > 1,
+            "should_stop": arguments.should_stop,
+            "on_round": arguments.on_round,
+        }
+        cause = next((name for name, value in given.items() if value), "")
+        if cause or not self.run.spec.orders_models:
+            cause = cause or self.strategy.planned_by
+            remedy = f"With {cause}, send all train messages of a round together."
+            self.refusals.refuse("lets nodes train a second time", self.round, remedy)
+        text = "%s trains more than once in a round. The run folder counts each time as a round."
+        warn_once(self._warned, "inserted", text, self.strategy.traits.name)
+        self._extend_to(self._num_rounds + 1)
+
+    def _extend_to(self, round: int) -> None:
         plan = self.run.state.plan
         if plan.num_rounds == self._num_rounds:  # else the run was stopped
             self.run.apply(Outcome(plan=replace(plan, num_rounds=round)))

@@ -220,7 +220,7 @@ class _ForFlowersLoop(Strategy):
                 raise _Ended
             return []
         messages = self._configure(self.strategy.configure_train, server_round, *args)
-        self.grid.expect(round)
+        self.grid.expect(self.grid.round_of(server_round))  # the strategy may have trained
         return messages
 
     def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> Any:
@@ -235,6 +235,7 @@ class _ForFlowersLoop(Strategy):
             self.result.arrays = arrays
         if metrics is not None:
             self.result.train_metrics_clientapp[server_round] = metrics
+            round = self.grid.round_of(server_round)  # the strategy may have trained again
             driven.run.state.apply(Outcome(train_metrics={round: metrics}))
         return arrays, metrics
 
@@ -254,7 +255,7 @@ class _ForFlowersLoop(Strategy):
             # Only for should_stop and on_round: the run folder has the nodes' own means.
             driven.run.state.apply(Outcome(evaluate_metrics={round: metrics}))
         if self.evaluate_fn is None:
-            driven.end_round(round)
+            driven.end_round(self.grid.round_of(server_round))
         return metrics
 
     def evaluate(self, server_round: int, arrays: ArrayRecord) -> MetricRecord | None:

@@ -26,10 +26,10 @@ class StrategyGrid:
     def __init__(self, run: DrivenRun, grid: Grid) -> None:
         self._driven = run
         self._grid = grid
-        self._next_round = 0  # that of the next train messages, if Flower's loop has said so
+        self._expected = 0  # the round whose train messages Flower's loop is about to send
         self.latest_round = 0  # the last one that was asked for, even if it was not due
         self._has_flowers_loop = False
-        self._rounds_before = 0  # those of earlier loops in the same start
+        self._rounds_before = 0  # those that Flower's running loop does not count
         self._pulled: dict[str, Message] = {}  # replies that wait for pull_messages
 
     def __getattr__(self, name: str) -> Any:
@@ -50,7 +50,7 @@ class StrategyGrid:
 
     def expect(self, round: int) -> None:
         """Note that the next messages are those of a round, even if there are none."""
-        self._next_round = round
+        self._expected = round
 
     def get_node_ids(self) -> list[int]:
         """Return the nodes that the strategy can choose from."""
@@ -122,8 +122,11 @@ class StrategyGrid:
             replies += driven.rounds.evaluate(self._sent(evaluate), _deadline(evaluate, timeout))
         else:
             replies += [None] * len(evaluate)
-        round = self._next_round or driven.round + 1
-        is_round = train or self._next_round > driven.round
+        round, is_round = self._expected or driven.round + 1, train or self._expected
+        if train and self._has_flowers_loop and not self._expected:
+            driven.insert_round()
+            self._rounds_before += 1
+        self._expected = 0
         if is_round:
             driven.reach(round)
             self.latest_round = round

@@ -8,7 +8,7 @@ from itertools import count
 
 import numpy as np
 import pytest
-from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
+from flwr.app import Array, ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedProx, Strategy
 from safetensors.numpy import load_file
 
@@ -257,6 +257,64 @@ def test_a_start_of_the_project_decides_on_the_number_of_rounds(more, over_peers
 
     ours, _ = both(Longer, over_peers, rounds=4)
     assert (ours.plan.num_rounds, ours.served_round) == (4 + more, 4 + more)
+
+
+class TrainingTwice(FedAvg):
+    """Lets two nodes go on from the mean, before or after the training of each round."""
+
+    def __init__(self, where, pools=False):
+        super().__init__()
+        self.where, self.pools = where, pools
+
+    def again(self, server_round, arrays):
+        config = ConfigRecord({"server-round": server_round, "rate": 0.1})
+        content = RecordDict({"arrays": arrays, "config": config})
+        nodes = sorted(self.grid.get_node_ids())[:2]
+        return self.grid.send_and_receive([Message(content, node, "train") for node in nodes])
+
+    def configure_train(self, server_round, arrays, config, grid):
+        self.grid = grid
+        if self.where == "before":
+            arrays, _ = super().aggregate_train(server_round, self.again(server_round, arrays))
+        return super().configure_train(server_round, arrays, config, grid)
+
+    def aggregate_train(self, server_round, replies):
+        arrays, metrics = super().aggregate_train(server_round, replies)
+        if self.where == "before":
+            return arrays, metrics
+        more = self.again(server_round, arrays)
+        return super().aggregate_train(server_round, [*replies, *more] if self.pools else more)
+
+
+@EVERYWHERE
+@pytest.mark.parametrize("where", ["before", "after"])
+def test_a_strategy_may_train_again_within_a_round(where, over_peers, caplog):
+    start = {"evaluate_fn": read}
+    ours, theirs = both(lambda: TrainingTwice(where), over_peers, start=start, rounds=3)
+    for name in ("train_metrics_clientapp", "evaluate_metrics_serverapp"):
+        wanted = {t: pytest.approx(dict(one)) for t, one in getattr(theirs, name).items()}
+        assert {t: dict(one) for t, one in getattr(ours, name).items()} == wanted
+    assert ours.served_round == 6
+    assert caplog.text.count("TrainingTwice trains more than once in a round") == 1
+
+
+def test_a_second_training_is_refused_if_rounds_are_counted_or_mixed(tmp_path):
+    with pytest.raises(PlanError, match=r"train a second time in round 1\. With checkpoint, send"):
+        Project().start(serverless(TrainingTwice("after"), checkpoint=tmp_path))
+    with pytest.raises(PlanError, match=r"train a second time in round 1\. With .*ring"):
+        Project().start(serverless(TrainingTwice("after"), topology="ring"))
+    with pytest.raises(PlanError, match=r"replies of different trainings .*ordered_rounds.py"):
+        Project().start(serverless(TrainingTwice("after", pools=True)))
+
+
+def test_the_log_says_when_the_server_gets_the_model_of_one_node(caplog):
+    class First(FedAvg):
+        def aggregate_train(self, server_round, replies):
+            first = min(replies, key=lambda one: one.content["about"]["site"])
+            return super().aggregate_train(server_round, [first])
+
+    both(First, start={"evaluate_fn": read}, rounds=2)
+    assert caplog.text.count("First averages a single reply of round 1, so the server gets") == 1
 
 
 @EVERYWHERE

@@ -139,7 +139,9 @@ def _weights(
             return None
         rounds.add(reply[0])
         weights[reply[1]] = weights.get(reply[1], 0.0) + float(weight)
-    return (rounds.pop(), weights) if len(rounds) == 1 else None
+    if len(rounds) > 1:
+        max(rounds, key=lambda one: one.round).stop("averages replies of different trainings")
+    return (rounds.pop(), weights) if rounds else None
 
 
 def _mean_arrays(models: TrainedModels, weights: dict[int, float]) -> list[Any]:

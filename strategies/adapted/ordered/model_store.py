@@ -23,7 +23,7 @@ from ....server_free.errors import PeerError
 from ....server_free.flower_internals import to_record
 from ....server_free.ordered_models import INITIAL_NUMBER, ModelAtNodes, ModelOrder
 from ....server_free.plans import VACANT
-from ....server_free.support.logs import log, size_text
+from ....server_free.support.logs import log, size_text, warn_once
 from ...loop.segments import check_resumed
 from ...loop.training_run import TrainingRun
 from ...nodes.messenger import Answers
@@ -58,6 +58,7 @@ class ModelStore:
     """The models that nodes have sent, until code reads them."""
     _newest: ModelAtNodes = field(default_factory=ModelAtNodes)  # the latest one that nodes stored
     _has_uploaded: bool = False
+    _warned: set[str] = field(default_factory=set)
 
     def __post_init__(self) -> None:
         spec = self.run.spec
@@ -99,7 +100,13 @@ class ModelStore:
             layout = replace(initial.layout, names=self._at_nodes[ref].names)
             self.records[ref] = to_record(layout.arranged(initial.completed(model)))
             self.fetched.add(self.run.state.last)
+            self._warn_if_single(self._at_nodes[ref])
         return self.records[ref]
+
+    def _warn_if_single(self, model: ModelAtNodes) -> None:
+        if len(model.weights) == 1 and len(self.run.state.plan.active(model.round)) > 1:
+            text = "%s averages a single reply of round %d, so the server gets that node's model."
+            warn_once(self._warned, "single", text, self.name, model.round)
 
     def sender_of(self, ref: ModelRef, nodes: Sequence[int]) -> int | None:
         """Return the evaluating node that also sends the model to the ServerApp, if any.
