@@ -31,9 +31,7 @@ def model_of(value: float) -> dict[str, np.ndarray]:
     return {f"w{i}": np.full(size, value + i, np.float32) for i in range(NUM_TENSORS)}
 
 
-@pytest.mark.slow
-@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="reads /proc, and trims glibc's heap")
-def test_neither_a_buffer_nor_a_freed_model_stays_after_the_mixing():
+def growth_in_the_mixing() -> int:
     plan = Plan(topologies.from_spec("complete", num_nodes=2), AllActive(2), 2)
     with PeerProcess(1 << 30) as peer:
         contexts = [RunContext("t", b"k" * 32, i, "s", (peer.address,) * 2, 1, 2) for i in (0, 1)]
@@ -46,8 +44,16 @@ def test_neither_a_buffer_nor_a_freed_model_stays_after_the_mixing():
             del own  # the exchange has it
             before = anonymous_bytes(os.getpid())
             mixed = exchange.mix(0, 1, trains=True).model
-            assert anonymous_bytes(os.getpid()) < before + MIN_COLLECTED_BYTES / 2
+            growth = anonymous_bytes(os.getpid()) - before
     assert (mixed["w0"] == 2).all()
+    return growth
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="reads /proc, and trims glibc's heap")
+def test_neither_a_buffer_nor_a_freed_model_stays_after_the_mixing():
+    growth_in_the_mixing()  # the first large transfer of a process takes about 30 MB for good
+    assert growth_in_the_mixing() < MIN_COLLECTED_BYTES / 2
 
 
 @pytest.mark.parametrize("topology", ["ring", "complete"])
