@@ -70,6 +70,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "slow_but_first: all cases but the first one are slow")
+    if config.getoption("quick"):
+        gc.set_threshold(20_000)  # with the default, collections take a twentieth of the time
     # Ray lowers the priority of its workers, so beside other tests they would hardly run.
     os.environ["RAY_worker_niceness"] = "0"  # noqa: SIM112
     # For sitecustomize.py, which lets Flower's programs start faster.

@@ -222,6 +222,7 @@ MARKS = dict.fromkeys(["deployment", "threads", "grid with a network"], pytest.m
 
 
 @pytest.mark.parametrize("runtime", CHEAP)
+@pytest.mark.slow_but_first
 def test_defaults_cause_no_warning(
     run: Run, runtime: str, caplog: pytest.LogCaptureFixture
 ) -> None:

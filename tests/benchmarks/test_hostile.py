@@ -27,7 +27,7 @@ PEER_TIMEOUT_S = 10.0
 
 
 @pytest.mark.parametrize("behaviour", sorted(BEHAVIOURS.keys() - SLOW))
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_only_the_models_of_the_hostile_member_are_missing(behaviour: str) -> None:
     seed = sorted(BEHAVIOURS).index(behaviour)
     strategy = list(STRATEGIES)[seed % len(STRATEGIES)]

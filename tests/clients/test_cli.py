@@ -115,7 +115,7 @@ def assert_ends(pid: int) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_peer_serves_till_it_is_told_to_stop(start: Start, number: signal.Signals) -> None:
     process = start(*CLI, "peer", "--listen", "127.0.0.1:0", "--insecure")
     listen, advertise, local = ready(process)
@@ -131,6 +131,7 @@ def test_a_peer_serves_till_it_is_told_to_stop(start: Start, number: signal.Sign
     assert not os.path.exists(local.removeprefix("unix:"))
 
 
+@pytest.mark.slow
 def test_the_addresses_of_a_peer(start: Start, tmp_path: Path) -> None:
     local = f"unix:{tmp_path}/p.sock"
     address = ["--listen", "0.0.0.0:0", "--advertise", "node3.example:9400", "--local", local]
@@ -187,7 +188,7 @@ def test_a_peer_with_metrics(start: Start) -> None:
         (["--listen", "127.0.0.1:{taken}", "--insecure"], "Address already in use"),
     ],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_mistakes_are_one_line_and_code_2(start: Start, options: list[str], says: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = str(taken.getsockname()[1])
@@ -270,6 +271,7 @@ def test_what_the_child_leaves_behind_is_ended(start: Start) -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells a child of that")
+@pytest.mark.slow
 def test_the_child_ends_when_the_launcher_is_killed(start: Start) -> None:
     process, _, pid = start_fake(start, "polite")
     assert line(process) == "waiting\n"
@@ -277,6 +279,7 @@ def test_the_child_ends_when_the_launcher_is_killed(start: Start) -> None:
     assert_ends(pid)
 
 
+@pytest.mark.slow
 def test_a_mistake_of_the_peer_starts_no_supernode(start: Start) -> None:
     process = start(
         *CLI, "supernode", "--listen", "127.0.0.1:0", "--ssl-keyfile", "x", "--", "--insecure"
@@ -288,6 +291,7 @@ def test_a_mistake_of_the_peer_starts_no_supernode(start: Start) -> None:
     assert errors.startswith("flwr-gossip supernode: error: give --ssl-certfile")
 
 
+@pytest.mark.slow
 def test_a_field_given_twice_starts_no_supernode(start: Start) -> None:
     options = ["--", "--insecure", "--node-config", "gossip-peer='unix:/x'"]
     process = start(*CLI, "supernode", "--listen", "127.0.0.1:0", "--insecure", *options)

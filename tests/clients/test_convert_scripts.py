@@ -24,7 +24,7 @@ def config_of(folder, *flags):
 @pytest.mark.parametrize(
     ("files", "wanted"), [(PAIR, by_hand()), ({"main.py": SIMULATION}, SIMULATED)]
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_converted_project_runs_and_keeps_its_result(tmp_path, capsys, files, wanted):
     inner = write(tmp_path / "code" / "fl", files)
     assert convert_app(tmp_path, check=False, apply=True) == 0
@@ -116,6 +116,7 @@ def test_an_existing_project_file_is_extended(tmp_path):
     assert tomllib.loads(new)["tool"].keys() >= {"ruff", "flwr"}
 
 
+@pytest.mark.slow
 def test_clients_in_folders_of_their_own_read_their_own_files(tmp_path):
     files = {"server.py": PAIR["server.py"]}
     for site in (1, 2, 3):

@@ -105,6 +105,7 @@ SETTINGS = [
 
 
 @pytest.mark.parametrize("options", SETTINGS, ids=str)
+@pytest.mark.slow
 def test_a_frozen_backbone_costs_no_bytes_and_changes_no_bit(
     hosts: list[PeerHost], options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:

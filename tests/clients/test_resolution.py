@@ -51,7 +51,7 @@ def index(tmp_path_factory, monkeypatch):
     return settings
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("requirements", "verdict", "detail"),
     [

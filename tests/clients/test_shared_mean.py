@@ -123,7 +123,7 @@ def test_a_node_that_always_fails_is_not_in_the_result_and_is_reported_once_a_ro
 
 
 @pytest.mark.parametrize("kind", ["gossip", "teleportation", "some fail", "all fail"])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_fetches_and_reports_grow_linearly_with_the_nodes(kind, monkeypatch):
     nodes, fetches, get = 36, [], Mailbox.get
     monkeypatch.setattr(Mailbox, "get", lambda *given: fetches.append(1) or get(*given))

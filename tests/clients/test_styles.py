@@ -555,6 +555,7 @@ def clipped(z: np.ndarray, node: int, round: int) -> np.ndarray:
     return z + step
 
 
+@pytest.mark.slow
 def test_local_dp_behind_the_mod_clips_and_adds_noise() -> None:
     def run(sensitivity: float, norm: float) -> np.ndarray:
         app = quadratic_app(mods=[gossip_mod, local_dp(norm, sensitivity)])

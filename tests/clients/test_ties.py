@@ -68,6 +68,7 @@ def assert_like_fedavg(result, model, error, **faults):
         *(pytest.param(c, 0.2, marks=pytest.mark.slow) for c in ("bf16", "update:int4")),
     ],
 )
+@pytest.mark.slow
 def test_a_tied_array_costs_no_bytes(grid, codec, error):
     tied = run(gossip(codec=codec), TIED, grid)
     found = assert_like_fedavg(tied, TIED, error)

@@ -372,7 +372,7 @@ def is_picture(path: Path) -> bool:
 @pytest.mark.parametrize(
     "arguments", [["torus:2x3"], ["--nodes", "9", "--max-degree", "2"], ["ring", "--nodes", "1"]]
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_picture(tmp_path: Path, arguments: list[str]) -> None:
     path = tmp_path / "a.png"
     printed = run(*arguments, "--plot", str(path))
@@ -428,6 +428,7 @@ def test_a_wrong_word_for_a_number_is_code_2() -> None:
     assert CliRunner().invoke(app, ["topology", "--nodes", "many"]).exit_code == 2
 
 
+@pytest.mark.slow
 def test_the_other_commands_do_not_pay_for_this_one() -> None:
     code = """
 import sys

@@ -145,7 +145,7 @@ def test_a_terminal_shows_a_table(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("is_first", [True, False])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_without_a_folder_the_next_run_is_awaited(is_first: bool, tmp_path: Path) -> None:
     if not is_first:
         write_sample(tmp_path / "old")
@@ -205,6 +205,7 @@ def test_a_folder_without_a_run_is_an_error_of_one_line(tmp_path: Path) -> None:
     assert done.stderr.startswith("flwr-gossip watch: error: ") and CONFIG in done.stderr
 
 
+@pytest.mark.slow
 def test_in_a_terminal_long_errors_break_between_words(tmp_path: Path) -> None:
     own, theirs = pty.openpty()
     environment = {**os.environ, "COLUMNS": "50"}

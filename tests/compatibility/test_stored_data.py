@@ -196,7 +196,7 @@ def test_rounds_whose_privacy_nobody_counted_are_named(tmp_path, caplog):
 
 
 @pytest.mark.parametrize("version", VERSIONS)
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_run_folders_open_and_stay_unchanged(version, tmp_path):
     right = unpack(version, tmp_path, "runs")["runs"]
     runs = tmp_path / "runs"

@@ -63,6 +63,7 @@ def test_the_torch_project_trains(
 
 
 @pytest.mark.parametrize("name", ["with_sklearn", "with_numpy"])
+@pytest.mark.slow
 def test_apps_without_torch_train(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -63,6 +63,7 @@ def post(services: Services, path: str, size: int = 0) -> int:
 
 
 @pytest.mark.skipif(not ONE_PORT, reason="the SuperNodes of this Flower use gRPC, without a proxy")
+@pytest.mark.slow
 def test_of_flowers_routes_only_those_for_supernodes_pass(services: Services) -> None:
     from flwr.superlink.routers.control.router import router as control
     from flwr.superlink.routers.fleet.router import router as fleet

@@ -36,7 +36,7 @@ MACHINES_DOWN = ("machine killed", "two machines killed", "a node and all its ne
 @pytest.mark.parametrize(
     "scenario", [one for one in SCENARIOS if one.name in CHOSEN], ids=lambda one: one.name
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_survivors_have_the_numbers_of_the_reference(scenario: Scenario) -> None:
     assert run(scenario, seed=1, **LIMITS).problems == ()
 

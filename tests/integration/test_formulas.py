@@ -106,7 +106,7 @@ def on_supernodes() -> dict[str, Outcome]:
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_with_threads(case: Case, tmp_path: Path) -> None:
     check(case, play_in_threads(case, num_nodes(case), tmp_path))
 

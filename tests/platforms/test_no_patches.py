@@ -41,7 +41,7 @@ MAIN = [
 ALL = [module_name(path) for path in source_files() if not path.endswith("__main__.py")]
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 @pytest.mark.parametrize("modules", [MAIN, ALL], ids=["main", "all"])
 def test_importing_patches_nothing(modules):
     command = [sys.executable, ROOT / "tests" / "flower_state.py", *modules]
@@ -77,6 +77,7 @@ class OwnLoop(FedAvg):
 
 
 @pytest.mark.parametrize("kind", [FedAvg, OwnLoop])
+@pytest.mark.slow
 def test_a_grid_that_is_made_in_the_call_times_and_records_it(kind, before, tmp_path):
     result = kind().start(grid=timed_grid(), initial_arrays=initial())
     assert result.simulated_seconds == 6
@@ -86,6 +87,7 @@ def test_a_grid_that_is_made_in_the_call_times_and_records_it(kind, before, tmp_
     assert changes(before) == []
 
 
+@pytest.mark.slow
 def test_the_last_of_several_grids_restores_flower(before):
     signature = inspect.signature(Strategy.start)
     first, second = timed_grid(), timed_grid()
@@ -97,6 +99,7 @@ def test_the_last_of_several_grids_restores_flower(before):
     assert changes(before) == []
 
 
+@pytest.mark.slow
 def test_a_grid_without_a_network_wraps_only_while_it_is_recorded(before):
     code = Strategy.start.__code__
     with InProcessGrid(quadratic_app(), 2) as grid:
@@ -106,6 +109,7 @@ def test_a_grid_without_a_network_wraps_only_while_it_is_recorded(before):
     assert changes(before) == []
 
 
+@pytest.mark.slow
 def test_a_dropped_grid_gives_sleep_back(before):
     def poll(grid):
         return grid.get_node_ids() or time.sleep(1)
@@ -134,6 +138,7 @@ def late_node_grid():
 
 
 @pytest.mark.parametrize("closed_first", [0, 1])
+@pytest.mark.slow
 def test_two_grids_that_replace_sleep_give_it_back_in_any_order(before, closed_first):
     def poll(grid):
         return grid.get_node_ids() or time.sleep(1)
@@ -147,6 +152,7 @@ def test_two_grids_that_replace_sleep_give_it_back_in_any_order(before, closed_f
     assert changes(before) == []
 
 
+@pytest.mark.slow
 def test_a_name_that_was_imported_from_time_is_replaced_and_restored(before):
     def poll(grid):
         return grid.get_node_ids() or time.sleep(1)
@@ -163,6 +169,7 @@ def test_a_name_that_was_imported_from_time_is_replaced_and_restored(before):
 
 
 @pytest.mark.parametrize("error", [KeyError, KeyboardInterrupt])
+@pytest.mark.slow
 def test_an_error_in_a_run_leaves_no_patch(before, tmp_path, error):
     class Failing(FedAvg):
         def configure_train(self, server_round, arrays, config, grid):
@@ -179,6 +186,7 @@ def test_an_error_in_a_run_leaves_no_patch(before, tmp_path, error):
     assert run.config.status == "failed"
 
 
+@pytest.mark.slow
 def test_a_run_inside_of_another_has_its_own_clock_and_folder(before, tmp_path):
     inner = []
 
@@ -211,6 +219,7 @@ def overlapping(run):
         second.result()
 
 
+@pytest.mark.slow
 def test_runs_in_two_threads_record_their_own_grids(before, tmp_path):
     def run(rounds, pause):
         with InProcessGrid(quadratic_app(), 1 + rounds) as grid, recorded_starts(grid):
@@ -228,6 +237,7 @@ class OldClient(NumPyClient):
         return parameters, 1, {}
 
 
+@pytest.mark.slow
 def test_old_strategies_of_one_class_in_two_threads_leave_it_as_it_was(before, tmp_path):
     def run(rounds, pause):
         def evaluate_fn(round, arrays, config):

@@ -30,7 +30,7 @@ def is_smooth(n: int, limit: int) -> bool:
 
 @both
 @pytest.mark.parametrize("k", [1, 2, 3, 4])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_one_period_is_the_exact_average(make: Make, k: int) -> None:
     for n in range(1, 129):
         topology = make(n, max_degree=k)

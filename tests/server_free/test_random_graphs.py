@@ -100,6 +100,7 @@ def test_random_regular_graphs_of_degree_n_minus_1_are_complete() -> None:
             np.testing.assert_array_equal(random_regular(n, n - 1).matrix(round), expected)
 
 
+@pytest.mark.slow
 def test_all_perfect_matchings_are_equally_likely() -> None:
     topology = random_regular(6, 1, seed=3)
     counts = Counter(fingerprint(topology, round) for round in range(1, 1501))

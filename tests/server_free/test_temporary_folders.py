@@ -88,6 +88,7 @@ def names(folder: Path) -> set[str]:
     return {path.name for path in folder.iterdir()}
 
 
+@pytest.mark.slow
 def test_the_next_process_removes_what_killed_ones_left(folder: Path, start: Start) -> None:
     supernode, _ = start(SUPERNODE)
     deployment, server = start(DEPLOYMENT)
@@ -127,6 +128,7 @@ def test_ctrl_c_leaves_nothing(folder: Path, start: Start) -> None:
     assert names(folder) == set()
 
 
+@pytest.mark.slow
 def test_folders_that_are_created_at_once_do_not_remove_each_other(folder: Path) -> None:
     def use_folder(number: int) -> None:
         temporary = TemporaryFolder()

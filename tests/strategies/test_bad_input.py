@@ -409,6 +409,7 @@ def test_one_failing_node_of_a_ring_is_the_only_one_missing(
         np.testing.assert_allclose(z, expected, err_msg=f"{node=} {t=}", **close)
 
 
+@pytest.mark.slow
 def test_a_node_that_crashes_inside_a_segment_is_missed_to_its_end_and_comes_back() -> None:
     calls = Calls()
     app = quadratic_app(calls, before_train=failing(5, 3, error=Crash))

@@ -233,6 +233,7 @@ def test_after_a_lost_difference_a_model_is_missing_until_a_whole_copy(
     check(strategy, result, calls, 10)
 
 
+@pytest.mark.slow
 def test_fewer_bytes_travel() -> None:
     def fetched(codec: str) -> int:
         # Without a mean over several nodes, whose models are not compressed.

@@ -85,6 +85,7 @@ def test_nodes_evaluate_the_models_of_the_others() -> None:
         np.testing.assert_allclose(values, alone(owner, ROUNDS))
 
 
+@pytest.mark.slow
 def test_each_node_starts_alone_with_its_initial_private_layers() -> None:
     calls = Calls()
     strategy = Gossip("ring", compare="alone", private=["w"], folder="")

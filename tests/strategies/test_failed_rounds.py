@@ -178,7 +178,7 @@ def resumed_runs() -> Iterator[Any]:
 
 
 @pytest.mark.parametrize(("strategy", "error", "rounds", "saved"), list(resumed_runs()))
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_resumed_run_treats_failed_nodes_like_an_unbroken_one(
     strategy: Any, error: type[BaseException], rounds: Sequence[int], saved: int, tmp_path: Path
 ) -> None:
@@ -296,7 +296,7 @@ def test_the_final_model_is_weighted_if_the_last_rounds_fail(grid: dict[str, Any
 
 
 @pytest.mark.parametrize("algorithm", [GradientTracking(), ExactDiffusion(keep=1.0)], ids=str)
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_an_exception_does_not_bias_the_corrections(algorithm: Any) -> None:
     def update(z: Vector, node: int, round: int) -> Vector:
         return z - 0.3 * (z - np.eye(z.size)[node])

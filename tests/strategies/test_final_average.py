@@ -48,7 +48,7 @@ def final(result: GossipResult) -> np.ndarray:
     [Gossip("ring"), Teleportation(3, "ring", seed=2), Gossip("ring", rounds_per_message=4)],
     ids=["Gossip", "Teleportation", "segments"],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_all_nodes_get_the_same_bytes(strategy: Decentralized) -> None:
     calls = Calls()
     result = train(strategy, calls)

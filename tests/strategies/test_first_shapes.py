@@ -116,6 +116,7 @@ def test_the_initial_arrays_are_trained_again_after_a_discarded_round(initial, d
     assert totals == pytest.approx(their_totals) and len(totals) == 4
 
 
+@pytest.mark.slow
 def test_large_models_are_averaged_in_parts_afterwards():
     def update(*arguments):
         return fitting(*arguments, size=30_000)

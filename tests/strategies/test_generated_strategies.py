@@ -15,7 +15,7 @@ from generated.runs import TOLERANCE, compare, difference, observe, smallest
 
 pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")
 
-SEEDS = {"simulation": (40, 100), "peers": (4, 14), "messages": (3, 10)}
+SEEDS = {"simulation": (40, 100), "peers": (2, 14), "messages": (1, 10)}
 """Carrier -> the number of seeds in `make test`, and with the slow tests."""
 
 

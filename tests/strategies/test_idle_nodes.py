@@ -58,6 +58,7 @@ def test_each_node_counts_with_its_model(every: int, start: dict[str, Any], tmp_
     assert final.metrics["first-min"] == pytest.approx(final.metrics["first-active"])
 
 
+@pytest.mark.slow
 def test_a_fraction_of_the_idle_nodes_evaluates(tmp_path: Path) -> None:
     strategy = Teleportation(2, evaluate_every=40, fraction_evaluate=0.5, folder=tmp_path / "run")
     play(strategy, quadratic_app(), 8, 81)
@@ -65,6 +66,7 @@ def test_a_fraction_of_the_idle_nodes_evaluates(tmp_path: Path) -> None:
     assert [(len(row.nodes), len(row.idle)) for row in rows] == [(4, 3), (4, 3), (4, 0)]
 
 
+@pytest.mark.slow
 def test_no_replaced_model_counts_after_a_failure(tmp_path: Path) -> None:
     strategy, calls = Teleportation(ACTIVE, evaluate_every=6, folder=tmp_path / "run"), Calls()
     plan = strategy.plan(NODES, 60)
@@ -81,7 +83,7 @@ def test_no_replaced_model_counts_after_a_failure(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("fraction", [0.5, 1.0])
 @pytest.mark.parametrize("interrupted_after", [6, 7, 8])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_resumed_run_has_the_same_metrics(
     interrupted_after: int, fraction: float, tmp_path: Path
 ) -> None:

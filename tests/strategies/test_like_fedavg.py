@@ -169,6 +169,7 @@ def small_app(change, records):
     return app
 
 
+@pytest.mark.slow
 def test_arrays_that_begin_equal_and_stay_close_are_not_tied():
     steps = {"w": np.float32(1), "a.weight": np.float16(2**-9), "b.weight": np.float16(2**-10)}
     first = {name: np.ones(30_000 if name == "w" else 16, one.dtype) for name, one in steps.items()}

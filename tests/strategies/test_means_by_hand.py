@@ -150,6 +150,7 @@ RULES = [
 
 
 @pytest.mark.parametrize("rule", RULES)
+@pytest.mark.slow_but_first
 def test_a_weighted_mean_is_that_of_a_server(rule):
     project = Project(rounds=3)
     ours = project.start(serverless(message_api(rule)))

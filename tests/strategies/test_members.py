@@ -131,6 +131,7 @@ def test_newcomers_change_no_earlier_round(spec):
         pytest.param(lambda **o: Teleportation(3, **o), marks=pytest.mark.slow),
     ],
 )
+@pytest.mark.slow
 def test_newcomers_join_at_the_next_segment(make, tmp_path):
     with sites(6, {3: 2, 4: 6, 5: 7}, own_key=make is not Gossip) as grid:
         result = make(folder=tmp_path / "run", **ADMIT).start(grid, X0, 14, timeout=60)
@@ -219,6 +220,7 @@ def test_two_sites_may_swap_their_flower_node_ids():
         pytest.param({}, {"partition-id": 0}, "claims partition-id 0", marks=pytest.mark.slow),
     ],
 )
+@pytest.mark.slow
 def test_a_node_that_cannot_join_is_named_once(options, config, text, caplog):
     with sites(3, {2: 1}, config={2: config}) as grid:
         result = Gossip(**ADMIT | options).start(grid, X0, 16, timeout=60)
@@ -257,6 +259,7 @@ def remover(folder, site, when):
 @pytest.mark.parametrize(
     ("when", "own_key"), [(2, True), pytest.param(11, False, marks=pytest.mark.slow)]
 )
+@pytest.mark.slow
 def test_a_removed_site_is_out_for_good(when, own_key, tmp_path):
     with sites(4, {}, own_key, before_train=remover(tmp_path / "run", 2, when)) as grid:
         result = Gossip(folder=tmp_path / "run", **ADMIT).start(grid, X0, 12, timeout=60)

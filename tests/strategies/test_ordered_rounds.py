@@ -288,6 +288,7 @@ class TrainingTwice(FedAvg):
 
 @EVERYWHERE
 @pytest.mark.parametrize("where", ["before", "after"])
+@pytest.mark.slow
 def test_a_strategy_may_train_again_within_a_round(where, over_peers, caplog):
     start = {"evaluate_fn": read}
     ours, theirs = both(lambda: TrainingTwice(where), over_peers, start=start, rounds=3)
@@ -443,6 +444,7 @@ def test_an_earlier_mean_that_is_lost_is_not_replaced_by_another_model(monkeypat
 
 @pytest.mark.parametrize("last", [1, 2, 3, 4, 5])
 @pytest.mark.parametrize("killed", [False, True], ids=["ended", "killed"])
+@pytest.mark.slow_but_first
 def test_a_run_resumes_with_the_model_of_its_strategy(last, killed, tmp_path):
     def interrupt(round, arrays):
         if round > last:

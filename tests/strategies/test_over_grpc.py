@@ -114,6 +114,7 @@ def test_one_death_in_a_ring_of_eight_costs_one_deadline_and_only_its_own_rows()
     np.testing.assert_allclose(to_vector(result.arrays), final.mean(axis=0), **CLOSE)
 
 
+@pytest.mark.slow
 def test_the_only_slot_outlives_its_holder() -> None:
     calls = Calls()
     strategy = Teleportation(
@@ -156,6 +157,7 @@ def test_a_peer_that_is_full_is_a_failure_that_says_what_to_raise() -> None:
     np.testing.assert_allclose(to_vector(result.arrays), final.mean(axis=0), **CLOSE)
 
 
+@pytest.mark.slow
 def test_a_slow_node_is_waited_for(running_clock: RunningClock) -> None:
     """One of its rounds takes longer than the deadline for silent peers."""
     rounds, deadline_s = 3, 2.5

@@ -62,6 +62,7 @@ def vectorized(strategy: Any, network: Network, nodes: int, x0: Any, **options: 
     return simulate(Point(w=x0), half_square, data, strategy, **options)
 
 
+@pytest.mark.slow
 def test_the_clock_advises_overlap_with_the_time_that_it_then_takes(
     advised: Advised, caplog: pytest.LogCaptureFixture
 ) -> None:

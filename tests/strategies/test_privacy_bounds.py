@@ -273,6 +273,7 @@ def test_a_round_without_examples_publishes_nothing(empty: int) -> None:
     assert run(app, 3, weighting="examples").epsilon == {"Opacus": pytest.approx(expected)}
 
 
+@pytest.mark.slow
 def test_a_cross_site_comparison_is_counted(tmp_path: Path) -> None:
     app = app_of(metrics=lambda *_: OPACUS)
     expected = 2 * opacus_epsilon(3)

@@ -98,7 +98,7 @@ def opacus_epsilon(steps: int, noise: float = 1.0) -> float:
 @flower
 @pytest.mark.parametrize("workers", [1, NODES], ids=["one by one", "concurrent"])
 @pytest.mark.parametrize("strategy", [Gossip("ring"), Teleportation(2, "ring")])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_each_round_in_which_a_node_trains_counts(strategy: Decentralized, workers: int) -> None:
     calls = Calls()
     result = play(
@@ -242,7 +242,7 @@ def test_a_peer_that_has_lost_the_count_gets_it_back() -> None:
 
 @flower
 @pytest.mark.parametrize("workers", [1, NODES], ids=["one by one", "concurrent"])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_run_ends_when_all_have_used_it_up(
     workers: int, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -69,7 +69,7 @@ each_strategy = pytest.mark.parametrize("make", STRATEGIES, ids=["gossip", "fp16
 
 
 @each_strategy
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_each_node_has_its_own(make: Callable[..., Decentralized], peers: list[PeerHost]) -> None:
     strategy = make(private=["head.*"], rounds_per_message=3, evaluate_every=ROUNDS)
     plain, _ = run(make())

@@ -68,7 +68,7 @@ def forecast_of(strategy: Decentralized, *app: Any, **options: Any) -> Forecast:
         (Teleportation, {"num_active": 4, "topology": "torus:2x2"}, {}),
     ],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_the_traffic_is_that_of_the_run(
     strategy: type[Decentralized],
     options: dict[str, Any],
@@ -108,6 +108,7 @@ def test_every_node_trains_in_the_rehearsal_of_a_teleportation(
     assert forecast.num_rounds == 1000 and forecast.seconds > 0
 
 
+@pytest.mark.slow
 def test_long_rounds_are_played_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rehearsal, "_LONGEST_S", 0.0)
     calls, grid = Calls(), {"max_workers": NODES}

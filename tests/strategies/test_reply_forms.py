@@ -130,7 +130,7 @@ def test_gossip_takes_other_names(update):
 
 
 @pytest.mark.parametrize("size", [3, 30_000], ids=["whole", "in parts"])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_node_that_has_not_trained_yet_learns_the_form_from_the_others(size):
     handed = []
 

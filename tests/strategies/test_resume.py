@@ -128,7 +128,7 @@ def check_same(result: GossipResult, unbroken: GossipResult) -> None:
 
 @pytest.mark.parametrize("workers", [1, NODES], ids=["one by one", "concurrent"])
 @pytest.mark.parametrize("make", MAKERS)
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_in_this_process(make: Make, workers: int, tmp_path: Path) -> None:
     with pytest.raises(Death):
         run(make(checkpoint=tmp_path), dies=6, max_workers=workers)
@@ -316,6 +316,7 @@ def test_a_finished_run_gives_its_result_without_any_node(tmp_path: Path) -> Non
     assert result.traffic == unbroken.traffic
 
 
+@pytest.mark.slow
 def test_a_finished_run_may_go_on_for_more_rounds(tmp_path: Path) -> None:
     # Without the mean, which replaces the evaluation of what would be the last round.
     run(gossip(checkpoint=tmp_path, final_average=False), rounds=6)
@@ -388,6 +389,7 @@ def test_folders_that_are_no_checkpoint(tmp_path: Path) -> None:
     assert gossip(resume="").settings.resume == ""
 
 
+@pytest.mark.slow
 def test_a_record_that_was_cut_off_costs_its_segment(tmp_path: Path) -> None:
     """Died while the second record was written: the peer has the models of round 3 still."""
     with pytest.raises(Death):

@@ -123,6 +123,7 @@ def test_other_metrics_than_an_accuracy(metrics: dict[str, float], cells: str) -
     assert " ".join(run_log._metric_cells(metrics).values()) == cells
 
 
+@pytest.mark.slow
 def test_without_evaluation_there_are_signs_of_life(
     log: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -170,6 +171,7 @@ def test_a_travelling_record_that_is_never_returned_is_named_once(
     assert warning.startswith("travelling has 'optimiser', but so far no train function")
 
 
+@pytest.mark.slow
 def test_a_failing_node_is_named_once_per_pause(log: pytest.LogCaptureFixture) -> None:
     """Node 1 fails in two rounds only; node 2 is asked again and again, and always fails."""
 

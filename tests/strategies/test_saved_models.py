@@ -97,7 +97,7 @@ def saved(folder: Path) -> dict[int, tuple[Path, ModelInfo]]:
     ],
     ids=["none evaluates", "all evaluate", "some evaluate"],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_all_sites_save_the_same_model(
     strategy: Decentralized, nodes: int, dtype: str, tmp_path: Path
 ) -> None:
@@ -203,6 +203,7 @@ def test_all_live_nodes_save_the_mean_after_failures(
     np.testing.assert_allclose(to_vector(result.arrays), mean, rtol=1e-12, atol=1e-12)
 
 
+@pytest.mark.slow
 def test_a_node_cannot_pass_on_another_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -232,6 +233,7 @@ def test_a_full_disk_is_a_warning(
     assert "No space left on device" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_site_saves_its_own_private_layers(tmp_path: Path) -> None:
     result = train_and_save(Gossip("ring", private=["b"]), tmp_path)
     models = saved(tmp_path)

@@ -250,6 +250,7 @@ def test_a_search_needs_rounds_and_a_spec() -> None:
         Teleportation("auto").plan(4, 10)
 
 
+@pytest.mark.slow
 def test_usual_names_of_a_loss_are_found() -> None:
     assert run(TeleportationSearch(), searched_app(names=("eval_loss", "x"))).metric == "eval_loss"
     with pytest.raises(PlanError, match="TeleportationSearch"):

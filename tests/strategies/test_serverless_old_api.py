@@ -243,6 +243,7 @@ def test_a_subclass_may_turn_the_evaluation_on():
     assert_same(ours, Project().serve(Rarely(fraction_evaluate=0.0)))
 
 
+@pytest.mark.slow
 def test_a_subclass_may_sample_without_super():
     class Explicit(FedAvg):
         def configure_fit(self, server_round, parameters, client_manager):
@@ -274,6 +275,7 @@ def test_an_evaluation_may_replace_the_parameters():
 
 @EVERYWHERE
 @pytest.mark.parametrize("failing", [(2, 4), (1, 2, 5)])
+@pytest.mark.slow
 def test_flower_discards_a_round_with_failures(failing, over_peers):
     failures = frozenset((1, round) for round in failing)
     project = Project(failures=failures, over_peers=over_peers)
@@ -306,6 +308,7 @@ def test_a_wrapper_need_not_be_a_strategy():
 
 
 @EVERYWHERE
+@pytest.mark.slow
 def test_further_arrays_may_be_sent_and_averaged_with_the_model(over_peers):
     class WithVariates(FedAvg):
         variates = (np.ones(3),)

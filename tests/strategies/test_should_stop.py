@@ -119,7 +119,7 @@ def test_all_nodes_get_the_mean_if_the_server_has_already_evaluated_it(workers: 
 
 
 @pytest.mark.parametrize("strategy", [Gossip("ring"), Teleportation(2)], ids=["gossip", "tele"])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_run_that_is_not_stopped_has_the_same_numbers(strategy: Decentralized) -> None:
     """With should_stop, nodes evaluate at once and not as they train."""
     results = [
@@ -163,7 +163,7 @@ def test_a_search_cannot_be_stopped() -> None:
 @pytest.mark.parametrize("workers", [1, NODES], ids=["sequential", "concurrent"])
 @pytest.mark.parametrize("final_average", [True, False])
 @pytest.mark.parametrize("last", [3, 4])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_run_that_was_stopped_by_command_can_go_on(
     workers: int, final_average: bool, last: int, tmp_path: Path
 ) -> None:

@@ -115,7 +115,7 @@ def test_it_can_be_refused_before_anything_is_trained(hosts: list[PeerHost]) -> 
     ],
     ids=lambda strategy: strategy.describe(),
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_relay_loses_nothing(strategy: Decentralized, hosts: list[PeerHost]) -> None:
     result = deployed(strategy, hosts, Calls(), ROUNDS)
     relays = {(one.reader, one.holder): one.relay for one in result.unreachable}
@@ -146,6 +146,7 @@ def test_a_node_that_nobody_reaches_has_no_relay(caplog: pytest.LogCaptureFixtur
     assert "3 of 12 probed pairs cannot connect:" in caplog.text
 
 
+@pytest.mark.slow
 def test_when_all_can_talk_it_costs_no_message(caplog: pytest.LogCaptureFixture) -> None:
     calls = Calls()
     strategy = Gossip("ring", fraction_evaluate=0.0, rounds_per_message=ROUNDS)

@@ -343,6 +343,7 @@ def test_in_parts_the_model_stays_close_to_that_without_a_codec(case):
 
 
 @pytest.mark.parametrize("over_peers", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.slow
 def test_a_resumed_run_gives_the_same_bits(tmp_path, over_peers):
     options = {"codec": INT4, **QUIET}
     with ExitStack() as stack:

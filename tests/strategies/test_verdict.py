@@ -291,6 +291,7 @@ def test_missing_rounds_are_counted_across_a_resume(
     assert headline_of(tmp_path / "run").startswith(str(result.verdict))
 
 
+@pytest.mark.slow
 def test_rounds_that_are_planned_without_a_failed_node_lack_its_model(tmp_path: Path) -> None:
     result = run(Gossip("ring", folder=tmp_path / "run"), rounds=30, failing=[2])
     assert len({one.round for one in result.missing_models}) < 20

@@ -68,6 +68,7 @@ def final(result):
     ],
 )
 @pytest.mark.parametrize("fails", [(), ((0, ROUNDS),)], ids=["whole", "a failure at the end"])
+@pytest.mark.slow_but_first
 def test_the_complete_graph_is_fedavg(runtime, size, fails):
     fedavg = FedAvg(fraction_evaluate=0.0, min_available_nodes=len(SIZES))
     expected = run(fedavg, size=size, fails=fails)

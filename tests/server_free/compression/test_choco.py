@@ -44,7 +44,7 @@ def choco(name: str, count: int, dtype: str = "float64") -> list[Compressor]:
         *((spec, "tapered-int8") for spec in ("chain", "star", "exponential", "directed-ring")),
     ],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_all_agree_on_the_exact_mean(spec: str, name: str) -> None:
     topology = from_spec(spec, num_nodes=8)
     start = np.random.default_rng(0).normal(size=(8, SIZE))
@@ -65,7 +65,7 @@ def test_lossy_models_without_feedback_do_not_agree_on_the_mean() -> None:
 
 
 @pytest.mark.parametrize("dtype", ["float16", "float32"])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_models_keep_their_dtype_and_their_mean(dtype: str) -> None:
     start = np.random.default_rng(0).normal(size=(6, SIZE)).astype(dtype)
     end = gossip(from_spec("ring", num_nodes=6), choco("tapered-int8", 6, dtype), start, 150)

@@ -49,6 +49,7 @@ def test_the_fuzzer_notices_a_model_that_is_served(fuzz_peer: Any) -> None:
 NETWORK = [f"/flwr_gossip.peers.Peer/{name}" for name in ("Fetch", "Ask", "Probe", "Stop")]
 
 
+@pytest.mark.slow
 def test_any_bytes_are_refused(fuzz_peer: Any) -> None:
     """Hypothesis reduces failures to a small example: raw bytes, or a valid request with some."""
     with fuzz_peer.running_peer() as peer:

@@ -25,6 +25,7 @@ KEY = b"k" * 32
 MODEL = {"w": np.arange(10, dtype=np.float32)}
 
 
+@pytest.mark.slow
 def test_a_peer_process_serves_models_and_removes_its_socket() -> None:
     with PeerProcess() as host:
         host.open("t", KEY)
@@ -40,11 +41,13 @@ def test_a_peer_process_serves_models_and_removes_its_socket() -> None:
     host.stop()
 
 
+@pytest.mark.slow
 def test_a_training_must_be_opened_first() -> None:
     with PeerProcess() as host, pytest.raises(PeerError, match="'t' is not registered"):
         host.put_initial("t", MODEL)
 
 
+@pytest.mark.slow
 def test_its_memory_is_limited_and_the_error_names_the_option() -> None:
     with PeerProcess(max_bytes=100) as host:
         host.open("t", KEY)

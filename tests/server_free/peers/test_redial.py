@@ -156,7 +156,7 @@ def test_a_connection_is_forgotten_in_the_middle_of_a_model(sites: Any, way: str
     assert all(run.nats[node].connections > 1 for node in forgetful)
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 @pytest.mark.parametrize("forgetful", [[READER, HOLDER], [READER], [HOLDER]], ids=str)
 def test_a_tunnel_is_forgotten_between_two_models(closed_sites: Sites, forgetful: Any) -> None:
     for model in (SMALL, LARGE):

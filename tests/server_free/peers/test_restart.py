@@ -205,7 +205,7 @@ def test_a_peer_that_is_restarted_while_a_client_connects(
 
 
 @pytest.mark.parametrize("with_store", [True, False])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_peer_that_was_dead_when_the_run_ended_gets_the_final_model(
     make_peer: MakePeer, with_store: bool
 ) -> None:

@@ -22,6 +22,7 @@ def call(*arguments: object) -> tuple[int, str]:
     return result.exit_code, result.output
 
 
+@pytest.mark.slow
 def test_the_report_of_a_run_lies_in_its_folder(tmp_path: Path) -> None:
     run = write_sample(tmp_path / "run")
     code, said = call(run)

@@ -31,7 +31,7 @@ def samples(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
 @pytest.mark.parametrize(
     "name", ["teleportation", "gossip", "simulated", "hostile", "unfinished", "fedavg"]
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_every_kind_of_run_has_a_page(samples: dict[str, Path], name: str) -> None:
     html = page(read_all([samples[name]]))
     document = parsed(html)
@@ -50,6 +50,7 @@ def test_the_page_needs_no_other_files(samples: dict[str, Path]) -> None:
     assert str(samples["gossip"].parent) not in html
 
 
+@pytest.mark.slow
 def test_texts_of_a_run_stay_texts(samples: dict[str, Path]) -> None:
     html = page(read_all([samples["hostile"], samples["gossip"]]))
     html.encode()

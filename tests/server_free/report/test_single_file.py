@@ -32,6 +32,7 @@ def test_a_misspelt_kind_is_not_skipped_in_silence(tmp_path, caplog):
     assert 'skipped line 2, whose "kind" is unknown' in caplog.text
 
 
+@pytest.mark.slow
 def test_the_description_may_be_left_out(tmp_path):
     files = [tmp_path / "a.jsonl", tmp_path / "b.jsonl"]
     files[0].write_text(TEXT)

@@ -283,7 +283,7 @@ def test_a_gain_needs_an_interval_of_the_difference_above_0(
 @pytest.mark.parametrize(
     "odd", [{"accuracy": 0.0, "num-examples": 0}, {"accuracy": math.nan, "num-examples": 50}]
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_site_without_a_result_does_not_bend_the_mean(odd: Metrics, tmp_path: Path) -> None:
     own, common = ([*[{"accuracy": a, "num-examples": 400}] * 2, odd] for a in (0.5, 0.9))
     folder = write_pair(tmp_path / "run", own, common, [CrossSiteRow(0, 1.0, {1: own[1], 2: odd})])

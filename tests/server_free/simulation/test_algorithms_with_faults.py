@@ -75,6 +75,7 @@ def check_clients(result: GossipResult, calls: Calls, train: Train = update) -> 
 
 
 @pytest.mark.parametrize("make", ALL.values(), ids=ALL)
+@pytest.mark.slow_but_first
 def test_missing_models_in_the_vectorized_runtime(make: Make) -> None:
     plan = make().plan(NODES, ROUNDS)
     expected = with_algorithm(plan, X0, update, ROUNDS, dropped(plan))

@@ -34,6 +34,7 @@ def is_picture(path: Path) -> bool:
     )
 
 
+@pytest.mark.slow
 def test_a_picture_is_written_atomically(tmp_path: Path) -> None:
     path = tmp_path / "ring.png"
     path.write_bytes(b"old")

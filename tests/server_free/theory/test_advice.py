@@ -223,7 +223,7 @@ def test_every_candidate_is_a_strategy_that_can_be_pasted(num_nodes: int) -> Non
 
 
 @pytest.mark.parametrize("max_degree", [0, 1, 2, 4])
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_a_limit_on_the_degree(max_degree: int) -> None:
     free, found = recommend(16), recommend(16, max_degree=max_degree)
     assert {c.code for c in found.candidates} == {
@@ -324,6 +324,7 @@ def test_traffic_is_the_reason_where_the_rival_is_as_fast() -> None:
     assert totals in found.why
 
 
+@pytest.mark.slow
 def test_the_least_traffic_is_named_where_it_is_another() -> None:
     found = recommend(32, max_degree=2)
     least = min((c for c in found.candidates if c.total_models), key=lambda c: c.total_models or 0)

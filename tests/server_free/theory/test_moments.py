@@ -102,7 +102,7 @@ def test_gossip_over_a_matrix_that_is_not_normal_errs_as_drawn() -> None:
         ("star", 6, 4),
     ],
 )
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 def test_teleportation_errs_as_drawn(spec: str, n: int, k: int) -> None:
     topology = from_spec(spec, num_nodes=k)
     expected = teleportation_errors(topology, n, RATE, ROUNDS, **SETTINGS)[-1]

@@ -304,6 +304,7 @@ def test_unread_interim_replies_are_bounded_and_have_no_gap() -> None:
     assert box.take_interim(ids) == []
 
 
+@pytest.mark.slow
 def test_a_client_keeps_no_message_alive() -> None:
     app, kept = quadratic_app(), []
 

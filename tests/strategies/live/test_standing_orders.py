@@ -112,7 +112,7 @@ def outputs(result: GossipResult, folder: Path) -> dict[str, Any]:
     }
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "make",
     [
@@ -146,7 +146,7 @@ def test_each_round_is_recorded_as_it_ends_with_the_same_result(make: Any, tmp_p
     assert outputs(stored[0], live) == outputs(stored[1], plain)
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [Gossip, lambda **options: serverless(FedAvg(), **options)])
 def test_on_round_and_the_log_follow_the_training(make: Any, caplog: Any) -> None:
     caplog.set_level("INFO", "flwr")
@@ -166,6 +166,7 @@ def test_on_round_and_the_log_follow_the_training(make: Any, caplog: Any) -> Non
     assert seen == [(t, trained[t], evaluated.get(t)) for t in range(1, ROUNDS + 1)]
 
 
+@pytest.mark.slow
 def test_quick_rounds_are_reported_together(monkeypatch: pytest.MonkeyPatch) -> None:
     sent, send = Counter[int](), reporter.send_interim
     aggregated = []
@@ -185,7 +186,7 @@ def test_quick_rounds_are_reported_together(monkeypatch: pytest.MonkeyPatch) -> 
     assert aggregated == [[t, t + 1, t + 2] for t in range(1, ROUNDS + 1)]
 
 
-@pytest.mark.slow_but_first
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "report",
     [
