@@ -8,7 +8,6 @@ model of a single node.
 from __future__ import annotations
 
 import sys
-import weakref
 from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import Any
@@ -16,34 +15,17 @@ from typing import Any
 import numpy as np
 from numpy.lib.mixins import NDArrayOperatorsMixin
 
+from .in_place import IN_PLACE, ReplacedArray
 from .sealed import SealedTensor, Spec, TrainedModels
 from .stacks import StackOfReplies
 
 _OF_SHAPE_AND_DTYPE = (np.shape, np.ndim, np.size, np.can_cast, np.result_type)
 
-_IN_PLACE = (
-    "adds the arrays of single nodes to an array in place (write total = total + ... instead)"
-)
-
-
-class _Target:
-    """A real array to which ``+=`` has added the array of a node.
-
-    The caller goes on with the sum. Any other holder of the array would miss the term, so the run
-    stops unless the array is seen to be gone, or gets the numbers of the sum.
-    """
-
-    def __init__(self, array: np.ndarray, models: TrainedModels) -> None:
-        # A view may be gone while code still holds the array that it is a part of.
-        self.array = weakref.ref(array) if array.base is None else lambda: array
-        self.release = models.refusals.doubt(_IN_PLACE, models.round)
-        array.fill(np.nan)
-
 
 class SumOfReplies(NDArrayOperatorsMixin):
     """The array ``offset + sum(weight * array of the reply)``, which passes for one of numpy."""
 
-    _target: _Target | None = None
+    _target: ReplacedArray | None = None
 
     def __init__(
         self,
@@ -83,24 +65,10 @@ class SumOfReplies(NDArrayOperatorsMixin):
             if weights:
                 value = value + sum(self.weights.values()) * self.models.array(weights, self.spec)
             self.offset = np.array(value, self.dtype)
-        if (held := self._held()) is not None:
-            held[...] = self.offset
-            self.offset = held
-        self._release_target()
-        self.weights = {}
-        return self.offset
-
-    def _held(self) -> np.ndarray | None:
-        """Return the array that ``+=`` has replaced by this sum, if code still holds it."""
-        array = self._target.array() if self._target else None
-        if array is None:
-            self._release_target()
-        return array
-
-    def _release_target(self) -> None:
         if self._target:
-            self._target.release()
-            self._target = None
+            self.offset = self._target.filled_with(self.offset)
+        self.weights, self._target = {}, None
+        return self.offset
 
     def settle(self) -> None:
         """Compute the numbers if that is possible."""
@@ -138,7 +106,8 @@ class SumOfReplies(NDArrayOperatorsMixin):
 
     def __array_ufunc__(self, ufunc: np.ufunc, method: str, *inputs: Any, **kwargs: Any) -> Any:
         for one in (one for one in inputs if type(one) is SumOfReplies):
-            one._held()  # code uses the sum, so the array that it has replaced may be gone
+            if one._target and not one._target.look():
+                one._target = None
             if one.is_mean:  # it is complete, and code changes it
                 one.numbers()
         is_plain = method == "__call__" and kwargs.keys() <= {"out"}
@@ -155,12 +124,12 @@ class SumOfReplies(NDArrayOperatorsMixin):
         if type(out) is SumOfReplies:
             out.__init__(found.models, found.spec, found.weights, out.dtype, found.offset)  # type: ignore[misc]
             is_complete = len(out.weights) == len(out.models.forms) and _is_mean(out)
-            return out.numbers() if is_complete and out._held() is not None else out
+            return out.numbers() if is_complete and out._target else out
         if _is_mean(found):
             out[...] = found.numbers()
             return out
         result = _like(found, found.weights, out.dtype, found.offset)
-        result._target = _Target(out, self.models)
+        result._target = ReplacedArray(out, self.models)
         return result
 
     def __array_function__(self, function: Any, types: Any, args: Any, kwargs: Any) -> Any:
@@ -258,8 +227,8 @@ def _added(own: SumOfReplies, inputs: tuple[Any, ...], ufunc: np.ufunc) -> SumOf
                 return None
             weights |= {p: weights.get(p, 0.0) + sign * w for p, w in one.weights.items()}
             term = one.offset
-        elif np.size(one) and np.isnan(np.asarray(one).flat[0]):  # see _Target
-            own.models.stop(_IN_PLACE)
+        elif np.size(one) and np.isnan(np.asarray(one).flat[0]):  # see ReplacedArray
+            own.models.stop(IN_PLACE)
         if term is not None:
             term = np.broadcast_to(sign * np.asarray(term), own.spec.shape)
             offset = np.array(term if offset is None else offset + term)

@@ -40,6 +40,11 @@ def is_concurrent(run: TrainingRun) -> bool:
     return run.runtime.deployed and not run.runtime.sequential
 
 
+def is_of_one_node(run: TrainingRun, model: ModelAtNodes) -> bool:
+    """Return whether a mean has only one of several trained models."""
+    return len(model.weights) == 1 and len(run.state.plan.active(model.round)) > 1
+
+
 def num_copies(run: TrainingRun) -> int:
     """Return how many nodes store a model that they could not compute again."""
     return COPIES if run.runtime.deployed else 1

@@ -29,13 +29,23 @@ from ...loop.training_run import TrainingRun
 from ...nodes.messenger import Answers
 from ...run.order import SegmentOrder, Task, UserRecords
 from ..arrays.sealed import Weights
-from .model_orders import LastRound, averagers_of, fittest, kept, num_copies, order_for
+from .model_orders import (
+    LastRound,
+    averagers_of,
+    fittest,
+    is_of_one_node,
+    kept,
+    num_copies,
+    order_for,
+)
 from .uploads import shared_form
 
 _MAX_TRIES = 3
 """How many nodes are asked for a model if each of them fails."""
 
 _NUMBERS_PER_RUN = 10**9
+
+_SINGLE = "%s averages a single reply of round %d, so the server gets that node's model."
 
 
 class ModelRef:
@@ -100,13 +110,9 @@ class ModelStore:
             layout = replace(initial.layout, names=self._at_nodes[ref].names)
             self.records[ref] = to_record(layout.arranged(initial.completed(model)))
             self.fetched.add(self.run.state.last)
-            self._warn_if_single(self._at_nodes[ref])
+            if is_of_one_node(self.run, self._at_nodes[ref]):
+                warn_once(self._warned, "single", _SINGLE, self.name, self._at_nodes[ref].round)
         return self.records[ref]
-
-    def _warn_if_single(self, model: ModelAtNodes) -> None:
-        if len(model.weights) == 1 and len(self.run.state.plan.active(model.round)) > 1:
-            text = "%s averages a single reply of round %d, so the server gets that node's model."
-            warn_once(self._warned, "single", text, self.name, model.round)
 
     def sender_of(self, ref: ModelRef, nodes: Sequence[int]) -> int | None:
         """Return the evaluating node that also sends the model to the ServerApp, if any.
