@@ -299,7 +299,6 @@ def test_a_sharded_grid_refuses_a_checkpoint_except_in_a_rehearsal(tmp_path: Pat
     ],
     ids=["compare", "rehearsal", "search"],
 )
-@pytest.mark.slow_but_first
 def test_each_start_warns_once_however_often_it_trains(
     make: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -375,7 +374,6 @@ def test_a_pair_of_options_is_warned_of_by_the_run(
     assert line.startswith(text)
 
 
-@pytest.mark.slow
 def test_max_staleness_loses_no_model_in_threads() -> None:
     """A node that falls behind needs old models, which a peer drops if the option is applied."""
     app = quadratic_app(before_train=lambda node, round: sleep(0.02 * (node > 3)))

@@ -187,7 +187,6 @@ def test_a_missing_member_counts_as_the_own_model(hosts: list[PeerHost]) -> None
         assert exchanges[slot].link.traffic.bytes_fetched < 3 * NUM_BYTES
 
 
-@pytest.mark.slow
 def test_a_model_that_only_some_have_is_missing_for_all(hosts: list[PeerHost]) -> None:
     plan = Plan(from_spec("complete", 5), AllActive(5), 2)
     found, exchanges = one_round(hosts, plan, "crash", crashes=3)

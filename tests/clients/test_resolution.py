@@ -79,7 +79,6 @@ def test_the_verdict(tmp_path, capsys, requirements, verdict, detail):
     assert not {"uv.lock", ".venv"} & set(os.listdir(tmp_path))
 
 
-@pytest.mark.slow
 def test_a_pin_for_an_older_python_has_resolved_before():
     text = PROJECT + "requires-python = '{}'\ndependencies = ['ancient']"
     assert resolve(text.format(">=3.9,<3.10"), with_us=False).is_solved is True

@@ -34,7 +34,6 @@ def run(folder, config, wrap=serverless, nodes=3, kind=InProcessGrid, **options)
 
 @pytest.mark.parametrize("workers", [1, 3])
 @pytest.mark.parametrize("wrap", [serverless, lambda strategy: strategy])
-@pytest.mark.slow_but_first
 def test_each_client_of_a_pair_keeps_its_own_state(tmp_path, wrap, workers):
     before = os.getcwd(), list(sys.argv), sys.modules["__main__"]
     found = run(write(tmp_path, PAIR), COMMANDS, wrap, max_workers=workers)
@@ -59,7 +58,6 @@ def test_scripts_run_on_a_simulated_network(tmp_path, caplog):
         ("parser.parse_args().site", " ; ".join(f"client.py --site {i}" for i in (1, 2, 3))),
     ],
 )
-@pytest.mark.slow_but_first
 def test_other_ways_to_select_the_data(tmp_path, site, command):
     client = PAIR["client.py"].replace("parser.parse_args().site", site)
     write(tmp_path, PAIR | {"client.py": client})

@@ -44,7 +44,7 @@ def test_a_refused_resume_changes_no_byte(version, tmp_path):
 
 
 @pytest.mark.parametrize("version", VERSIONS)
-@pytest.mark.slow
+@pytest.mark.slow_but_first
 def test_resumes_that_fail_again_and_again_keep_the_models(version, tmp_path):
     expected = unpack(version, tmp_path, "default")
     before = content(tmp_path, f"r{SAVED:08}-*")
@@ -97,7 +97,7 @@ def test_files_of_the_user_stay_in_a_checkpoint_folder(tmp_path):
 
 
 @pytest.mark.parametrize("no_room_for", ["models", "journal"])
-@pytest.mark.slow
+@pytest.mark.slow_but_first
 def test_the_checkpoint_stays_at_its_round_while_a_part_cannot_be_written(
     no_room_for, tmp_path, monkeypatch, caplog
 ):

@@ -101,7 +101,7 @@ def expected_of_old_api():
 
 
 @pytest.mark.parametrize("module", MODULES)
-@pytest.mark.slow
+@pytest.mark.slow_but_first
 def test_a_plain_app_trains_without_any_one_module(module, hide, expected):
     hide(module)
     np.testing.assert_allclose(plain_runs(), expected, atol=1e-6)

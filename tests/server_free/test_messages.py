@@ -282,7 +282,6 @@ missing_models = st.builds(
 
 
 @given(st.lists(missing_models, max_size=4))
-@pytest.mark.slow
 def test_missing_models_survive_serialization(some: list[MissingModel]) -> None:
     assert MissingModel.load(MissingModel.dump(some)) == some
 

@@ -108,7 +108,6 @@ def test_before_the_first_and_after_the_last_round_nothing_is_exchanged(plan: Pl
 
 
 @given(plan=plans())
-@pytest.mark.slow
 def test_a_row_is_that_of_the_matrix_over_the_slots_that_are_held(plan: Plan) -> None:
     for round in range(1, NUM_ROUNDS + 1):
         w = applied_weights(plan, round)

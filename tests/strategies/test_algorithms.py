@@ -120,7 +120,6 @@ def expected(strategy: Decentralized, formula: Callable[..., Any], nodes: int = 
 
 
 @each_case
-@pytest.mark.slow_but_first
 def test_in_one_process(make: Callable[..., Decentralized], formula: Callable[..., Any]) -> None:
     result = play(make(), quadratic_app(), NODES, ROUNDS, initial("float64"))
     np.testing.assert_allclose(to_vector(result.arrays), expected(make(), formula), **CLOSE)

@@ -208,7 +208,6 @@ def test_the_mean_of_a_run_that_stops_goes_to_the_server_once(availability: Any)
 
 @pytest.mark.parametrize("message_s", [0.0, 1.0])
 @pytest.mark.parametrize("active", [None, 3])
-@pytest.mark.slow_but_first
 def test_losses_and_outages_give_the_numbers_of_the_reference(
     active: int | None, message_s: float, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -88,7 +88,6 @@ def test_gossip_one_client_after_another(codec: str) -> None:
 
 
 @pytest.mark.parametrize("codec", PLAIN)
-@pytest.mark.slow_but_first
 def test_teleportation_one_client_after_another(codec: str) -> None:
     strategy = Teleportation(3, "ring", codec=codec, evaluate_every=3, seed=4)
     result, calls = run(strategy, 6)
@@ -175,7 +174,6 @@ def test_the_codec_follows_the_speed_of_the_network(
     assert f"{says} bf16." in caplog.text
 
 
-@pytest.mark.slow
 def test_compression_is_recommended_once(caplog: pytest.LogCaptureFixture) -> None:
     with peers(2) as hosts, by_flower():
         strategy = Gossip(rounds_per_message=3)
@@ -299,7 +297,6 @@ def test_error_feedback_survives_a_segment_also_if_records_travel() -> None:
     np.testing.assert_array_equal(final(1), final(6))
 
 
-@pytest.mark.slow
 def test_integers_stay_exact() -> None:
     from flwr.app import Array, ArrayRecord, Context, Message, MetricRecord, RecordDict
     from flwr.clientapp import ClientApp

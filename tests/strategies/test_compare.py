@@ -73,7 +73,6 @@ def test_each_node_trains_alone_for_as_many_rounds(
     assert together == [pytest.approx(to_vector(result.arrays).sum())] * NODES
 
 
-@pytest.mark.slow
 def test_nodes_evaluate_the_models_of_the_others() -> None:
     strategy = Gossip("ring", compare="cross-site", folder="")
     result = play(strategy, sum_app(failing=4), NODES, ROUNDS, initial("float64"))
@@ -106,7 +105,6 @@ def test_a_run_that_the_user_stops_is_not_compared(tmp_path: Path) -> None:
     assert result.alone is None
 
 
-@pytest.mark.slow
 def test_nodes_that_were_stopped_alone_are_no_baseline(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -57,7 +57,7 @@ def check(result: GossipResult, plan: Plan, calls: Calls, rounds: int) -> None:
     ("spec", "n", "rounds_per_message"),
     [("ring", 5, 1), ("ring", 5, 5), ("one-peer-exponential", 6, 2), ("star", 4, 100)],
 )
-@pytest.mark.slow
+@pytest.mark.slow_but_first
 def test_gossip_in_segments(spec: str, n: int, rounds_per_message: int) -> None:
     calls = Calls()
     strategy = Gossip(spec, rounds_per_message=rounds_per_message, evaluate_every=10)
@@ -244,7 +244,6 @@ def test_a_slow_node_is_waited_for_and_not_missed() -> None:
 
 
 @pytest.mark.parametrize("rounds_per_message", [1, 3, 8])
-@pytest.mark.slow_but_first
 def test_a_ring_of_eight_misses_only_the_node_that_failed(rounds_per_message: int) -> None:
     calls = Calls()
 

@@ -77,7 +77,6 @@ def test_an_exception_costs_one_round(strategy: Gossip, grid: dict[str, Any]) ->
 
 
 @pytest.mark.parametrize("in_parts", [False, True])
-@pytest.mark.slow_but_first
 def test_failed_rounds_give_the_model_of_fedavg(
     in_parts: bool, grid: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -149,7 +148,6 @@ def test_a_node_that_has_recovered_trains_again(grid: dict[str, Any]) -> None:
     [Gossip("complete", rounds_per_message=5), Teleportation(3, "complete", rounds_per_message=5)],
     ids=["gossip", "teleportation"],
 )
-@pytest.mark.slow_but_first
 def test_no_node_pauses_if_all_average_exactly(strategy: Gossip, grid: dict[str, Any]) -> None:
     app = quadratic_app(before_train=raising(lambda node, round: node == 1))
     result = play(strategy, app, NODES, 12, grid=grid)

@@ -208,7 +208,6 @@ def test_a_first_call_is_never_repeated_and_counts_as_with_fedavg(troubles, like
 
 @pytest.mark.parametrize("trouble", ["exception", "no examples"])
 @pytest.mark.parametrize("topology", ["complete", "ring", "alone"])
-@pytest.mark.slow_but_first
 def test_no_later_round_of_the_first_segment_is_trained_twice(topology, trouble):
     def run(rounds_per_message):
         calls = Counter()

@@ -115,7 +115,6 @@ def test_the_traffic_is_that_of_real_peers(make):
     ("options", "compute_s", "messages"),
     [({}, 10, 2), ({"rounds_per_message": 2}, 10, 4), ({}, 200, 3)],
 )
-@pytest.mark.slow_but_first
 def test_each_lease_costs_a_message(options, compute_s, messages):
     result, _ = run(serverless(Own(), **options), Network(compute_s=compute_s, message_s=1.0))
     assert result.simulated_seconds == 5 * compute_s + messages
@@ -187,7 +186,6 @@ def test_the_old_api_waits_too_and_has_the_numbers_of_a_server():
     assert strategy.gossip_result.simulated_seconds == 502
 
 
-@pytest.mark.slow
 def test_max_seconds_ends_with_the_last_round_that_fits():
     network = Network(compute_s=2.0, latency_s=0.1, upload_bytes_per_s=BYTES)
     planned, _ = run(serverless(Own()), network, rounds=3, initial=LARGE)
@@ -200,7 +198,6 @@ def test_max_seconds_ends_with_the_last_round_that_fits():
         run(serverless(Own()), network, 3, initial=LARGE)
 
 
-@pytest.mark.slow
 def test_a_run_waits_for_the_end_of_a_night_if_that_fits():
     network = Network(availability=OnlineTrace({n: [(0, 2.5), (200, np.inf)] for n in range(4)}))
     assert both(Own, network)[0].simulated_seconds == 202

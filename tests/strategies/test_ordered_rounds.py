@@ -115,7 +115,6 @@ def test_a_mean_that_no_code_reads_stays_at_the_nodes():
 
 @EVERYWHERE
 @pytest.mark.parametrize("fractions", [(1.0, 0.0), (0.3, 1.0), (0.5, 0.3)], ids=str)
-@pytest.mark.slow_but_first
 def test_large_models_follow_every_decision(fractions, over_peers):
     def make():
         return Eventful(fraction_train=fractions[0], fraction_evaluate=fractions[1])
@@ -342,7 +341,6 @@ def test_a_start_of_the_project_may_run_flowers_loop_twice(first, over_peers):
         Project(rounds=3).start(serverless(TwoPhases(), topology="ring"), evaluate_fn=read)
 
 
-@pytest.mark.slow
 def test_with_a_checkpoint_a_step_of_the_optimizer_cannot_be_discarded(tmp_path):
     class Discarding(FedAdam):
         def aggregate_train(self, server_round, replies):
@@ -565,7 +563,6 @@ def test_a_loop_outside_start_is_stopped_before_it_sends_a_model():
     ids=lambda options: "-".join(map(str, *options.items())),
 )
 @EVERYWHERE
-@pytest.mark.slow_but_first
 def test_options_work_with_every_decision(options, over_peers):
     def run(wrap, **project):
         random.seed(1)

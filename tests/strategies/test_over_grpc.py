@@ -137,7 +137,6 @@ def test_the_only_slot_outlives_its_holder() -> None:
     assert not np.allclose(to_vector(result.arrays), to_vector(initial("float64")))
 
 
-@pytest.mark.slow
 def test_a_peer_that_is_full_is_a_failure_that_says_what_to_raise() -> None:
     strategy = Gossip("ring", rounds_per_message=3, fraction_evaluate=0.0, peer_timeout=3.0)
     with ExitStack() as stack:

@@ -418,7 +418,7 @@ def towards_own_data(model: Arrays, node: int, round: int) -> Arrays:
 
 @pytest.mark.parametrize("workers", [1, 4], ids=["one by one", "long segments"])
 @pytest.mark.parametrize("large", [{3}, {2, 3}], ids=str)
-@pytest.mark.slow
+@pytest.mark.slow_but_first
 def test_the_nodes_with_the_larger_budgets_do_not_take_over(
     large: set[int], workers: int, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

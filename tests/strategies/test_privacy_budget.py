@@ -142,7 +142,6 @@ def test_a_mod_of_the_whole_app_counts_too() -> None:
     assert len(result.epsilon["LocalDpMod"]) == NODES
 
 
-@pytest.mark.slow
 def test_opacus_has_its_own_epsilon() -> None:
     expected = opacus_epsilon(3 * 20)
     result = play(Gossip("ring"), noisy(reports(lambda _: OPACUS)), NODES, 3)
@@ -151,7 +150,6 @@ def test_opacus_has_its_own_epsilon() -> None:
 
 
 @flower
-@pytest.mark.slow
 def test_both_are_told_and_never_added() -> None:
     expected = opacus_epsilon(3 * 20)
     app = noisy(local_dp(), reports(lambda _: OPACUS))

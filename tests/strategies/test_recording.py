@@ -175,7 +175,6 @@ def test_where_the_default_folder_cannot_be_the_run_goes_on(
     assert play(Gossip("ring"), quadratic_app(), 2, 1).train_metrics_clientapp
 
 
-@pytest.mark.slow
 def test_checkpoints_go_into_the_folder_and_a_resumed_run_has_its_own(runs: Path) -> None:
     play(Gossip("ring", checkpoint=True), quadratic_app(), NODES, 4)
     (first,) = runs.iterdir()

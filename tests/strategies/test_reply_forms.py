@@ -153,7 +153,6 @@ def test_a_resumed_run_goes_on_in_that_form(tmp_path):
     assert_same(found, final(FedAvg(**QUIET), update, LAYERS, 4))
 
 
-@pytest.mark.slow
 def test_each_site_saves_the_result(tmp_path):
     def update(given, node, round, state):
         return {"m.counts": [*given.values()][-1] + node}
@@ -171,7 +170,6 @@ def test_each_site_saves_the_result(tmp_path):
     assert [content_digest(model) for model in saved] == [result.digest] * NODES
 
 
-@pytest.mark.slow
 def test_gossip_hands_out_all_arrays_and_says_so_once(caplog):
     def strategy(**options):
         return Gossip("complete", weighting="examples", **QUIET, **options)

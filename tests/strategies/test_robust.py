@@ -90,7 +90,6 @@ def test_a_node_that_lies_does_not_ruin_the_others(lie: Any, options: dict[str, 
     assert "differs" not in str(honest)
 
 
-@pytest.mark.slow
 def test_a_node_cannot_accuse_others_of_more_than_it_has_read() -> None:
     class Accusing(InProcessGrid):
         def pull_messages(self, message_ids: Iterable[str]) -> Iterable[Message]:

@@ -205,7 +205,6 @@ def test_failed_trainings_do_not_read_like_a_network_fault(error: type[BaseExcep
     assert ("did not arrive" in "".join(result.problems())) == (error is Crash)
 
 
-@pytest.mark.slow
 def test_a_node_that_crashes_is_named_again_after_it_was_back(
     log: pytest.LogCaptureFixture,
 ) -> None:

@@ -284,7 +284,6 @@ def test_a_model_that_is_saved_again_replaces_the_first_file(tmp_path: Path) -> 
     assert {(info.run, *info.metrics) for info in found} == {("77", "loss"), ("78",)}
 
 
-@pytest.mark.slow
 def test_the_command_lists_them_beside_those_of_run_folders(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -116,7 +116,7 @@ def test_without_a_final_average_single_slots_are_ranked() -> None:
 
 
 @pytest.mark.parametrize("weighting", ["equal", "examples"])
-@pytest.mark.slow
+@pytest.mark.slow_but_first
 def test_the_model_that_was_ranked_is_returned_by_real_peers(
     weighting: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -148,7 +148,6 @@ def test_auto_records_its_metrics_at_the_end_too(tmp_path: Path) -> None:
     assert "segment" not in kinds[kinds.index("round") :]
 
 
-@pytest.mark.slow
 def test_train_metrics_are_those_of_the_candidate_alone() -> None:
     result = run(TeleportationSearch(seed=1))
     (one, second) = Search(N, seed=1).passes(ROUNDS)
@@ -202,7 +201,6 @@ def test_the_server_can_judge_the_mean_models() -> None:
     assert rounds == [ROUNDS] * len(known)
 
 
-@pytest.mark.slow
 def test_a_candidate_that_nobody_can_evaluate_is_not_chosen() -> None:
     seen: list[int] = []
 

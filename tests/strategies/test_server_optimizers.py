@@ -82,7 +82,6 @@ def project(place, monkeypatch):
 
 
 @pytest.mark.parametrize("name", SETTINGS)
-@pytest.mark.slow_but_first
 def test_the_message_api_trains_evaluates_and_ends_as_with_a_server(name):
     def run(wrap):
         return Project().start(

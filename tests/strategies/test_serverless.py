@@ -253,7 +253,6 @@ def test_kept_messages_and_arguments_have_the_model_of_their_round():
 
 @EVERYWHERE
 @pytest.mark.parametrize("when", [0, 2, 5])
-@pytest.mark.slow_but_first
 def test_a_change_of_the_mean_in_place_counts(when, over_peers):
     def shrink(round, arrays):
         if round == when:

@@ -139,7 +139,6 @@ def fetching(monkeypatch, change):
 
 
 @pytest.mark.parametrize("first_base", ["intact", "lost", "another"])
-@pytest.mark.slow_but_first
 def test_after_a_lost_model_no_other_one_is_missing(monkeypatch, first_base):
     """Node 0 lacks a model of round 2, so that its base of round 3 is not that of the others."""
     bases = []
@@ -174,7 +173,6 @@ def test_an_update_is_never_added_to_another_base(monkeypatch, note, kind):
     check(result, given)
 
 
-@pytest.mark.slow
 def test_a_node_whose_training_has_failed_fetches_no_base():
     def fail(node, round):
         if (node, round) == (1, 3):
@@ -293,7 +291,6 @@ def test_in_parts_updates_give_the_dense_reference():
 
 
 @pytest.mark.parametrize("over_peers", [False, pytest.param(True, marks=pytest.mark.slow)])
-@pytest.mark.slow
 def test_a_layer_that_was_frozen_before_the_updates_began_costs_next_to_nothing(
     monkeypatch, over_peers
 ):

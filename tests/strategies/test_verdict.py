@@ -100,7 +100,7 @@ def three_sites(closed: Collection[int]) -> Iterator[dict[str, Any]]:
 
 @pytest.mark.usefixtures("patient_probes", "running_clock")
 @pytest.mark.parametrize("options", [{}, {"unreachable": "relay"}])
-@pytest.mark.slow
+@pytest.mark.slow_but_first
 def test_a_run_without_any_exchange_is_an_error(options: dict[str, Any], tmp_path: Path) -> None:
     strategy = Gossip(folder=tmp_path / "run", peer_timeout=1.0, **options)
     with three_sites(closed=range(3)) as grid, pytest.raises(PeerUnreachable) as error:
@@ -281,7 +281,6 @@ def test_a_few_missing_models_are_counted_but_raise_no_alarm(
     assert (str(verdict), verdict.incomplete_rounds, verdict.missing_nodes) == ("", 3, (1,))
 
 
-@pytest.mark.slow
 def test_missing_rounds_are_counted_across_a_resume(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

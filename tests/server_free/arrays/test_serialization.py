@@ -37,7 +37,6 @@ def same(left: Model, right: Model) -> bool:
 
 
 @given(model=models, chunk_bytes=st.one_of(st.none(), st.integers(1, 100)))
-@pytest.mark.slow
 def test_every_model_survives_serialization_bit_for_bit(
     model: Model, chunk_bytes: int | None
 ) -> None:
@@ -54,7 +53,6 @@ def test_decoded_arrays_are_read_only(chunk_bytes: int | None) -> None:
 
 
 @given(model=models, chunk_bytes=st.integers(1, 40))
-@pytest.mark.slow
 def test_all_chunks_but_the_last_are_full(model: Model, chunk_bytes: int) -> None:
     sizes = [len(chunk.data) for chunk in encode(model, chunk_bytes).chunks]
     assert all(size == chunk_bytes for size in sizes[:-1])

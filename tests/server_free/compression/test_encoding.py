@@ -36,7 +36,6 @@ def on_the_wire(message: Model) -> Model:
 
 
 @given(model=models, name=st.sampled_from(NAMES), at_random=st.booleans())
-@pytest.mark.slow
 def test_names_shapes_and_dtypes_survive_compression(
     model: Model, name: str, at_random: bool
 ) -> None:

@@ -124,7 +124,6 @@ time.sleep(60)
 """
 
 
-@pytest.mark.slow
 def test_a_killed_client_is_gone_at_once(
     host: PeerHost, open_link: Callable[..., PeerClient], in_background: Callable[..., Any]
 ) -> None:
@@ -155,7 +154,6 @@ def test_a_peer_without_heartbeats_is_silent(
     assert f"node 0's peer at {address} sent no heartbeat for 0.5 s" in answer.reason
 
 
-@pytest.mark.slow
 def test_a_stopped_process_is_silent_and_its_neighbours_are_not(
     own: PeerHost, open_link: Callable[..., PeerClient]
 ) -> None:

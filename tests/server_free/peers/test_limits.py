@@ -172,7 +172,6 @@ def test_the_number_of_connections_is_limited(
         assert not isinstance(link.fetch([FIRST], FetchTimeouts(WAIT_S, 5, 5))[0], type(None))
 
 
-@pytest.mark.slow
 def test_connections_leave_file_descriptors_for_the_peer_itself() -> None:
     code = (
         "import resource; resource.setrlimit(resource.RLIMIT_NOFILE, (100, 100))\n"

@@ -93,7 +93,7 @@ def in_process(problem: Any, strategy: Any) -> tuple[Any, dict[int, Any]]:
     [*STRATEGIES, Gossip(overlap=True), Gossip("complete", overlap=True, momentum=0.9)],
     ids=lambda one: f"{one.describe()} {one.settings.method}",
 )
-@pytest.mark.slow
+@pytest.mark.slow_but_first
 def test_three_runtimes_agree_on_one_problem(strategy: Any, make_problem: MakeProblem) -> None:
     problem = make_problem(SIZES)
     plan = strategy.plan(len(SIZES), ROUNDS)

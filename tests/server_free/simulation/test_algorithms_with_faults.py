@@ -84,7 +84,7 @@ def test_missing_models_in_the_vectorized_runtime(make: Make) -> None:
 
 @pytest.mark.parametrize("make", ALL.values(), ids=ALL)
 @pytest.mark.parametrize("over_grpc", [False, True])
-@pytest.mark.slow
+@pytest.mark.slow_but_first
 def test_missing_models_at_clients(
     make: Make, over_grpc: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -118,7 +118,7 @@ def test_a_node_that_returns_in_the_vectorized_runtime(make: Make) -> None:
 
 
 @pytest.mark.parametrize("make", GOSSIP.values(), ids=GOSSIP)
-@pytest.mark.slow
+@pytest.mark.slow_but_first
 def test_a_client_that_fails_and_returns(make: Make) -> None:
     def fail(node: int, round: int) -> None:
         if (node, round) == (1, 3):

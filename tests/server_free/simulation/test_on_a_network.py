@@ -103,7 +103,6 @@ def by_hand(steps: list, missing: set) -> np.ndarray:
     return z
 
 
-@pytest.mark.slow
 def test_a_good_network_changes_no_number() -> None:
     for strategy in STRATEGIES:
         plain = run(strategy)

@@ -155,7 +155,6 @@ specs = st.sampled_from([*CLOSED, *SPECTRA, *PRODUCTS])
     more=st.none() | st.integers(0, 5),
     rate=st.floats(1e-3, 1.9),
 )
-@pytest.mark.slow
 def test_all_rounds_are_those_of_dense_covariances(
     spec: str, k: int, more: int | None, rate: float
 ) -> None:
