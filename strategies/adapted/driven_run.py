@@ -50,7 +50,6 @@ class DrivenRun:
     """The last one whose replies the strategy has got."""
     _loop: SegmentLoop = field(init=False)
     _num_rounds: int = 0
-    _warned: set[str] = field(default_factory=set)
 
     def __post_init__(self) -> None:
         self.refusals = Refusals(self.strategy.traits.name)
@@ -194,7 +193,7 @@ class DrivenRun:
             remedy = f"With {cause}, send all train messages of a round together."
             self.refusals.refuse("lets nodes train a second time", self.round, remedy)
         text = "%s trains more than once in a round. The run folder counts each time as a round."
-        warn_once(self._warned, "inserted", text, self.strategy.traits.name)
+        warn_once(arguments.warned, "inserted", text, self.strategy.traits.name)
         self._extend_to(self._num_rounds + 1)
 
     def _extend_to(self, round: int) -> None:

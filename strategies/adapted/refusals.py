@@ -31,7 +31,7 @@ class Refusals:
     _doubts: list[PlanError] = field(default_factory=list)
 
     def check(self) -> None:
-        """Raise the first reason to stop, if there is one. A doubt that remains is one by now."""
+        """Raise the first reason to stop. A doubt that was not withdrawn counts as one."""
         self.first = self.first or next(iter(self._doubts), None)
         if self.first:
             raise self.first

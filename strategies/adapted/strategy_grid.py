@@ -122,7 +122,8 @@ class StrategyGrid:
             replies += driven.rounds.evaluate(self._sent(evaluate), _deadline(evaluate, timeout))
         else:
             replies += [None] * len(evaluate)
-        round, is_round = self._expected or driven.round + 1, train or self._expected
+        round = self._expected or driven.round + 1
+        is_round = bool(train or self._expected)
         if train and self._has_flowers_loop and not self._expected:
             driven.insert_round()
             self._rounds_before += 1

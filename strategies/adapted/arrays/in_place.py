@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable
 
 import numpy as np
 
@@ -24,25 +23,9 @@ class ReplacedArray:
     def __init__(self, array: np.ndarray, models: TrainedModels) -> None:
         # A view may be gone while code still holds the array that it is a part of.
         self._array = weakref.ref(array) if array.base is None else lambda: array
-        self._withdraw: Callable[[], None] | None = models.refusals.doubt(IN_PLACE, models.round)
+        self.withdraw_doubt = models.refusals.doubt(IN_PLACE, models.round)
         array.fill(np.nan)
 
-    def look(self) -> bool:
-        """Return whether the array still lacks its numbers. Call this when code uses the sum."""
-        if self._array() is None:
-            self._end()
-        return self._withdraw is not None
-
-    def filled_with(self, numbers: np.ndarray) -> np.ndarray:
-        """Return the array with the numbers of the sum, or else these numbers themselves."""
-        array = self._array()
-        self._end()
-        if array is None:
-            return numbers
-        array[...] = numbers
-        return array
-
-    def _end(self) -> None:
-        if self._withdraw:
-            self._withdraw()
-            self._withdraw = None
+    def get(self) -> np.ndarray | None:
+        """Return the array, if code still holds it."""
+        return self._array()

@@ -66,7 +66,11 @@ class SumOfReplies(NDArrayOperatorsMixin):
                 value = value + sum(self.weights.values()) * self.models.array(weights, self.spec)
             self.offset = np.array(value, self.dtype)
         if self._target:
-            self.offset = self._target.filled_with(self.offset)
+            self._target.withdraw_doubt()
+            held = self._target.get()
+            if held is not None:
+                held[...] = self.offset
+                self.offset = held
         self.weights, self._target = {}, None
         return self.offset
 
@@ -106,7 +110,8 @@ class SumOfReplies(NDArrayOperatorsMixin):
 
     def __array_ufunc__(self, ufunc: np.ufunc, method: str, *inputs: Any, **kwargs: Any) -> Any:
         for one in (one for one in inputs if type(one) is SumOfReplies):
-            if one._target and not one._target.look():
+            if one._target and one._target.get() is None:  # no other name misses a term
+                one._target.withdraw_doubt()
                 one._target = None
             if one.is_mean:  # it is complete, and code changes it
                 one.numbers()
