@@ -158,6 +158,26 @@ def test_a_weighted_mean_is_that_of_a_server(rule):
     assert_close(project.serve(serverless(old_api(rule)))[0], project.serve(old_api(rule))[0])
 
 
+@pytest.mark.parametrize("reads", [(1,), (1, 3)], ids=str)
+def test_a_sum_under_two_names_that_is_read_halfway_is_never_wrong(reads):
+    def rule(models, sizes, start):
+        total = [np.zeros_like(one) for one in start]
+        for own, arrays in zip(total, layers(models), strict=True):
+            for place, one in enumerate(arrays):
+                own += one / len(arrays)
+                if place in reads:
+                    own.max()
+        return total
+
+    project = Project(rounds=1)
+    if 3 in reads:
+        ours = project.start(serverless(message_api(rule)))
+        assert_close(ours.arrays, project.start(message_api(rule)).arrays)
+    else:  # nothing shows that the last two terms complete the sum
+        with pytest.raises(PlanError, match=r"in place .*test_means_by_hand.py:"):
+            project.start(serverless(message_api(rule)))
+
+
 def test_complete_means_are_real_arrays():
     def rule(models, sizes, start):
         means = [*with_sum(models, sizes, start), *of_copies(models[1:], sizes[1:], start)]

@@ -26,6 +26,7 @@ class SumOfReplies(NDArrayOperatorsMixin):
     """The array ``offset + sum(weight * array of the reply)``, which passes for one of numpy."""
 
     _target: ReplacedArray | None = None
+    _is_shared = False  # the offset is an array that code holds under another name too
 
     def __init__(
         self,
@@ -71,6 +72,7 @@ class SumOfReplies(NDArrayOperatorsMixin):
             if held is not None:
                 held[...] = self.offset
                 self.offset = held
+                self._is_shared = True
         self.weights, self._target = {}, None
         return self.offset
 
@@ -124,6 +126,8 @@ class SumOfReplies(NDArrayOperatorsMixin):
             is_complete = ufunc is np.true_divide and len(found.weights) == len(found.models.forms)
             return found.numbers() if is_complete and _is_mean(found) else found
         (out,) = kwargs["out"]
+        if type(out) is SumOfReplies and out._is_shared:
+            out = out.offset  # the other name must not miss this term either
         if not np.can_cast(found.dtype, out.dtype, "same_kind"):
             raise TypeError(f"Cannot cast ufunc output from {found.dtype} to {out.dtype}")
         if type(out) is SumOfReplies:
