@@ -53,8 +53,6 @@ nav:
   - Tutorial: tutorial.md
   - How to:
       - Convert a project: convert.md
-      - How scripts run: scripts.md
-      - Send and install an app: packaging.md
       - Keep your own server code: server-code.md
       - Simulate: simulate.md
       - Simulate edge devices: edge.md
@@ -86,6 +84,7 @@ nav:
       - FAQ: faq.md
       - Python API: reference/api.md
       - Command line: reference/command-line.md
+      - Rules for rare cases: reference/details.md
       - Public names: reference/imports.md
   - Understand:
       - How a round works: how-a-round-works.md

@@ -1,7 +1,9 @@
-"""Hooks for mkdocs: the reference of the command line, and the markup of docstrings."""
+"""Hooks for mkdocs: the generated pages of the reference, and the markup of docstrings."""
 
+import ast
 import re
 from html import unescape
+from pathlib import Path
 
 from click import Context
 from typer.cli import get_docs_for_click
@@ -9,12 +11,22 @@ from typer.main import get_command
 
 from flwr_gossip.clients.cli.app import app
 
+ROOT = Path(__file__).parents[1]
+SOURCE_FILE = re.compile(r"^`([\w/]+\.py)`$", re.MULTILINE)
 ROLE = re.compile(r":(?:class|func|attr|meth|mod|data|exc):(?=\s*<code)")
 EXAMPLE = re.compile(r"<p>::</p>\n?|(?<=:):(?=</p>)")
 
 
+def with_docstring(line: re.Match[str]) -> str:
+    """Return a line that names a source file, followed by that file's docstring."""
+    module = ast.parse((ROOT / line[1]).read_text("utf-8"))
+    return f"{line[0]}\n\n{ast.get_docstring(module)}"
+
+
 def on_page_markdown(markdown: str, page: object, **_: object) -> str:
-    """Add the help texts of all commands to their page."""
+    """Add the help texts of all commands, and the docstrings with rules, to their pages."""
+    if str(page.file.src_uri).endswith("details.md"):
+        return SOURCE_FILE.sub(with_docstring, markdown)
     if not str(page.file.src_uri).endswith("command-line.md"):
         return markdown
     command = get_command(app)

@@ -1,4 +1,32 @@
-"""Runs unchanged scripts that call ``start_server``, ``start_client`` or ``start_simulation``."""
+"""Runs unchanged scripts that call ``start_server``, ``start_client`` or ``start_simulation``.
+
+The app runs each script as ``__main__`` and takes over Flower's call. The server's script gets its
+``History`` and goes on. ``working-dir`` in the run config is the working directory, relative to the
+project, or "" for each script's own folder. A SuperNode's node config may set its own
+``client-command``.
+
+With ``flwr-gossip simulate`` in one process:
+
+- ``start_client``: each node runs the script once, with its own modules and its own generators of
+  ``random``, NumPy and PyTorch (CPU). The code after the call runs at the end.
+- ``start_simulation``: the script runs once. As with Ray, each call of a client gets a copy of the
+  closures and of the script's globals.
+
+With ``flwr run``, and in shards:
+
+- ``start_client``: the script runs again in each new process, on a SuperNode for each lease. An
+  optimizer's state or a counter is lost, and the log warns of it. The code after the call does not
+  run.
+- ``start_simulation``: each node also runs the script up to the call, with its side effects. A
+  second call is refused.
+
+A client runs in its script's thread, so ``torch.cuda.set_device``, autocast and SQLite connections
+work. The exception is ``start_simulation`` in one process with several ``--workers``, or with a
+strategy that has a server.
+
+The clients of one process take turns, so more ``--workers`` are not faster. The number of nodes
+must equal ``num_clients``.
+"""
 
 from .apps import Scripts
 

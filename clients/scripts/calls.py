@@ -1,6 +1,15 @@
 """The arguments of a script's call of a ``start_*`` function, in the forms of Flower 0.19 to 1.x.
 
 Each argument is applied, refused, or named in the log as one that is not used.
+
+- Applied: ``server``, ``config``, ``strategy``, ``client_manager``, ``client``, ``client_fn``,
+  ``num_clients``, ``clients_ids``, and ``on_actor_init_fn`` in ``actor_kwargs``.
+- Applied, from Flower 0.x: arguments by position, ``config`` as a dict, ``num_rounds``,
+  ``get_parameters`` without ``config``, and a list as ``initial_parameters``.
+- Not used: addresses, message sizes, transports, retries, ``client_resources`` and Ray's other
+  options. ``certificates``, ``root_certificates`` and ``authentication_keys`` get a warning.
+- Refused: an ``actor_type`` of your own, ``force_final_distributed_eval`` with
+  ``fraction_evaluate`` below 1, a strategy with the methods of Flower 0.x, and any other name.
 """
 
 from __future__ import annotations

@@ -2,6 +2,15 @@
 
 The run config names the functions that are their targets. Each copy of the script runs only the
 child that is its own part, in its own thread, and leaves out the others.
+
+They are ``client-target`` and ``server-target``, for ``Process(target=...)`` or
+``Thread(target=...)``. Node 0 runs the first client that the script starts, node 1 the second, and
+so on, so use as many nodes as the script has clients. Pools and executors are refused. A script
+that starts clients for several runs, such as a loop over experiments, ends with an error.
+
+Each node runs the script up to its own client, with the side effects. The random numbers until then
+are the same everywhere, so that all nodes split the data alike, and the server knows them. The
+children cannot exchange data through queues.
 """
 
 from __future__ import annotations

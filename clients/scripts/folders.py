@@ -1,6 +1,13 @@
 """Lets a script's code come from the app, and its files from ``project-dir``.
 
 ``flwr run`` installs a bundle of the project's code on each machine. The data stay where they are.
+
+Scripts find them by relative paths, by paths that start from ``__file__``, and by Hydra's
+``config_path``. An empty ``project-dir`` means the app's own folder. A SuperNode's node config
+overrides the run's value, and its folder needs no code.
+
+If the bundle has a JSON, YAML or TOML file that is missing or different in ``project-dir``,
+``__file__`` stays in the bundle, and a warning names the file.
 """
 
 from __future__ import annotations

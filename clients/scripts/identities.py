@@ -1,4 +1,13 @@
-"""The contexts and the ids that Flower would give a script's clients and its strategy."""
+"""The contexts and the ids that Flower would give a script's clients and its strategy.
+
+- With ``start_client``, ``context.node_config`` is empty and ``context.node_id`` is -1.
+- With ``start_simulation``, the node config has ``partition-id`` and ``num-partitions`` as text,
+  and ``context.node_id`` is the node's id. A strategy's client proxies have ``partition_id``. Their
+  ``cid`` is the id that ``client_fn(cid)`` gets, or else ``context.node_id`` as text.
+
+``context.run_config`` is empty, and ``context.state`` lasts for the run. With ``flwr run``, the ids
+of ``start_simulation`` cost one more message to each node.
+"""
 
 from __future__ import annotations
 

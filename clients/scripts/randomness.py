@@ -3,6 +3,28 @@
 A client may draw the noise that protects its data from any generator. So nothing here is seeded
 from what the server knows, except the part of a ``start_simulation`` script that the server runs
 too, and no generator repeats its numbers when the script runs again.
+
+With ``start_client``, the server cannot compute a client's random numbers unless the script sets a
+seed. This holds for ``random``, NumPy, PyTorch, TensorFlow and Keras. When a script runs again in a
+new process:
+
+- Numbers drawn before ``start_client`` from the global generators of ``random``, NumPy or PyTorch
+  are the same, so a random split of the data stays. Their seed is a secret of the node, new for
+  each run.
+- Those that the client draws from these generators are fresh. If the script has seeded a generator,
+  it goes on where it was. With a GPU or ``tf.random.set_seed``, they are fresh in any case.
+- A generator object with a seed, such as ``default_rng(7)``, goes on where it was. If the script
+  also draws from an unseeded global generator, the seed may come from there, so the numbers are
+  fresh.
+- ``default_rng()`` and TensorFlow without a seed are always fresh, so a split with them needs a
+  seed.
+- A key of JAX in a variable repeats its numbers. Make a key for noise inside ``fit``, from
+  ``secrets.randbits``.
+
+With ``start_simulation``, the server runs the same script, and all nodes must split the data alike.
+So the numbers before the call follow from the run's id, and the server and all nodes know them.
+Draw noise inside ``fit``, where the global generators are fresh. In one process, a seed in the
+script also covers the clients.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Finds the number of nodes that a project states."""
+"""Finds the number of nodes that a project states.
+
+It comes from ``start_simulation``, the scripts' commands, ``num-supernodes``, a setting such as
+``num-clients``, or the strategy's ``min_available_nodes``. A note says which, or that nothing
+states it.
+"""
 
 from __future__ import annotations
 

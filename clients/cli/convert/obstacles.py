@@ -1,4 +1,9 @@
-"""Decides from a project's source whether it can train without a server, and says why not."""
+"""Decides from a project's source whether it can train without a server, and says why not.
+
+Unused code does not count. Among several strategies, the default decides: that of the run config,
+the server's arguments or Hydra's config. A note names the others that need a server. Flower's
+median, trimmed mean, Krum and Bulyan are also refused as a base class or inside a wrapper.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,11 @@
-"""Finds code that was written for an earlier Flower, and updates names that have only moved."""
+"""Finds code that was written for an earlier Flower, and updates names that have only moved.
+
+- A name that Flower has moved, such as ``flwr.common.parameter`` or ``Weights``, is updated. So are
+  a strategy's ``eval_fn``, ``fraction_eval`` and ``min_eval_clients``.
+- An unused import of a name that Flower has removed is deleted.
+- ``FitRes``, ``EvaluateRes`` and ``ParametersRes`` without a ``status`` get one.
+- For other code that the installed Flower does not support, a note names the line.
+"""
 
 from __future__ import annotations
 

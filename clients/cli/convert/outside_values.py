@@ -1,6 +1,12 @@
 """Finds what a project's code expects from outside: node config and environment variables.
 
 A simulation gives a node neither, unless its command says so.
+
+If the clients read keys of the node config that no simulation sets, the printed command has
+``--node-config``, with the values in the project's documents or as in
+``'client_id={partition-id}'``. Flower's own simulation cannot run such an app. A note names each
+environment variable that the code requires, or that only the project's shell scripts and Docker
+files set.
 """
 
 from __future__ import annotations

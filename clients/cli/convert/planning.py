@@ -2,6 +2,17 @@
 
 The project is parsed, never imported. The changes are small edits of its text, so that formatting
 and comments stay as they are.
+
+``ServerAppComponents``, ``ServerApp`` and ``Server`` get ``strategy=serverless(strategy)``, or
+``serverless(FedAvg())`` if they have none. With a wrapper, ``serverless`` goes around the outermost
+strategy. Apps that only ``run_simulation`` starts get the same changes.
+
+- If the components in pyproject.toml do not exist, it converts the scripts that start a server, or
+  else the project's only ServerApp and ClientApp.
+- If pyproject.toml lies inside the package that its components import, it stops and says where to
+  move the file.
+- If the project has its own copy of the package ``flwr``, it stops, since the app would not use the
+  copy's changes.
 """
 
 from __future__ import annotations

@@ -2,6 +2,16 @@
 
 Flower's rules for a bundle are not repeated here. Each question is answered by building one, in
 memory, so a dry run gets the same answers and writes nothing.
+
+By default, Flower packs every ``.py``, ``.json``, ``.jsonl``, ``.yaml``, ``.yml``, ``.toml`` and
+``.md`` file that ``.gitignore`` lets pass. It never sends ``lib/``, ``build/``, ``env/``,
+``parts/``, ``test_*.py`` or symbolic links. ``convert`` names each imported module that is left
+out, with the remedy, and prints the ``fab-include`` entry for Hydra's configuration. If Flower
+refuses the bundle, the exit code is 1; ``--apply`` still writes the changes.
+
+For a Flower app, ``convert`` adds run folders, checkpoints and hidden folders with unused code to
+``.gitignore``. Of a run with a ``folder=`` of its own, ``config.json`` is hidden only if it exists
+by then.
 """
 
 from __future__ import annotations

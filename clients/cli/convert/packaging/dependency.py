@@ -3,6 +3,17 @@
 Flower installs an app's dependencies with ``uv sync``, at the SuperLink and at each SuperNode that
 allows it. This package is on no index, and the bare name could be a stranger's there, so the
 requirement names a URL, or a copy of the package inside the app.
+
+The requirement follows from where this installation came from. A source that the project already
+names is kept, and a Poetry project also gets the source in its own table.
+
+- A Git URL: ``flwr-gossip @ git+URL@COMMIT``.
+- The URL of a wheel or an archive: ``flwr-gossip @ URL#sha256=...``.
+- A clone or a local wheel, if Hatch can build the app from its bundle:
+  ``flwr-gossip @ {root:uri}/vendored-flwr-gossip``.
+- Otherwise ``flwr-gossip==VERSION+vendored``, with that folder in ``[tool.uv.sources]``.
+
+The copy is one generated ``setup.py`` of about 1 MB, since Flower packs no wheels.
 """
 
 from __future__ import annotations

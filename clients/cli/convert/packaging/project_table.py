@@ -2,6 +2,14 @@
 
 That table overrules setup.py, setup.cfg and Poetry's table, and it is all that uv reads at a site:
 Flower sends no requirements.txt. So whatever these files state is copied, or named in a note.
+
+If ``[project]`` lacks a name, a version or dependencies, ``convert`` copies them from Poetry's
+table, ``setup.py``, ``setup.cfg`` or the ``requirements.txt`` nearest to the scripts, in that
+order. Extras and package indexes are copied too. ``setup.py`` is read, never run. A note names what
+is not copied, such as local paths, logins and hashes.
+
+Limits that exclude Flower 1.38 and later, or allow a Python before 3.11, are raised. Other pins
+stay. A byte order mark is removed, since Flower cannot read the file with one.
 """
 
 from __future__ import annotations

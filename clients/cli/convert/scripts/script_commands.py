@@ -2,6 +2,16 @@
 
 A wrong command would train a node on the wrong data without any error. So the commands come from
 the project's own files. Without those, an index is inferred only if nothing else may select data.
+
+Those files are shell scripts, documents, a Makefile, batch files or a Compose file; a note names
+the line. If they show only one example or none, any other argument, environment variable,
+``input()`` or Hydra key that may select data prevents the inference. Numbered scripts, such as
+``client1.py`` and ``client2.py``, are one node each. A script that compares an input with "server"
+or "client" to start either gets that word.
+
+It also asks if the sources disagree or are incomplete, or if several servers are equally likely.
+The server of a shell script goes before that of a document. One of ``--server`` and ``--client``
+settles the other if a shell script, a Compose file, a folder or a port links the two scripts.
 """
 
 from __future__ import annotations
