@@ -47,6 +47,46 @@ def serverless(
         If the strategy reads the numbers of a single node's model: at once for Flower's own
         classes, and otherwise in the round in which it does, with the line.
 
+    Notes
+    -----
+    These stop the run:
+
+    - A mean by hand with PyTorch or ``np.array(models)``, or of one reply among several. Sums and
+      ``np.stack`` work.
+    - A negative weight, replies of different trainings in one mean, pickling a reply, or a second
+      ``ArrayRecord`` in it.
+    - A second training within one of Flower's rounds, if the run has ``checkpoint``,
+      ``evaluate_every``, ``should_stop`` or ``on_round``.
+    - A loop outside the strategy's ``start``, before it sends a model.
+    - A model with arrays that the first one for training did not have.
+
+    These options let the nodes mix their models by a fixed rule: a sparse ``topology``, ``robust``,
+    ``max_staleness``, ``overlap``, ``algorithm``, ``momentum``, ``weighting="equal"`` and the choco
+    codecs. Your strategy then still chooses nodes and configs. The run stops if it drops or
+    reweights replies or changes the mean, and warns that a discarded round counts.
+
+    These differ from a run with a server:
+
+    - The run starts with ``num-partitions`` nodes, or the strategy's minimum if that is larger.
+      Later ones join, unless you set ``admit_new_nodes=False`` or another option rules it out. If
+      nodes leave, the run goes on below that minimum. It ends if the first training fails
+      everywhere.
+    - In long segments, a node whose ClientApp has crashed misses the rounds until its new one has
+      started, and a node that fails again and again pauses.
+    - A reply with NaN or infinite values counts as a failure of its node, and does not spoil the
+      mean.
+    - If no round counts, ``result.arrays`` are the initial ones, and not empty.
+    - Integer arrays get their true mean. The old API's FedAvg turns them into zeros, unless it has
+      ``inplace=False``.
+    - Only the first training may return other shapes than it got.
+    - Floats keep their initial dtype, whichever one the clients or your strategy give them.
+    - The run folder and the checkpoint have only the numbers and flat lists that ``evaluate_fn``
+      returns; the result has all.
+    - After ``resume``, your code is not called for the rounds before the checkpoint. A class with
+      its own ``start`` cannot resume.
+    - A rehearsal and ``compare="alone"`` use the config of round 1, without what a subclass adds to
+      it.
+
     Examples
     --------
     ::

@@ -2,6 +2,29 @@
 
 Each is called once per round, and may change the config, edit the messages, leave some out or write
 its own. The plan still decides who is active: only the records are taken from the messages.
+
+``configure_train`` is called before each round, which costs a round trip on real machines, or a
+Flower message if the ServerApp cannot call the peers. ``configure_evaluate`` is called for each
+round, but ``super()`` returns messages only every ``evaluate_every`` rounds; each evaluation then
+costs a further order. Both can add records, and the metrics of the previous round are there by
+then. These things differ from FedAvg:
+
+- They cannot change the model, or ask a node that is not active.
+- ``arrays`` is not the current model. It is the initial one until the last round has been trained,
+  or with ``evaluate_fn`` the model of the latest evaluation.
+- They are not called for the rounds before a resumed checkpoint, or for the training of
+  ``compare="alone"``; the log warns of each once. A search does not use the messages of
+  ``configure_evaluate``.
+
+The ``aggregate`` methods cost nothing. ``aggregate_evaluate`` is called for each evaluation, with
+the records that the clients returned. ``aggregate_train`` is called once for all rounds of a
+segment, and each metric in a reply is a list with one value per round. It is for metrics only:
+``super().aggregate_train(...)`` usually returns None for the arrays, and always if the clients run
+one after another in one process. Arrays that it returns reach neither the nodes nor the result, and
+the log warns of this before the first round.
+
+``train_metrics_aggr_fn`` and ``evaluate_metrics_aggr_fn`` get the records that the clients returned
+in one round, without the model.
 """
 
 from __future__ import annotations
