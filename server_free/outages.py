@@ -1,0 +1,7 @@
+"""The time for which a run waits when its network or its coordinator is away."""
+
+OUTAGE_S = 6 * 3600.0
+"""Seconds for which the ServerApp, or a site, waits in one outage before it gives up.
+
+That outlasts most of a night, and is less than the 12 hours after which Flower drops a message.
+"""
