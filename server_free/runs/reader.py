@@ -26,11 +26,13 @@ from ..messages import MissingModel
 from ..migrations.formats import RUN_CONFIG, RUN_ROWS
 from ..plans import Plan
 from ..support.logs import counted
+from .events import Event, settled
 from .rows import (
     CrossSiteRow,
     DevicesRow,
     EndRow,
     EvaluationRow,
+    EventRow,
     MissingModelRow,
     RoundRow,
     Row,
@@ -151,6 +153,8 @@ class Run(OldRun):
         Number of further missing models, which have no row because there were too many.
     devices : DevicesRow or None
         The states of the devices over time, once a run on a simulated network has ended.
+    events : tuple of Event
+        The outages, pauses and changes of the nodes, also those before a resume.
     """
 
     folder: Path
@@ -165,6 +169,7 @@ class Run(OldRun):
     end: EndRow | None = None
     missing_left_out: int = 0
     devices: DevicesRow | None = None
+    events: tuple[Event, ...] = ()
 
     @property
     def last_round(self) -> int:
@@ -310,4 +315,5 @@ def sorted_rows(folder: Path, config: RunConfig, rows: Iterable[Row]) -> Run:
         end=next(reversed(found[EndRow]), None),
         missing_left_out=sum(row.missing_left_out for row in found[EndRow]),
         devices=next(reversed(found[DevicesRow]), None),
+        events=tuple(settled(row.event for row in found[EventRow])),
     )

@@ -16,6 +16,7 @@ from ..compat.members import OldMissingModelRow, OldRow, OldSegmentRow
 from ..errors import RunError
 from ..files import to_json
 from ..messages import MissingModel
+from .events import Event
 from .verdict import Verdict
 
 if TYPE_CHECKING:
@@ -141,6 +142,12 @@ class MissingModelRow(
     missing: MissingModel
 
 
+class EventRow(msgspec.Struct, frozen=True, tag_field="kind", tag="event"):
+    """An outage, a pause or a change of the nodes. A resumed run repeats those of earlier runs."""
+
+    event: Event
+
+
 class SimulatedRow(msgspec.Struct, OldRow, frozen=True, tag_field="kind", tag="simulated"):
     """A round of the vectorized runtime, as a record of its history."""
 
@@ -190,6 +197,7 @@ Row = (
     | ServerEvaluationRow
     | CrossSiteRow
     | MissingModelRow
+    | EventRow
     | SimulatedRow
     | DevicesRow
     | EndRow

@@ -12,6 +12,7 @@ from ...server_free.plans import Plan
 from ..nodes.messenger import Answers
 from ..nodes.roster import Roster
 from ..planning.budgets import PrivacyLedger
+from ..records.chronicle import absences
 from ..run.order import Order, SegmentOrder
 from ..run.outcome import Outcome
 from ..run.spec import RunSpec
@@ -36,14 +37,16 @@ class Accounting:
         """Return what the answers change in a run with this ``state``."""
         traffic = self.runtime.add_answers(answers, state.result.traffic)
         failures = self.roster.take_failures()
+        events = absences(self.roster, failures, answers.missing, state.last + 1)
         if answers.shapes:  # the segment begins again
-            return Outcome(traffic=traffic, failures=failures)
+            return Outcome(traffic=traffic, failures=failures, events=events)
         trains = isinstance(order, SegmentOrder) and order.has_rounds
         reports = {node: one.report for node, one in answers.reports.items()}
         return Outcome(
             last=answers.last if trains else None,
             traffic=traffic,
             failures=failures,
+            events=events,
             privacy=self.ledger.add(set(answers.asked if trains else ()), answers.reports),
             names=self._new_names(spec, state, reports),
             unreachable=self.roster.connections.unreachable(self.roster.live),

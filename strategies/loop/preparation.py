@@ -5,6 +5,7 @@ from __future__ import annotations
 from ...server_free.errors import CheckpointError
 from ...server_free.messages import MAX_TEXT
 from ...server_free.support.logs import brief
+from ..records.chronicle import roster_changes
 from ..run.order import Task
 from ..run.outcome import Members, Outcome
 from .training_run import TrainingRun
@@ -47,7 +48,9 @@ def readmit(run: TrainingRun) -> None:
         joined=change.plan.joined,
         removed=tuple(sorted(roster.removed)),
     )
-    run.apply(Outcome(plan=change.plan, members=members, returned=tuple(change.returned)))
+    events = roster_changes(change, state.plan.num_nodes, state.last + 1)
+    returned = tuple(change.returned)
+    run.apply(Outcome(plan=change.plan, members=members, returned=returned, events=events))
     run.carrier.start_anew(change.returned)  # their peers may be other ones, or be empty
     if run.runtime.deployed and (change.removed or change.moved):
         _tell_peers(run, change.removed, change.moved)

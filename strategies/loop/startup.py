@@ -19,6 +19,7 @@ from ..planning.budgets import PrivacyLedger
 from ..planning.evaluations import Evaluations, Evaluators, IdleNodes
 from ..planning.planner import OrderPlanner
 from ..planning.scheduler import SegmentScheduler
+from ..records.chronicle import opening
 from ..records.provenance import reopened
 from ..records.recording import run_config
 from ..results import GossipResult, SearchResult
@@ -109,7 +110,8 @@ def open_run(
     )
     with open_runtime(roster, plan, from_record(spec.initial.shared), store, clock) as runtime:
         arguments.check_options(*runtime.places)
-        beginning = merged([Outcome(plan=plan), reopened(state), runtime.begin(spec, plan)])
+        opened = Outcome(plan=plan, events=opening(saved, roster.live))
+        beginning = merged([opened, reopened(state), runtime.begin(spec, plan)])
         state.apply(beginning)
         earlier = merged([earlier, beginning])
         log(INFO, "%d nodes, runtime: %s", len(roster.members), runtime.kind)

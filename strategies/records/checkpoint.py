@@ -35,6 +35,7 @@ from ...server_free.files import (
 from ...server_free.flower_internals import from_record
 from ...server_free.migrations.formats import CHECKPOINT
 from ...server_free.plans import Plan, turns_of, with_turns
+from ...server_free.runs.events import Event
 from ...server_free.runs.writer import RunFolder
 from ...server_free.support.logs import log
 from ...server_free.support.versions import plugin_version
@@ -42,7 +43,7 @@ from ..nodes.joining import Member
 from ..run.outcome import Members, Outcome, SegmentEnd, merged
 from ..run.spec import RunSpec
 from ..settings import Settings
-from .journal import Entry, Resumption, RunHead, SavedOrder, SavedSegment, run_identity
+from .journal import Entry, Resumption, RunHead, SavedEvents, SavedOrder, SavedSegment, run_identity
 from .saved_run import INITIAL, SavedRun, mean_file, read_run
 
 _JOURNAL = "run.jsonl"
@@ -68,10 +69,12 @@ class Checkpoint:
         self._journal = Journal(folder / _JOURNAL)
         self._upgraded: list[Record] = []  # the records, if the journal has an older format
         self._unsaved: list[Outcome] = []
+        self._events: tuple[Event, ...] = ()  # those that are not written yet
         self._members = Members()  # as last written
         self._plan: Plan | None = None  # likewise
         if self._journal.records:
-            self.saved = read_run(folder, self._in_current_format(self._journal.records))
+            records = self._in_current_format(self._journal.records)
+            self.saved = read_run(folder, records, (folder / _JOURNAL).stat().st_mtime)
             self.round = self.saved.state.last
             self._members = self.saved.state.members
 
@@ -113,6 +116,11 @@ class Checkpoint:
         than that under which its peer counts its privacy budget.
         """
         self._unsaved.append(outcome)
+        self._events += outcome.events
+        if self._events and (self.saved or self._plan):  # the head must be the first line
+            with suppress(OSError):  # the next outcome tries again
+                self._append(SavedEvents(self._events))
+                self._events = ()
         if outcome.order:
             with suppress(OSError):  # the segment's outcome meets the same error, and reports it
                 self._append(SavedOrder.of(outcome.order))

@@ -1,8 +1,8 @@
 """The lines of a checkpoint's journal.
 
 The first line describes the run. Each segment adds its order before the nodes get it, and its
-outcome afterwards. Changes of the members have lines too, and so has each run that resumes the
-training.
+outcome afterwards. Events and changes of the members have lines too, and so has each run that
+resumes the training.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from ...server_free.messages import JoinReply, MissingModel, PrivacySpent, Stale
 from ...server_free.migrations.formats import CHECKPOINT
 from ...server_free.ordered_models import ModelAtNodes
 from ...server_free.plans import Plan
+from ...server_free.runs.events import Event
 from ...server_free.runs.verdict import Verdict
 from ...server_free.schedules import Turns
 from ..results import METRICS, NodeEvaluation, TrafficTotal, storable
@@ -192,7 +193,13 @@ class Resumption(msgspec.Struct, tag="resumption"):
     run_no: int
 
 
-Entry = SavedOrder | SavedSegment | Resumption | Members
+class SavedEvents(msgspec.Struct, tag="events"):
+    """Events, which a resumed run tells again even if their segment has no outcome."""
+
+    events: tuple[Event, ...]
+
+
+Entry = SavedOrder | SavedSegment | SavedEvents | Resumption | Members
 """A line after the first one."""
 
 

@@ -16,11 +16,13 @@ from ...server_free.arrays.models import Signature, signature_bytes
 from ...server_free.flower_internals import from_record
 from ...server_free.plans import VACANT, Plan
 from ...server_free.runs.display import Show
+from ...server_free.runs.events import Event
 from ...server_free.runs.life_cycle import Ending, FinalModel, end_row
 from ...server_free.runs.pending import PendingSegment, write_pending
 from ...server_free.runs.rows import (
     CrossSiteRow,
     EvaluationRow,
+    EventRow,
     Metrics,
     MissingModelRow,
     RoundRow,
@@ -95,6 +97,7 @@ class RunRecorder:
         self._order_first = self._first  # of the latest order
         self._simulated = _SimulatedTimes()
         self._simulated.add(earlier.simulated_rounds)
+        self._write_events(earlier.events)
 
     def add(self, outcome: Outcome) -> None:
         """Take the outcome of a step, and write the rows that are complete with it."""
@@ -114,6 +117,8 @@ class RunRecorder:
             )
         if outcome.members:
             self._add_newcomers(outcome.members)
+        if outcome.events:
+            self._write_events(outcome.events)
         if outcome.reached:
             self._write_reached(outcome.reached.round)
         if outcome.last is not None:
@@ -163,6 +168,10 @@ class RunRecorder:
             pending = PendingSegment(order.first, order.last, time.time(), order.expected_s)
             write_pending(self._writer.folder, pending)
             self._is_announced = True
+
+    def _write_events(self, events: Sequence[Event]) -> None:
+        if self._writer:
+            self._writer.write(map(EventRow, events))
 
     def _write_reached(self, round: int) -> None:
         """Write the rounds that the nodes have reported in the middle of a segment."""

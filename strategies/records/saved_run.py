@@ -27,7 +27,7 @@ from ..run.order import SegmentOrder
 from ..run.outcome import Members, Outcome, merged
 from ..run.state import RunState
 from ..settings import Settings
-from .journal import Entry, Resumption, RunHead, SavedOrder, SavedSegment, run_identity
+from .journal import Entry, Resumption, RunHead, SavedEvents, SavedOrder, SavedSegment, run_identity
 
 INITIAL = "initial.model"
 
@@ -54,6 +54,8 @@ class SavedRun:
     """The number of the latest run of this training, counted from 0."""
     unfinished: SegmentOrder | None
     """The last order, if it has no outcome."""
+    written: float
+    """The time of the journal's last entry, in seconds since 1970."""
 
     def check(self, strategy: str, settings: Settings, plan: Plan, initial: ArrayRecord) -> None:
         """Raise ``CheckpointError`` for the first field in which the new run differs."""
@@ -121,7 +123,7 @@ class SavedRun:
         )
 
 
-def read_run(folder: Path, records: Sequence[Record]) -> SavedRun:
+def read_run(folder: Path, records: Sequence[Record], written: float) -> SavedRun:
     """Return the run whose journal has these records, in the current format."""
     first, *others = records
     head = msgspec.convert(first, RunHead, str_keys=True)
@@ -139,6 +141,8 @@ def read_run(folder: Path, records: Sequence[Record]) -> SavedRun:
             plan_json = entry.plan or plan_json
             turns += entry.turns
             unfinished = None
+        elif isinstance(entry, SavedEvents):
+            outcomes.append(Outcome(events=entry.events))
         else:
             outcomes.append(Outcome(members=entry))
     outcome = merged(outcomes)
@@ -153,7 +157,7 @@ def read_run(folder: Path, records: Sequence[Record]) -> SavedRun:
     state = RunState(plan, GossipResult(arrays=to_record(initial)))
     state.apply(outcome)
     order = unfinished.order() if unfinished else None
-    return SavedRun(folder, head, initial, outcome, state, run_no, order)
+    return SavedRun(folder, head, initial, outcome, state, run_no, order, written)
 
 
 def _read_model(path: Path) -> Model:

@@ -20,6 +20,7 @@ from ...server_free.messages import JoinReply, MissingModel, PrivacySpent, Repor
 from ...server_free.ordered_models import ModelAtNodes
 from ...server_free.plans import Plan
 from ...server_free.reachability import Unreachable
+from ...server_free.runs.events import Event
 from ...server_free.runs.rows import DevicesRow, Metrics
 from ...server_free.runs.verdict import Verdict
 from ..results import GossipResult, NodeEvaluation, TrafficTotal
@@ -101,6 +102,8 @@ class Outcome:
     """Given after that evaluation: the last round with all metrics, which may be an earlier one."""
     end: SegmentEnd | None = None
     verdict: Verdict | None = None
+    events: tuple[Event, ...] = ()
+    """The run folder and the checkpoint write them at once, also in the middle of a segment."""
 
     # Models
     served: ServedModel | None = None

@@ -23,7 +23,7 @@ from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import FetchTimeouts, Missing, ModelId, RunContext
 from flwr_gossip.server_free.plans import Plan
-from flwr_gossip.server_free.runs.reader import read_config
+from flwr_gossip.server_free.runs.reader import read_config, read_run
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
 from flwr_gossip.strategies.nodes.joining import Member, assemble, read_join_reply
@@ -348,7 +348,10 @@ def test_a_resumed_run_keeps_its_newcomers_and_removals(dies_after, tmp_path):
     with sites(5, {4: 2}, before_train=remover(tmp_path / "run", 1, 3)) as grid:
         with pytest.raises(InterruptedError):
             Dying(folder=tmp_path / "run", checkpoint=saved, **ADMIT).start(grid, X0, 16)
-        result = Dying(resume=saved, **ADMIT).start(grid, X0, 16, timeout=60)
+        resumed = Dying(folder=tmp_path / "next", resume=saved, **ADMIT)
+        result = resumed.start(grid, X0, 16, timeout=60)
+    events = [(one.kind, one.round, one.nodes) for one in read_run(tmp_path / "next").events]
+    assert events[1:4] == [("removal", 5, (1,)), ("join", 5, (4,)), ("resume", dies_after + 1, ())]
     assert result.plan.live == ((1, (0, 1, 2, 3)), (5, (0, 2, 3, 4)))
     assert_dense(result, grid, lost=(1, 4))
 

@@ -1,0 +1,80 @@
+"""Events: what has happened to a site or to a run, apart from its rounds."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+from typing import Literal
+
+import msgspec
+
+from ..support.logs import brief
+
+Kind = Literal["start", "resume", "outage", "pause", "absence", "return", "join", "removal"]
+
+_MAX_CAUSE = 300
+
+
+class Event(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Something that has happened to some nodes, or to the coordinator.
+
+    An outage or a pause may be given twice: when it begins, in case the run dies meanwhile, and
+    again with its end. The second then replaces the first; see :func:`settled`.
+
+    Attributes
+    ----------
+    kind : str
+        "start": the training begins. "resume": a new run goes on with it; it ``began`` with the
+        last entry of the run before. "outage": the ServerApp cannot reach the nodes. "pause": they
+        wait for each other. "absence": the run goes on without them, until their "return". "join"
+        and "removal": they enter the run, or leave it for good.
+    round : int
+        The first round that it affects.
+    nodes : tuple of int
+        The nodes. Without any, it is about the whole run.
+    began, ended : float, float or None
+        Seconds since 1970 on the ServerApp's clock. ``ended`` is None if the event has no duration,
+        or is not over.
+    cause : str
+        The reason, as a clause without a full stop.
+    """
+
+    kind: Kind
+    round: int
+    nodes: tuple[int, ...] = ()
+    began: float
+    ended: float | None = None
+    cause: str = ""
+
+    @staticmethod
+    def now(
+        kind: Kind, round: int, nodes: Iterable[int] = (), cause: str = "", since_s: float = 0.0
+    ) -> Event:
+        """Return an event that begins now, or that began ``since_s`` seconds ago."""
+        return Event(
+            kind=kind,
+            round=round,
+            nodes=tuple(sorted(nodes)),
+            began=time.time() - since_s,
+            cause=brief(" ".join(cause.split()), _MAX_CAUSE) if cause else "",
+        )
+
+    def over(self, since_s: float = 0.0) -> Event:
+        """Return the same event, which ends now, or which ended ``since_s`` seconds ago."""
+        return msgspec.structs.replace(self, ended=max(self.began, time.time() - since_s))
+
+
+def settled(events: Iterable[Event]) -> list[Event]:
+    """Return the latest version of each event, in the order of their first versions."""
+    return list({(one.kind, one.nodes, one.began): one for one in events}.values())
+
+
+def still_absent(events: Iterable[Event]) -> set[int]:
+    """Return the nodes that have become absent, and have neither returned nor been removed."""
+    absent: set[int] = set()
+    for event in events:
+        if event.kind == "absence":
+            absent.update(event.nodes)
+        elif event.kind in ("return", "removal"):
+            absent.difference_update(event.nodes)
+    return absent
