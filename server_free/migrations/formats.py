@@ -118,6 +118,8 @@ STORE = Format(
     "store", 3, PeerError, {1: stores.record_1_to_2, 2: stores.record_2_to_3}, stores.record_number
 )
 AWAITED_MODEL = Format("awaited model", 2, PeerError, {1: stores.awaited_1_to_2}, _first)
+SUPERVISION = Format("supervised training", 1, RunError)
+OWN_STATE = Format("strategy state", 1, CheckpointError)
 PRIVACY_COUNT = Format("privacy count", 1, PeerError, unnumbered=_first)
 # These three state their number only from format 2 on. In a history it would be a new column for
 # users' own programs, and checkpoints identify a topology by the digest of its bytes.

@@ -60,10 +60,13 @@ class Checkpoint:
         The earlier run in the folder.
     round : int
         The last round from which a run can be resumed.
+    is_unattended : bool
+        True under ``flwr-gossip run``: nobody is there to resume again after a refusal.
     """
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, is_unattended: bool = False) -> None:
         self.folder = folder
+        self.is_unattended = is_unattended
         self.saved: SavedRun | None = None
         self.round = 0
         self._journal = Journal(folder / _JOURNAL)
@@ -201,9 +204,15 @@ class Checkpoint:
 
 @contextmanager
 def open_checkpoint(
-    settings: Settings, run_folder: RunFolder | None
+    settings: Settings,
+    run_folder: RunFolder | None,
+    *,
+    is_unattended: bool = False,
+    continues: bool = False,
 ) -> Iterator[Checkpoint | None]:
     """Open the checkpoint folder of a new or a resumed run; yield None if there is none.
+
+    With ``continues``, a run in the folder ``checkpoint`` is resumed.
 
     Raises
     ------
@@ -243,14 +252,14 @@ def open_checkpoint(
             ) from None
         except (ValueError, OSError) as error:
             raise CheckpointError(f"{error}.") from None
-        checkpoint = Checkpoint(folder)
+        checkpoint = Checkpoint(folder, is_unattended)
         saved = checkpoint.saved
         if settings.resume and saved is None:
             raise CheckpointError(
                 f"resume is {str(folder)!r}, where a run ended before its first round: start a new "
                 "run."
             )
-        if saved is not None and not settings.resume:
+        if saved is not None and not (settings.resume or continues):
             raise CheckpointError(
                 f"checkpoint is {str(folder)!r}, which has a run up to round {saved.state.last}. "
                 f"Continue it with resume={str(folder)!r}, or give another folder."
