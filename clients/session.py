@@ -27,6 +27,7 @@ from ..server_free.messages import (
 )
 from ..server_free.peers.client.auto import AUTO, NO_PEER, ensure_peer
 from ..server_free.peers.client.connect import PeerClient, connect, describe
+from ..server_free.peers.sites import this_site
 from ..server_free.peers.types import INITIAL, PeerInfo, RunContext, SegmentEnded
 from ..server_free.plans import Plan
 from ..server_free.reachability import Probed
@@ -250,7 +251,7 @@ def _largest(run: RunSetup) -> dict[str, int]:
 def configured_peer(ctxt: Context) -> str:
     """Return the local address of the peer in the node-config, or ""; starts it if it is "auto"."""
     local = str(ctxt.node_config.get("gossip-peer", ""))
-    return ensure_peer(ctxt.node_id) if local == AUTO else local
+    return ensure_peer(this_site(ctxt.node_id, ctxt.node_config)) if local == AUTO else local
 
 
 def own_peer(request: Request, ctxt: Context) -> str:

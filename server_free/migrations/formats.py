@@ -120,6 +120,7 @@ STORE = Format(
 AWAITED_MODEL = Format("awaited model", 2, PeerError, {1: stores.awaited_1_to_2}, _first)
 SUPERVISION = Format("supervised training", 1, RunError)
 OWN_STATE = Format("strategy state", 1, CheckpointError)
+SITE_CLAIM = Format("site claim", 1, PeerError)
 PRIVACY_COUNT = Format("privacy count", 1, PeerError, unnumbered=_first)
 # These three state their number only from format 2 on. In a history it would be a new column for
 # users' own programs, and checkpoints identify a topology by the digest of its bytes.

@@ -1,8 +1,9 @@
 """Starts the peer of a SuperNode whose node-config has ``gossip-peer="auto"``.
 
 Flower runs each message in a new process, so the peer is detached from the one that starts it. They
-meet in a folder of the SuperNode. The peer locks it while it runs, and serves as long as the file
-``READY`` exists. Clients and the peer change that file only under the lock of the folder ``GATE``.
+meet in the folder of their site; see :mod:`..sites`. The peer locks it while it runs, and serves as
+long as the file ``READY`` exists. Clients and the peer change that file only under the lock of the
+folder ``GATE``.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from ...files import POLL_S, FolderInUse, FolderLock, flower_home, private_folde
 from ...support.logs import brief
 from ...support.platforms import check_peers_can_run
 from ...support.versions import plugin_version
+from ..sites import Site, claim_folder
 from ..types import WIRE_VERSION
 
 AUTO = "auto"
@@ -62,18 +64,20 @@ def is_running(folder: Path) -> bool:
     return False
 
 
-def ensure_peer(node_id: int) -> str:
-    """Return the local address of the peer of the SuperNode with this Flower node id.
+def ensure_peer(site: Site) -> str:
+    """Return the local address of the site's peer.
 
     Starts the peer if none runs, and replaces one with another :func:`stamp`. Raises ``PeerError``,
     which names the peer's log, if that fails.
     """
     check_peers_can_run(f'gossip-peer="{AUTO}"')
-    folder = flower_home().absolute() / "gossip" / "peers" / str(node_id)
+    parent = flower_home().absolute() / "gossip" / "peers"
+    folder = parent / str(site.node_id)
     try:
-        for one in (folder.parent, folder, folder / GATE):
-            private_folder(one, "its folder")
-        gate = FolderLock(folder / GATE, 2 * START_S)
+        folder, former = claim_folder(parent, site)
+        for one in former:  # no SuperNode is left that would use their peers
+            (one / READY).unlink(missing_ok=True)
+        gate = FolderLock(private_folder(folder / GATE, "its folder"), 2 * START_S)
         try:
             return _running_address(folder) or _start(folder)
         finally:

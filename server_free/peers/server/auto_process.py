@@ -6,6 +6,7 @@ Its key, its port and its models are kept in its folder, so a successor can take
 from __future__ import annotations
 
 import logging
+import math
 import pkgutil
 import signal
 import threading
@@ -65,14 +66,23 @@ def end_if_idle(folder: Path, trainings: Trainings) -> None:
             trainings.last_used(name) + (IDLE_S if state.finished else IDLE_IN_RUN_S)
             for name, state in trainings.states.items()
         ]
-    if all(end < time.monotonic() for end in ends):
-        with suppress(OSError):  # a client is at the gate, or the folder was deleted
-            gate = FolderLock(folder / GATE)
-            try:
-                if time.time() - (folder / READY).stat().st_mtime > IDLE_S:
-                    (folder / READY).unlink()
-            finally:
-                gate.release()
+    if math.inf in ends:  # a client is at work
+        return
+    # The peer uses an aborted run itself, whenever it asks for its final model.
+    most_s = IDLE_S if all(end < time.monotonic() for end in ends) else IDLE_IN_RUN_S
+    with suppress(OSError):  # a client is at the gate, or the folder was deleted
+        if _unused_s(folder / READY) <= most_s:
+            return
+        gate = FolderLock(folder / GATE)
+        try:
+            if _unused_s(folder / READY) > most_s:
+                (folder / READY).unlink()
+        finally:
+            gate.release()
+
+
+def _unused_s(path: Path) -> float:
+    return time.time() - path.stat().st_mtime
 
 
 def _listen(folder: Path) -> str:
@@ -85,8 +95,10 @@ def _listen(folder: Path) -> str:
 
 
 def _delete_abandoned(parent: Path) -> None:
-    """Delete the folders of peers that ended a week ago: a restarted SuperNode has a new id."""
+    """Delete the folders of peers that ended a week ago."""
     for folder in parent.iterdir():
         with suppress(OSError):
-            if time.time() - folder.stat().st_mtime > MAX_AGE_S and not is_running(folder):
+            # A peer that a power failure has ended left its folder as it was at its start.
+            unused_s = min(map(_unused_s, [folder, *folder.glob(READY)]))
+            if unused_s > MAX_AGE_S and not is_running(folder):
                 delete_folder(folder)

@@ -1,0 +1,189 @@
+"""Finds the folder of a site's automatic peer, also when its SuperNode has a new Flower node id.
+
+A SuperNode gets a new id when it is registered again, and without authentication at each start.
+Flower tells a ClientApp nothing else about it, so this module reads the command line of the
+SuperNode's process. A site is the same if its SuperLink, its key file and its identity are.
+
+A folder is named by the site's first node id. Its file ``SITE`` says whose it is. It passes to
+another node id only after the SuperNode that had it has ended.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import subprocess
+from argparse import ArgumentError, ArgumentParser
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import cache
+from itertools import count
+from logging import INFO, WARNING
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+
+from ..errors import PeerError
+from ..files import FolderLock, private_folder, to_json, write_whole
+from ..migrations.formats import SITE_CLAIM
+from ..support.logs import log
+
+SITE = "site.json"
+
+_PROGRAM = "flower-supernode"
+_PROC = Path("/proc")
+_WAIT_S = 60.0
+
+
+class Site(msgspec.Struct, frozen=True):
+    """A SuperNode, as its ClientApp observes it; also the content of the file ``SITE``.
+
+    Attributes
+    ----------
+    node_id : int
+        Its Flower node id.
+    name : str
+        A digest of what stays the same at a site, or "" if the SuperNode's process was not found,
+        as with ``--isolation process``. Then only the node id counts.
+    pid, started : int, str
+        The SuperNode's process. Its start time tells it from a later one with the same number.
+    """
+
+    node_id: int
+    name: str = ""
+    pid: int = 0
+    started: str = ""
+    format: int = SITE_CLAIM.number
+
+    @property
+    def is_alive(self) -> bool:
+        """True while the SuperNode's process runs."""
+        process = _process(self.pid) if self.pid > 0 else None
+        return process is not None and process.started == self.started
+
+
+def this_site(node_id: int, node_config: Mapping[str, object]) -> Site:
+    """Return the SuperNode that has started this process."""
+    supernode = _supernode()
+    if supernode is None:
+        return Site(node_id)
+    parser = ArgumentParser(add_help=False, exit_on_error=False)
+    parser.add_argument("--superlink")
+    parser.add_argument("--auth-supernode-private-key", dest="key")
+    try:
+        options, _ = parser.parse_known_args(supernode.command[1:])
+    except ArgumentError:
+        return Site(node_id)
+    identity = node_config.get("peer-name") or node_config.get("partition-id")
+    name = hashlib.sha256(to_json([options.superlink, options.key, identity])).hexdigest()
+    return Site(node_id, name[:32], supernode.pid, supernode.started)
+
+
+def claim_folder(parent: Path, site: Site) -> tuple[Path, list[Path]]:
+    """Return the site's folder in ``parent``, and the other ones that it has left behind.
+
+    Raises ``OSError`` or ``ValueError`` if ``parent`` cannot be used.
+    """
+    private_folder(parent, "its folder")
+    lock = FolderLock(parent.parent, _WAIT_S)  # else two SuperNodes could take the same folder
+    try:
+        owners = {one: _owner(one) for one in _newest_first(parent)}
+        free = [one for one, owner in owners.items() if _may_take(site, one, owner)]
+        own = [one for one, owner in owners.items() if owner and owner.node_id == site.node_id]
+        named = [one for one in free if one.name == str(site.node_id)]
+        folder = next(iter([*own, *named, *free]), None) or _new_folder(parent, site.node_id)
+        private_folder(folder, "its folder")
+        if owners.get(folder) != site:
+            _write_claim(folder, site, owners.get(folder))
+        return folder, [one for one in free if one != folder]
+    finally:
+        lock.release()
+
+
+def _may_take(site: Site, folder: Path, owner: Site | None) -> bool:
+    """Return whether a folder is the site's, and no other SuperNode uses it."""
+    # Earlier releases wrote no file. An operator can also give a folder to a site by its name.
+    is_named = folder.name == str(site.node_id)
+    if owner is None:
+        return is_named
+    is_same = bool(site.name) and owner.name == site.name
+    is_own_process = (owner.pid, owner.started) == (site.pid, site.started)
+    return (is_named or is_same) and (is_own_process or not owner.is_alive)
+
+
+def _newest_first(parent: Path) -> list[Path]:
+    times = {}
+    for entry in os.scandir(parent):
+        with suppress(OSError):  # a peer may be deleting it
+            if entry.is_dir():
+                times[Path(entry.path)] = entry.stat().st_mtime
+    return sorted(times, key=times.__getitem__, reverse=True)
+
+
+def _new_folder(parent: Path, node_id: int) -> Path:
+    names = (f"{node_id}-{number}" if number > 1 else str(node_id) for number in count(1))
+    return next(parent / name for name in names if not (parent / name).exists())
+
+
+def _owner(folder: Path) -> Site | None:
+    """Return the SuperNode that had a folder last, or None if that is unknown."""
+    path = folder / SITE
+    try:
+        fields = msgspec.json.decode(path.read_bytes(), type=dict)
+        return msgspec.convert(SITE_CLAIM.upgrade(fields, fields.get("format"), "it"), Site)
+    except FileNotFoundError:
+        return None
+    except (OSError, PeerError, msgspec.MsgspecError, RecursionError) as error:
+        text = "gossip: %s is ignored, so its folder belongs to the node id in its name: %s"
+        log(WARNING, text, path, error)
+        return None
+
+
+def _write_claim(folder: Path, site: Site, before: Site | None) -> None:
+    if before and before.node_id != site.node_id:
+        text = "gossip: this site was Flower node %d before, and keeps its peer in %s."
+        log(INFO, text, before.node_id, folder)
+    try:
+        write_whole(folder / SITE, [to_json(site)], durable=True)
+    except OSError as error:  # a peer that runs can do without its disk
+        text = "gossip: %s cannot be written, so a new node id may get an empty peer: %s"
+        log(WARNING, text, folder / SITE, error.strerror)
+
+
+class _Process(NamedTuple):
+    pid: int
+    parent: int
+    started: str
+    command: list[str]
+
+
+@cache
+def _supernode() -> _Process | None:
+    """Return the nearest ancestor of this process that is a SuperNode."""
+    process = _process(os.getppid())
+    while process is not None:
+        # Its program is a script, which comes after the interpreter and that one's options.
+        if any(Path(word).name == _PROGRAM for word in process.command[:3]):
+            return process
+        process = _process(process.parent) if process.parent > 0 else None
+    return None
+
+
+def _process(pid: int) -> _Process | None:
+    """Return the process with this id; None if there is none, or it has ended."""
+    try:
+        if (_PROC / "self").exists():
+            # The fields after the program's name, which may have any character; see proc(5).
+            fields = (_PROC / f"{pid}/stat").read_bytes().rpartition(b")")[2].decode().split()
+            state, parent, started = fields[0], fields[1], fields[19]
+            command = os.fsdecode((_PROC / f"{pid}/cmdline").read_bytes()).split("\0")
+        else:  # macOS
+            ps = ["ps", "-ww", "-o", "state=,ppid=,lstart=,command=", "-p", str(pid)]
+            env = {**os.environ, "LC_ALL": "C", "TZ": "UTC"}  # these change the start time's text
+            said = subprocess.run(ps, capture_output=True, check=False, env=env).stdout
+            state, parent, *words = os.fsdecode(said).split()
+            started, command = " ".join(words[:5]), words[5:]
+        return None if state.startswith("Z") else _Process(pid, int(parent), started, command)
+    except (OSError, ValueError, IndexError):
+        return None
