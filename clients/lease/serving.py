@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from logging import ERROR, WARNING
 from typing import TYPE_CHECKING
@@ -36,6 +37,21 @@ _in_work: dict[str, tuple[Desk, int]] = {}
 def has_lease(metadata: Metadata) -> bool:
     """Return whether the message that is being handled has come over a lease."""
     return metadata.message_id in _in_work
+
+
+def is_dismissed(metadata: Metadata) -> bool:
+    """Return whether the ServerApp has gone on without the reply to the message being handled.
+
+    The node can rejoin the run only when that message has ended.
+    """
+    found = _in_work.get(metadata.message_id)
+    return found is not None and found[0].is_dismissed(found[1])
+
+
+def server_silent_s(metadata: Metadata) -> float:
+    """Return the seconds since the ServerApp was last heard; infinity without a lease."""
+    found = _in_work.get(metadata.message_id)
+    return math.inf if found is None else found[0].silent_s
 
 
 def send_interim(metadata: Metadata, content: RecordDict) -> bool:
@@ -87,12 +103,12 @@ class _Lease:
     def serve(self) -> LeaseReply:
         from ...server_free.peers.orders.desk import LeaseEnded
 
-        desk, silence_s = self.desk, self.request.silence_s
+        desk = self.desk
         try:
-            while self._answer_next() or desk.silent_s < silence_s:
+            while self._answer_next() or desk.silent_s < self._patience_s():
                 if desk.is_delivered:
                     self._reply = b""
-            reason = f"the ServerApp has been silent for {silence_s:g} s"
+            reason = f"the ServerApp has been silent for {self._patience_s():g} s"
         except LeaseEnded:
             reason = ""
         except GossipError as error:
@@ -107,6 +123,12 @@ class _Lease:
             taken=self._taken,
             reply=b"" if is_delivered else self._reply,
         )
+
+    def _patience_s(self) -> float:
+        request = self.request
+        if self.desk.is_hung_up:
+            return min(request.hung_up_s, request.silence_s)
+        return request.silence_s
 
     def _answer_next(self) -> bool:
         """Answer a message if one comes soon, and return whether one did."""

@@ -33,6 +33,8 @@ class LeaseRequest(_Encoded, frozen=True, kw_only=True):
         Seconds for which the client waits for the ServerApp's first call.
     silence_s : float
         Seconds without a word from the ServerApp after which an idle client ends the lease.
+    hung_up_s : float
+        The same if the ServerApp's connection was closed.
     return_s : float
         Seconds for which the client's own peer may be away.
     """
@@ -44,6 +46,7 @@ class LeaseRequest(_Encoded, frozen=True, kw_only=True):
     certificate: str
     call_s: Seconds
     silence_s: Seconds
+    hung_up_s: Seconds
     return_s: Seconds
 
 

@@ -129,6 +129,7 @@ class Lease:
             certificate=certificate,
             call_s=terms.call_s,
             silence_s=terms.silence_s,
+            hung_up_s=terms.hung_up_s,
             return_s=terms.peer_timeout_s,
         )
         content = RecordDict({RECORD: ConfigRecord(request.to_values())})

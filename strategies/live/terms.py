@@ -14,6 +14,13 @@ UNUSED_S = 60.0
 CALL_S = 10.0
 """Seconds for which a client waits for the first call, unless ``peer_timeout`` is more."""
 
+SILENCE_S = 120.0
+"""Seconds for which an idle client keeps its lease while its network may be down.
+
+It cannot tell that from a coordinator that has lost power, whose next run needs the SuperNode. So
+the lease ends. That only costs a new one: Flower saves ``Context.state``, and keeps the last reply.
+"""
+
 
 @dataclass(frozen=True, slots=True)
 class Terms:
@@ -53,4 +60,9 @@ class Terms:
     @property
     def silence_s(self) -> float:
         """The time after which an idle client takes a silent ServerApp for gone."""
-        return 2 * max(CALL_S, self.peer_timeout_s)
+        return max(SILENCE_S, self.hung_up_s)
+
+    @property
+    def hung_up_s(self) -> float:
+        """The same if the ServerApp has closed its connection, as it does when it is killed."""
+        return 2 * self.call_s

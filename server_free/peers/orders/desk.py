@@ -28,6 +28,9 @@ from .stripes import decode_stripes
 _SWEEP_S = 0.1
 """Seconds between two looks at the stripes behind the one that is awaited."""
 
+_HANG_UP_S = 3.0
+"""A call that ends so soon after a heartbeat was closed. Any later, it may have timed out."""
+
 
 class LeaseEnded(PeerError):
     """The ServerApp sends no more orders to this desk."""
@@ -58,12 +61,14 @@ class Desk:
         self._invitation = Invitation.decode(invitation)
         self._return_s = return_s
         self._stream = Stream(self._invitation.key, self._invitation.max_bytes, gives_orders=False)
-        self._changed = threading.Condition()  # guards the next five
+        self._changed = threading.Condition()  # guards the next seven
         self._orders: deque[Parcel] = deque()
         self._error: PeerError | None = None  # raised after the last order
         self._is_open: bool = False
         self._is_called = False
         self._heard_at = time.monotonic()
+        self._is_hung_up = False
+        self._dismissed = 0
         self._striped: _StripedOrder | None = None  # belongs to the thread that takes the orders
         # The rest belongs to the loop.
         self._id = secrets.token_bytes(16)
@@ -88,6 +93,15 @@ class Desk:
         striped = self._striped
         desks = [self, *striped.desks] if striped else [self]
         return time.monotonic() - max(desk._heard_at for desk in desks)
+
+    @property
+    def is_hung_up(self) -> bool:
+        """True if the ServerApp has closed its connection, as it does when it is killed."""
+        return self._is_hung_up
+
+    def is_dismissed(self, number: int) -> bool:
+        """Return whether the ServerApp has gone on without the last report on an order."""
+        return number <= self._dismissed
 
     @property
     def is_delivered(self) -> bool:
@@ -231,13 +245,19 @@ class Desk:
                 self._is_open = True
                 if accepted:
                     self._take(accepted.parcel)
+                elif envelope.notice == pb.LEFT:
+                    self._is_hung_up |= time.monotonic() - self._heard_at < _HANG_UP_S
                 self._changed.notify_all()
 
     def _take(self, parcel: Parcel | None) -> None:
         self._is_called = True
+        self._is_hung_up = False
         self._heard_at = time.monotonic()
         if parcel and parcel.content == Content.END:
             self._fail(LeaseEnded("the ServerApp has ended the lease"))
+        elif parcel and parcel.content == Content.DISMISSAL:
+            self._dismissed = parcel.number
+            self._stream.release(parcel)
         elif parcel:
             self._orders.append(parcel)
 

@@ -113,6 +113,10 @@ class OrderLine:
         self._num_orders = number
         return number
 
+    def dismiss(self) -> None:
+        """Tell the client that nobody waits for its work on the orders so far."""
+        self._stream.put(Parcel(Content.DISMISSAL, self._num_orders))
+
     def end(self) -> None:
         """Queue the end."""
         self._stream.put(Parcel(Content.END))

@@ -131,6 +131,12 @@ class Lines:
         line = self._current.get(node)
         return "it is not invited" if line is None else line.problem
 
+    def dismiss(self, node: int) -> None:
+        """Tell the client that nobody waits for its work on the orders so far."""
+        with self._changed:
+            if line := self._current.get(node):
+                line.dismiss()
+
     def end(self, node: int) -> None:
         """Tell the client that no more orders follow, and drop the events of ``node``."""
         with self._changed:

@@ -50,7 +50,8 @@ class _End:
         self.hung_up = asyncio.Event()
 
     def tell(self, notice: pb.Notice) -> None:
-        """Send a notice after the frames that are queued."""
+        """Send a notice after the frames that are queued, and after all other notices."""
+        self._notices.pop(notice, None)
         self._notices[notice] = None
         self._has_work.set()
 
@@ -146,6 +147,8 @@ class Switchboard(OrdersServicer, DesksServicer):
             end.hang_up()
             if desk.caller is end:
                 desk.caller = None
+                if desk.client:
+                    desk.client.tell(pb.LEFT)
 
     async def Sit(self, requests: AsyncIterator[pb.Envelope], context: Any) -> None:
         """Keep a client at its desk. If the call ends without a ``Leave``, it has crashed."""

@@ -56,6 +56,8 @@ class Content(IntEnum):
     END = 3
     STRIPED = 4
     """Stands for a large order; see :mod:`.stripes`."""
+    DISMISSAL = 5
+    """Says that the ServerApp no longer waits for the last report on an order."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,7 +149,7 @@ class Stream:
         self._outward = orders if gives_orders else reports
         self._inward = reports if gives_orders else orders
         self._chunk_bytes = ORDER_CHUNK_BYTES if gives_orders else REPORT_CHUNK_BYTES
-        self._max_content = Content.END if gives_orders else Content.STRIPED  # that it takes
+        self._max_content = Content.END if gives_orders else Content.DISMISSAL  # that it takes
         self._max_bytes = max_bytes
         self._lock = threading.Lock()
         self._writer: tuple[asyncio.AbstractEventLoop, asyncio.Event] | None = None

@@ -6,6 +6,7 @@ import asyncio
 import os
 import subprocess
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import AsyncExitStack, ExitStack, closing
 from dataclasses import replace
@@ -25,7 +26,7 @@ from flwr_gossip.server_free.peers import wire
 from flwr_gossip.server_free.peers.addresses import HostPort
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.event_loop import LoopThread
-from flwr_gossip.server_free.peers.orders import line, stream, stripes, ways
+from flwr_gossip.server_free.peers.orders import line, service, stream, stripes, ways
 from flwr_gossip.server_free.peers.orders.desk import Desk, LeaseEnded
 from flwr_gossip.server_free.peers.orders.invitation import Invitation, call_text
 from flwr_gossip.server_free.peers.orders.lines import AtDesk, DeskReport, Gone, Lines, Unanswered
@@ -129,6 +130,43 @@ def test_orders_and_reports_travel(stack: ExitStack, tmp_path: Path, keys: str) 
     assert desk.close()
     assert lines.receive(LONGEST_S) == DeskReport(NODE, 0, b"last words", False)
     assert lines.receive(LONGEST_S) == Gone(NODE, "its client has closed its desk", crashed=False)
+
+
+def test_a_dismissal_reaches_a_busy_client_and_is_no_order(stack: ExitStack) -> None:
+    lines, desk = open_line(stack, stack.enter_context(PeerHost()))
+    lines.send(NODE, b"first")
+    assert desk.next(LONGEST_S) == (1, b"first")
+    assert not desk.is_dismissed(1)
+    lines.dismiss(NODE)
+    lines.send(NODE, b"second")
+    assert desk.next(LONGEST_S) == (2, b"second")
+    assert (desk.is_dismissed(1), desk.is_dismissed(2)) == (True, False)
+
+
+@pytest.mark.parametrize("was_silent", [False, True])
+def test_a_client_tells_a_closed_connection_from_one_that_has_timed_out(
+    stack: ExitStack, monkeypatch: pytest.MonkeyPatch, was_silent: bool
+) -> None:
+    monkeypatch.setattr(f"{Desk.__module__}._HANG_UP_S", 0.0 if was_silent else LONGEST_S)
+    has_left, tell = threading.Event(), service._End.tell
+
+    def noting(end: Any, notice: Any) -> None:
+        tell(end, notice)
+        if notice == pb.LEFT:
+            has_left.set()
+
+    monkeypatch.setattr(service._End, "tell", noting)
+    host = stack.enter_context(PeerHost())
+    lines, desk = open_line(stack, host)
+    assert not desk.is_hung_up
+    lines._loop.suspend()
+    assert has_left.wait(LONGEST_S)
+    with desk._changed:
+        desk._changed.wait_for(lambda: desk.is_hung_up, 0.2 if was_silent else LONGEST_S)
+    assert desk.is_hung_up != was_silent
+    lines.invite(NODE + 1, address_of(host))  # which resumes the loop
+    exchange(lines, desk, b"back")
+    assert not desk.is_hung_up
 
 
 def test_a_lease_ends_after_its_orders_and_the_next_one_counts_anew(stack: ExitStack) -> None:

@@ -81,7 +81,7 @@ def test_whatever_the_other_end_seals_is_taken_within_limits_or_refused(directio
             for serial in range(1, 9):
                 received = rng.choice([0] * 30 + numbers)
                 position = rng.choice([serial - 1] * 10 + numbers)
-                content = rng.choice([0, 1, 2, 3, 4] * 4 + [5, 255])
+                content = rng.choice([0, 1, 2, 3, 4, 5] * 4 + [6, 255])
                 about = rng.random() < 0.5, content, rng.choice(numbers), rng.choice(numbers)
                 chunk = rng.randbytes(rng.choice([0, 0, 1, 2, 16, MAX_BYTES]))
                 frame = seal.close(FrameHeader(serial, received, position, *about), chunk)
@@ -92,8 +92,8 @@ def test_whatever_the_other_end_seals_is_taken_within_limits_or_refused(directio
         except WireError as error:
             outcomes.add(" ".join(str(error).split()[1:4:2]).rstrip("0123456789"))
     refusals = {"acknowledges chunks,", "sent message", "sent chunk"}
-    striped = [Content.STRIPED] if direction == b"orders" else []
-    assert outcomes == {Content.INTERIM, Content.FINAL, Content.END, *striped, *refusals}
+    of_orders = [Content.STRIPED, Content.DISMISSAL] if direction == b"orders" else []
+    assert outcomes == {Content.INTERIM, Content.FINAL, Content.END, *of_orders, *refusals}
 
 
 def test_a_damaged_invitation_is_refused_or_valid() -> None:
