@@ -201,7 +201,7 @@ def test_the_wheel_goes_beside_the_newest_flower(wheel: zipfile.ZipFile, tmp_pat
 
 
 def assert_a_new_app_learns(python: Path, folder: Path) -> None:
-    """Run the first commands of the README in ``folder``, with the packages of ``python`` only."""
+    """Run the tutorial's first commands in ``folder``, with the packages of ``python`` only."""
     folder.mkdir()
     for command in ("new my-app", "simulate my-app --nodes 8", "report"):
         run = subprocess.run(

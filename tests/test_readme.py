@@ -30,20 +30,11 @@ DEADLINE_S = 250.0
 BY_TESTS = {
     "make test": "conftest.py",
     "make demo": "integration/test_examples.py",
-    "pip install ./flwr-gossip": "test_packaging.py",
-    "flwr-gossip new my-app": "test_packaging.py",
-    "flwr-gossip simulate my-app --nodes 8": "test_packaging.py",
+    "pip install ../flwr-gossip": "test_packaging.py",
     "flwr-gossip convert --apply": "clients/test_convert_command.py",
-    "export FLWR_DISABLE_RUNTIME_DEPENDENCY_INSTALLATION=1": "integration/test_examples.py",
-    "flwr-gossip report": "server_free/report/test_files.py",
-    'flwr run examples/quickstart --stream --federation-config "num-supernodes=16"': (
-        "integration/test_examples.py"
-    ),
+    "flwr-gossip simulate . --nodes 8": "clients/test_new_command.py",
 }
 """Commands that other tests run, on small apps and with few nodes -> the file of the test."""
-
-RUN_HERE = ("flwr-gossip simulate", "flwr-gossip supernode")
-"""Commands of the README that begin like this are run below."""
 
 
 def blocks(language: str, page: str = "README.md") -> list[str]:
@@ -60,7 +51,7 @@ def commands(page: str = "README.md") -> list[str]:
 
 
 def test_every_command_is_run_somewhere() -> None:
-    assert [c for c in commands() if c not in BY_TESTS and not c.startswith(RUN_HERE)] == []
+    assert [c for c in commands() if c not in BY_TESTS] == []
 
 
 def test_the_other_tests_are_there() -> None:
@@ -115,8 +106,7 @@ def test_the_vectorized_runtime_runs(tmp_path: Path, monkeypatch: pytest.MonkeyP
 @pytest.mark.slow
 def test_the_simulation_runs_as_it_stands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FLWR_GOSSIP_RUNS", str(tmp_path))
-    found = [command for command in commands() if command.startswith("flwr-gossip simulate")]
-    found = [command for command in found if command not in BY_TESTS]
+    found = [one for one in commands("docs/simulate.md") if one.endswith('evaluations=1"')]
     assert found
     for command in found:
         program, *arguments = shlex.split(command)
@@ -154,7 +144,8 @@ def test_the_table_of_pairs_is_the_one_logged() -> None:
 
 @pytest.mark.slow
 def test_the_supernode_command_starts_a_peer_with_mutual_tls(tmp_path: Path) -> None:
-    (command,) = (c for c in commands() if c.startswith("flwr-gossip supernode"))
+    shown = [c for block in blocks_of(ROOT / "docs/tutorial.md") for c in block.commands]
+    (command,) = (c for c in shown if c.startswith("flwr-gossip supernode"))
     ca = trustme.CA()
     ca.cert_pem.write_to_path(str(tmp_path / "ca.pem"))
     local = command.replace("0.0.0.0:9400", "127.0.0.1:0").replace("10.0.0.1:8000", "127.0.0.1:1")

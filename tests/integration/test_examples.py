@@ -1,4 +1,4 @@
-"""Run examples with ``flwr run``, as newcomers do but shorter, and the README's commands."""
+"""Run examples with ``flwr run``, as newcomers do but shorter, and the tutorial's command."""
 
 from __future__ import annotations
 
@@ -125,18 +125,18 @@ def test_a_forgotten_mod_is_named_in_one_line(link: SuperLink, tmp_path: Path) -
 
 
 def commands() -> list[list[str]]:
-    """Return the README's commands that start a SuperNode, as a shell splits them."""
-    blocks = re.findall(r"```sh\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
+    """Return the tutorial's commands that start a SuperNode, as a shell splits them."""
+    blocks = re.findall(r"```sh\n(.*?)```", (ROOT / "docs/tutorial.md").read_text(), re.DOTALL)
     lines = "\n".join(blocks).replace("\\\n", " ").splitlines()
     return [shlex.split(line) for line in lines if line.startswith("flwr-gossip supernode ")]
 
 
-def test_the_readme_has_the_deployment_command() -> None:
+def test_the_tutorial_has_the_deployment_command() -> None:
     assert len(commands()) == 1
 
 
 @pytest.mark.slow
-def test_the_command_of_the_readme_is_accepted(tmp_path: Path) -> None:
+def test_the_command_of_the_tutorial_is_accepted(tmp_path: Path) -> None:
     """The peer starts, and flower-supernode accepts its options and stops at the missing CA."""
     for command in commands():
         run = subprocess.run(
