@@ -7,6 +7,13 @@ With the option ``max_staleness``, a model that is not there yet is replaced by 
 same node. This is bounded staleness, as in Q. Ho et al., "More Effective Distributed ML via a Stale
 Synchronous Parallel Parameter Server", NeurIPS 2013, with one difference: there, a slow worker
 still does all its work, and in the end the others wait for it. Here it skips rounds.
+
+Models of more than 64 MB arrive one at a time, in a fixed order. While it mixes, a client then
+holds two: the sum, and the one that is arriving. It frees its own model, and fetches it from its
+peer again if another one is missing. It keeps it with a codec, ``robust``, ``max_staleness``,
+weights by examples on a sparse graph, or layers that were frozen during the run. It also returns
+unused memory to the system before it publishes and before it trains. With smaller models, it keeps
+its own model and its buffers, which saves time.
 """
 
 from __future__ import annotations
