@@ -4,6 +4,16 @@ In a round in which g nodes mix the same models with equal weights, whole models
 them g - 1 transfers. Instead, each node averages one of g parts for all of them and gets the other
 averages from the others, which costs 2 (g - 1) / g: a reduce-scatter, then an all-gather (P.
 Patarasuk, X. Yuan, "Bandwidth optimal all-reduce algorithms for clusters of workstations", 2009).
+
+Nodes do this by themselves if there are at least three in a group and a part has 16 kB or more. If
+a node is missing, the others average its part themselves; if two cannot connect, they do so for
+both, in each round. Whole models are still exchanged
+
+- after the last round,
+- with ``robust``, ``travelling``, ``max_staleness``, gradient tracking or a ``choco`` codec,
+- in simulations without a simulated network, where a transfer costs nothing,
+- when different models of a group are missing in different parts, which can happen in the round in
+  which a node fails.
 """
 
 from __future__ import annotations

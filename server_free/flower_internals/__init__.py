@@ -4,6 +4,21 @@ Flower keeps ``flwr.app``, ``flwr.clientapp``, ``flwr.serverapp`` and their publ
 stable. Any release may move or remove the rest, so importing this package imports none of it. A
 feature looks up what it needs when it runs (:mod:`.lookup`), and fails alone if that is gone.
 ``make test-flower VERSION=...`` runs the tests with another release.
+
+- ``gossip_mod`` leans on how a ``ClientApp`` keeps and wraps its mods, in whichever module. Without
+  that it fails, since their order and noise could not be checked.
+- ``serverless`` leans on the mapping inside an ``ArrayRecord``, and on the order in which Flower's
+  loops call a strategy.
+- Strategies of the old API and scripts need ``flwr.server``, ``flwr.common`` and ``flwr.client``,
+  or their successors in ``flwr.compat``.
+- ``InProcessGrid`` needs ``TaskIdentity`` and the id of a message.
+- Traffic counts and the handling of broken uploads need the records' ``deflate`` and the grid's
+  client. Only these warn instead of failing.
+
+Some files also depend on how Flower behaves: ``strategies/nodes/replies.py``,
+``strategies/nodes/client_errors.py`` and ``server_free/flower_strategies.py`` recognise its error
+texts and mods, ``clients/user/adapters.py`` knows the records of ``client_fn``, and
+``clients/cli/peer.py`` starts ``flower-supernode``.
 """
 
 from __future__ import annotations

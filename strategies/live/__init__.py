@@ -1,4 +1,25 @@
 """The ServerApp's side of leases; see :mod:`...server_free.leases`.
 
 It lies below Flower's ``Grid``: code that sends messages does not know which way they take.
+
+Before its first lease, a node gets one more Flower message, to which it replies with its peer's
+address. While ``start`` runs, whatever the project sends with the same ``grid`` reaches its
+function with its mods and its ``Context``. A lease ends
+
+- on all nodes, between two rounds, after ten minutes or ``rounds_per_message`` rounds. Other runs
+  get their turn, and Flower saves ``Context.state``. New leases cost one Flower message.
+- on all nodes, when ``start`` returns or raises; or if the ten minutes are over, and the server's
+  code has let a minute pass without a round or an evaluation.
+- on one node, if it has not heard from the ServerApp for 20 s, as after ``flwr stop``; or if its
+  own peer is gone for ``peer_timeout``.
+
+A node always finishes the message that it is working on. The app's ``lifespan`` is entered once for
+each lease. If the process crashes, the message gets Flower's error reply, and the node a new lease.
+``Context.state`` and private layers are then as they were when the crashed lease began, and the log
+says so.
+
+If the ServerApp does not reach a node's peer within 10 s, directly or through a relay, the log
+names the site once. Flower's messages then carry its orders, with the same result, and the others
+wait for it. The ServerApp tries again after ten minutes. A ``peer_timeout`` above 10 s raises this
+limit and that of 20 s in proportion.
 """

@@ -1,4 +1,11 @@
-"""Notices that the user asks to end a run: by Ctrl-C, or with ``flwr-gossip stop``."""
+"""Notices that the user asks to end a run: by Ctrl-C, or with ``flwr-gossip stop``.
+
+To end a segment early, the ServerApp calls the peers, directly or through the relay. It holds the
+clients for a moment, asks how far they are, and ends the segment with the first round that nobody
+has begun. After ``stop``, the result is that of a run with so many rounds. If a peer does not
+answer within 30 seconds, the log says so and the segment goes on to its end. A node that loses its
+connection in the middle of these calls may miss the new end, and then counts as failed.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,19 @@
-"""Decides which nodes evaluate which models, and keeps the evaluations of idle nodes."""
+"""Decides which nodes evaluate which models, and keeps the evaluations of idle nodes.
+
+In its last active round before an evaluation, a node of Teleportation evaluates the mixed model
+from which it started. It does so after its training, so that nobody waits; with ``private`` layers,
+it does so before. The ``server-round`` in the config is the round of that model, and 0 for the
+initial one.
+
+These metrics count until the node trains again. With ``fraction_evaluate``, only that fraction of
+the nodes with a new model evaluate. An ``evaluate_metrics_aggr_fn`` gets the metrics of active and
+idle nodes together, and cannot tell them apart. The run's folder records the round of each idle
+node's model.
+
+Nodes that have never been active have no model, and are left out. The schedule changes when a node
+fails, returns or uses up its privacy budget. Some idle nodes may then be left out until they train
+again.
+"""
 
 from __future__ import annotations
 

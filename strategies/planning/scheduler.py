@@ -3,6 +3,15 @@
 Between two orders, all nodes wait for the slowest one and for the ServerApp: a round trip over
 leases, and seconds with Flower's messages. So one order asks for a segment of several rounds, in
 which the clients exchange their models without the server.
+
+A segment also ends where ``evaluate_fn`` or ``should_stop`` is called. The first one has two
+rounds, and so has the one after a node was lost. In Flower's simulation, each has one round. A
+subclass that overrides ``aggregate_train`` gets the replies to whole segments, and its metrics wait
+for them.
+
+The limit is ten minutes, and a quarter of ``timeout``. If all nodes have leases, metrics arrive as
+each round ends, those of quick rounds ten times a second. A segment then also ends early when a
+site joins, returns, is removed or was late, or when the leases are due.
 """
 
 from __future__ import annotations
