@@ -9,9 +9,9 @@ rounds, and so has the one after a node was lost. In Flower's simulation, each h
 subclass that overrides ``aggregate_train`` gets the replies to whole segments, and its metrics wait
 for them.
 
-The limit is ten minutes, and a quarter of ``timeout``. If all nodes have leases, metrics arrive as
-each round ends, those of quick rounds ten times a second. A segment then also ends early when a
-site joins, returns, is removed or was late, or when the leases are due.
+If all nodes have leases, metrics arrive as each round ends, those of quick rounds ten times a
+second. A segment then also ends early when a site joins, returns, is removed or was late, or when
+the leases are due. It is planned for at most ten minutes, and a quarter of ``timeout``.
 """
 
 from __future__ import annotations
