@@ -89,7 +89,7 @@ nav:
   - Understand:
       - How a round works: how-a-round-works.md
       - When not to use this: when-not.md
-      - What holds against whom: security-model.md
+      - Security model: security-model.md
       - Architecture: architecture.md
   - Measurements:
       - Accuracy: accuracy.md

@@ -161,7 +161,10 @@ def anchors(page: Path) -> set[str]:
     return {re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-") for title in titles}
 
 
-@pytest.mark.parametrize("page", [*PAGES, ROOT / "README.md", ROOT / "CHANGELOG.md"], ids=name_of)
+OTHER_PAGES = ["README.md", "CHANGELOG.md", "benchmarks/README.md", "tests/security_claims.md"]
+
+
+@pytest.mark.parametrize("page", [*PAGES, *(ROOT / one for one in OTHER_PAGES)], ids=name_of)
 def test_links_and_pictures_are_there(page: Path) -> None:
     text = re.sub(r"```.*?```", "", page.read_text(), flags=re.DOTALL)
     for target, anchor in re.findall(r"\]\((?!http)([^)#\s]*)#?([^)\s]*)", text):

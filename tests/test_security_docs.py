@@ -25,6 +25,7 @@ from flwr_gossip.server_free.support import logs
 ROOT = Path(__file__).parent.parent
 PAGES = ("security.md", "security-model.md", "privacy.md")
 SETUP, MODEL, PRIVACY = ((ROOT / "docs" / page).read_text() for page in PAGES)
+CLAIMS = (ROOT / "tests" / "security_claims.md").read_text()
 
 
 def rows(page: str, title: str) -> list[list[str]]:
@@ -55,7 +56,7 @@ def test_the_commands_make_certificates_that_a_peer_takes(tmp_path: Path) -> Non
 
 def test_what_holds_against_each_attacker_has_a_test() -> None:
     tests = "".join(path.read_text() for path in (ROOT / "tests").rglob("test_*.py"))
-    named = [row[2].strip("`") for row in rows(MODEL, "attacker")]
+    named = [row[2].strip("`") for row in rows(CLAIMS, "attacker")]
     assert named.pop() == ""  # the operator of the SuperLink is trusted
     assert [name for name in named if f"def {name}(" not in tests] == []
 

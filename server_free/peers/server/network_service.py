@@ -3,6 +3,22 @@
 Everything that arrives here is untrusted. A reader proves with a token that it has the key of the
 run (:mod:`..auth`). While it waits for a model it gets heartbeats, so that it can tell a peer whose
 client is still training from one that is dead.
+
+- The token covers the training, the model (round, slot, holder), the requester, a nonce and the
+  peer's challenge. So it works for one peer only, and a recorded request is useless even after a
+  restart with ``--store``.
+- With mutual TLS, the certificate of the requester must name the host of its own advertised address
+  as a subject alternative name. Nodes on the same host share that name, so they can read for each
+  other. With self-made keys, it must be the very certificate that the run lists for the requester.
+- A peer gets the member list with each message to its node, and keeps the newest one. It checks
+  every call against that list, and every part of a model that it sends. A reader that is only in a
+  newer list waits until the peer has that list too. Without mutual TLS, a removed site could still
+  ask in another node's name.
+- With ``unreachable="relay"``, a third node forwards models. The token is still the reader's, for
+  the holder. The third node checks that it was made with the run's key, and the holder refuses to
+  accept it twice. With mutual TLS, the third node checks the certificate of the reader, and the
+  holder that of the third node. A peer forwards at most 64 models at a time, and never through a
+  further node.
 """
 
 from __future__ import annotations

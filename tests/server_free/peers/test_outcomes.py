@@ -19,7 +19,7 @@ from flwr_gossip.server_free.peers.peer_pb2_grpc import PeerStub
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import ModelId, RunContext, TlsFiles
 
-DOCS = Path(__file__).parents[3] / "docs" / "security-model.md"
+DOCS = Path(__file__).parents[2] / "security_claims.md"
 FIRST = ModelId(1, 0, 0)
 MODES = ("`--insecure`", "TLS", "mutual TLS")
 READER = RunContext("t", b"k" * 32, 1, "s", ("localhost:1", "localhost:2"))
