@@ -56,7 +56,7 @@ nav:
       - Keep your own server code: server-code.md
       - Simulate: simulate.md
       - Simulate edge devices: edge.md
-      - Gossip on a simulated clock: clock.md
+      - Simulated time: clock.md
       - See the results: results.md
       - Upgrade: upgrade.md
   - Choose:

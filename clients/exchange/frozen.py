@@ -1,4 +1,18 @@
-"""Keeps the bits of arrays that were trained earlier in a run, and are frozen now."""
+"""Keeps the bits of arrays that were trained earlier in a run, and are frozen now.
+
+A node whose training has left an array as it was sends it without momentum, and compressed only if
+that is exact. If all nodes freeze a layer and average exactly, as on ``"complete"``, each keeps its
+bits from then on. The nodes' copies may differ in the last bits, and the final model has one of
+them. The limits:
+
+- On other graphs, and with ``choco``, the copies differ when they are frozen. They are averaged
+  until they agree.
+- Exact diffusion and gradient tracking go on adding their corrections, which sum to zero over the
+  nodes. Your own algorithm is applied as before.
+- A training that changes no array at all freezes nothing: the node passes the model on, with its
+  momentum.
+- With ``robust``, the final model is a median, which may differ in the last bits.
+"""
 
 from __future__ import annotations
 

@@ -4,6 +4,23 @@ These are arrays that still have their initial bits, an algorithm's state for th
 equal an earlier one of the message. The sender compares all bits, so the reader gets exactly the
 message that was published; checksums only tell which arrays are worth a comparison. Each message
 stands for itself: a reader needs the initial arrays, but no earlier model.
+
+In a simulation, all nodes share one copy of the unchanged arrays between their trainings. The
+limits:
+
+- Arrays of less than 64 bytes travel, and so do the records in ``travelling``.
+- In averages in parts, the parts are cut from the whole model, with the arrays that do not travel.
+  If all trained arrays lie in one part, one node averages them for all, so its line carries most of
+  the traffic. The simulated clock assumes equal parts. To spread the load, give only the trained
+  arrays as ``initial_arrays``, as ``examples/llm`` does.
+- In parts, ties beyond the first 256 hold only up to rounding, and tied arrays of less than 16 kB
+  may travel. In a round in which only some nodes tie a larger one, each node fetches the whole
+  models.
+- The final model travels whole if nodes pass it on, or if a node was away at the end. They pass it
+  on only if one node would otherwise send more than two whole models.
+- The ServerApp sends and receives whole models, and your functions get them.
+- A peer that is restarted without ``--store`` loses the initial arrays. Its node may then fail
+  once, and gets them again when it returns.
 """
 
 from __future__ import annotations

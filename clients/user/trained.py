@@ -2,6 +2,28 @@
 
 As with FedAvg, a function may return only some arrays, under other names, or as a list. The places
 depend only on the names and shapes in the reply, so nodes with the same code choose the same ones.
+
+- Other names, or a list: each array needs an initial one of its shape. If neither names nor shapes
+  tell which that is, the run must be a plain average with ``unreturned="drop"``; otherwise the
+  training fails with an error that says so. A node whose names differ from the others' gets a
+  warning.
+- Other shapes or more arrays, in round 1: the run takes the arrays of the first training, which
+  costs one more Flower message. No training is repeated, and one that failed or had no examples
+  counts as with FedAvg. If the nodes disagree, an error names them; if some return the initial
+  shapes, the others fail. These need the final shapes from the start, and the error names the one
+  that you set: ``codec``, ``algorithm``, ``momentum``, ``overlap``, ``robust``, ``private``,
+  ``roles``, ``unreturned="keep"``, and a strategy with a server optimizer, such as FedAdam.
+- Another dtype: Under plain ``serverless``, integers and bools become float64, as with FedAvg,
+  unless they are unchanged or a single whole number in int64. In other runs, fractions in an
+  integer array are an error.
+- Complex weights are not compressed. Saved models have them as pairs of real numbers in a last
+  dimension of size 2, which ``torch.view_as_complex`` reads.
+- Observers may get their length in the first training, as PyTorch's do with a range for each
+  channel. With ``robust``, the first training fails with an error: run one batch through the model
+  before you take its initial arrays.
+
+Models with such observers, or with changing integers whose mean is rounded, are not averaged in
+parts.
 """
 
 from __future__ import annotations

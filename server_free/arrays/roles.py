@@ -10,6 +10,20 @@ each node applies a rule that depends only on the array at hand:
 
 Roles are guesses unless the user gives them. So a run that only does what Flower's strategy would
 does not use them (:func:`as_at_a_server`), and other runs watch the arrays that are in doubt.
+
+The guesses:
+
+- "statistics": ``running_mean``, ``moving_variance``, ``var``, ``std``, the observers of
+  quantization-aware training, and the like. In a list, two vectors where PyTorch, Keras or Flax put
+  those of BatchNorm.
+- "optimizer": the records in ``travelling``, and names such as ``optimizer.*`` and ``exp_avg_sq``.
+- "counters": bools, integers in ``travelling``, and single numbers with names such as ``step`` and
+  ``num_batches_tracked``.
+- "constants": arrays with an infinity, the lowest number of their dtype, or -1e9 and below.
+
+Algorithms and codecs recognize unchanged arrays by their CRC-32. So with a chance of one in four
+billion, a changed array misses the algorithm's step for one round. Arrays in float16 are added up
+in float32, and then rounded.
 """
 
 from __future__ import annotations

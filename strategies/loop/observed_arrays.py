@@ -1,6 +1,22 @@
 """Follows the form of the nodes' replies, and warns when a guess about an array changes a number.
 
 The roles of arrays are guessed before the first round. Only the reports show whether that matters.
+
+The run warns once, with the array's name. Giving the role ends each warning but the last:
+
+- An algorithm's step was left out, since it would take a number to zero or below. Weights that
+  begin as ones, or as eight or more numbers of which none is negative, may be a variance, unless
+  they are named like a weight or bias.
+- The training changes an array that the algorithm only averages. It looks like a statistic, but no
+  library's name confirms that. In a list, LayerNorm can look like BatchNorm.
+- A server optimizer has made a presumed variance negative, as Flower's does too. With the role
+  "statistics", the array is only averaged.
+- A presumed step counter differs between the nodes. Each slot keeps its own.
+- The training changes integers that are averaged. Their mean is rounded; to keep small changes,
+  give them as floats in ``initial_arrays``.
+
+A variance that begins as fewer than eight zeros looks like a bias. With an algorithm or codec, the
+run warns of such arrays before round 1, except in a list.
 """
 
 from __future__ import annotations

@@ -3,6 +3,25 @@
 The clients run at once, and their replies count only if they arrive on the clock, as with a server.
 One simulated node computes each mean and hands it to all. The clock keeps its own account of where
 a deployment would have each model, and moves it only when a training or the ServerApp needs it.
+
+- Meeting the nodes, and each lease, costs ``message_s``.
+- An order and its report cost the latency and their records. A node's first order also has the
+  initial model. Evaluations and queries cost nothing.
+- A mean costs one exchange among the nodes that trained, in parts if the model is large. Other
+  nodes that train it fetch it from those, and each passes it on to two more.
+- Reading a mean at the server costs one upload; the final model is always read. A changed model
+  costs two downloads, and passing it on.
+- A lost transfer of a model is repeated after 10 s. A node that reports and then stays offline for
+  10 s is left out of the mean, and listed in ``result.missing_models``.
+- If all nodes that have a model are offline, the run waits for one, unless the server has that
+  model too.
+- The time of a round in the report includes its mean, and the upload if your code reads it.
+- With ``max_seconds``, the run ends if one more round like the latest would not fit. It ends late
+  if that round turns out slower, or waits for a minimum number of nodes.
+
+With a sparse topology, ``robust``, ``overlap`` or another option that mixes by a rule,
+``serverless`` follows a plan. A seed then draws the nodes, and the log says so. Reading the mean is
+charged only for ``evaluate_fn`` and the old API's ``evaluate`` in such a run.
 """
 
 from __future__ import annotations

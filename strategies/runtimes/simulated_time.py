@@ -4,6 +4,50 @@ The clients run one round per message, as in any simulation. A timeline is playe
 decides who trains and which models are missing or stale, and the requests pass that on. It has to
 estimate the costs of rounds that are not trained yet. If an estimate turns out wrong and no
 decision depends on time, a second timeline follows behind the training and gives the exact times.
+
+Without availability and ``max_staleness``, no decision depends on time, and the run's rows may
+appear a few rounds late. With either, a node counts with its latest known time and size, or with
+the mean of the other nodes before its first training. Round 1 has the real values. That is exact in
+Gossip if each node's examples and model size stay the same. A new codec shows about two rounds
+late. The ends of segments and the decision whether a round fits into ``max_seconds`` always rest on
+these estimates. If they are too low, the run can end a little after ``max_seconds``.
+
+What is charged:
+
+- Sizes are those after the codec, with the algorithm's state and the travelling records. Parts, the
+  differences of choco and the whole models of the last round travel as in a deployment.
+- With overlap, only the last exchange is paid in full, and an outage pauses both training and
+  transfer. A node that has missed a round waits for the models once. The report's timeline shows a
+  transfer during a training as training. The start of a real client's fetching process is not
+  counted: add it to ``message_s``.
+- Segments are as long as in a deployment, except that the short one after a crash is not simulated.
+  If a strategy configures each round, each is a segment.
+- With ``evaluate_fn``, ``should_stop`` or an overridden ``configure_evaluate``, each evaluation
+  ends a segment, and the nodes exchange their models once more. For ``evaluate_fn``, their mean
+  then goes to the server like the final one.
+- Each node gets the first model at the start of the first segment in which it is active. In the
+  end, one node fetches the models of the others and uploads their mean. With many nodes that takes
+  long; ``fetch_models=16`` shortens it. This last step is in ``result.simulated_seconds`` and in
+  the traffic, but not in the time of a round in the report.
+
+If not even the first round fits into ``max_seconds``, the run raises ``PlanError``. A run that
+``max_seconds`` or ``should_stop`` ends early takes as long as one that was planned with that many
+rounds, with two exceptions:
+
+- Teleportation may already have sent the first model to nodes of later rounds.
+- With ``should_stop`` and devices that go offline, the last exchange is timed as if another round
+  followed.
+
+If all active nodes are offline, the segment ends. The run waits until a node is back, plans anew
+and repeats the round, up to 100 times. In the end it waits for a node that has a final model. If
+none ever returns, it raises ``NoNodesLeft``; with ``max_seconds``, it ends with an earlier round.
+Outages while the mean model is collected are not simulated. This needs the server's bandwidth or
+``message_s``. Without both, the clock is that of the function ``simulate``: a round in which all
+nodes are offline counts, with a warning. And if the whole run is one segment, no node is left out,
+and each absence costs its timeout.
+
+The nodes that train alone for ``compare`` have a clock of their own. The time of a search is the
+sum of its passes, and a search refuses ``max_seconds``.
 """
 
 from __future__ import annotations

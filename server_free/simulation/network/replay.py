@@ -1,4 +1,8 @@
-"""Plays some rounds of a finished run again, with and without overlap, to advise on that option."""
+"""Plays some rounds of a finished run again, with and without overlap, to advise on that option.
+
+The clock replays up to 17 rounds with and without overlap, and runs no client. It assumes that
+outages and the server cost each round what they did in the run.
+"""
 
 from __future__ import annotations
 

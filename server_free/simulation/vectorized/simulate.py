@@ -86,6 +86,11 @@ def simulate(
     topology. The memory and time of a round grow with the number of slots (k in Teleportation),
     not with the number of nodes.
 
+    It mixes only the parameters that require a gradient, and treats them all as weights. It warns
+    of two parameters that share their memory, and of those that get no gradient if weight decay or
+    a codec would change them. Its result has a ``verdict``, which says if the final model is
+    untrained, if no model arrived, or if a node of Gossip never trained.
+
     Parameters
     ----------
     model : torch.nn.Module
