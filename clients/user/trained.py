@@ -10,10 +10,11 @@ depend only on the names and shapes in the reply, so nodes with the same code ch
 - Other shapes or more arrays, in round 1: the run takes the arrays of the first training, which
   costs one more Flower message. No training is repeated, and one that failed or had no examples
   counts as with FedAvg. If the nodes disagree, an error names them; if some return the initial
-  shapes, the others fail. These need the final shapes from the start, and the error names the one
-  that you set: ``codec``, ``algorithm``, ``momentum``, ``overlap``, ``robust``, ``private``,
-  ``roles``, ``unreturned="keep"``, and a strategy with a server optimizer, such as FedAdam.
-- Another dtype: Under plain ``serverless``, integers and bools become float64, as with FedAvg,
+  shapes, the others fail. The following need the final shapes from the start, and the error names
+  the one that you set: ``codec``, ``algorithm``, ``momentum``, ``overlap``, ``robust``,
+  ``private``, ``roles``, ``unreturned="keep"``, and a strategy with a server optimizer, such as
+  FedAdam.
+- Another dtype: under plain ``serverless``, integers and bools become float64, as with FedAvg,
   unless they are unchanged or a single whole number in int64. In other runs, fractions in an
   integer array are an error.
 - Complex weights are not compressed. Saved models have them as pairs of real numbers in a last

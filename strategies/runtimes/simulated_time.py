@@ -41,10 +41,12 @@ rounds, with two exceptions:
 If all active nodes are offline, the segment ends. The run waits until a node is back, plans anew
 and repeats the round, up to 100 times. In the end it waits for a node that has a final model. If
 none ever returns, it raises ``NoNodesLeft``; with ``max_seconds``, it ends with an earlier round.
-Outages while the mean model is collected are not simulated. This needs the server's bandwidth or
-``message_s``. Without both, the clock is that of the function ``simulate``: a round in which all
-nodes are offline counts, with a warning. And if the whole run is one segment, no node is left out,
-and each absence costs its timeout.
+Outages while the mean model is collected are not simulated.
+
+Leaving out offline nodes and waiting for them needs the server's bandwidth or ``message_s``.
+Without both, the clock is that of the function ``simulate``: a round in which all nodes are offline
+counts, with a warning. And if the whole run is one segment, no node is left out, and each absence
+costs its timeout.
 
 The nodes that train alone for ``compare`` have a clock of their own. The time of a search is the
 sum of its passes, and a search refuses ``max_seconds``.

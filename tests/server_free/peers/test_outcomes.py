@@ -1,4 +1,4 @@
-"""Every kind of request, over every kind of connection, has the outcome in the docs."""
+"""Every kind of request, over every kind of connection, has the outcome in security_claims.md."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ STRANGER = replace(READER, key=b"x" * 32)
 
 
 def stated() -> dict[tuple[str, str], str]:
-    """Return (request, mode) -> outcome from the table in the docs."""
+    """Return (request, mode) -> outcome from the table of requests."""
     lines = DOCS.read_text().splitlines()
     start = next(n for n, line in enumerate(lines) if line.startswith("| request |"))
     rows = []
