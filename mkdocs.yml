@@ -63,15 +63,13 @@ nav:
       - Gossip or Teleportation?: teleportation.md
       - A topology: choose-topology.md
       - An algorithm: algorithms.md
-      - Compression: codecs.md
-      - Overlap: overlap.md
+      - Go faster: go-faster.md
   - Real machines:
       - Deploy: deploy.md
       - Run a relay: relay.md
       - Run ClientApps under another user: isolation.md
       - Secure a deployment: security.md
       - Add noise for privacy: privacy.md
-      - Rehearse a long run: rehearsal.md
       - Handle failures: failures.md
       - Add and remove sites: members.md
       - Keep the final model: final-model.md

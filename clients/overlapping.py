@@ -1,6 +1,16 @@
 """Mixes and trains at the same time, as the option ``overlap`` says.
 
 The numbers are those of :mod:`..server_free.algorithms.overlap`, whether a node overlaps or not.
+
+The user's functions run in the calling thread, as always. Another thread mixes the models, with
+both steps of an average in parts. The connections belong to a child process of the client, so a
+``DataLoader`` may fork its workers at any time without disturbing a transfer. This costs about
+0.8 s of processor time for each lease, and the child's memory. The client also keeps its start and
+the mixed model during the training.
+
+Within a segment, the mixed model is evaluated after the training during which it has arrived. The
+evaluation still gets the private layers from before that training, but whatever the user's code
+keeps in ``context.state`` is one round ahead.
 """
 
 from __future__ import annotations

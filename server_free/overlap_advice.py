@@ -2,6 +2,16 @@
 
 A round with overlap is shorter, but achieves less. How much less is not known, so each advice has
 to hold at the end of the measured range that speaks against it.
+
+- If overlap is off, it is recommended if it saves a tenth of the time with 1.4 times as many rounds
+  and their Flower messages. With equal nodes and without messages, neither training nor exchange
+  may take more than 1.8 times the other. The other options and the topology must allow it. It is
+  not recommended with ``max_epsilon``, since further rounds cost privacy.
+- If it is on, the advice is against it if the same rounds take less than a tenth longer without it.
+  That is so if training or exchange takes more than 10 times the other.
+
+The keys in ``forecast.savings`` are "overlap=True" and "overlap=False"; the latter's value may be
+below 0.
 """
 
 from __future__ import annotations
@@ -22,7 +32,7 @@ from .schedules import AllActive
 from .support.logs import counted, duration_text
 
 MORE_ROUNDS = Fraction(7, 5)
-"""Rounds with overlap that count as much as one without, at most; see docs/rehearsal.md."""
+"""Rounds with overlap that count as much as one without, at most; see docs/accuracy.md."""
 
 _FEWEST_ROUNDS = 1.1
 """The same at least. Overlap does not pay if it speeds up the same rounds by less than that."""

@@ -195,7 +195,7 @@ class Settings:
     overlap : bool (default: False)
         Exchange the models of a round during the next training. If a transfer takes as long as a
         training, a round takes about half the time, but achieves a little less, and a node holds
-        two more models; see docs/overlap.md. Only for :class:`Gossip`, and not on most rings.
+        two more models; see docs/go-faster.md. Only for :class:`Gossip`, and not on most rings.
     robust : int (default: 0)
         Number of neighbours of a node that may send false models without ruining its own. Each
         node limits the influence of models that are far from its own (clipped gossip, Gaucher et

@@ -13,6 +13,31 @@ error; none of it would repeat the last training. Half of it is stable for the l
 A weight that the training has pruned is published as zero, and the next training starts from zero.
 A zero that the training has merely kept is no such sign: other nodes may have begun to train that
 weight meanwhile. It counts as pruned only if it was so a round ago, or if it is zero in z' too.
+
+If only some nodes keep returning a weight as zero, as with an L1 penalty, it ends closer to zero
+than with FedAvg, and the run warns of that.
+
+beta is the option ``momentum``. Evaluations and the final model use z, as without overlap. All
+runtimes compute the same numbers, for any length of segments, except for a codec's rounding. With
+one round, or with updates that do not depend on their start, ``serverless(FedAvg(), overlap=True)``
+gives FedAvg's model.
+
+- Other arrays than weights are only averaged. They are published as they were trained. Each number
+  of the statistics goes on from its trained value, or from z' if that lies further in the direction
+  in which the training has moved it. So BatchNorm forgets its initial values about as fast as with
+  FedAvg, also at nodes with few steps. Counters go on, frozen arrays keep their bits, and all
+  others start from the mean of the trained array and z'.
+- Codecs compress p. The base of ``"update:int4"`` is z', which all nodes share.
+- If a training fails, or the privacy budget is used up, the node publishes p with u = 0 and no
+  examples.
+- A node that joins, returns or has lost its state waits for z' once, and trains from it.
+
+Topologies on which long local trainings would diverge are refused. The test assumes that each
+training overshoots the node's optimum by a fifth, and computes the largest eigenvalue of the rule.
+``"complete"`` passes, and so does ``"one-peer-exponential"`` without ``momentum``. Rings of four
+nodes or more than five do not. Topologies that change from round to round can resonate with the
+momentum, for some sizes and mostly for values near 0.5. If nodes leave or join and the topology is
+rebuilt for a size that does not pass, the run warns.
 """
 
 from __future__ import annotations

@@ -1,4 +1,50 @@
-"""Lossy compression of the models that nodes exchange."""
+"""Lossy compression of the models that nodes exchange.
+
+The rounding error of a number is less than 0.1 % with "fp16", and less than 0.8 % with "bf16". With
+"block-int8:lossy" it is less than 6.3 %, and than 0.8 % of the largest of the 256 numbers in its
+block. "update:int8" has these bounds for the number's change. With "update:int4" the error is less
+than the change, and than 15 % of the largest change in the block.
+
+A small weight may multiply a large feature, so these bounds hold whatever the shape of the array.
+The sender changes the format if the usual one is too coarse:
+
+- int4 and int8 give a block four more bits if more than an eighth of its numbers are tiny beside
+  its largest, and so are their weights. int4 also does if a block's changes are about as large as
+  its weights, as in a first round from zeros.
+- They use 12 bits or more for an array of fewer than 1,024 numbers. Fewer than 256 numbers are sent
+  exactly, except that int8 rounds them if they are of similar size.
+- fp16 sends an array as bf16 if it has a number above 65504, or more than one in 1,000 below 1e-6.
+
+The size of an int4 or int8 message therefore varies, also because it has a Huffman code. Zeros make
+it smaller. Weight decay makes it larger, since weights without a gradient then get tiny changes.
+Unscaled features can double it.
+
+- Only floating-point weights are compressed, and only if they get smaller; float64 becomes as small
+  as float32. Statistics, counters and frozen layers stay exact, and an optimizer's state keeps its
+  small numbers.
+- A number beyond the range of float32 raises an error that names the tensor.
+- The simulated clock counts the bytes that clients really publish. It assumes the usual size for
+  the differences of ``choco``, and so do ``"auto"``, a rehearsal's forecast and the vectorized
+  simulation. The size of a Huffman code, unlike its numbers, may differ slightly between
+  processors.
+- The momentum that a slot of Teleportation takes to its next node is not compressed.
+- The models that the server receives are not compressed.
+- Nodes that average in parts also compress the averages. So their numbers are rounded twice. With
+  momentum or exact diffusion, the averages are sent exactly instead.
+
+Except with ``choco``, numbers are rounded up or down at random, so that their mean is preserved.
+Otherwise training with bf16 would stop early: with a small learning rate, a step is less than half
+the distance between two bfloat16 numbers and would always be rounded away. The random numbers
+depend only on the seed, the round and the slot, so a run can be repeated.
+
+Weights that all nodes return as exactly zero are exactly zero in the mean, as with FedAvg. This
+holds for every codec, for momentum, push-sum and overlap, from the round in which the pruning
+begins. A weight that a training changes again grows back. Server optimizers keep Flower's formulas,
+which may move such weights.
+
+With exact diffusion and gradient tracking, they are zero in the mean only up to rounding. A node
+cannot tell whether the others prune too, and leaving its correction out would move the optimum.
+"""
 
 from __future__ import annotations
 

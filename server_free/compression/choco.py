@@ -16,6 +16,11 @@ A reader that missed a difference cannot apply the next one, so the model counts
 whole copy arrives. Whole copies are sent every ``WHOLE_EVERY`` rounds and in the last round of each
 segment, because the next segment may run in new processes, which have no copies. They equal the
 copies that the other readers already have, so the results do not depend on when they are sent.
+
+Each node holds a copy of its own model and of that of every neighbour. A model that cannot be
+applied has the kind ``no-base`` in ``result.missing_models``. In Flower's simulation every message
+covers one round, so only whole copies are sent. The results are those of a deployment, but the
+traffic is larger.
 """
 
 from __future__ import annotations

@@ -3,6 +3,26 @@
 The message for the half-step model h is Q(h - z), where the base z is the model from which the
 training began, and Q rounds at random. After an exact average, all nodes have the same z, so it
 seldom has to travel; see ``clients/exchange/bases.py``.
+
+- A reader with another base, or none, fetches the sender's, uncompressed. This happens after a
+  failure, and to a node that is new or returns. It costs traffic for a round or two, until all
+  nodes have averaged the same models again, but changes no number. If the sender goes down just
+  then, two other nodes are asked. Only if these lack the base too, the model counts as missing,
+  with the kind ``no-base``.
+- Unreliable links take the saving away: nodes that have missed different models have different
+  bases. With ``weighting="equal"``, that also holds while a node is down, until the next segment.
+  ``weighting="examples"`` avoids this.
+- Teleportation saves less, since each node that was idle has to fetch the base.
+- Segments and resuming change no bit of the result. The base stays in the node's peer.
+- Averages in parts are sent as updates too, so a deployment rounds twice where a simulation rounds
+  once. With momentum the averages are sent exactly, and about half of the traffic remains.
+- A client keeps the base while it trains, which is one more model.
+- A layer that is frozen during the run travels as an update of zeros, which takes 0.2 bits per
+  number with ``"update:int4"``.
+- Only weights are sent as updates. An optimizer's state and travelling records are sent exactly.
+- The simulated clock counts one base for each slot that moves to another node. It spreads any
+  further base that a node fetches over the transfers of this node's next model, so their time is
+  approximate.
 """
 
 from __future__ import annotations

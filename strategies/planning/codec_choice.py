@@ -1,4 +1,25 @@
-"""The choice of a codec during a run, by the times that the nodes measure."""
+"""The choice of a codec during a run, by the times that the nodes measure.
+
+With ``codec="auto"``, the first models are not compressed. If a transfer takes longer than the
+training between two exchanges, the ServerApp changes the codec for the next segment, and logs why.
+
+- The slowest node decides, because the others wait for it. Such waiting does not count as a
+  transfer.
+- The ServerApp chooses ``"bf16"``, or ``"block-int8:lossy"`` if a transfer would still take longer
+  than the training. For ``Gossip`` over ``"complete"`` without ``robust`` and ``max_staleness``,
+  ``"update:int8"`` and then ``"update:int4"`` take the place of that one. With momentum, exact
+  diffusion or gradient tracking it stops at ``"bf16"``. It does not compress for your own algorithm
+  if that has state and no ``after_rounding``.
+- It goes back to a larger codec when a transfer with that one would take less than half as long as
+  the training.
+- Transfers of less than 0.1 seconds, or with more than 200 MB per second, are not compressed.
+- ``result.codecs`` has each change with its round, so that the run can be recomputed. A resumed run
+  begins with the latest codec.
+- Only the arrays that travel count, so a frozen backbone changes nothing.
+- It works in a deployment and on a grid with a simulated network. Other runtimes cannot choose.
+
+With ``codec="none"``, such a run with slow transfers recommends ``"auto"`` in the log.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,34 @@
 The rounds are ordinary ones, so that the nodes exchange their models as they will in the run, at
 the same time and over the same lines. Each node reports how long it trained, and how long each
 model took from the moment when it was ready. Waiting for slow nodes is in neither of them.
+
+- It always trains one round. Up to 14 more follow, for at most a minute or one hundredth of the
+  run, whichever is longer. If rounds are so long that none follows, the forecast includes in each
+  round what only the first one does, such as a download of data. The nodes evaluate at the end, and
+  in a deployment also between rounds 2 and 3, which shows the cost of an evaluation without the
+  start of a process.
+- It measures what an order costs on the way that the sites have: a round trip if the ServerApp can
+  call all peers, else a Flower message. Each renewal of the leases counts as much as their start,
+  which is too much if the initial model takes long to arrive. With ``rounds_per_message`` below 15,
+  the rehearsal usually times a real one.
+- With ``serverless``, the nodes train with the first config, and the strategy's other methods do
+  not run. If your code has a say in each round, the forecast adds an order for each training and
+  evaluation, and the mean's upload for ``evaluate_fn``. Other code that reads or changes the mean
+  is not counted, and all nodes count as evaluating.
+- The time for ``compare`` is included. The forecast is for all rounds, even if ``should_stop`` or
+  ``max_epsilon`` would end the run earlier.
+- With a ``choco`` codec, the traffic is overestimated, since the last model of each message is sent
+  whole, and a rehearsal has short messages.
+- Memory is measured at each site. For the client it is the peak of the process that runs your
+  functions, without the workers of a data loader and without GPU memory. With ``overlap``, that of
+  the process that fetches meanwhile is added. For the peer it is the largest sum of its process and
+  its models in shared memory, taken whenever it gets a model. A site needs both, plus its
+  SuperNode; the node that uploads the final model also needs the copies that Flower makes of it
+  afterwards. A simulation shows neither.
+- An option is recommended if it saves a tenth of the time. A slow site or link is named if it needs
+  at least 1.5 times the median. With ``codec="auto"``, a rehearsal does not compress the models,
+  and the advice says how much time "bf16" saves.
+- In a simulation, it forecasts the duration of the simulation, and says nothing of overlap.
 """
 
 from __future__ import annotations
