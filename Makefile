@@ -4,7 +4,12 @@
 #
 # Both create .venv if it is missing. For another Python: make PYTHON=/path/to/python3.12 test
 
-PYTHON ?= python3
+# The distribution's build of a Python release is optimized with profiles, unlike pyenv's, and runs
+# the tests about a fifth faster. So it replaces python3 if it is the same release.
+PYTHON_RELEASE := 'import ensurepip, sys; print(sys.version_info[:2])'
+PYTHON ?= $(shell release=$$(python3 -c $(PYTHON_RELEASE) 2>/dev/null) && \
+    test "$$release" = "$$(/usr/bin/python3 -c $(PYTHON_RELEASE) 2>/dev/null)" && \
+    echo /usr/bin/python3 || echo python3)
 BIN := .venv/bin
 STAMP := .venv/.installed
 PIP := $(BIN)/python -m pip
@@ -136,19 +141,21 @@ install: $(STAMP)
 
 # editable_mode=compat puts src/ on Python's path. The default is an import hook, which editors and
 # type checkers cannot follow.
-$(STAMP): pyproject.toml constraints.txt
-	@test -x $(BIN)/python || $(PYTHON) -c $(NEW_ENOUGH) 2>/dev/null || { \
-	    echo "flwr-gossip needs Python 3.11 or newer, and '$(PYTHON)' is" \
-	    "$$(command -v $(PYTHON) >/dev/null && $(PYTHON) --version 2>&1 || echo not found):" \
-	    "name another with make PYTHON=/path/to/python3.11" >&2; exit 1; }
-	@test -x $(BIN)/python || { echo "Creating .venv with $$($(PYTHON) --version)"; \
-	    $(PYTHON) -m venv .venv; }
+$(STAMP): pyproject.toml constraints.txt | $(BIN)/python
 	@echo "Installing flwr-gossip and the packages pinned in constraints.txt into .venv" \
 	    "(minutes the first time)"
 	@$(INSTALL) -c constraints.txt setuptools
 	@$(INSTALL) -c constraints.txt --no-build-isolation --config-settings editable_mode=compat \
 	    -e '.[dev]'
 	@touch $@
+
+$(BIN)/python:
+	@$(PYTHON) -c $(NEW_ENOUGH) 2>/dev/null || { \
+	    echo "flwr-gossip needs Python 3.11 or newer, and '$(PYTHON)' is" \
+	    "$$(command -v $(PYTHON) >/dev/null && $(PYTHON) --version 2>&1 || echo not found):" \
+	    "name another with make PYTHON=/path/to/python3.11" >&2; exit 1; }
+	@echo "Creating .venv with $$($(PYTHON) --version)"
+	@$(PYTHON) -m venv .venv
 
 clean:
 	rm -rf build dist site *.egg-info .mypy_cache .pytest_cache .ruff_cache .hypothesis
