@@ -242,6 +242,7 @@ def test_defaults_cause_no_warning(
         if runtime != "deployment" or name == "travelling" or rules_in(name, RUNTIMES["sharded"])
     ],
 )
+@pytest.mark.slow_but_first
 def test_a_runtime_does_what_the_table_says(
     run: Run, usual: Run, runtime: str, name: str, value: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -299,6 +300,7 @@ def test_a_sharded_grid_refuses_a_checkpoint_except_in_a_rehearsal(tmp_path: Pat
     ],
     ids=["compare", "rehearsal", "search"],
 )
+@pytest.mark.slow_but_first
 def test_each_start_warns_once_however_often_it_trains(
     make: Any, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -368,6 +368,7 @@ def test_a_real_supernode_that_refuses_its_options(start: Start) -> None:
         ("watch", ["RUN is the folder that a run prints"]),
     ],
 )
+@pytest.mark.slow_but_first
 def test_help_says_what_the_arguments_are_and_which_extra_is_needed(
     command: str, says: list[str]
 ) -> None:
@@ -381,6 +382,7 @@ def test_help_says_what_the_arguments_are_and_which_extra_is_needed(
 @pytest.mark.parametrize(
     "command", ["peer", "supernode", "simulate", "convert", "topology", "report", "watch"]
 )
+@pytest.mark.slow_but_first
 def test_help_fills_the_lines_of_a_narrow_terminal(
     command: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

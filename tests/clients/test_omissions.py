@@ -135,6 +135,7 @@ def test_an_array_travels_from_the_round_in_which_it_changes(
 
 
 @pytest.mark.parametrize("codec", ["none", "block-int8:lossy", "choco:block-int8"])
+@pytest.mark.slow_but_first
 def test_tied_and_private_arrays_cost_nothing_on_a_simulated_network(codec: str) -> None:
     model = {**MODEL, **TIED, "own.weight": np.ones(100, np.float32)}
     options = {"topology": "ring", "codec": codec}

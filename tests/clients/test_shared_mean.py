@@ -98,6 +98,7 @@ def slow(**case):
     ],
     ids=lambda case: "-".join(case),
 )
+@pytest.mark.slow_but_first
 def test_nodes_get_the_models_and_report_the_traffic_of_nodes_that_mix_alone(case, monkeypatch):
     shared, given = run(**case)
     monkeypatch.setattr(shared_mean, "MIN_SLOTS", 1000)

@@ -35,6 +35,7 @@ def content(folder, pattern="[!.]*.*"):
 
 
 @pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.slow_but_first
 def test_a_refused_resume_changes_no_byte(version, tmp_path):
     unpack(version, tmp_path, "default")
     before = content(tmp_path)

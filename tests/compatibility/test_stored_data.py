@@ -84,6 +84,7 @@ def check_result(result, right):
 
 
 @pytest.mark.parametrize(("version", "name"), CHECKPOINTS)
+@pytest.mark.slow_but_first
 def test_a_run_resumes_after_a_year_as_if_it_had_never_died(version, name, tmp_path):
     right = unpack(version, tmp_path, name)["results"][name]
     check_result(resume(tmp_path, name), right)

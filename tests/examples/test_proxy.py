@@ -110,6 +110,7 @@ def test_a_body_may_be_larger_than_flowers_chunks(services: Services) -> None:
 
 
 @pytest.mark.parametrize(("ca", "host"), [("other-ca", "localhost"), ("keys", "hospital-a")])
+@pytest.mark.slow_but_first
 def test_the_certificate_of_the_superlink_is_verified(
     services: Services, ca: str, host: str
 ) -> None:

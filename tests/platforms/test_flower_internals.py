@@ -108,6 +108,7 @@ def test_a_plain_app_trains_without_any_one_module(module, hide, expected):
 
 
 @pytest.mark.parametrize("module", MODULES)
+@pytest.mark.slow_but_first
 def test_the_old_api_trains_or_names_what_it_lacks(module, hide, expected_of_old_api):
     hide(module)
     try:

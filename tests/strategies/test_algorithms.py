@@ -120,6 +120,7 @@ def expected(strategy: Decentralized, formula: Callable[..., Any], nodes: int = 
 
 
 @each_case
+@pytest.mark.slow_but_first
 def test_in_one_process(make: Callable[..., Decentralized], formula: Callable[..., Any]) -> None:
     result = play(make(), quadratic_app(), NODES, ROUNDS, initial("float64"))
     np.testing.assert_allclose(to_vector(result.arrays), expected(make(), formula), **CLOSE)
@@ -152,6 +153,7 @@ def test_over_grpc_in_segments(
 
 
 @pytest.mark.parametrize("name", ["momentum", "exact diffusion", "gradient tracking", "push-sum"])
+@pytest.mark.slow_but_first
 def test_a_single_node(name: str) -> None:
     make, formula = CASES[name]
     result = play(make(), quadratic_app(), 1, ROUNDS, initial("float64"))

@@ -376,6 +376,7 @@ def expected_with_losses(result: GossipResult, x0: np.ndarray, rounds: int) -> n
 
 
 @pytest.mark.parametrize(("workers", "evaluate_every"), [(1, 1), (1, 7), (8, 4)])
+@pytest.mark.slow_but_first
 def test_one_failing_node_of_a_ring_is_the_only_one_missing(
     workers: int, evaluate_every: int
 ) -> None:

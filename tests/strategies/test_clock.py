@@ -208,6 +208,7 @@ def test_the_mean_of_a_run_that_stops_goes_to_the_server_once(availability: Any)
 
 @pytest.mark.parametrize("message_s", [0.0, 1.0])
 @pytest.mark.parametrize("active", [None, 3])
+@pytest.mark.slow_but_first
 def test_losses_and_outages_give_the_numbers_of_the_reference(
     active: int | None, message_s: float, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -420,6 +421,7 @@ def test_auto_chooses_a_codec_on_slow_links() -> None:
 
 
 @pytest.mark.parametrize("make", [lambda: Gossip("ring"), lambda: serverless(FedAvg())])
+@pytest.mark.slow_but_first
 def test_max_seconds_ends_with_the_last_round_that_fits(make: Any) -> None:
     network = Network(compute_s=2.0, latency_s=0.5)
     result = run(make(), network, 4, 50, max_seconds=14.0)

@@ -88,6 +88,7 @@ def test_gossip_one_client_after_another(codec: str) -> None:
 
 
 @pytest.mark.parametrize("codec", PLAIN)
+@pytest.mark.slow_but_first
 def test_teleportation_one_client_after_another(codec: str) -> None:
     strategy = Teleportation(3, "ring", codec=codec, evaluate_every=3, seed=4)
     result, calls = run(strategy, 6)
@@ -184,6 +185,7 @@ def test_compression_is_recommended_once(caplog: pytest.LogCaptureFixture) -> No
 
 
 @pytest.mark.parametrize("rounds_per_message", [1, 3])
+@pytest.mark.slow_but_first
 def test_a_node_that_comes_back_sends_a_whole_copy_first(rounds_per_message: int) -> None:
     """The client of node 1 raises once; its neighbours read it again when it is back."""
 

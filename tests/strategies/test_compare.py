@@ -55,6 +55,7 @@ def alone(node: int, rounds: int) -> float:
     [(Gossip("ring", compare="alone"), ROUNDS), (Teleportation(3, compare="alone"), ROUNDS // 2)],
     ids=["Gossip", "Teleportation"],
 )
+@pytest.mark.slow_but_first
 def test_each_node_trains_alone_for_as_many_rounds(
     strategy: Decentralized, rounds: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

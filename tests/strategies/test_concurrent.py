@@ -91,6 +91,7 @@ def test_teleportation_in_segments(spec: str, n: int, k: int, rounds_per_message
 
 
 @pytest.mark.parametrize("workers", [2, 7])
+@pytest.mark.slow_but_first
 def test_fewer_workers_than_nodes(workers: int) -> None:
     """A message then asks for one round only, whatever the settings say."""
     calls = Calls()
@@ -244,6 +245,7 @@ def test_a_slow_node_is_waited_for_and_not_missed() -> None:
 
 
 @pytest.mark.parametrize("rounds_per_message", [1, 3, 8])
+@pytest.mark.slow_but_first
 def test_a_ring_of_eight_misses_only_the_node_that_failed(rounds_per_message: int) -> None:
     calls = Calls()
 

@@ -72,6 +72,7 @@ def test_a_graph_in_which_models_hardly_spread_is_refused() -> None:
 
 
 @each_graph
+@pytest.mark.slow_but_first
 def test_runs_give_the_numbers_of_the_reference(graph: nx.DiGraph[int]) -> None:
     calls, strategy = Calls(), Gossip(from_networkx(graph), evaluate_every=3)
     result = play(strategy, quadratic_app(calls), len(graph), 7, initial("float64"))

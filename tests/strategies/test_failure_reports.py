@@ -87,6 +87,7 @@ def run_with_report(
     ],
     ids=["now", "earlier", "ended earlier", "dropped"],
 )
+@pytest.mark.slow_but_first
 def test_outdated_reports_do_not_remove_a_working_node(
     missing: MissingModel, dies: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

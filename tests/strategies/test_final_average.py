@@ -101,6 +101,7 @@ def test_a_node_that_cannot_be_reached_does_not_keep_it_from_others() -> None:
     [Gossip("ring", final_average=False), Gossip("alone"), Gossip(robust=1)],
     ids=["switched off", "alone", "robust"],
 )
+@pytest.mark.slow_but_first
 def test_each_node_can_keep_its_own_model(strategy: Decentralized) -> None:
     calls = Calls()
     result = play(strategy, quadratic_app(calls), NODES, ROUNDS, initial("float64"))

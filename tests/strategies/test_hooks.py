@@ -145,6 +145,7 @@ def test_a_hook_may_leave_out_evaluations(caplog: pytest.LogCaptureFixture) -> N
     assert "no node evaluated" not in caplog.text
 
 
+@pytest.mark.slow_but_first
 def test_nodes_that_are_left_out_count_as_with_fedavg(grid: dict[str, Any]) -> None:
     own = type("Own", (WritesMessages, Gossip), {})("complete", weighting="examples")
     fedavg = type("Own", (WritesMessages, FedAvg), {})()
@@ -194,6 +195,7 @@ def test_a_search_warns_only_of_the_users_aggregate_train(
 
 
 @pytest.mark.parametrize("evaluate_fn", [None, lambda round, arrays: None])
+@pytest.mark.slow_but_first
 def test_the_log_says_which_arrays_a_hook_gets(
     evaluate_fn: Any, grid: dict[str, Any], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -303,6 +305,7 @@ def test_messages_live_as_long_as_the_timeout() -> None:
 
 
 @pytest.mark.parametrize("hook", ["configure_train", "configure_evaluate"])
+@pytest.mark.slow_but_first
 def test_rounds_without_a_hook_are_named_once(
     hook: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

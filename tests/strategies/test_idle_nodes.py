@@ -102,6 +102,7 @@ def test_a_resumed_run_has_the_same_metrics(
 
 
 @pytest.mark.parametrize("options", [{}, {"final_average": False}, {"fraction_evaluate": 0.5}])
+@pytest.mark.slow_but_first
 def test_after_an_early_stop_only_final_models_count(options: dict[str, Any]) -> None:
     strategy = Teleportation(ACTIVE, evaluate_every=4, **options)
     result = play(strategy, quadratic_app(), NODES, ROUNDS, should_stop=lambda round, _: round == 8)

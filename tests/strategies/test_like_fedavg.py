@@ -132,6 +132,7 @@ class App:
     ids=["in one process", "over peers"],
 )
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.slow_but_first
 def test_a_generated_app_gives_the_model_of_fedavg(seed, over_peers):
     app = App.of(seed)
     expected = from_record(app.run(FedAvg, {}).arrays)

@@ -105,6 +105,7 @@ def test_newcomers_get_the_base_of_the_updates():
 
 
 @pytest.mark.parametrize("spec", ["one-peer-exponential", "ring", "base-graph:2", "complete"])
+@pytest.mark.slow_but_first
 def test_newcomers_change_no_earlier_round(spec):
     plan = Gossip(spec).plan(5, 30).with_live(3, [0, 1, 3]).with_live(6, range(5))
     grown = plan.with_newcomers([11] * 4).with_live(11, range(9))

@@ -70,6 +70,7 @@ def both(make, network, **arguments):
 
 
 @pytest.mark.parametrize("loss", [0.0, 0.2])
+@pytest.mark.slow_but_first
 def test_the_same_nodes_train_and_fail_as_with_a_server(loss):
     network = Network(compute_s=LogNormal(1.0, 0.5), latency_s=0.1, loss_probability=loss)
     _, strategy = both(lambda: Eventful(fraction_train=0.5), network, num_nodes=6)
@@ -115,6 +116,7 @@ def test_the_traffic_is_that_of_real_peers(make):
     ("options", "compute_s", "messages"),
     [({}, 10, 2), ({"rounds_per_message": 2}, 10, 4), ({}, 200, 3)],
 )
+@pytest.mark.slow_but_first
 def test_each_lease_costs_a_message(options, compute_s, messages):
     result, _ = run(serverless(Own(), **options), Network(compute_s=compute_s, message_s=1.0))
     assert result.simulated_seconds == 5 * compute_s + messages

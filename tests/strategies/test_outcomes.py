@@ -83,6 +83,7 @@ def test_a_deleted_evaluation_stays_deleted_in_a_merged_outcome():
         lambda **options: Teleportation(3, "ring", evaluate_every=3, **options),
     ],
 )
+@pytest.mark.slow_but_first
 def test_outcomes_give_the_whole_result_live_merged_and_stored(make, tmp_path, monkeypatch):
     outcomes, apply = [], TrainingRun.apply
 
@@ -177,6 +178,7 @@ def test_fetched_models_are_released_before_the_next_segment(monkeypatch):
 
 
 @pytest.mark.parametrize("callback", ["on_round", "should_stop"])
+@pytest.mark.slow_but_first
 def test_metrics_that_a_callback_adds_are_recorded_and_saved(callback, tmp_path):
     def add(round, result):
         result.evaluate_metrics_serverapp[round] = MetricRecord({"own": round})

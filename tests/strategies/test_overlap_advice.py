@@ -73,6 +73,7 @@ def test_the_clock_advises_overlap_with_the_time_that_it_then_takes(
 
 
 @pytest.mark.parametrize(("training_s", "transfer_s"), [(4, 0.2), (0.2, 4)])
+@pytest.mark.slow_but_first
 def test_the_clock_says_when_it_does_not_pay(
     training_s: float, transfer_s: float, advised: Advised
 ) -> None:
@@ -83,6 +84,7 @@ def test_the_clock_says_when_it_does_not_pay(
 
 
 @pytest.mark.parametrize("overlap", [False, True])
+@pytest.mark.slow_but_first
 def test_there_is_no_advice_if_it_depends_on_the_task(overlap: bool, advised: Advised) -> None:
     run(Gossip(overlap=overlap), replace(EVEN, compute_s=4.0))  # 41 s against 50 s
     assert not advised()

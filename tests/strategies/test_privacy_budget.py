@@ -400,6 +400,7 @@ def test_the_folder_of_a_run_has_it(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("workers", [1, 8], ids=["one by one", "concurrent"])
+@pytest.mark.slow_but_first
 def test_idle_nodes_without_a_budget_still_count_in_the_metrics(workers: int) -> None:
     seen: set[int] = set()
 

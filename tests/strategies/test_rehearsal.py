@@ -200,6 +200,7 @@ def test_a_callback_of_serverless_adds_no_traffic_between_the_nodes() -> None:
 @EVERYWHERE
 @pytest.mark.usefixtures("running_clock", "patient_probes")
 @pytest.mark.parametrize("fraction", [1.0, 0.5])
+@pytest.mark.slow_but_first
 def test_the_traffic_of_a_strategy_that_orders_each_step(fraction: float, over_peers: bool) -> None:
     def run(**options: Any) -> Any:
         project = Project(rounds=3, initial=[np.ones(30_000)], over_peers=over_peers)
@@ -270,6 +271,7 @@ def test_combinations_that_make_no_sense_are_refused() -> None:
 
 
 @pytest.mark.parametrize(("topology", "is_advised"), [("complete", True), ("ring", False)])
+@pytest.mark.slow_but_first
 def test_updates_are_advised_only_for_an_exact_average(
     topology: str, is_advised: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

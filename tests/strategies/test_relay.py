@@ -418,6 +418,7 @@ def test_a_relay_that_is_down_is_named(
 
 @pytest.mark.parametrize("wrong", ["port", "secret", "pin"])
 @pytest.mark.usefixtures("impatient_clients")
+@pytest.mark.slow_but_first
 def test_a_relay_that_the_sites_cannot_use_is_refused_before_round_1(
     relay: TappedRelay, start: Start, monkeypatch: pytest.MonkeyPatch, wrong: str
 ) -> None:

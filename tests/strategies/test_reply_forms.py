@@ -111,6 +111,7 @@ def unfreezing(given, node, round, state):
 
 @RUNTIMES
 @pytest.mark.parametrize("update", [own_head, prefixed, as_list, reordered, short_list, unfreezing])
+@pytest.mark.slow_but_first
 def test_the_replies_are_handed_out_as_by_fedavg(update, deployed, caplog):
     right = final(FedAvg(**QUIET), update, LAYERS, 5)
     strategy = serverless(FedAvg(**QUIET), rounds_per_message=5)
@@ -293,6 +294,7 @@ NORMS = {
 @pytest.mark.parametrize(
     "make", [lambda: FedAdam(eta=0.5, **QUIET), lambda: FedAvgM(server_momentum=0.9, **QUIET)]
 )
+@pytest.mark.slow_but_first
 def test_a_server_optimizer_steps_all_arrays_and_tells_of_negative_variances(make, initial, caplog):
     assert_same(final(serverless(make()), shrinking, initial), final(make(), shrinking, initial))
     (warning,) = warnings_of(caplog)

@@ -256,6 +256,7 @@ def test_the_state_of_an_optimizer_keeps_its_small_numbers(codec: str) -> None:
 
 
 @pytest.mark.parametrize("deployed", [False, True])
+@pytest.mark.slow_but_first
 def test_integer_weights_are_averaged(deployed: bool, caplog: pytest.LogCaptureFixture) -> None:
     def update(model: Arrays, node: int, round: int) -> Arrays:
         return model | {"levels": model["levels"] + np.int8(5 * node), "w": model["w"] + 1}
@@ -381,6 +382,7 @@ def test_a_private_array_does_not_leave_under_another_name(
 
 
 @pytest.mark.parametrize(("codec", "deployed"), [("none", False), ("bf16", True)])
+@pytest.mark.slow_but_first
 def test_observers_get_their_shapes_in_the_first_training(codec: str, deployed: bool) -> None:
     """As in PyTorch's quantization-aware training with a range for each channel."""
 
@@ -414,6 +416,7 @@ def test_observers_get_their_shapes_in_the_first_training(codec: str, deployed: 
     ],
     ids=str,
 )
+@pytest.mark.slow_but_first
 def test_a_layer_that_is_frozen_later_keeps_its_bits(
     options: dict[str, Any], size: int, deployed: bool
 ) -> None:
@@ -440,6 +443,7 @@ def test_a_layer_that_is_frozen_later_keeps_its_bits(
     [{"momentum": 0.9}, {"algorithm": "gradient-tracking"}, {"codec": "block-int8:lossy"}],
     ids=str,
 )
+@pytest.mark.slow_but_first
 def test_a_variance_without_a_name_may_begin_as_zeros(options: dict[str, Any]) -> None:
     def update(model: Arrays, node: int, round: int) -> Arrays:
         assert round == 1 or model["0"].min() > 0

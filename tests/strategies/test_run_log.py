@@ -195,6 +195,7 @@ def test_a_failing_node_is_named_once_per_pause(log: pytest.LogCaptureFixture) -
 
 
 @pytest.mark.parametrize("error", [RuntimeError, Crash])
+@pytest.mark.slow_but_first
 def test_failed_trainings_do_not_read_like_a_network_fault(error: type[BaseException]) -> None:
     def before_train(node: int, round: int) -> None:
         if node == 1 and 3 <= round <= 7:

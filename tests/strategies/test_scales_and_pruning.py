@@ -108,6 +108,7 @@ CODECS = [
 
 @pytest.mark.parametrize("options", ALGORITHMS + CODECS, ids=str)
 @pytest.mark.parametrize("rounds", [3, pytest.param(6, marks=pytest.mark.slow)])
+@pytest.mark.slow_but_first
 def test_pruned_weights_are_zero_from_the_first_round_on(options, rounds):
     check_pruned(run(Gossip(**options, **QUIET), start(1024), pruning(), rounds)[1])
 
@@ -137,6 +138,7 @@ def test_a_training_that_only_keeps_the_zeros_it_gets_keeps_the_model_pruned(opt
 
 
 @pytest.mark.parametrize("options", ALGORITHMS, ids=str)
+@pytest.mark.slow_but_first
 def test_nodes_may_begin_to_prune_in_different_rounds_and_weights_grow_back(options):
     train, given = pruning(lambda node: 2 + node % 2, ends=6), {}
 

@@ -82,6 +82,7 @@ def project(place, monkeypatch):
 
 
 @pytest.mark.parametrize("name", SETTINGS)
+@pytest.mark.slow_but_first
 def test_the_message_api_trains_evaluates_and_ends_as_with_a_server(name):
     def run(wrap):
         return Project().start(
@@ -109,6 +110,7 @@ def test_the_old_api_ends_as_with_a_server(name):
 
 @ALL_PLACES
 @FRACTIONS
+@pytest.mark.slow_but_first
 def test_trainings_that_fail_here_and_there_or_everywhere(project, fraction):
     everywhere = {(node, round) for node in range(5) for round in (2, 5, 8)}
     project.failures = frozenset({(0, 1), (0, 3), (3, 6), *everywhere})
@@ -128,6 +130,7 @@ def test_many_simulated_nodes(fraction):
 
 @ALL_PLACES
 @FRACTIONS
+@pytest.mark.slow_but_first
 def test_a_node_that_crashes_returns_to_the_current_moments(project, fraction):
     project.rounds = 10
     node = Teleportation(3).plan(5, 10).active(3)[0]
@@ -172,6 +175,7 @@ def test_nodes_that_the_strategy_leaves_out(project):
 
 @PLACES
 @FRACTIONS
+@pytest.mark.slow_but_first
 def test_a_resumed_run_has_the_moments(project, fraction, tmp_path):
     with ExitStack() as stack:
         grid = project._grid(stack, project._message_app())
@@ -183,6 +187,7 @@ def test_a_resumed_run_has_the_moments(project, fraction, tmp_path):
 
 @PLACES
 @FRACTIONS
+@pytest.mark.slow_but_first
 def test_only_nodes_that_lack_the_state_fetch_it(project, fraction, monkeypatch):
     fetched, kept_by = [], Fetcher.kept_by
 

@@ -38,6 +38,7 @@ class Stepping(FedAvg):
 
 
 @pytest.mark.parametrize("mean", [aggregate, by_hand, of_the_largest_site])
+@pytest.mark.slow_but_first
 def test_steps_in_place_give_flowers_model(mean):
     found, _ = Project(rounds=3).serve(serverless(Stepping(mean)))
     wanted, _ = Project(rounds=3).serve(Stepping(mean))

@@ -223,6 +223,7 @@ def test_an_error_of_an_own_server_ends_the_run_when_the_grid_is_closed(over_pee
 
 
 @pytest.mark.parametrize("skipped", [{1}, {3, 4, 5}])
+@pytest.mark.slow_but_first
 def test_rounds_without_clients_leave_the_model_as_it_is(skipped):
     class Skipping(FedAvg):
         def configure_fit(self, server_round, parameters, client_manager):

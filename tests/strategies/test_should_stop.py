@@ -135,6 +135,7 @@ def test_a_run_that_is_not_stopped_has_the_same_numbers(strategy: Decentralized)
 
 
 @pytest.mark.parametrize("strategy", [Gossip, partial(Teleportation, 2)], ids=["gossip", "tele"])
+@pytest.mark.slow_but_first
 def test_evaluations_during_a_run_send_no_further_models(strategy: Any) -> None:
     results = [play(strategy(evaluate_every=every), quadratic_app(), NODES, 9) for every in (1, 9)]
     often, once = (result.traffic.bytes_between_clients for result in results)

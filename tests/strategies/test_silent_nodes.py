@@ -53,6 +53,7 @@ class Leaving(InProcessGrid):
         ("when models are fetched", lambda order: order.get("sketch", False)),
     ],
 )
+@pytest.mark.slow_but_first
 def test_the_others_go_on(when: str, leaves: Callable[[dict[str, Any]], bool]) -> None:
     grid = type("Grid", (Leaving,), {"leaves": staticmethod(leaves)})
     strategy = Gossip("ring", min_available_nodes=3, join_timeout=HOUR, evaluate_every=4)

@@ -141,6 +141,7 @@ def test_the_log_the_result_and_the_report_name_a_closed_site(
     ],
     ids=["both ways", "not read", "cannot read", "two parts", "after round 1"],
 )
+@pytest.mark.slow_but_first
 def test_nodes_that_are_cut_off(
     is_cut: Callable[[int, ModelId], bool],
     left_out: tuple[int, ...],
@@ -221,6 +222,7 @@ def test_a_final_model_that_nobody_has_trained(
         (lambda: TeleportationSearch(), {"rounds": 2}),
     ],
 )
+@pytest.mark.slow_but_first
 def test_a_healthy_run_raises_no_alarm(
     strategy: Callable[[], Decentralized], arguments: dict[str, Any]
 ) -> None:
@@ -300,6 +302,7 @@ def test_rounds_that_are_planned_without_a_failed_node_lack_its_model(tmp_path: 
 
 
 @pytest.mark.parametrize("topology", ["complete", "ring"])
+@pytest.mark.slow_but_first
 def test_nodes_that_the_strategy_does_not_select_are_not_missing(
     tmp_path: Path, topology: str
 ) -> None:

@@ -89,6 +89,7 @@ def test_the_complete_graph_is_fedavg(runtime, size, fails):
     ids=["ring", "chain", "pairs", "teleportation", "teleportation in parts"],
 )
 @pytest.mark.parametrize("sizes", [SIZES, (2000, 0, 300, 1, 45)], ids=["all", "one is empty"])
+@pytest.mark.slow_but_first
 def test_the_numbers_of_the_reference(make, runtime, size, sizes):
     result = run(make(), sizes, size=size, runtime=runtime)
     assert not result.failures and not result.missing_models
@@ -120,6 +121,7 @@ def test_large_weights_do_not_overflow_and_counters_stay():
 
 
 @pytest.mark.parametrize("runtime", ["sequential", "peers"])
+@pytest.mark.slow_but_first
 def test_without_any_examples_the_model_stays(runtime):
     result = run(Gossip(**WEIGHTED), (0, 0, 0), size=LARGE, runtime=runtime)
     assert not result.failures and not final(result).any()
@@ -158,6 +160,7 @@ def test_the_final_model_is_the_mean_of_all_slots_and_reaches_the_server_once():
         (WEIGHTED, SIZES, 0),
     ],
 )
+@pytest.mark.slow_but_first
 def test_uneven_sizes_are_warned_of_once(options, sizes, count, caplog):
     with caplog.at_level(logging.WARNING, "flwr"):
         run(Gossip(**options), sizes)

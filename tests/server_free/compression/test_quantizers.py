@@ -52,6 +52,7 @@ def bound(name: str, values: Array) -> Array:
 
 @pytest.mark.parametrize("name", NAMES)
 @given(data=st.data(), seed=st.none() | st.integers(0, 1000))
+@pytest.mark.slow_but_first
 def test_rounding_errors_are_within_the_stated_bounds(
     name: str, data: Any, seed: int | None
 ) -> None:

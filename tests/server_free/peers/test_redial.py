@@ -120,6 +120,7 @@ WAYS = {
 
 
 @pytest.mark.parametrize("way", WAYS)
+@pytest.mark.slow_but_first
 def test_a_connection_is_forgotten_between_two_models(sites: Any, way: str) -> None:
     is_relayed, forgetful = WAYS[way]
     run = sites(is_relayed)
@@ -131,6 +132,7 @@ def test_a_connection_is_forgotten_between_two_models(sites: Any, way: str) -> N
 
 
 @pytest.mark.parametrize("way", WAYS)
+@pytest.mark.slow_but_first
 def test_a_connection_is_forgotten_while_the_holder_trains(
     sites: Any, way: str, in_background: Any
 ) -> None:

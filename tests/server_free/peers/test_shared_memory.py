@@ -227,6 +227,7 @@ def test_files_of_models_that_were_dropped_are_closed(host: PeerHost, base: Path
 
 @pytest.mark.parametrize("spare_bytes", [0, 1 << 30])
 @pytest.mark.parametrize("thread_bytes", [0, 1 << 30])
+@pytest.mark.slow_but_first
 def test_later_models_of_any_size_reuse_the_files_of_dropped_ones(
     host: PeerHost, monkeypatch: pytest.MonkeyPatch, spare_bytes: int, thread_bytes: int
 ) -> None:

@@ -205,6 +205,7 @@ def quick_pings(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("quick_pings")
 @pytest.mark.parametrize("has_proxy", [False, True])
+@pytest.mark.slow_but_first
 def test_a_holder_whose_connection_is_forgotten_still_gets_the_call(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: Any, has_proxy: bool
 ) -> None:

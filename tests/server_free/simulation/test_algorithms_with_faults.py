@@ -112,6 +112,7 @@ def test_missing_models_at_clients(
 
 
 @pytest.mark.parametrize("make", GOSSIP.values(), ids=GOSSIP)
+@pytest.mark.slow_but_first
 def test_a_node_that_returns_in_the_vectorized_runtime(make: Make) -> None:
     plan = make().plan(NODES, ROUNDS).with_live(4, [0, 2, 3, 4]).with_live(7, range(NODES))
     np.testing.assert_allclose(vectorized(plan), with_algorithm(plan, X0, update, ROUNDS), **CLOSE)
@@ -148,6 +149,7 @@ def test_the_error_of_an_absence_fades_if_gradient_tracking_forgets() -> None:
 
 
 @pytest.mark.parametrize("name", ["momentum", "exact diffusion", "gradient tracking"])
+@pytest.mark.slow_but_first
 def test_simulate_warns_once_if_missing_models_bias_an_algorithm(
     name: str, caplog: pytest.LogCaptureFixture
 ) -> None:

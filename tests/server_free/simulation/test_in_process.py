@@ -40,6 +40,7 @@ def counting_app(seen: dict[int, list[int]], contexts: list[Any]) -> ClientApp:
 
 
 @pytest.mark.parametrize("workers", [1, NODES])
+@pytest.mark.slow_but_first
 def test_state_stays_with_its_node_and_a_node_without_state_leaves_nothing(workers: int) -> None:
     seen: dict[int, list[int]] = {}
     contexts: list[Any] = []

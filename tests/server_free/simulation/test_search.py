@@ -37,6 +37,7 @@ def quadratics(
 
 
 @pytest.mark.parametrize("topology", ["one-peer-exponential", "ring"])
+@pytest.mark.slow_but_first
 def test_each_candidate_has_the_numbers_of_its_pass(topology: str) -> None:
     b, data = quadratics(N, 3)
     x0 = np.arange(3.0)

@@ -50,6 +50,7 @@ def fewest(found: Recommendation, strategy: str, spec: str) -> int:
     ("num_nodes", "ring", "teleported_ring", "one_peer", "teleported_one_peer"),
     [(25, 490, 74, 79, 63), (100, 2458, 78, 85, 62)],
 )
+@pytest.mark.slow_but_first
 def test_the_rounds_are_those_of_the_reference_table(
     num_nodes: int, ring: int, teleported_ring: int, one_peer: int, teleported_one_peer: int
 ) -> None:

@@ -90,6 +90,7 @@ def test_one_handshake_challenge_and_test_of_the_route_serve_all_rounds(
 
 
 @pytest.mark.parametrize("change", ["own key", "holder's key", "address"])
+@pytest.mark.slow_but_first
 def test_a_connection_that_no_longer_fits_is_not_used(
     pair: Pair, tmp_path: Path, change: str
 ) -> None:
