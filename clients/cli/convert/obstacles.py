@@ -10,7 +10,7 @@ from __future__ import annotations
 import ast
 import json
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
 
@@ -28,9 +28,12 @@ _SERVER = r"flwr\.(\w+\.)+Server"
 COMPONENTS = r"flwr\.(\w+\.)+ServerApp(Components)?"
 SCRIPTS = r"flwr\.(\w+\.)+start_(server|simulation)"
 
-OBSTACLES = {
-    r"secagg(plus)?_mod|SecAgg(Plus)?Workflow": why_unsupported("secagg"),
+_MODS = {
+    r"secagg(plus)?_mod": why_unsupported("secagg"),
     r"(fixed|adaptive)clipping_mod": why_unsupported("fixedclipping_mod"),
+}
+_WORKFLOWS = {
+    r"SecAgg(Plus)?Workflow": why_unsupported("secagg"),
     r"DefaultWorkflow": (
         "A workflow cannot run without a server. If it does no secure aggregation, write "
         "ServerApp(server_fn=...) instead, with a function that returns "
@@ -39,6 +42,11 @@ OBSTACLES = {
 }
 """Names in Flower that need a server, as patterns -> advice."""
 
+_OPTIONAL_MOD = "This mod seems to be optional. If it is switched on, the run stops and says:"
+_UNUSED_WORKFLOW = (
+    "This workflow does not run with the project's defaults, and is not converted. If it is "
+    "switched on, all models go to the server."
+)
 _OWN_FLOWER = (
     "The project imports this copy of Flower, but the converted app would run with the installed "
     "one, without any changes that the copy has. If it has none that matter, move the copy away."
@@ -71,11 +79,20 @@ def judge(
         conversion.outdated.append(place(node))
     for node, advice in old_calls(code):
         conversion.notes[advice].append(place(node))
-    for node in code.live:
-        package, _, name = code.module[node].full_name(node).rpartition(".")
-        for names, advice in OBSTACLES.items():
-            if package.startswith("flwr") and re.fullmatch(names, name):
-                conversion.obstacles[advice].append(place(node))
+    for node, advice in _named(code, _MODS):
+        # gossip_mod sees the mods that the app really has, so a doubt can be left to the run.
+        if _is_optional(configured, node):
+            conversion.notes[f"{_OPTIONAL_MOD} {advice}"].append(place(node))
+        else:
+            conversion.obstacles[advice].append(place(node))
+    # A workflow needs a LegacyContext. Flower never runs one that a server_fn only makes.
+    has_server_fn = bool(code.calls(r"flwr\.(\w+\.)+ServerAppComponents"))
+    is_idle = has_server_fn and not uses(code, r"flwr\.(\w+\.)+LegacyContext")
+    for node, advice in [] if is_idle else _named(code, _WORKFLOWS):
+        if configured.is_skipped(node):
+            conversion.notes[_UNUSED_WORKFLOW].append(place(node))
+        else:
+            conversion.obstacles[advice].append(place(node))
     if uses(code, r"flwr_gossip\.strategies\.(\w+\.)?(Gossip|Teleportation)"):
         return code  # it was converted by hand, or by an earlier version
     places = strategy_places(code)
@@ -98,6 +115,23 @@ def judge(
             text = f"serverless(...) will refuse this choice of strategy. {advice}"
             conversion.notes[text].append(place(node))
     return code
+
+
+def _named(code: Code, table: Mapping[str, str]) -> list[tuple[ast.AST, str]]:
+    """Return the uses of the names in Flower that a table has, each with its advice."""
+    return [
+        (node, advice)
+        for names, advice in table.items()
+        for node in uses(code, rf"flwr\.(\w+\.)*({names})")
+        if not isinstance(getattr(node, "ctx", None), ast.Store)  # as after a failed import
+    ]
+
+
+def _is_optional(code: ConfiguredCode, node: ast.AST) -> bool:
+    """Return True if the settings rule a node out, or leave a condition around it open."""
+    tests = [one.test for one in code.around(node) if isinstance(one, ast.If | ast.IfExp)]
+    is_open = any(not code.known(test) and "__name__" not in ast.unparse(test) for test in tests)
+    return is_open or code.is_skipped(node)
 
 
 @dataclass(frozen=True)
