@@ -399,11 +399,23 @@ def scripts(folder, names):
     return write(folder, {name: SERVER if "server" in name else CLIENT for name in names.split()})
 
 
+def test_one_flag_answers_which_server_and_which_clients(tmp_path):
+    scripts(tmp_path, "a/server.py a/client.py b/server.py b/client.py c/d/server.py")
+    write(tmp_path, {"c/d/client.py": OPTIONS})
+    servers, clients = plan_conversion(tmp_path).obstacles
+    assert servers.endswith("Less likely: c/d/server.py.")
+    assert clients.startswith("For this server, give only --client")
+    assert f'--client "c/d/{FROM_0}"' in clients
+    config = config_of(plan_conversion(tmp_path, None, [f"c/d/{FROM_0}"]))
+    assert config["server-command"] == "c/d/server.py"
+
+
 def test_the_clients_of_two_copies_are_not_mixed(tmp_path):
     copy = "{0}/server.py {0}/site1/client.py {0}/site2/client.py"
     scripts(tmp_path, f"server.py {copy.format('lab')} {copy.format('lab2')}")
     (question,) = plan_conversion(tmp_path).obstacles
-    assert question.endswith("--server lab/server.py\n  --server lab2/server.py")
+    offered = "--server lab/server.py\n  --server lab2/server.py\nLess likely: server.py."
+    assert question.endswith(offered)
     config = config_of(plan_conversion(tmp_path, "lab2/server.py"))
     assert config["client-command"] == "lab2/site1/client.py ; lab2/site2/client.py"
     assert "belong to other servers" in str(plan_conversion(tmp_path, "server.py").obstacles)

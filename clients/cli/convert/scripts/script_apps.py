@@ -75,6 +75,7 @@ _SIDE_EFFECTS = (
     "The number of nodes must equal num_clients. With `flwr run`, each node also runs this script "
     "up to start_simulation, including what it writes or uploads before that."
 )
+_MAX_SERVERS = 6  # whose clients are looked at before the user has chosen one
 
 
 def plan_scripts(folder: Path, server: str | None, clients: Sequence[str]) -> Conversion:
@@ -266,8 +267,31 @@ def _choose_server(
         return None
     flags = "".join(f"\n  --server {shlex.quote(project.name(path))}" for path in servers)
     text = f"Several scripts start a server, and none is clearly the main one. Choose one:{flags}"
+    others = [p for p, own in project.roles.items() if own - {"client"} and p not in servers]
+    if others:
+        text += f"\nLess likely: {', '.join(map(project.name, others))}."
     conversion.obstacles[text] += map(project.name, servers)
+    for path in [] if clients else [*servers, *others][:_MAX_SERVERS]:
+        question = _question_that_chooses(project, path)
+        if question:
+            text = f"For this server, give only --client, which also chooses it. {question}"
+            conversion.obstacles[text].append(project.name(path))
     return None
+
+
+def _question_that_chooses(project: _Project, server: Path) -> str:
+    """Return the question about a server's clients, if its answer would also choose the server."""
+    own = at_same_port(server, own_clients(server, project.roles), project.ports)
+    if not own or "simulation" in project.roles[server]:
+        return ""
+    for client in own:
+        if likeliest_servers(project.roles, project.runs, [client], project.ports) != [server]:
+            return ""
+    launches = _server_launches(project, server, [])
+    for_server = single_command(project.read(server), launches, "--server")
+    if for_server.question or _decide_parent(project, for_server, [])[0]:
+        return ""
+    return _decide_clients(project, for_server, [], None).question
 
 
 def _server_launches(project: _Project, main: Path, clients: Sequence[_Given]) -> list[Launch]:
