@@ -56,22 +56,20 @@ nav:
       - Keep your own server code: server-code.md
       - Simulate: simulate.md
       - Simulate edge devices: edge.md
-      - Gossip on a simulated clock: clock.md
+      - Simulated time: clock.md
       - See the results: results.md
       - Upgrade: upgrade.md
   - Choose:
       - Gossip or Teleportation?: teleportation.md
       - A topology: choose-topology.md
       - An algorithm: algorithms.md
-      - Compression: codecs.md
-      - Overlap: overlap.md
+      - Go faster: go-faster.md
   - Real machines:
       - Deploy: deploy.md
       - Run a relay: relay.md
       - Run ClientApps under another user: isolation.md
       - Secure a deployment: security.md
       - Add noise for privacy: privacy.md
-      - Rehearse a long run: rehearsal.md
       - Handle failures: failures.md
       - Add and remove sites: members.md
       - Keep the final model: final-model.md
@@ -89,7 +87,7 @@ nav:
   - Understand:
       - How a round works: how-a-round-works.md
       - When not to use this: when-not.md
-      - What holds against whom: security-model.md
+      - Security model: security-model.md
       - Architecture: architecture.md
   - Measurements:
       - Accuracy: accuracy.md

@@ -1,4 +1,4 @@
-"""Every kind of request, over every kind of connection, has the outcome in the docs."""
+"""Every kind of request, over every kind of connection, has the outcome in security_claims.md."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from flwr_gossip.server_free.peers.peer_pb2_grpc import PeerStub
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import ModelId, RunContext, TlsFiles
 
-DOCS = Path(__file__).parents[3] / "docs" / "security-model.md"
+DOCS = Path(__file__).parents[2] / "security_claims.md"
 FIRST = ModelId(1, 0, 0)
 MODES = ("`--insecure`", "TLS", "mutual TLS")
 READER = RunContext("t", b"k" * 32, 1, "s", ("localhost:1", "localhost:2"))
@@ -27,7 +27,7 @@ STRANGER = replace(READER, key=b"x" * 32)
 
 
 def stated() -> dict[tuple[str, str], str]:
-    """Return (request, mode) -> outcome from the table in the docs."""
+    """Return (request, mode) -> outcome from the table of requests."""
     lines = DOCS.read_text().splitlines()
     start = next(n for n, line in enumerate(lines) if line.startswith("| request |"))
     rows = []
