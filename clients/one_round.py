@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from dataclasses import replace
 
 from .exchange import HalfStep, Mixed, Published
@@ -14,13 +15,19 @@ from .steps import NoModel, Participant, evaluation_of, still_reporting, train_m
 
 
 def run_round(
-    node: Participant, told: Instructions, slot: int, round: int, before: Progress
+    node: Participant,
+    told: Instructions,
+    slot: int,
+    round: int,
+    before: Progress,
+    save: Callable[[RoundOutcome, int], None] = lambda outcome, slot: None,
 ) -> RoundOutcome:
     """Compute the mixed model z, train h = train(z), and publish the half-step model h.
 
     ``before`` is the progress after this node's previous round. A failure of the user's code is
     part of the outcome. Raises ``SegmentEnded`` if the round is no longer due, and ``RoundFailed``
-    with what was done before if the privacy count or the publication fails.
+    with what was done before if the privacy count or the publication fails. ``save`` gets the
+    outcome so far and the slot before anything is published.
     """
     session = node.session
     own = own_start(session, slot, round, before)
@@ -32,21 +39,28 @@ def run_round(
     else:
         mixed, ready_at, h, step = train_while_mixing(node, told, slot, round, own, before)
     after = before.after(mixed.next_round, step.training, session.plan, session.run.signature)
-    with still_reporting(step, mixed.next_round, before):
-        published = _publish(session, slot, h, mixed, after)
-    seconds = time.monotonic() - ready_at
-    del h, own  # a postponed evaluation needs the memory
-    return RoundOutcome(
+    outcome = RoundOutcome(
         round=mixed.next_round,
         progress=after,
         training=step.training,
-        seconds=max(0.0, seconds - step.observation.seconds),
-        published=published,
+        seconds=max(0.0, time.monotonic() - ready_at - step.observation.seconds),
+        published=None,
         sketches=step.observation.sketches,
-        evaluation=evaluation_of(step.observation, node.code, told, before.layout),
+        evaluation=step.observation.evaluation,
         clipped=mixed.clipped,
         stale=mixed.stale,
         findings=mixed.findings | step.observation.findings | step.findings,
+    )
+    with still_reporting(step, mixed.next_round, before):
+        save(outcome, slot)
+        published = _publish(session, slot, h, mixed, after)
+    seconds = time.monotonic() - ready_at
+    del h, own  # a postponed evaluation needs the memory
+    return replace(
+        outcome,
+        seconds=max(0.0, seconds - step.observation.seconds),
+        published=published,
+        evaluation=evaluation_of(step.observation, node.code, told, before.layout),
     )
 
 

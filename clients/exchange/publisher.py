@@ -122,7 +122,9 @@ class Publisher:
         if not (private or algorithm.own):
             return
         next_holders = {self.plan.next_holder(slot, round)} - {node, VACANT}
-        if next_holders or is_last or algorithm.steps_after_mixing:
+        # With a checkpoint, a new client may go on from any round.
+        may_be_resumed = bool(algorithm.own) and self.link.context.checkpoint >= 0
+        if next_holders or is_last or algorithm.steps_after_mixing or may_be_resumed:
             id = ModelId(round, slot, node, Kind.PRIVATE)
             self.link.publish(id, private, next_holders, keep=is_last)
 

@@ -31,6 +31,7 @@ from .types import (
     WIRE_VERSION,
     Answer,
     FetchTimeouts,
+    Kind,
     Missing,
     ModelId,
     NotComing,
@@ -156,6 +157,7 @@ class InProcessPeerClient(PeerClient):
             context.run_no,
             context.checkpoint,
             context.num_slots,
+            adopted=context.adopted,
         )
         self._attachment: Attachment | None = None
         if context.segment:
@@ -176,7 +178,8 @@ class InProcessPeerClient(PeerClient):
         find_host(self._host.address)  # raises PeerUnreachable if the host was stopped
         shared = SharedModel.of(model)
         self._mailbox.put(self.context.training, id, shared, readers, keep=keep, run=self._run)
-        self._bytes_published += shared.nbytes
+        if id.kind != Kind.STATE:
+            self._bytes_published += shared.nbytes
 
     def fetch_each(
         self, wants: Sequence[ModelId], timeouts: FetchTimeouts, oldest: int = 0

@@ -98,7 +98,9 @@ class AwaitedModel:
         context = replace(self.context, segment="", first=0, last=0, known={})
         if context.relays:  # when the file is used, nobody is starting any more
             context = replace(context, relays=replace(context.relays, starting=()))
-        text = to_json({"format": AWAITED_MODEL.number, **asdict(replace(self, context=context))})
+        fields = asdict(replace(self, context=context))
+        del fields["context"]["adopted"]  # the run has registered with the peer by now
+        text = to_json({"format": AWAITED_MODEL.number, **fields})
         write_whole(awaited_path(folder, context.training, context.node), [text])
 
     def info_of(self, model: Model) -> ModelInfo:

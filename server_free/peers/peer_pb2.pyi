@@ -145,10 +145,12 @@ class StopRequest(_message.Message):
     def __init__(self, training: _Optional[str] = ..., segment: _Optional[str] = ..., node: _Optional[int] = ..., hold_s: _Optional[float] = ..., last: _Optional[int] = ..., signature: _Optional[bytes] = ...) -> None: ...
 
 class StopReply(_message.Message):
-    __slots__ = ("begun",)
+    __slots__ = ("begun", "at_work")
     BEGUN_FIELD_NUMBER: _ClassVar[int]
+    AT_WORK_FIELD_NUMBER: _ClassVar[int]
     begun: int
-    def __init__(self, begun: _Optional[int] = ...) -> None: ...
+    at_work: bool
+    def __init__(self, begun: _Optional[int] = ..., at_work: bool = ...) -> None: ...
 
 class Envelope(_message.Message):
     __slots__ = ("call", "visit", "sealed", "notice")
@@ -286,7 +288,7 @@ class DescribeReply(_message.Message):
     def __init__(self, address: _Optional[str] = ..., version: _Optional[str] = ..., protocol: _Optional[int] = ..., tls: bool = ..., certfile: _Optional[str] = ..., keyfile: _Optional[str] = ..., ca_certfile: _Optional[str] = ..., save_models: _Optional[str] = ..., failed_writes: _Optional[int] = ..., certificate: _Optional[str] = ..., certificate_ends: _Optional[float] = ..., closed: bool = ..., authority: _Optional[str] = ..., memory: _Optional[int] = ...) -> None: ...
 
 class OpenRequest(_message.Message):
-    __slots__ = ("training", "key", "addresses", "segment", "final", "resumed", "relayed", "run_no", "checkpoint", "num_slots", "tickets", "members")
+    __slots__ = ("training", "key", "addresses", "segment", "final", "resumed", "relayed", "run_no", "checkpoint", "num_slots", "tickets", "members", "adopted")
     TRAINING_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     ADDRESSES_FIELD_NUMBER: _ClassVar[int]
@@ -299,6 +301,7 @@ class OpenRequest(_message.Message):
     NUM_SLOTS_FIELD_NUMBER: _ClassVar[int]
     TICKETS_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
+    ADOPTED_FIELD_NUMBER: _ClassVar[int]
     training: str
     key: bytes
     addresses: _containers.RepeatedScalarFieldContainer[str]
@@ -311,7 +314,8 @@ class OpenRequest(_message.Message):
     num_slots: int
     tickets: _containers.RepeatedScalarFieldContainer[bytes]
     members: Membership
-    def __init__(self, training: _Optional[str] = ..., key: _Optional[bytes] = ..., addresses: _Optional[_Iterable[str]] = ..., segment: _Optional[str] = ..., final: bool = ..., resumed: _Optional[int] = ..., relayed: _Optional[_Iterable[_Union[Relayed, _Mapping]]] = ..., run_no: _Optional[int] = ..., checkpoint: _Optional[int] = ..., num_slots: _Optional[int] = ..., tickets: _Optional[_Iterable[bytes]] = ..., members: _Optional[_Union[Membership, _Mapping]] = ...) -> None: ...
+    adopted: int
+    def __init__(self, training: _Optional[str] = ..., key: _Optional[bytes] = ..., addresses: _Optional[_Iterable[str]] = ..., segment: _Optional[str] = ..., final: bool = ..., resumed: _Optional[int] = ..., relayed: _Optional[_Iterable[_Union[Relayed, _Mapping]]] = ..., run_no: _Optional[int] = ..., checkpoint: _Optional[int] = ..., num_slots: _Optional[int] = ..., tickets: _Optional[_Iterable[bytes]] = ..., members: _Optional[_Union[Membership, _Mapping]] = ..., adopted: _Optional[int] = ...) -> None: ...
 
 class Membership(_message.Message):
     __slots__ = ("version", "certificates", "removed", "server")

@@ -59,6 +59,15 @@ class Kind(StrEnum):
     ACCOUNT = "account"
     """A node's account of its privacy budget, with round 0. Only the node's own clients can read
     it, and they replace it in each round."""
+    STATE = "state"
+    """A piece of what a node's client has saved to go on after its death, with round 0. The client
+    chooses the slots, and replaces the pieces."""
+    INVENTORY = "inventory"
+    """The peer's list of the models that it holds for a node; see :mod:`.inventory`."""
+
+
+OWN_KINDS = (Kind.ACCOUNT, Kind.STATE, Kind.INVENTORY)
+"""The kinds that a peer serves only to the clients on its own machine."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -134,7 +143,9 @@ class RunContext:
         memory for other trainings.
     resumed : int (default: 0)
         The round after which this run continues a training that an earlier run began. Later models
-        of the earlier run are dropped.
+        of the earlier run are dropped, unless they are ``adopted``.
+    adopted : int (default: 0)
+        The last of the later rounds whose models this run may take over from the earlier one.
     run_no : int (default: 0)
         How many runs this training had before this one. Peers refuse a run if they know a later
         one.
@@ -184,6 +195,7 @@ class RunContext:
     members: Membership = NO_MEMBERS
     relays: RelayAccess | None = None
     readers: frozenset[int] = frozenset()
+    adopted: int = 0
 
     def __post_init__(self) -> None:
         if not self.training:

@@ -47,7 +47,7 @@ class TrainingRun:
     """
 
     spec: RunSpec
-    """Replaced only if the first training has other shapes than the initial arrays."""
+    """Replaced only if the first training has other shapes, or by a resume."""
     state: RunState
     planner: OrderPlanner
     carrier: MessageCarrier
@@ -152,6 +152,10 @@ class TrainingRun:
         """Go on as a new training with another initial model, before anything was trained."""
         reshaped = Reshaped(new_training_id(), initial.shapes)
         self._restart(reshaped, self.spec.with_initial(initial, reshaped.training))
+
+    def go_on_as(self, spec: RunSpec) -> None:
+        """Take another number, key or adopted round, before this run has trained."""
+        self.spec = spec
 
     def _is_outdated(self, underway: Underway) -> bool:
         """Look for new nodes, and return whether the rest of a segment needs another order.

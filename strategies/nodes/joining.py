@@ -6,6 +6,7 @@ replies contain an identity, and the nodes are numbered 0..n-1 in the order of t
 
 from __future__ import annotations
 
+import math
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -144,13 +145,19 @@ def assemble(grid: Grid, minimum: int | None, timeout_s: float, least: int = 0) 
 
 
 def reassemble(
-    grid: Grid, roster: Sequence[JoinReply], awaited: Iterable[int], timeout_s: float
+    grid: Grid,
+    roster: Sequence[JoinReply],
+    awaited: Iterable[int],
+    timeout_s: float,
+    waits_on: Callable[[set[int]], bool] = lambda found: False,
 ) -> dict[int, Member]:
     """Return node -> member for the nodes of an earlier run that are connected.
 
     Waits up to ``timeout_s`` seconds for the nodes ``awaited``, then continues without those that
     are missing. Stops waiting when a node has another ``num-partitions`` than before. Ignores
     nodes that are not in the earlier roster. Raises ``RosterError`` if no node is ready.
+
+    The time counts only from when ``waits_on`` is false for the nodes that are there.
     """
     nodes = {Member(-1, join_reply).identity: node for node, join_reply in enumerate(roster)}
     identities = list(nodes)
@@ -165,7 +172,10 @@ def reassemble(
             return 0
         return len(wanted - {member.identity for member in members})
 
-    members, silent = _gather(grid, timeout_s, num_missing)
+    def is_patient(members: Collection[Member]) -> bool:
+        return waits_on({nodes[one.identity] for one in members if one.identity in nodes})
+
+    members, silent = _gather(grid, timeout_s, num_missing, is_patient)
     _check_unique(members)
     found = {nodes.get(member.identity, -1): member for member in members}
     unknown = found.pop(-1, None)
@@ -181,7 +191,10 @@ def reassemble(
 
 
 def _gather(
-    grid: Grid, timeout_s: float, num_missing: Callable[[Collection[Member]], int]
+    grid: Grid,
+    timeout_s: float,
+    num_missing: Callable[[Collection[Member]], int],
+    is_patient: Callable[[Collection[Member]], bool] = lambda members: False,
 ) -> tuple[list[Member], list[int]]:
     """Ask the nodes to join until none is missing, no more can connect, or time is up.
 
@@ -191,9 +204,10 @@ def _gather(
     members: dict[int, Member] = {}
     pending, waiting = PendingMessages(grid), WaitLog()
     is_local = hasattr(grid, "num_nodes") or is_simulation(grid)
-    deadline = time.monotonic() + timeout_s
     # SuperNodes that another run has leased answer when that lease ends.
-    for replies in pending.poll(timeout_s if is_local else timeout_s + min(2 * timeout_s, LEASE_S)):
+    longest_s = timeout_s if is_local else timeout_s + min(2 * timeout_s, LEASE_S)
+    began = looked = time.monotonic()
+    for replies in pending.poll(math.inf):
         for member in filter(None, map(read_join_reply, replies)):
             members[member.node_id] = member
         # In a simulation all nodes run the same app. Ask one first, so that a mistake in the app
@@ -205,8 +219,12 @@ def _gather(
         if not pending.messages and (missing <= 0 or is_full):
             break
         silent = sorted(pending.node_ids)
-        if not is_local and time.monotonic() >= deadline and not 0 < missing <= len(silent):
+        if is_patient(members.values()):
+            began = time.monotonic()
+        # By the time before these replies were pulled, in case this process was suspended.
+        if looked - began >= (longest_s if 0 < missing <= len(silent) else timeout_s):
             break
+        looked = time.monotonic()
         names = f"; no reply yet from Flower node(s) {silent[:8]}" if silent else ""
         required = len(members) + max(missing, len(silent))
         waiting.update(f"{len(members)} of {required} nodes are ready{names}: still waiting")

@@ -61,6 +61,7 @@ class Roster:
     _new_failures: list[tuple[int, str]] = field(default_factory=list)
     _named: dict[str, set[int]] = field(default_factory=dict)  # failure -> nodes in the log
     _unnamed: dict[str, set[int]] = field(default_factory=dict)  # failure -> nodes not logged yet
+    _unserved: dict[int, str] = field(default_factory=dict)
     _logged_absent: set[int] = field(default_factory=set)
     _replied: set[int] = field(default_factory=set)  # nodes that replied in this exchange
     _unreached: dict[int, str] = field(default_factory=dict)  # node -> failed probe, this exchange
@@ -85,6 +86,10 @@ class Roster:
         self.live.discard(node)
         self._logged_absent.add(node)
 
+    def mark_unserved(self, node: int, reason: str) -> None:
+        """Note that nobody can read the last models of a removed node, which is no failure."""
+        self._unserved[node] = reason
+
     def record_failure(self, node: int, reason: str, traceback: str = "") -> None:
         """Record a failure of ``node``, which stays live.
 
@@ -108,7 +113,8 @@ class Roster:
         failures = sorted(self.failures.items())
         # The last models of nodes that were only removed still count.
         working = self.live | (self.removed - self._logged_absent)
-        return {node: reasons[-1] for node, reasons in failures if node not in working}
+        failed = {node: reasons[-1] for node, reasons in failures if node not in working}
+        return failed | self._unserved
 
     def take_failures(self) -> tuple[tuple[int, str], ...]:
         """Return the node and the reason of each failure since the last call."""
@@ -211,7 +217,7 @@ class Roster:
         # A node whose training has failed says so itself.
         current = (one for one in self.missing if one.round >= self._first_read)
         missing = {one.holder: one for one in current if one.kind != FAILED}
-        for holder in sorted(missing.keys() - self._logged_absent):
+        for holder in sorted(missing.keys() - self._logged_absent - self._unserved.keys()):
             log(WARNING, "models of node %d are missing: %s", holder, missing[holder].reason)
         self._logged_absent |= missing.keys()
         for node in sorted(self._logged_absent & self._replied & self.live - missing.keys()):

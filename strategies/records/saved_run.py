@@ -111,7 +111,7 @@ class SavedRun:
         roster = Roster(grid, members, Connections(settings.unreachable), failures)
         roster.remove(removed)
         for node in sorted(removed.intersection(state.plan.active(max(1, state.last)))):
-            roster.mark_absent(node, "it was removed, so its peer does not serve the resumed run")
+            roster.mark_unserved(node, "it was removed, so its peer does not serve the resumed run")
         for node in sorted(roster.live - found.keys()):
             reason = f"not ready when the run was resumed after round {state.last}"
             roster.mark_absent(node, reason)

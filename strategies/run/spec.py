@@ -48,6 +48,8 @@ class RunSpec:
     """The id of the training that this one has replaced to take other shapes, if any."""
     resumed: int = 0
     """The last round of the earlier run that this one resumes; 0 for a new run."""
+    adopted: int = 0
+    """The last of the later rounds that sites may have finished for the earlier run, or 0."""
     run_no: int = 0
     """The number of earlier runs of this training."""
     whole_models: bool = False

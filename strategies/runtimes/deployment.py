@@ -206,8 +206,10 @@ class Deployment(Runtime):
         tokens = self._relays.tokens if self._relays else {}
         tickets = [token.ticket(relay, spec.training, NO_NODE) for relay, token in tokens.items()]
         hold_s = min(MAX_HOLD_S, spec.timeout_s / 8)  # well before a neighbour counts as late
+        # Nodes may have finished rounds for an earlier run, and have yet to say so.
+        first = max(request.first, spec.adopted + 1)
         stop = SegmentStop(
-            spec.training, request.segment, request.first, request.last, spec.identity, hold_s
+            spec.training, request.segment, first, request.last, spec.identity, hold_s
         )
         loop = LoopThread.acquire()
         try:

@@ -9,6 +9,7 @@ client is still training. If only the connection is dead, the fetch moves to the
 from __future__ import annotations
 
 import asyncio
+import sys
 import time
 from collections import Counter
 from dataclasses import dataclass, field
@@ -23,7 +24,16 @@ from ...arrays.serialization import Decoder
 from ...errors import WireError
 from ...support.logs import brief
 from .. import peer_pb2 as pb
-from ..types import MAX_REASON, Missing, ModelId, NotComing, NotReady, RunContext, Traffic
+from ..types import (
+    MAX_REASON,
+    OWN_KINDS,
+    Missing,
+    ModelId,
+    NotComing,
+    NotReady,
+    RunContext,
+    Traffic,
+)
 from ..wire import ModelHeader, chunks_of, fetch_request, from_frame, parse, unpack
 from .channels import Target
 from .deadlines import FetchDeadline
@@ -295,7 +305,10 @@ class Fetch:
                     raise WireError("the peer ended the stream without an answer")
                 line.hear()
                 self._problem, now = "", time.monotonic()
-                answer = from_frame(frame, self.own.max_bytes, shared.context.max_tensors)
+                if deadline.id.kind in OWN_KINDS:  # from the own peer, and not of the model's size
+                    answer = from_frame(frame, sys.maxsize)
+                else:
+                    answer = from_frame(frame, self.own.max_bytes, shared.context.max_tensors)
                 if isinstance(answer, bytes):
                     self._accept_challenge(answer, now)
                     return None

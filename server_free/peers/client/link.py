@@ -166,7 +166,8 @@ class GrpcPeerClient(PeerClient):
         async def send(peer: LocalPeerClient) -> None:
             present = set(readers) - self.context.unread_by
             nbytes = await peer.publish(self.context, id, model, present, keep)
-            self._bytes_published += nbytes
+            if id.kind != Kind.STATE:
+                self._bytes_published += nbytes
 
         self._loop.run(partial(self._own.call, send))
 

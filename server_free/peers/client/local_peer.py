@@ -74,6 +74,7 @@ class LocalPeerClient:
             segment=context.segment,
             final=context.final,
             resumed=context.resumed,
+            adopted=context.adopted,
             run_no=context.run_no,
             checkpoint=context.checkpoint,
             num_slots=context.num_slots,
@@ -82,7 +83,7 @@ class LocalPeerClient:
             tickets=context.relays.tickets if context.relays else (),
         )
         # A resumed run registers before its first segment, and the peer may then read its store.
-        load_s = LOAD_S if context.resumed and not context.segment else 0.0
+        load_s = LOAD_S if (context.resumed or context.adopted) and not context.segment else 0.0
         reply: pb.OpenReply = await self._first_answer(self._stub.Open, request, within_s, load_s)
         return reply
 

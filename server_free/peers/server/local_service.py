@@ -116,6 +116,7 @@ class LocalService(LocalPeerServicer):
             request.run_no,
             request.checkpoint,
             request.num_slots,
+            adopted=request.adopted,
         )
         # It checks certificates and may read models from disk, while heartbeats must go on.
         await in_thread(lambda: register(_checked(request.members)))

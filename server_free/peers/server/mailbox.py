@@ -93,6 +93,7 @@ class Mailbox:
         checkpoint: int = -1,
         num_slots: int = 0,
         members: Membership = NO_MEMBERS,
+        adopted: int = 0,
     ) -> None:
         """Register ``training`` with the key of its run, which may resume an earlier one.
 
@@ -101,7 +102,8 @@ class Mailbox:
         for a new training. ``run_no`` is the number of earlier runs. The models of round
         ``checkpoint`` stay until a later one is named; -1 stands for a run without a checkpoint.
         ``num_slots`` is that of the plan, or 0 if it is unknown. ``members`` and ``addresses``
-        are ignored if a newer member list is here: a late client must not undo a removal.
+        are ignored if a newer member list is here: a late client must not undo a removal. For
+        ``adopted``, see :meth:`.TrainingState.rekey`.
 
         Raises ``StaleRun`` if a run with this number or a higher one is registered with another
         key, and ``MailboxFull`` if the stored models of the run to resume do not fit into memory.
@@ -121,7 +123,7 @@ class Mailbox:
                     if run_no <= state.run_no:
                         raise StaleRun(training)
                     self.memory.check_loaded(training)
-                    self._disk.remove(training, state.rekey(key, resumed, run_no))
+                    self._disk.remove(training, state.rekey(key, resumed, run_no, adopted))
                 if members.version > state.members.version:  # a last segment may end early
                     state.finished = False
                 if members.version >= state.members.version:

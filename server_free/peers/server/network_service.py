@@ -42,7 +42,17 @@ from ..auth import Challenge, fingerprint, stop_text, token_is_good
 from ..own_keys import has_signed, name_of
 from ..peer_pb2_grpc import PeerServicer
 from ..tls import covers
-from ..types import WIRE_VERSION, Answer, Kind, ModelId, NotComing, NotReady, Ready, TlsFiles
+from ..types import (
+    OWN_KINDS,
+    WIRE_VERSION,
+    Answer,
+    Kind,
+    ModelId,
+    NotComing,
+    NotReady,
+    Ready,
+    TlsFiles,
+)
 from ..wire import pack
 from .limits import Refusal
 from .mailbox import Mailbox
@@ -255,7 +265,9 @@ class NetworkService(PeerServicer):
         if not (server and has_signed(server, order.signature, stop_text(order))):
             reason = "the order is not from the ServerApp of a run that is registered here"
             raise Refusal(grpc.StatusCode.PERMISSION_DENIED, reason)
-        return self.stops.obey(order)
+        reply = self.stops.obey(order)
+        reply.at_work = self.mailbox.trainings.is_at_work(order.training)
+        return reply
 
     def why_no_member(
         self, training: str, reader: int, context: grpc.aio.ServicerContext, node: int
@@ -325,7 +337,7 @@ class Admission:
             self._id = frames.from_id(request.id)
         except ValueError as error:
             raise Refusal(grpc.StatusCode.INVALID_ARGUMENT, str(error)) from None
-        if self._id.kind == Kind.ACCOUNT and not service.is_local:
+        if self._id.kind in OWN_KINDS and not service.is_local:
             raise Refusal(grpc.StatusCode.PERMISSION_DENIED, "only the node itself may read this")
         # Four heartbeats within the reader's timeout, so that a late one does not look like a dead
         # peer. The minimum protects this peer from a request that states a timeout of 0.

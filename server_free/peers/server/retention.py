@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from logging import INFO, WARNING
 
 from ...errors import MailboxFull
-from ...support.logs import log
+from ...support.logs import RateLimitedLog, log
 from ..types import Kind
 from .trainings import Trainings
 
@@ -47,6 +47,7 @@ class PeerMemory:
         self._disk = trainings.disk
         self._lock = trainings.lock
         self._reserved = 0  # bytes of the models that are being received
+        self._log = RateLimitedLog()
 
     # ----- loading
 
@@ -186,6 +187,22 @@ class PeerMemory:
             for *_, name in sorted(others):
                 if name in self._states and not self._fits(nbytes):
                     self._evict(name, keep_final)
+        if round and not self._fits(nbytes):
+            self._drop_saved_states(training)
+
+    def _drop_saved_states(self, training: str) -> None:
+        """Give up what the clients have saved for their death, so that the training can go on.
+
+        Their small index in slot 0 stays, from which they learn that something is lost.
+        """
+        state = self._states.get(training)
+        dropped = state.drop(lambda id: id.kind == Kind.STATE and id.slot > 0) if state else []
+        self._disk.remove(training, dropped)
+        if dropped:
+            self._log.warning(
+                f"gossip peer: dropped the saved Context.state of training {training} to make room "
+                f"for a model, so a resumed run would lack it. {self._limit_hint}."
+            )
 
     def _evict(self, training: str, keep_final: bool) -> None:
         state = self._states[training]

@@ -12,9 +12,10 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
-from ...arrays.serialization import EncodedModel, ModelBuffer
+from ...arrays.serialization import EncodedModel, ModelBuffer, encode
 from ...errors import PeerError
 from ...membership import NO_MEMBERS, Membership
+from ..inventory import to_inventory
 from ..types import Answer, Kind, ModelId, NotComing, NotReady, Ready
 
 
@@ -156,12 +157,12 @@ class TrainingState:
     _in_parts: dict[int, int] = field(default_factory=dict)  # node -> round of its latest part here
     _only_reading: set[int] = field(default_factory=set)  # attachments outside a segment
 
-    def rekey(self, key: bytes, resumed: int, run_no: int) -> list[ModelId]:
+    def rekey(self, key: bytes, resumed: int, run_no: int, adopted: int = 0) -> list[ModelId]:
         """Continue as run ``run_no`` after round ``resumed``; return the ids of the dropped models.
 
-        Models of later rounds are dropped, because the new run trains these rounds again. The
-        others stay readable, and the new run may replace them. All that is known about clients,
-        readers and missing nodes belongs to the old run and is cleared.
+        Models of later rounds than this and ``adopted`` are dropped, because the new run trains
+        these rounds again. The others stay readable, and the new run may replace them. All that is
+        known about clients, readers and missing nodes belongs to the old run and is cleared.
 
         Raises ``PeerError`` if the run comes from an outdated copy of the checkpoint. It would drop
         the models that the newest checkpoint needs.
@@ -173,7 +174,10 @@ class TrainingState:
             )
         self.key, self.finished, self.resumed, self.run_no = key, False, resumed, run_no
         self.members = NO_MEMBERS  # the new run counts its versions from the start
-        dropped = self.drop(lambda id: id.round > resumed or id.kind == Kind.FINAL)
+        dropped = self.drop(lambda id: id.round > max(resumed, adopted) or id.kind == Kind.FINAL)
+        for round, of_round in self._rounds.items():
+            for held in of_round.values() if round > resumed else ():
+                held.keep = True  # any reader may have died before it was done with the model
         for held in self._all():
             held.of_this_run = False
             held.readers.clear()
@@ -269,7 +273,7 @@ class TrainingState:
         have that already, and nodes would then mix different models.
         """
         old = self._find(id)
-        if old is None or not old.of_this_run or id.kind == Kind.ACCOUNT:
+        if old is None or not old.of_this_run or id.kind in (Kind.ACCOUNT, Kind.STATE):
             return True
         if old.model.encoded().same_bytes(model.encoded()):
             return False
@@ -314,7 +318,11 @@ class TrainingState:
         if id.kind == Kind.PART:
             self._in_parts[reader] = id.round
         state = self._nodes.get(id.node) or _Node()
+        if id.kind == Kind.INVENTORY:
+            return Ready(encode(to_inventory(self.ids(), id.node)), state.state({}))
         held = self._find(id)
+        if held is None and id.kind == Kind.STATE:
+            return NotComing("dropped", "its client has saved nothing there")
         if held is None and oldest:
             newest_first = sorted((t for t in self._rounds if t >= oldest), reverse=True)
             others = (self._find(replace(id, round=round)) for round in newest_first)
@@ -388,8 +396,9 @@ class TrainingState:
                 readers = (r for r in held.readers if self._asked.get(r, 0) <= round)
                 if any(map(self.missing.may_still_read, readers)):
                     continue
+                # With a checkpoint, a reader may die and need the model again much later.
                 may_retry = any(
-                    until > now and self._asked.get(reader, 0) <= round
+                    (until > now or self.checkpointed) and self._asked.get(reader, 0) <= round
                     for reader, until in held.retry_until.items()
                     if reader != id.node  # its own client is on this machine, and has gone on
                 )

@@ -86,6 +86,10 @@ class Trainings:
                 return -math.inf
             return math.inf if state.attached else state.used_at
 
+    def is_at_work(self, training: str) -> bool:
+        """Return whether a client is attached to ``training``."""
+        return self.last_used(training) == math.inf
+
     def is_busy(self, training: str) -> bool:
         """Return whether a client works on another run; a SuperNode handles one at a time."""
         others = (state for name, state in self.states.items() if name != training)
