@@ -14,7 +14,7 @@ from ..server_free.errors import one_line
 from ..server_free.flower_internals import from_record, to_record
 from ..server_free.messages import GIVEN_RECORD, EvaluationRequest, Findings
 from ..server_free.peers.late_models import awaited_path, final_metadata
-from ..server_free.runs.saved_models import ModelInfo, save_model
+from ..server_free.runs.saved_models import ModelInfo, save_model, scarcity_text
 from ..server_free.support.logs import log
 from .instructions import user_config
 from .outcomes import Metrics, Usage
@@ -59,13 +59,20 @@ def run_evaluation(request: EvaluationRequest, code: UserCode, msg: Message) -> 
         fault = evaluation.fault
     metrics = evaluation.metrics if evaluation else {}
     folder = session.link.info.save_models if session else ""
+    about_saving = ""
     if request.save_as and folder and fetched.model is not None:
-        _save(Path(folder), fetched.model, metrics, request, code)
+        about_saving = _save(Path(folder), fetched.model, metrics, request, code)
 
     if evaluation and evaluation.error:
         return Message(evaluation.error, reply_to=msg)
     content = evaluation_report(
-        evaluation, fault, usage, run, findings=fetched.findings, lacks_mean=fetched.lacks_mean
+        evaluation,
+        fault,
+        usage,
+        run,
+        findings=fetched.findings,
+        lacks_mean=fetched.lacks_mean,
+        about_saving=about_saving,
     )
     if request.evaluate:
         content["metrics"] = MetricRecord(metrics)
@@ -91,8 +98,8 @@ def _fetch(session: Session, request: EvaluationRequest) -> _Fetched:
 
 def _save(
     folder: Path, model: Model, metrics: Metrics, request: EvaluationRequest, code: UserCode
-) -> None:
-    """Save the final model in ``folder``; a failure is a warning."""
+) -> str:
+    """Save the final model in ``folder``; return a warning for the ServerApp's log, or ""."""
     layout = request.run.layout
     digest, run = content_digest(layout.arranged(model)), str(code.ctxt.run_id)
     info = ModelInfo(request.save_as, run, request.round, digest, metrics)
@@ -102,7 +109,12 @@ def _save(
             awaited_path(folder, request.run.training, request.node).unlink(missing_ok=True)
         if request.run.discarded:  # this node may have been absent since its first segment
             awaited_path(folder, request.run.discarded, request.node).unlink(missing_ok=True)
+        scarcity = scarcity_text(path)
     except Exception as error:  # any error: a full disk, for instance, must not fail the run
         log(WARNING, "gossip: the final model could not be saved: %s", one_line(error))
-    else:
-        log(INFO, "gossip: saved the final model, digest %s: %s", short(digest), path)
+        reason = getattr(error, "strerror", None) or one_line(error)  # without the site's paths
+        return f"the final model could not be saved there: {reason}"
+    log(INFO, "gossip: saved the final model, digest %s: %s", short(digest), path)
+    if scarcity:
+        log(WARNING, "gossip: %s: %s", scarcity, folder)
+    return scarcity

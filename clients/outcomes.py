@@ -169,6 +169,7 @@ class Usage:
     probed: Probed = field(default_factory=Probed)
     child_memory: int = 0  # peak bytes of the process that fetches during a training, if any
     peer_memory: int = 0
+    failed_writes: tuple[int, int] = (0, 0)  # of the peer's store, before and after
 
 
 @dataclass(frozen=True, slots=True)

@@ -117,12 +117,14 @@ def evaluation_report(
     *,
     findings: Findings,
     lacks_mean: bool,
+    about_saving: str = "",
 ) -> RecordDict:
     """Return the report on a message that only evaluates or saves a model."""
     evaluations = [evaluation] if evaluation else []
     report = replace(
         _common_report(usage, fault, findings),
         lacks_mean=lacks_mean,
+        about_saving=about_saving,
         evaluate_records={one.round: one.records for one in evaluations if one.records},
         measured=_measured(run, usage, Traffic(), [], evaluations),
     )
@@ -141,6 +143,7 @@ def _common_report(usage: Usage, fault: Fault | None, findings: Findings) -> Rep
         indirect=usage.traffic.indirect,
         missing_models=missing_to_table(usage.missing),
         findings=findings_to_table(findings),
+        failed_writes=usage.failed_writes,
     )
 
 

@@ -119,14 +119,24 @@ class Session:
     def usage(self, has_failed: bool) -> Usage:
         """Return the totals after the session; the peer of a failed one may not answer."""
         usage = Usage(self.exchange.traffic, self.exchange.missing, self.probed)
-        if self.run.local or has_failed or not self.run.measures_peer:
+        if self.run.local:
+            return usage
+        before, context = self.link.info.failed_writes, self.link.context
+        usage = replace(usage, failed_writes=(before, before))
+        # After a single round, asking is not worth its time: the next session learns the same.
+        is_due = context.last > context.first or context.final or self.run.measures_peer
+        if has_failed or not is_due:
             return usage
         try:
-            peer_memory = describe(self.peer, timeout_s=2.0).memory
+            info = describe(self.peer, timeout_s=2.0)
         except PeerError:  # the work is done, and must not fail for a measurement
             return usage
-        child_memory = getattr(self.link, "peak_bytes", 0)
-        return replace(usage, child_memory=child_memory, peer_memory=peer_memory)
+        return replace(
+            usage,
+            child_memory=getattr(self.link, "peak_bytes", 0),
+            peer_memory=info.memory,
+            failed_writes=(before, info.failed_writes),
+        )
 
 
 @contextmanager

@@ -676,6 +676,11 @@ class Report(Payload, frozen=False, kw_only=True):  # type: ignore[misc]
         The CRC-32 of each of ``Roles.watched`` after that training.
     findings : dict of Finding to list of str
         The arrays in which a rule that rests on a guess has mattered.
+    failed_writes : (int, int)
+        The files that the node's peer could not write to its store since it was started, before
+        and after this work.
+    about_saving : str
+        A warning about the file with the final model, or "".
     reached : int
         Only in an interim report, which is about the node's turns since the one before: the round
         of the latest turn. Its ``bytes_fetched`` are those of the whole segment so far.
@@ -719,6 +724,8 @@ class Report(Payload, frozen=False, kw_only=True):  # type: ignore[misc]
     shapes: Signature = ()
     checksums: dict[str, Count] = {}
     findings: dict[Finding, list[str]] = {}
+    failed_writes: tuple[Count, Count] = (0, 0)
+    about_saving: str = ""
     reached: Count = 0
 
     def _fields(self) -> dict[str, Any]:

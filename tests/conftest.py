@@ -195,6 +195,14 @@ def _runs_thrown_away(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path
         os.environ["FLWR_GOSSIP_RUNS"] = before
 
 
+@pytest.fixture(scope="session", autouse=True)
+def _home_thrown_away(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Keep the keys and the final models of peers out of the user's own folder."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("FLWR_HOME", str(tmp_path_factory.mktemp("flwr")))
+        yield
+
+
 @pytest.fixture(autouse=True, scope="session")
 def _thread_safe_parser() -> Iterator[None]:
     """Let one thread at a time call ``ast.parse``, which numpy uses to read Flower's arrays.

@@ -10,9 +10,11 @@ from typing import Annotated
 import typer
 
 from ...server_free.errors import PlanError
+from ...server_free.peers.own_keys import default_folder
 from ...server_free.peers.server.host import PeerHost
 from ...server_free.peers.server.store import Store
 from ...server_free.peers.types import TlsFiles
+from ...server_free.runs.saved_models import default_models_folder
 
 UNITS = {"": 1, "K": 10**3, "M": 10**6, "G": 10**9, "KI": 2**10, "MI": 2**20, "GI": 2**30}
 
@@ -80,8 +82,8 @@ class PeerOptions:
         str | None,
         typer.Option(
             metavar="DIR",
-            help="Save the final model of each run in this folder. "
-            "flwr-gossip models DIR lists them.",
+            help="Save the final model of each run in this folder, by default in "
+            '~/.flwr/gossip/models. "" saves none. flwr-gossip models lists them.',
         ),
     ] = None
     metrics: Annotated[
@@ -112,10 +114,16 @@ class PeerOptions:
             max_bytes=parse_size(self.max_memory, "--max-memory"),
             store=None if self.store is None else Store(self.store),
             metrics=self.metrics,
-            save_models=self.save_models,
+            save_models=self._models_folder(),
             own_key=tls is None and not self.insecure,
             group=self.group,
         )
+
+    def _models_folder(self) -> str | None:
+        if self.save_models is not None or self.group is not None:  # a group cannot write there
+            return self.save_models or None
+        own = default_folder(self.listen, self.advertise, self.local, self.store)
+        return default_models_folder(own.name)
 
     def _tls(self) -> TlsFiles | None:
         files = (self.ssl_certfile, self.ssl_keyfile, self.ssl_ca_certfile)

@@ -40,7 +40,7 @@ from ...server_free.runs.reader import (
     read_config,
 )
 from ...server_free.runs.rows import EndRow
-from ...server_free.runs.saved_models import list_models
+from ...server_free.runs.saved_models import list_models, sites_folder
 from ...server_free.runs.writer import RUNS_VARIABLE, is_held
 from ...server_free.support.logs import brief, listed, printable
 from ...server_free.support.validation import CONFIG_PAIR
@@ -481,16 +481,21 @@ def make_report(
 def show_models(folder: Annotated[Path, typer.Argument(metavar="[DIR]")] = Path()) -> None:
     """List the saved final models: their run, round, date, digest and metrics.
 
-    DIR is the folder of `--save-models`, or one that contains run folders. By default it is the
-    current one. Sites whose models have the same digest have the same model.
+    DIR is the folder of `--save-models`, or one that contains run folders. By default, this lists
+    the models that the sites on this machine have saved, and those in the current folder and in
+    ./runs. Sites whose models have the same digest have the same model.
     """
-    found = list_models(folder.expanduser())
+    folders = [folder.expanduser().absolute()]
+    if folder == Path():
+        folders += [_parent(), sites_folder()]
+    found = {path: info for one in folders for path, info in list_models(one).items()}
     if not found:
+        places = " or ".join(dict.fromkeys(map(str, folders)))
         raise RunError(
-            f"there is no saved model in {folder.absolute()}. Give the folder of --save-models, or "
-            "one that contains run folders."
+            f"there is no saved model in {places}. Give the folder of --save-models, or one that "
+            "contains run folders."
         )
-    for path, info in found.items():
+    for path, info in sorted(found.items(), key=lambda item: item[1].saved):
         metrics = ", ".join(
             f"{name} {value:.4g}"
             for name, value in info.metrics.items()

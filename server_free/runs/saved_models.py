@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -16,13 +17,16 @@ import numpy as np
 
 from ..arrays.models import Model
 from ..errors import RunError
-from ..files import write_whole
+from ..files import flower_home, private_folder, write_whole
 from ..migrations.formats import SAVED_MODEL
-from ..support.logs import log
+from ..support.logs import log, size_text
 from .reader import MODEL
 
 FORMAT_KEY = "flwr-gossip-format"
 """The metadata with the number of the format. Other libraries claim the name "format"."""
+
+_SPARE_MODELS = 10
+"""A disk with room for fewer further models is nearly full."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,8 +115,37 @@ def save_model(folder: Path, node: int, model: Model, info: ModelInfo) -> Path:
     return path
 
 
+def sites_folder() -> Path:
+    """Return the folder in which each peer of this user has one for its final models, by default.
+
+    It is apart from the peers' own folders, which are deleted when nobody uses them.
+    """
+    return flower_home().absolute() / "gossip" / "models"
+
+
+def default_models_folder(peer: str) -> str | None:
+    """Create the folder for a peer's final models; if that fails, warn and return None."""
+    try:
+        return str(private_folder(sites_folder() / peer, "the folder for final models"))
+    except ValueError as error:  # nobody has asked for it, so the peer must work without
+        log(WARNING, "This site saves no final models: %s.", error)
+        return None
+
+
+def scarcity_text(path: Path) -> str:
+    """Return a warning if the disk with a saved model has little room for more, else ""."""
+    free = shutil.disk_usage(path.parent).free
+    if free >= _SPARE_MODELS * path.stat().st_size:
+        return ""
+    used = sum(one.stat().st_size for one in path.parent.glob("*.safetensors"))
+    return (
+        f"the disk for final models has only {size_text(free)} left. Saved models take "
+        f"{size_text(used)}, and stay until they are deleted; flwr-gossip models lists them"
+    )
+
+
 def list_models(folder: Path) -> dict[Path, ModelInfo]:
-    """Return the saved models in ``folder``, the newest last, with those of the runs in it.
+    """Return the saved models in ``folder``, the newest last, with its runs' and sites' ones.
 
     Skips files that this package has not written, and damaged ones. Warns of those that a newer
     release has written.
@@ -120,7 +153,8 @@ def list_models(folder: Path) -> dict[Path, ModelInfo]:
     from safetensors import SafetensorError, safe_open
 
     found = {}
-    for path in [*folder.glob("*.safetensors"), *folder.glob(f"*/{MODEL}")]:
+    inner = [*folder.glob(f"*/{MODEL}"), *folder.glob("*/*-node-*.safetensors")]
+    for path in [*folder.glob("*.safetensors"), *inner]:
         try:
             with safe_open(path, framework="numpy") as file:
                 metadata = file.metadata() or {}

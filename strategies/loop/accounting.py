@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from ...server_free.arrays.layouts import Names
 from ...server_free.messages import MissingModel, Report
 from ...server_free.plans import Plan
+from ..nodes.disks import DiskLog
 from ..nodes.messenger import Answers
 from ..nodes.roster import Roster
 from ..planning.budgets import PrivacyLedger
@@ -32,6 +33,7 @@ class Accounting:
     """The warnings about arrays so far, also those of earlier runs of the same ``start``."""
     entered: set[MissingModel]
     """The missing models in the outcomes so far, as :func:`without_reason` returns them."""
+    _disks: DiskLog = field(default_factory=DiskLog)
 
     def outcome(self, spec: RunSpec, state: RunState, order: Order, answers: Answers) -> Outcome:
         """Return what the answers change in a run with this ``state``."""
@@ -42,6 +44,7 @@ class Accounting:
             return Outcome(traffic=traffic, failures=failures, events=events)
         trains = isinstance(order, SegmentOrder) and order.has_rounds
         reports = {node: one.report for node, one in answers.reports.items()}
+        self._disks.read(reports, self.roster.members)
         return Outcome(
             last=answers.last if trains else None,
             traffic=traffic,

@@ -7,17 +7,20 @@ from __future__ import annotations
 
 import errno
 import logging
+import shutil
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
 import pytest
 from flwr.clientapp import ClientApp
+from flwr.serverapp.strategy import FedAvg
 from safetensors import safe_open
 from safetensors.numpy import load_file, save_file
 from typer.testing import CliRunner
@@ -35,13 +38,15 @@ from common.apps import (
 from common.reference import dense
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.clients.cli.app import app as cli
+from flwr_gossip.clients.cli.flags import PeerOptions
 from flwr_gossip.clients.exchange.mean import MeanExchange
 from flwr_gossip.server_free.arrays.models import Model, content_digest
 from flwr_gossip.server_free.peers import late_models
+from flwr_gossip.server_free.peers.server import store
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.runs import saved_models
 from flwr_gossip.server_free.runs.saved_models import ModelInfo, list_models
-from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
+from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
 from flwr_gossip.strategies.strategy import Decentralized
 
 pytestmark = pytest.mark.usefixtures("whole_segments", "running_clock", "patient_probes")
@@ -230,7 +235,72 @@ def test_a_full_disk_is_a_warning(
     assert not result.failures
     assert result.evaluate_metrics_clientapp[ROUNDS]
     assert caplog.text.count("the final model could not be saved: ") == 5
-    assert "No space left on device" in caplog.text
+    for node in range(5):  # in the ServerApp's log
+        said = f"(partition-id {node}): the final model could not be saved there: No space left"
+        assert caplog.text.count(said) == 1
+
+
+@pytest.mark.slow
+def test_a_disk_that_is_nearly_full_is_a_warning_in_both_logs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def usage(folder: Path) -> SimpleNamespace:
+        return SimpleNamespace(free=900 if folder.name == "1" else 10**9)
+
+    monkeypatch.setattr(saved_models.shutil, "disk_usage", usage)
+    train_and_save(Gossip("ring"), tmp_path, 2)
+    assert len(saved(tmp_path)) == 2
+    said = "the disk for final models has only 900 B left"
+    assert caplog.text.count(said) == 2
+    assert f"node 1 (partition-id 1): {said}" in caplog.text
+
+
+@pytest.mark.parametrize("ordered", [False, True])
+@pytest.mark.slow
+def test_a_full_store_is_in_the_serverapps_log_once_and_only_while_it_is_full(
+    ordered: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def write(path: Path, *arguments: Any, **options: Any) -> None:
+        if is_full and path.is_relative_to(tmp_path / "1"):
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(store, "write_whole", write)
+    with ExitStack() as stack:
+        hosts = [stack.enter_context(PeerHost(store=store.Store(tmp_path / n))) for n in "01"]
+        for is_full in (True, False):
+            caplog.clear()
+            strategy = serverless(FedAvg()) if ordered else Gossip(rounds_per_message=2)
+            on_round = (lambda round, result: None) if ordered else None
+            play(strategy, quadratic_app(), 2, ROUNDS, grid=over_grpc(hosts), on_round=on_round)
+            hosts[1].mailbox.trainings.disk.flush()
+            lines = [line for line in caplog.messages if "cannot write to its store" in line]
+            assert [line.partition(":")[0] for line in lines] == is_full * [
+                "node 1 (partition-id 1)"
+            ]
+
+
+@pytest.mark.slow
+def test_with_default_options_each_site_saves_it_where_the_command_looks(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setenv("FLWR_HOME", str(tmp_path))
+    monkeypatch.setenv("FLWR_GOSSIP_RUNS", "")
+    monkeypatch.chdir(tmp_path)
+    caplog.set_level(logging.INFO, "flwr")
+    parent = tmp_path / "gossip" / "peers"
+    options = [PeerOptions("127.0.0.1:0"), PeerOptions("127.0.0.1:0", save_models="")]
+    with ExitStack() as stack:
+        stack.callback(shutil.rmtree, parent, ignore_errors=True)  # this ends the automatic peer
+        peers = ["auto", *(stack.enter_context(one.host()).local_address for one in options)]
+        grid = {"max_workers": 3, "node_config": lambda node: {"gossip-peer": peers[node]}}
+        result = play(Gossip("ring"), quadratic_app(), 3, 2, grid=grid)
+    found = list_models(tmp_path / "gossip" / "models")
+    assert sorted(path.stem[-6:] for path in found) == ["node-0", "node-1"]
+    shown = CliRunner().invoke(cli, ["models"]).output
+    for path, info in found.items():
+        assert info.digest == result.digest
+        assert f"saved the final model, digest {result.digest[:12]}: {path}" in caplog.text
+        assert str(path) in shown
 
 
 @pytest.mark.slow

@@ -1,6 +1,7 @@
 """The process of a peer for ``gossip-peer="auto"``; :mod:`..client.auto` starts it.
 
 Its key, its port and its models are kept in its folder, so a successor can take its place in a run.
+The final models of its runs go to a folder that outlasts it.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from pathlib import Path
 from ... import peers
 from ...errors import PeerError
 from ...files import FolderLock, delete_folder, write_whole
+from ...runs.saved_models import default_models_folder
 from ..addresses import HostPort, check_can_listen
 from ..client.auto import GATE, READY, is_running, stamp
 from .host import PeerHost
@@ -44,12 +46,14 @@ def main() -> None:
     # Flower deletes the packages of a run after each message, so nothing can be imported later.
     for module in pkgutil.walk_packages(peers.__path__, f"{peers.__name__}."):
         import_module(module.name)
+    import_module("safetensors.numpy")
     folder, stop = Path.cwd(), threading.Event()
     FolderLock(folder)  # until this process ends
     signal.signal(signal.SIGTERM, lambda *_: stop.set())
     allow_more_files()
     _delete_abandoned(folder.parent)
-    with PeerHost(_listen(folder), store=Store(folder / "store"), own_key=True) as host:
+    store, models = Store(folder / "store"), default_models_folder(folder.name)
+    with PeerHost(_listen(folder), store=store, save_models=models, own_key=True) as host:
         write_whole(folder / PORT, [host.address.rpartition(":")[2].encode()])
         write_whole(folder / READY, [f"{stamp()} {host.local_address}".encode()])
         log.info("peer ready: listen=%s local=%s", host.address, host.local_address)

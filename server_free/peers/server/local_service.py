@@ -127,9 +127,10 @@ class LocalService(LocalPeerServicer):
         gateway = ""
         if request.tickets:
             gateway = await self._tunnels.join(request.training, request.tickets, request.final)
+        info = replace(self._info(), failed_writes=self._trainings.disk.failed_writes)
         return pb.OpenReply(
             gateway=gateway,
-            peer=frames.to_description(self._info()),
+            peer=frames.to_description(info),
             max_bytes=self._mailbox.memory.max_bytes,
             known_missing=self._mailbox.known_missing(request.training, request.segment),
         )

@@ -1,0 +1,37 @@
+"""Tells the ServerApp's log of the sites whose disks are full."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+from ...server_free.messages import MAX_TEXT, Report
+from ...server_free.support.logs import brief, warn_once
+from .joining import Member
+
+_STORE = (
+    "its peer cannot write to its store, probably since the disk is full. The run goes on, but a "
+    "restart of that site would lose its models. Free some space there; its log names the folder"
+)
+
+
+@dataclass(slots=True)
+class DiskLog:
+    """Warns once for each site and kind of file."""
+
+    _before: dict[int, int] = field(default_factory=dict)  # node -> its peer's failed writes
+    _logged: set[str] = field(default_factory=set)
+
+    def read(self, reports: Mapping[int, Report], members: Sequence[Member]) -> None:
+        """Log what these reports say about their nodes' disks."""
+        for node, report in reports.items():
+            # A peer counts from its own start, so its first failures may be those of another run.
+            at_first, latest = report.failed_writes
+            if latest > min(at_first, self._before.get(node, at_first)):
+                self._warn(node, members[node], "store", _STORE)
+            self._before[node] = latest
+            if report.about_saving:
+                self._warn(node, members[node], "model", brief(report.about_saving, MAX_TEXT))
+
+    def _warn(self, node: int, member: Member, topic: str, text: str) -> None:
+        warn_once(self._logged, f"{topic} {node}", "node %d (%s): %s.", node, member.identity, text)
