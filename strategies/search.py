@@ -214,6 +214,9 @@ class TeleportationSearch(Decentralized):
 
     # --- one pass ---------------------------------------------------------------------------
 
+    def _why_not_resumable(self) -> str:
+        return "This run searches for the number of active nodes"
+
     def _evaluate_every(self, num_rounds: int) -> int:
         return self.settings.evaluate_every or num_rounds
 

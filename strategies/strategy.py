@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import replace
 from functools import cache, partial
 from logging import INFO, WARNING
@@ -19,6 +19,7 @@ from flwr.app import ArrayRecord, ConfigRecord
 from flwr.serverapp import Grid
 
 from ..server_free.algorithms import Algorithm, Tensors, check_algorithm
+from ..server_free.arrays.models import signature_bytes
 from ..server_free.arrays.weighting import SizeCheck
 from ..server_free.compression import Codec
 from ..server_free.errors import GossipError, PlanError
@@ -28,23 +29,27 @@ from ..server_free.plans import Plan
 from ..server_free.schedules import Chosen
 from ..server_free.simulation.baselines.timing import paused_timing
 from ..server_free.support.logs import log
+from ..server_free.support.tracebacks import is_of_project
 from ..server_free.support.validation import check_int
 from .live.grid import leasing
 from .loop.contract import SegmentStrategy
 from .loop.evaluating import EvaluateFn, evaluate_at_server
+from .loop.flower_stop import surviving_flwr_stop
 from .loop.segments import run_segments
 from .loop.start_arguments import OnRound, ShouldStop, StartArguments
 from .loop.startup import default_policy, open_run
 from .loop.stop_requests import stop_requests
 from .loop.training_run import TrainingRun
 from .nodes.roster import Roster
+from .own_state.keeper import OwnState
 from .planning.budgets import lacks_quorum
-from .records.checkpoint import open_checkpoint
+from .records.checkpoint import Checkpoint, open_checkpoint
 from .records.recording import Recording
 from .records.run_log import RunLog
 from .results import GossipResult
 from .run.initial import InitialModel
 from .settings import Options, Settings, check_arguments
+from .supervised.training import current_training
 from .trials.alone import compare
 from .trials.rehearsal import rehearse
 
@@ -62,6 +67,9 @@ class Decentralized(SegmentStrategy):
 
     _replaces_server = False
     """True if the strategy promises the numbers of one of Flower's."""
+
+    _of_run = ("_warnings", "_addressees", "_training")
+    """The attributes that a checkpoint does not take for the state of a subclass."""
 
     def __init__(self, **options: Unpack[Options]) -> None:
         super().__init__(Settings.of(options))
@@ -129,6 +137,8 @@ class Decentralized(SegmentStrategy):
             grid, initial_arrays, num_rounds, timeout, train_config, evaluate_config, *callbacks
         ) as arguments:
             result = self._finished_result(arguments)
+            if arguments.own_state:
+                arguments.own_state.begin()
             if result is None:
                 result = self._execute(arguments.roster(grid, self.settings), arguments)
         arguments.log.end(result, arguments.recording.written)
@@ -176,7 +186,8 @@ class Decentralized(SegmentStrategy):
             with (
                 paused_timing(grid),
                 closing(recording),
-                open_checkpoint(settings, recording.folder) as checkpoint,
+                self._checkpoint(grid, settings, recording) as checkpoint,
+                surviving_flwr_stop(grid),
                 leasing(grid),
             ):
                 model = initial
@@ -188,12 +199,21 @@ class Decentralized(SegmentStrategy):
                 self.summary()
                 run_log.start(model.shapes, every)
                 model.log_roles(settings)
+                train = ConfigRecord() if train_config is None else train_config
+                evaluate = ConfigRecord() if evaluate_config is None else evaluate_config
+                given: dict[str, object] = {
+                    "train_config": train,
+                    "evaluate_config": evaluate,
+                    "evaluate_fn": evaluate_fn,
+                    "should_stop": should_stop,
+                    "on_round": on_round,
+                }
                 yield StartArguments(
                     initial=initial,
                     num_rounds=num_rounds,
                     timeout_s=timeout,
-                    train=ConfigRecord() if train_config is None else train_config,
-                    evaluate=ConfigRecord() if evaluate_config is None else evaluate_config,
+                    train=train,
+                    evaluate=evaluate,
                     evaluate_every=every,
                     evaluate_fn=evaluate_fn,
                     should_stop=should_stop,
@@ -202,10 +222,38 @@ class Decentralized(SegmentStrategy):
                     log=run_log,
                     check_options=cache(partial(check_run, settings.changed(), *places)),
                     checkpoint=checkpoint,
+                    own_state=self._own_state(checkpoint, given, model) if checkpoint else None,
                 )
         except GossipError as error:
             # The message says what to do; our own frames would only bury the user's line.
             raise error.with_traceback(None) from None
+
+    def _checkpoint(
+        self, grid: Grid, settings: Settings, recording: Recording
+    ) -> AbstractContextManager[Checkpoint | None]:
+        """Open the checkpoint that the options ask for, or that of ``flwr-gossip run``."""
+        training = current_training()
+        if training is None:
+            return open_checkpoint(settings, recording.folder)
+        obstacle = self._why_not_resumable()
+        if getattr(grid, "network", None) or getattr(grid, "shared_peer", None):
+            obstacle = "This run has a simulated network or shards"
+        return training.checkpoint(settings, recording.folder, obstacle)
+
+    def _own_state(
+        self, checkpoint: Checkpoint, given: dict[str, object], model: InitialModel
+    ) -> OwnState:
+        """Return the state of a subclass, and of the functions that the user has given."""
+        functions = {
+            "train_metrics_aggr_fn": self.settings.train_metrics_aggr_fn,
+            "evaluate_metrics_aggr_fn": self.settings.evaluate_metrics_aggr_fn,
+        }
+        subclass = self if is_of_project(type(self)) else None
+        return OwnState(checkpoint, subclass, given | functions, signature_bytes(model.shapes))
+
+    def _why_not_resumable(self) -> str:
+        """Return why this strategy cannot go on from a checkpoint, as a clause; "" if it can."""
+        return ""
 
     def _follow(self, earlier: Plan) -> None:
         """Take what the user has left open from the plan of the run to resume."""
@@ -227,7 +275,10 @@ class Decentralized(SegmentStrategy):
         is_cut = state.plan.num_rounds == state.last
         is_spent = is_cut and lacks_quorum(live, state.result.without_budget)
         stop = arguments.should_stop if is_cut else None
-        if state.last < rounds and not is_spent and not (stop and stop(state.last, state.result)):
+        training = current_training()
+        has_returned = training is not None and training.has_returned(saved.folder)
+        is_over = state.last >= rounds or is_spent or has_returned
+        if not is_over and not (stop and stop(state.last, state.result)):
             return None
         log(INFO, "The run in %s was completed after round %d.", saved.folder, state.last)
         if self.settings.compare != "none":

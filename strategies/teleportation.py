@@ -108,6 +108,9 @@ class Teleportation(Decentralized):
         schedule = Teleport(num_nodes, num_nodes, seed=self.settings.seed)
         return replace(plan, topology=plan.algorithm.fit(topology), schedule=schedule)
 
+    def _why_not_resumable(self) -> str:
+        return self._search._why_not_resumable() if self._search else ""
+
     def _execute(self, roster: Roster, arguments: StartArguments) -> GossipResult:
         """Run the search if ``num_active`` is "auto", else the plan."""
         if self._search:

@@ -51,7 +51,13 @@ LONGEST_FIRST = (
 
 LANES = {
     **dict.fromkeys(
-        ["test_secure_deployment", "test_machines", "test_formulas", "test_dependencies"],
+        [
+            "test_secure_deployment",
+            "test_machines",
+            "test_formulas",
+            "test_dependencies",
+            "test_unattended",
+        ],
         "supernodes",
     ),
     **dict.fromkeys(["test_deployment", "test_sharded"], "simulation"),

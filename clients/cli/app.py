@@ -26,6 +26,7 @@ from .flags import TopologyOptions
 from .new import new_app
 from .peer import run_peer, run_supernode
 from .relay import run_relay
+from .run.command import run_app
 from .run_commands import make_report, remove_node, show_models, simulate_app, stop_run, watch_run
 
 MISUSE = 2
@@ -163,6 +164,7 @@ _add_command("new", new_app)
 _add_command("peer", run_peer)
 _add_command("supernode", run_supernode)
 _add_command("relay", run_relay)
+_add_command("run", run_app)
 _add_command("simulate", simulate_app)
 _add_command("convert", convert)
 _add_command("topology", topology)

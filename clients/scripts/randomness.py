@@ -45,6 +45,14 @@ from typing import Any
 
 import numpy as np
 
+from ...server_free.support.generators import (
+    bits_of,
+    generator_kinds,
+    global_generators,
+    is_torch_generator,
+    set_state,
+    state_of,
+)
 from ..noise import cuda_seeds
 
 SECRET_BYTES = 32
@@ -258,19 +266,12 @@ def _by_digest(generators: Iterable[Any]) -> dict[str, Any]:
     return found
 
 
-def global_generators() -> dict[str, Any]:
-    """Return the global generators of the libraries that are imported, by name."""
-    found = {"random": vars(random)["_inst"], "numpy": vars(np.random.mtrand)["_rand"]}
-    torch = getattr(sys.modules.get("torch"), "default_generator", None)
-    return found if torch is None else found | {"torch": torch}
-
-
 def generators_in(roots: Iterable[Any], modules: Mapping[str, ModuleType]) -> list[Any]:
     """Return the generator objects that ``roots`` and the script's ``modules`` refer to.
 
     Call it in the script's thread: Keras has a global generator for each thread.
     """
-    kinds = _kinds()
+    kinds = generator_kinds()
     libraries = [module for name, module in list(sys.modules.items()) if name not in modules]
     seen = {id(part) for module in libraries for part in (module, *gc.get_referents(module))}
     seen.update(map(id, global_generators().values()))
@@ -295,48 +296,6 @@ def generators_in(roots: Iterable[Any], modules: Mapping[str, ModuleType]) -> li
     return found
 
 
-def _kinds() -> tuple[type, ...]:
-    """Return the classes of generators, of the libraries that are imported."""
-    places = [
-        ("random", "Random"),
-        ("numpy.random", "RandomState"),
-        ("numpy.random", "Generator"),
-        ("numpy.random", "BitGenerator"),
-        ("torch", "Generator"),
-        ("tensorflow.python.ops.stateful_random_ops", "Generator"),
-        ("keras.src.random.seed_generator", "SeedGenerator"),
-    ]
-    kinds = (getattr(sys.modules.get(module), name, None) for module, name in places)
-    return tuple(kind for kind in kinds if isinstance(kind, type))
-
-
-def state_of(generator: Any) -> Any:
-    """Return a generator's state, which consists of numbers, text and arrays."""
-    if isinstance(generator, random.Random):
-        return generator.getstate()
-    if isinstance(generator, np.random.RandomState):
-        return generator.get_state(legacy=False)
-    if isinstance(generator, np.random.Generator | np.random.BitGenerator):
-        return _bits_of(generator).state
-    if _is_torch(generator):
-        return generator.get_state().numpy()
-    return generator.state.numpy()  # TensorFlow and Keras have it in a variable
-
-
-def set_state(generator: Any, state: Any) -> None:
-    """Give a generator a result of :func:`state_of`, in which lists may replace sequences."""
-    if isinstance(generator, random.Random):
-        generator.setstate((state[0], tuple(state[1]), state[2]))
-    elif isinstance(generator, np.random.RandomState):
-        generator.set_state(state)
-    elif isinstance(generator, np.random.Generator | np.random.BitGenerator):
-        _bits_of(generator).state = state
-    elif _is_torch(generator):
-        generator.set_state(sys.modules["torch"].from_numpy(np.array(state, np.uint8)))
-    else:
-        generator.state.assign(np.array(state, state_of(generator).dtype))
-
-
 def reseed(generator: Any, secret: bytes) -> None:
     """Seed a generator with as many bits of ``secret`` as its state can hold."""
     number = int.from_bytes(hashlib.sha256(secret).digest())
@@ -346,9 +305,9 @@ def reseed(generator: Any, secret: bytes) -> None:
         bits = getattr(np.random, state_of(generator)["bit_generator"])
         generator.set_state(bits(number).state)
     elif isinstance(generator, np.random.Generator | np.random.BitGenerator):
-        bits = _bits_of(generator)
+        bits = bits_of(generator)
         bits.state = type(bits)(number).state
-    elif _is_torch(generator):
+    elif is_torch_generator(generator):
         generator.manual_seed(_short_seed(secret))
         state = state_of(generator)
         if len(state) == _TORCH_BYTES:  # on the CPU, manual_seed uses only 32 bits of a seed
@@ -369,11 +328,3 @@ def digest_of(generator: Any) -> str:
 def _short_seed(secret: bytes) -> int:
     """Return a seed for PyTorch, too large to be taken for one that a person has chosen."""
     return 2**62 + int.from_bytes(hashlib.sha256(b"short" + secret).digest()) % 2**62
-
-
-def _bits_of(generator: np.random.Generator | np.random.BitGenerator) -> Any:
-    return generator.bit_generator if isinstance(generator, np.random.Generator) else generator
-
-
-def _is_torch(generator: Any) -> bool:
-    return isinstance(generator, getattr(sys.modules.get("torch"), "Generator", ()))

@@ -23,7 +23,8 @@ texts and mods, ``clients/user/adapters.py`` knows the records of ``client_fn``,
 
 from __future__ import annotations
 
-from .bundles import app_files, bundled_names
+from .bundles import app_files, build_bundle, bundled_names, files_in
+from .endings import is_exit_of_flower, is_flowers_handler, is_from_superlink, is_refusal
 from .error_replies import ErrorCode, unavailable
 from .grids import announced_replies, empty_run, is_simulation, set_message_id, set_task_identity
 from .lookup import find_function, is_flowers, missing, warn_missing
@@ -67,17 +68,23 @@ __all__ = [
     "after_fit",
     "announced_replies",
     "app_files",
+    "build_bundle",
     "bundled_names",
     "content_bytes",
     "content_of",
     "empty_run",
+    "files_in",
     "find_function",
     "find_placement",
     "flatten_dict",
     "from_record",
+    "is_exit_of_flower",
     "is_flowers",
+    "is_flowers_handler",
+    "is_from_superlink",
     "is_old",
     "is_protocol_step",
+    "is_refusal",
     "is_serving",
     "is_simulation",
     "lost_old_loop",

@@ -18,11 +18,22 @@ def app_files(folder: Path) -> dict[str, Path]:
     return dict(require("collect_files", _FEATURE)(folder.resolve()))
 
 
-def bundled_names(files: Mapping[str, Path | bytes]) -> list[str]:
-    """Build a bundle, and return the names of its files; raise ``ValueError`` if Flower refuses."""
+def build_bundle(files: Mapping[str, Path | bytes]) -> bytes:
+    """Return the bundle that Flower makes of these files; raise ``ValueError`` if it refuses."""
     build = require("build_fab_from_files", _FEATURE)
     # pathspec warns of Flower's use of it, once for each pattern.
     with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
-        content, _ = build(files)
-    names = zipfile.ZipFile(io.BytesIO(content)).namelist()
-    return sorted(name for name in names if not name.startswith(".info/"))
+        content: bytes = build(files)[0]
+    return content
+
+
+def files_in(bundle: bytes) -> dict[str, bytes]:
+    """Return the app's files in a bundle, by their names."""
+    with zipfile.ZipFile(io.BytesIO(bundle)) as archive:
+        names = [name for name in archive.namelist() if not name.startswith(".info/")]
+        return {name: archive.read(name) for name in names}
+
+
+def bundled_names(files: Mapping[str, Path | bytes]) -> list[str]:
+    """Build a bundle, and return the names of its files; raise ``ValueError`` if Flower refuses."""
+    return sorted(files_in(build_bundle(files)))

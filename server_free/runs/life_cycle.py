@@ -46,6 +46,8 @@ def end_row(round: int, seconds: float, error: BaseException | str | None, **mor
     """Return the last row of a run, which has failed if there is an ``error``."""
     if error is None:
         return EndRow(round, seconds, "finished", **more)
+    if isinstance(error, SystemExit) and not error.code:  # Flower's answer to a signal
+        error = "the ServerApp was told to exit, as when its run is stopped or its SuperLink ends"
     reason = error if isinstance(error, str) else one_line(error)
     return EndRow(round, seconds, "failed", reason, **more)
 

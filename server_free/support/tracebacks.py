@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import sys
 import sysconfig
 import traceback
 from pathlib import Path
+from types import FunctionType, ModuleType
 
 from ..errors import one_line
 
@@ -28,6 +30,19 @@ def is_from_user_code(error: BaseException) -> bool:
         if not is_library and not file.startswith("<"):  # such as "<frozen os>"
             return True
     return False
+
+
+def is_of_project(thing: type | FunctionType | ModuleType) -> bool:
+    """Return True for a class, function or module that is in a file of the user."""
+    name = thing.__name__ if isinstance(thing, ModuleType) else thing.__module__
+    if isinstance(thing, FunctionType):  # a decorator may have given it another module's name
+        name = str(thing.__globals__.get("__name__"))
+        file = thing.__code__.co_filename
+    else:
+        file = getattr(sys.modules.get(name), "__file__", None) or ""
+    if name.partition(".")[0] in _FRAMEWORKS or any(part in file for part in _LIBRARIES):
+        return False
+    return name == "__main__" or (bool(file) and not file.startswith("<"))
 
 
 def with_place(error: BaseException) -> str:

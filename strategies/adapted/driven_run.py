@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
-from logging import INFO
+from logging import INFO, WARNING
 from typing import Any
 from unittest.mock import patch
 
@@ -23,8 +23,10 @@ from ..loop.stop_requests import stop_requests
 from ..loop.training_run import TrainingRun
 from ..results import GossipResult
 from ..run.outcome import Outcome
+from .arrays.deferred import content_in
 from .arrays.stand_ins import Method, own_methods, sealed_arrays_in_flower
 from .facade import Serverless
+from .kept_models import KeptModels
 from .ordered.ordered_rounds import OrderedRounds
 from .planned_rounds import PlannedRounds, policy_for
 from .refusals import Refusals
@@ -73,6 +75,7 @@ class DrivenRun:
         self._stack.enter_context(self._run_stack)
         if finished := strategy._finished_result(arguments):
             self.result = finished
+            self._begin_own_state(lambda: content_in(finished.arrays, traits.is_old))
             return
         roster = arguments.roster(grid, strategy.settings, traits.least_nodes)
         if strategy.settings.rehearsal:
@@ -94,10 +97,21 @@ class DrivenRun:
             strategy, run, arguments, policy, lambda _: self.rounds.finish(), is_stop_requested
         )
         if is_ordered:
-            self.rounds = OrderedRounds(strategy, loop, self.refusals, initial)
+            ordered = self.rounds = OrderedRounds(strategy, loop, self.refusals, initial)
+            self._begin_own_state(lambda: ordered.held)
         else:
             self.rounds = PlannedRounds(strategy, loop, self.refusals)
+            self._begin_own_state(lambda: None)
         self.is_open = True
+
+    def _begin_own_state(self, current: Callable[[], Any]) -> None:
+        """Restore what the project's code has remembered, before any of it runs again."""
+        if self.arguments.own_state is None:
+            return
+        self.arguments.own_state.begin(KeptModels(current))
+        if self.arguments.saved and self.strategy.traits.setting.has_own_server:
+            text = "The checkpoint lacks the state of the app's own Server or ClientManager."
+            log(WARNING, "%s", text)
 
     @contextmanager
     def guarded(self) -> Iterator[None]:
@@ -181,8 +195,9 @@ class DrivenRun:
         It is a round of its own, so anything that goes by the number of a round rules it out.
         """
         settings, arguments = self.strategy.settings, self.arguments
+        obstacle = f"{self.strategy.traits.name} trains more than once in a round"
         given = {
-            "checkpoint": self.run.checkpoint,
+            "checkpoint": not self.run.does_without_checkpoint(obstacle),
             "evaluate_every": (settings.evaluate_every or 1) > 1,
             "should_stop": arguments.should_stop,
             "on_round": arguments.on_round,

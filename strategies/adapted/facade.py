@@ -13,6 +13,7 @@ from flwr.app import Message, RecordDict
 from ...server_free.algorithms import DSGD
 from ...server_free.algorithms.server_optimizers import FedAdagrad
 from ...server_free.arrays.layouts import DROP
+from ...server_free.arrays.models import signature_bytes
 from ...server_free.arrays.weighting import EQUAL, EXAMPLES
 from ...server_free.compression import Codec
 from ...server_free.compression.codec import AUTO
@@ -24,6 +25,9 @@ from ...server_free.schedules import Chosen
 from ...server_free.support.logs import log
 from ...server_free.topologies import Topology, from_spec
 from ..gossip import Gossip
+from ..own_state.keeper import OwnState
+from ..records.checkpoint import Checkpoint
+from ..run.initial import InitialModel
 from ..settings import Options, Settings
 from ..strategy import Decentralized
 from ..teleportation import Teleportation
@@ -183,6 +187,15 @@ class Serverless(Decentralized):
 
     def _evaluate_every(self, num_rounds: int) -> int:
         return self.settings.evaluate_every or 1
+
+    def _own_state(
+        self, checkpoint: Checkpoint, given: dict[str, object], model: InitialModel
+    ) -> OwnState:
+        return OwnState(checkpoint, self.traits.strategy, given, signature_bytes(model.shapes))
+
+    def _why_not_resumable(self) -> str:
+        has_own = "start" in self.traits.overridden
+        return f"{self.traits.name} has a start of its own" if has_own else ""
 
     def _follow(self, earlier: Plan) -> None:
         self._earlier = earlier

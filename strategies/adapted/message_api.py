@@ -68,7 +68,10 @@ class MessageApiStrategy(Facade):
             start["evaluate_fn"] = None  # only the strategy's own start knows how to call it
         if isinstance(strategy, FedProx):  # for a rehearsal and for training alone
             mu = {"proximal-mu": strategy.proximal_mu}
-            start["train_config"] = ConfigRecord({**(given.get("train_config") or {}), **mu})
+            # Not a copy: the checkpoint has what the strategy changes in it.
+            config = given.get("train_config")
+            start["train_config"] = ConfigRecord() if config is None else config
+            start["train_config"].update(mu)
         grid = StrategyGrid(driven, real)
         swaps: dict[int, object] = {id(real): grid}
         if evaluate_fn:
@@ -304,6 +307,12 @@ def _start(
 ) -> Result:
     """Run Flower's own loop for the strategy."""
     given = dict(zip(_START, args, strict=False)) | kwargs
+    if driven.run.checkpoint:  # Flower's loop would make records that it does not have
+        ours = {
+            "train_config": driven.arguments.train,
+            "evaluate_config": driven.arguments.evaluate,
+        }
+        given |= {name: one for name, one in ours.items() if given.get(name) is None}
     grid.begin_loop()
     num_rounds = given.get("num_rounds", signature(original).parameters["num_rounds"].default)
     driven.reach(grid.round_of(num_rounds))

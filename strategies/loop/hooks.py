@@ -83,7 +83,8 @@ class Hooks:
         elif names:
             self._warn(f"%s overrides {' and '.join(names)}. {_OLD_ARRAYS}")
         hooks = " or ".join(names)
-        if names and spec.resumed:
+        own_state = self.arguments.own_state
+        if names and spec.resumed and not (own_state and own_state.is_restored):
             self._warn(
                 f"%s gets no call of {hooks} for the rounds before the checkpoint. If it changes "
                 "the config step by step, compute the values from server_round instead."

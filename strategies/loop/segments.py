@@ -168,6 +168,8 @@ class SegmentLoop:
         self._complete_rounds(state.last, self.arguments.on_round)
         planned = state.plan.live_in(state.last) or range(state.plan.num_nodes)
         is_stored = not run.checkpoint or run.runtime.has_stored_models(run.spec.timeout_s)
+        if is_stored and run.checkpoint and self.arguments.own_state:
+            is_stored = self.arguments.own_state.save(state.last)
         end = SegmentEnd(
             absent=tuple(node for node in planned if node not in run.roster.live),
             num_live=len(run.roster.live),

@@ -12,6 +12,7 @@ from flwr.serverapp.strategy import Result
 from ..nodes.connections import Connections
 from ..nodes.joining import assemble
 from ..nodes.roster import Roster
+from ..own_state.keeper import OwnState
 from ..records.checkpoint import Checkpoint
 from ..records.recording import Recording
 from ..records.run_log import RunLog
@@ -48,6 +49,8 @@ class StartArguments:
     log: RunLog
     check_options: Callable[..., object]
     checkpoint: Checkpoint | None = None
+    own_state: OwnState | None = None
+    """What the user's code remembers between rounds, if there is a checkpoint."""
     warned: set[str] = field(default_factory=set)
     given_timeout_s: float | None = None
     """The user's ``timeout``, for messages, if ``timeout_s`` is another one."""

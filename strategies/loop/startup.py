@@ -32,6 +32,7 @@ from ..runtimes.runtime import Runtime
 from ..runtimes.selection import open_runtime
 from ..runtimes.simulated_time import ClockOptions
 from ..settings import Settings
+from ..supervised.progress import ProgressLog
 from .accounting import Accounting, without_reason
 from .carrier import MessageCarrier
 from .contract import SegmentStrategy, overrides
@@ -143,7 +144,7 @@ def open_run(
                 records=[
                     arguments.log,
                     recorder,
-                    *([checkpoint] if checkpoint else ()),
+                    *([checkpoint, ProgressLog(checkpoint)] if checkpoint else ()),
                     *kind.records,
                 ],
                 checkpoint=checkpoint,

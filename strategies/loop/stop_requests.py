@@ -1,4 +1,4 @@
-"""Notices that the user asks to end a run: by Ctrl-C, or with ``flwr-gossip stop``.
+"""Notices that the user asks to end a run: by Ctrl-C, ``flwr-gossip stop`` or ``flwr stop``.
 
 To end a segment early, the ServerApp calls the peers, directly or through the relay. It holds the
 clients for a moment, asks how far they are, and ends the segment with the first round that nobody
@@ -13,13 +13,15 @@ import os
 import signal
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from logging import WARNING
 from pathlib import Path
 
 from ...server_free.runs.reader import STOP
 from ...server_free.support.logs import log
 from ..runtimes.runtime import Runtime
+from ..supervised.training import current_training
+from .flower_stop import FlowerStop
 
 
 @contextmanager
@@ -49,10 +51,33 @@ def stop_requests(runtime: Runtime, folders: Sequence[Path]) -> Iterator[Callabl
     if in_process and is_main and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
         signal.signal(signal.SIGINT, on_ctrl_c)
     try:
-        yield lambda: is_pressed or (file is not None and file.exists())
+        with _from_outside(runtime) as is_requested:
+            yield lambda: is_pressed or (file is not None and file.exists()) or is_requested()
     finally:
         if signal.getsignal(signal.SIGINT) is on_ctrl_c:
             signal.signal(signal.SIGINT, signal.default_int_handler)
         if file:
             with suppress(OSError):  # usually there is none
                 file.unlink()
+
+
+@contextmanager
+def _from_outside(runtime: Runtime) -> Iterator[Callable[[], bool]]:
+    """Yield a function that is True after ``flwr stop``, or Ctrl-C at ``flwr-gossip run``."""
+    handler = signal.getsignal(signal.SIGINT)
+    flower = handler if isinstance(handler, FlowerStop) and runtime.deployed else None
+    training = current_training()
+
+    def is_requested() -> bool:
+        if flower and flower.is_requested:
+            return True
+        return training is not None and training.is_stop_requested()
+
+    with ExitStack() as stack:
+        if flower:
+            stack.enter_context(flower.armed(lambda: runtime.all_live))
+        if training:
+            stack.enter_context(training.stoppable())
+        yield is_requested
+    if flower and flower.is_requested and training:
+        training.revoke()

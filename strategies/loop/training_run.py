@@ -24,6 +24,7 @@ from ..run.order import Order, SegmentOrder, Task, UserRecords
 from ..run.outcome import Outcome, RunObserver, ServedModel
 from ..run.spec import Reshaped, RunSpec, new_training_id
 from ..run.state import RunState
+from ..supervised.training import current_training
 from .accounting import Accounting
 from .carrier import Briefing, MessageCarrier
 from .collected import Collected
@@ -156,6 +157,14 @@ class TrainingRun:
     def go_on_as(self, spec: RunSpec) -> None:
         """Take another number, key or adopted round, before this run has trained."""
         self.spec = spec
+
+    def does_without_checkpoint(self, obstacle: str) -> bool:
+        """Give up a checkpoint that only ``flwr-gossip run`` wants; return whether none is left."""
+        checkpoint, training = self.checkpoint, current_training()
+        if checkpoint and training and training.gives_up(checkpoint, obstacle):
+            self.records = [one for one in self.records if one is not checkpoint]
+            self.checkpoint = None
+        return self.checkpoint is None
 
     def _is_outdated(self, underway: Underway) -> bool:
         """Look for new nodes, and return whether the rest of a segment needs another order.

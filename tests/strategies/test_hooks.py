@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import shutil
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
@@ -316,8 +317,10 @@ def test_rounds_without_a_hook_are_named_once(
         return getattr(Gossip, hook)(self, server_round, *arguments)
 
     own = type("Own", (Gossip,), {hook: note})
-    play(own(checkpoint=tmp_path), quadratic_app(), NODES, 2)
+    play(own(checkpoint=tmp_path), quadratic_app(), NODES, 1)
+    play(own(resume=tmp_path), quadratic_app(), NODES, 2)
     assert "gets no call" not in caplog.text
+    shutil.rmtree(tmp_path / "state")  # as in the checkpoint of an earlier release
     play(own(resume=tmp_path), quadratic_app(), NODES, 4)
     play(own(compare="alone"), quadratic_app(), NODES, 2)
     assert called == [1, 2, 3, 4, 1, 2]

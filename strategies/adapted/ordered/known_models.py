@@ -33,11 +33,13 @@ class KnownModels:
         could not know them, so this needs a run without a checkpoint.
         """
         run = self.store.run
-        if self.store.last.round or run.checkpoint:
+        if self.store.last.round:
             return
         try:
             self.ref_of(content)
         except ModelError:
+            if not run.does_without_checkpoint(f"{self.store.name} sends further arrays"):
+                return
             run.begin_with(InitialModel.of(record_of(content), run.spec.settings, True))
             self.store.forget_places()
             self._initial = self._new_initial()

@@ -78,6 +78,11 @@ class OrderedRounds:
         """The rounds after which the ServerApp has got a model."""
         return self._store.fetched
 
+    @property
+    def held(self) -> Any:
+        """The content with which the loop goes on."""
+        return self._held.model
+
     def train(self, round: int, sent: Sequence[Sent], timeout_s: float) -> list[Reply | None]:
         """Let exactly these nodes train, each as often as it was asked."""
         run, store = self._run, self._store

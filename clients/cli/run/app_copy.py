@@ -1,0 +1,86 @@
+"""The copy of an app that is submitted: its bundle, and a file that wraps its ServerApp."""
+
+from __future__ import annotations
+
+import hashlib
+import tomllib
+from dataclasses import dataclass
+from pathlib import Path
+
+import tomlkit
+
+from ....server_free.errors import PlanError
+from ....server_free.flower_internals import app_files, build_bundle, files_in
+
+PROJECT = "pyproject.toml"
+_MODULE = "flwr_gossip_run"
+
+_WRAPPER = '''"""Added by flwr-gossip run: it gives the runs of the ServerApp a checkpoint."""
+
+try:
+    from flwr_gossip.strategies.supervised.server_app import supervised
+except ModuleNotFoundError as error:
+    raise ImportError(
+        f"flwr-gossip run needs flwr-gossip 0.9 or newer where the ServerApp runs: {{error}}. "
+        "Install it there or add it to the app's dependencies, or use flwr run."
+    ) from error
+
+app = supervised({reference!r}, training={training!r})
+'''
+
+
+@dataclass(frozen=True, slots=True)
+class App:
+    """The files that ``flwr run`` would send, by their names in the bundle.
+
+    Flower's own builder chooses them, so data, links and ignored files stay out in the same way.
+    """
+
+    files: dict[str, bytes]
+
+    @staticmethod
+    def read(folder: Path) -> App:
+        """Return the app in a folder; raises ``PlanError`` if Flower refuses it."""
+        if not (folder / PROJECT).is_file():
+            raise PlanError(f"{folder} has no {PROJECT}. Give the folder of a Flower app.")
+        try:
+            files = files_in(build_bundle(app_files(folder)))
+        except ValueError as error:
+            raise PlanError(f"Flower cannot bundle the app in {folder}: {error}") from None
+        if f"{_MODULE}.py" in files:
+            raise PlanError(f"the app has a file {_MODULE}.py, but its copy needs that name.")
+        return App(files)
+
+    @property
+    def digest(self) -> str:
+        """A hash of all names and contents."""
+        digests = [(name, hashlib.sha256(one).digest()) for name, one in sorted(self.files.items())]
+        return hashlib.sha256(repr(digests).encode()).hexdigest()
+
+    @property
+    def uses_plugin(self) -> bool:
+        """False if no code mentions this package. That is only a hint: a library may use it."""
+        return any(
+            b"flwr_gossip" in code for name, code in self.files.items() if name[-3:] == ".py"
+        )
+
+    def write_copy(self, folder: Path, training: str) -> str:
+        """Write the copy for a training, and return the hash of its bundle.
+
+        No other training has that hash, so it tells which runs of a SuperLink are this one's.
+        """
+        project = tomllib.loads(self.files[PROJECT].decode())
+        table = project["tool"]["flwr"]["app"]
+        # They have been applied, and Flower refuses a pattern that matches no file.
+        table.pop("fab-include", None)
+        table.pop("fab-exclude", None)
+        reference = table["components"]["serverapp"]
+        table["components"]["serverapp"] = f"{_MODULE}:app"
+        files = self.files | {
+            PROJECT: tomlkit.dumps(project).encode(),
+            f"{_MODULE}.py": _WRAPPER.format(reference=reference, training=training).encode(),
+        }
+        for name, content in files.items():
+            (folder / name).parent.mkdir(parents=True, exist_ok=True)
+            (folder / name).write_bytes(content)
+        return hashlib.sha256(build_bundle(files)).hexdigest()

@@ -1,0 +1,206 @@
+"""The arguments, signals and exit codes of ``flwr-gossip run``."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+import signal
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
+from enum import StrEnum
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, TextIO
+
+import typer
+
+from ....server_free.errors import PlanError
+from ....server_free.files import TemporaryFolder, read_text
+from ....server_free.support.logs import printable
+
+if TYPE_CHECKING:
+    from .submission import SubmissionFile
+    from .supervisor import Supervisor
+
+_COLOUR = re.compile(r"\x1b\[[0-9;]*m")
+_SIGNALLED = 128
+
+
+class Format(StrEnum):
+    """The values of ``--format``."""
+
+    DEFAULT = "default"
+    JSON = "json"
+
+
+class _Terminated(BaseException):
+    """Raised for a signal that ends the command, but not the training."""
+
+
+def run_app(
+    app: Annotated[str, typer.Argument(metavar="[APP]")] = ".",
+    superlink: Annotated[str, typer.Argument(metavar="[SUPERLINK]", show_default=False)] = "",
+    run_config: Annotated[
+        list[str] | None,
+        typer.Option("--run-config", "-c", help="Pairs such as 'rounds=3 lr=0.1', or a TOML file."),
+    ] = None,
+    federation: Annotated[str | None, typer.Option(help="As for flwr run.")] = None,
+    federation_config: Annotated[list[str] | None, typer.Option(help="As for flwr run.")] = None,
+    stream: Annotated[
+        bool, typer.Option("--stream", help="Accepted as by flwr run; the log is always shown.")
+    ] = False,
+    output_format: Annotated[
+        Format,
+        typer.Option(
+            "--format",
+            case_sensitive=False,
+            help="With json, print the outcome; logs go to stderr.",
+        ),
+    ] = Format.DEFAULT,
+) -> int:
+    """Run an app as flwr run does, and resume it if its ServerApp or SuperLink dies.
+
+    APP is the app's folder, and SUPERLINK the name of a connection in Flower's configuration. The
+    app needs no change: its runs get a checkpoint, which is deleted when they have finished.
+
+    Ctrl-C stops the training and keeps the model. After SIGTERM or a reboot, the same command
+    continues the training, unless the app's files or the options have changed.
+
+    The exit code is 0 if the run was completed or stopped with its model, and 1 if it has failed.
+    """
+    from .app_copy import App
+    from .flwr_cli import Flwr
+    from .submission import Request, open_submission
+    from .supervisor import Job, Supervisor, Terminal
+
+    if app.startswith("@"):
+        raise PlanError(f"{app} is not on this machine. Download it first: flwr new {app}")
+    folder = Path(app).expanduser().resolve()
+    files = App.read(folder)
+    if not files.uses_plugin:
+        _say("No file of the app mentions flwr_gossip. Only its strategies get a checkpoint.")
+    is_json = output_format is Format.JSON
+    with closing(TemporaryFolder(prefix="flwr-gossip-run-")) as temporary:
+        given = {"--run-config": run_config, "--federation-config": federation_config}
+        options = [f"--federation={federation}"] if federation else []
+        described: list[object] = [federation]
+        for flag, texts in given.items():
+            own, values = _fixed(flag, texts or (), temporary.path)
+            options += own
+            described.append(values)
+        digest = hashlib.sha256(json.dumps(described, sort_keys=True).encode()).hexdigest()
+        request = Request(str(folder), superlink, files.digest, digest)
+        with open_submission(request) as record, _signals() as interrupts:
+            _introduce(record)
+            copy = temporary.path / "app"
+            job = Job(copy, files.write_copy(copy, record.content.training), options)
+            show = partial(_show, sys.stderr if is_json else sys.stdout)
+            supervisor = Supervisor(Flwr(superlink), job, record, Terminal(show, _say, interrupts))
+            status, code = _outcome(supervisor)
+    if is_json:
+        print(json.dumps({"success": code == 0, "run-id": supervisor.run_id, "status": status}))
+    return code
+
+
+def _fixed(flag: str, texts: Sequence[str], folder: Path) -> tuple[list[str], dict[str, object]]:
+    """Return an option for ``flwr run`` and its values. A file is copied, since it may change."""
+    import tomllib
+
+    from ....server_free.flower_internals import flatten_dict, parse_config_args
+
+    try:
+        if len(texts) != 1 or not texts[0].endswith(".toml"):
+            return [f"{flag}={text}" for text in texts], {**parse_config_args(texts)}
+        content = read_text(Path(texts[0]).expanduser())
+        values = flatten_dict(tomllib.loads(content))
+    except ValueError as error:
+        raise PlanError(f"{flag}: {error}") from None
+    copy = folder / f"{flag.lstrip('-')}.toml"
+    copy.write_text(content, encoding="utf-8")
+    return [f"{flag}={copy}"], {**values}
+
+
+def _introduce(record: SubmissionFile) -> None:
+    """Say which training this is, and name those that it might be mistaken for."""
+    own = record.content
+    if not record.is_new:
+        _say(f"Continuing the unfinished training {own.training} of {own.began}.")
+        return
+    for other in sorted(record.others(), key=lambda one: one.began)[-3:]:
+        differences = {
+            "other files": other.request.files != own.request.files,
+            "another run config or federation": other.request.options != own.request.options,
+            "another SuperLink": other.request.connection != own.request.connection,
+        }
+        cause = " and ".join(name for name, differs in differences.items() if differs)
+        live = f" Its run {other.run_id} may still be at work." if other.run_id else ""
+        _say(
+            f"This is a new training. The unfinished one of {other.began} has {cause}, so it is "
+            f"not continued. Its checkpoints stay in gossip/trainings/{other.training} in the "
+            f"ServerApp's Flower home.{live}"
+        )
+
+
+def _outcome(supervisor: Supervisor) -> tuple[str, int]:
+    """Supervise the training; say how it has ended, and return that with the exit code."""
+    from .supervisor import AGAIN, GaveUp
+
+    try:
+        ending = supervisor.supervise()
+    except GaveUp as error:
+        _say(f"Giving up: {error}")
+        return "failed", 1
+    except KeyboardInterrupt:
+        _say("Left without waiting for the end of the run. The same command tells how it ended.")
+        return "left", _SIGNALLED + signal.SIGINT
+    except _Terminated as ended:
+        _say(f"Ended by a signal; the run is left alone. {AGAIN}")
+        return "left", _SIGNALLED + ended.args[0]
+    if ending.kind == "failed":
+        _say(f"Run {supervisor.run_id} has failed, and is not submitted again: {ending.reason}")
+        return "failed", 1
+    if ending.kind == "aborted":
+        _say(f"The training was stopped without a final model. {AGAIN}")
+        return "aborted", _SIGNALLED + signal.SIGINT
+    where = " Look for its model in the run's folder." if ending.kind == "stopped" else ""
+    _say(f"Run {supervisor.run_id} was {ending.kind}.{where}")
+    return ending.kind, 0
+
+
+@contextmanager
+def _signals() -> Iterator[Callable[[], int]]:
+    """Count Ctrl-C, and leave the block at SIGTERM and SIGHUP.
+
+    These two mean that the machine shuts down or the terminal is gone. The training must outlive
+    both, so they do not stop it.
+    """
+    pressed: list[int] = []
+
+    def terminate(number: int, _: object) -> None:
+        raise _Terminated(number)
+
+    handlers = {
+        signal.SIGINT: lambda number, _: pressed.append(number),
+        signal.SIGTERM: terminate,
+        signal.SIGHUP: terminate,
+    }
+    if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # under nohup
+        del handlers[signal.SIGHUP]
+    before = {number: signal.signal(number, one) for number, one in handlers.items()}
+    try:
+        yield lambda: len(pressed)
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)
+
+
+def _show(file: TextIO, line: str) -> None:
+    with suppress(OSError):  # a closed terminal or pipe must not end the supervision
+        print(printable(_COLOUR.sub("", line), "\t"), file=file, flush=True)
+
+
+def _say(text: str) -> None:
+    for line in f"flwr-gossip run: {text}".splitlines():
+        _show(sys.stderr, line)

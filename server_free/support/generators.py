@@ -1,0 +1,68 @@
+"""Reads and sets the state of the random generators that a project's code may use."""
+
+from __future__ import annotations
+
+import random
+import sys
+from typing import Any
+
+import numpy as np
+
+
+def global_generators() -> dict[str, Any]:
+    """Return the global generators of the libraries that are imported, by name."""
+    found = {"random": vars(random)["_inst"], "numpy": vars(np.random.mtrand)["_rand"]}
+    torch = getattr(sys.modules.get("torch"), "default_generator", None)
+    return found if torch is None else found | {"torch": torch}
+
+
+def generator_kinds() -> tuple[type, ...]:
+    """Return the classes of generators, of the libraries that are imported."""
+    places = [
+        ("random", "Random"),
+        ("numpy.random", "RandomState"),
+        ("numpy.random", "Generator"),
+        ("numpy.random", "BitGenerator"),
+        ("torch", "Generator"),
+        ("tensorflow.python.ops.stateful_random_ops", "Generator"),
+        ("keras.src.random.seed_generator", "SeedGenerator"),
+    ]
+    kinds = (getattr(sys.modules.get(module), name, None) for module, name in places)
+    return tuple(kind for kind in kinds if isinstance(kind, type))
+
+
+def state_of(generator: Any) -> Any:
+    """Return a generator's state, which consists of numbers, text and arrays."""
+    if isinstance(generator, random.Random):
+        return generator.getstate()
+    if isinstance(generator, np.random.RandomState):
+        return generator.get_state(legacy=False)
+    if isinstance(generator, np.random.Generator | np.random.BitGenerator):
+        return bits_of(generator).state
+    if is_torch_generator(generator):
+        return generator.get_state().numpy()
+    return generator.state.numpy()  # TensorFlow and Keras have it in a variable
+
+
+def set_state(generator: Any, state: Any) -> None:
+    """Give a generator a result of :func:`state_of`, in which lists may replace sequences."""
+    if isinstance(generator, random.Random):
+        generator.setstate((state[0], tuple(state[1]), state[2]))
+    elif isinstance(generator, np.random.RandomState):
+        generator.set_state(state)
+    elif isinstance(generator, np.random.Generator | np.random.BitGenerator):
+        bits_of(generator).state = state
+    elif is_torch_generator(generator):
+        generator.set_state(sys.modules["torch"].from_numpy(np.array(state, np.uint8)))
+    else:
+        generator.state.assign(np.array(state, state_of(generator).dtype))
+
+
+def bits_of(generator: np.random.Generator | np.random.BitGenerator) -> Any:
+    """Return the part of a numpy generator that has its state."""
+    return generator.bit_generator if isinstance(generator, np.random.Generator) else generator
+
+
+def is_torch_generator(generator: Any) -> bool:
+    """Return whether this is a generator of PyTorch."""
+    return isinstance(generator, getattr(sys.modules.get("torch"), "Generator", ()))

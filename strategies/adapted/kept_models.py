@@ -1,0 +1,30 @@
+"""The models that a strategy keeps in its own state, for the checkpoint."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from ..own_state.values import Untouched
+from .arrays.deferred import Deferred, is_unread
+
+
+@dataclass(frozen=True, slots=True)
+class KeptModels:
+    """See :class:`.own_state.values.Models`."""
+
+    current: Callable[[], Any]
+    """Returns the content with which the loop goes on, or None if a plan decides on that."""
+
+    def is_current(self, value: object) -> bool:
+        """Return whether this is that content. Storing it would fetch a model in each round."""
+        return is_unread(value) and value is self.current()
+
+    def loaded(self, value: object) -> object | None:
+        """Return the numbers of a content. The run would fetch a kept one anyway."""
+        if not isinstance(value, Deferred):
+            return None
+        if value.model is None:  # the state of an optimizer whose steps the nodes take
+            raise Untouched
+        return value.copy()  # type: ignore[no-any-return]

@@ -1,0 +1,142 @@
+"""Saves the project's own state with each round of a checkpoint, and restores it in a resume.
+
+Only variables that have changed since the training began are stored. All others are as the app's
+code makes them, so a resumed run can still be given another learning rate.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass
+from logging import INFO, WARNING
+from typing import Any
+
+from ...server_free.errors import CheckpointError, one_line
+from ...server_free.support.generators import global_generators
+from ...server_free.support.logs import listed, log, warn_once
+from ..records.checkpoint import Checkpoint
+from .state_files import StateFiles, StoredState, StoredValue
+from .values import Decoder, Encoder, Models, TooLarge, Tree, Unstorable, Untouched
+from .variables import find_variables
+
+_LEAST_BYTES = 1 << 24
+_MODELS = 4
+"""A variable may have as many bytes as so many models, or 16 MiB. Larger ones are usually data."""
+
+
+@dataclass(frozen=True, slots=True)
+class _First:
+    """A variable when the run began."""
+
+    value: Any
+    digest: str = ""
+    """That of its tree, if it has one."""
+    too_large: str = ""
+
+
+class OwnState:
+    """The state of ``strategy``, of the values ``given`` to ``start``, and of global generators."""
+
+    def __init__(
+        self, checkpoint: Checkpoint, strategy: object, given: Mapping[str, Any], model_bytes: int
+    ) -> None:
+        self.is_restored = False
+        self._checkpoint = checkpoint
+        self._files = StateFiles(checkpoint.folder)
+        self._max_bytes = max(_LEAST_BYTES, _MODELS * model_bytes)
+        self._generators = {f"{name}'s generator": one for name, one in global_generators().items()}
+        self._variables = find_variables(strategy, {**given, **self._generators})
+        self._models: Models | None = None
+        self._changed: set[str] = set()
+        self._warned: set[str] = set()
+        self._first = {name: self._first_of(one) for name, one in self._variables.values().items()}
+
+    def begin(self, models: Models | None = None) -> None:
+        """Restore the state of the run to resume, if any; raises ``CheckpointError``."""
+        self._models = models
+        saved = self._checkpoint.saved
+        state = self._files.read(saved.state.last) if saved else None
+        if state is None:
+            if saved and saved.state.last and self._variables.has_code:
+                text = "The checkpoint lacks the strategy's own state, so that begins anew."
+                log(WARNING, "%s", text)
+            return
+        self.is_restored = True
+        present, lost = self._variables.values(), dict(state.lost)
+        for name, stored in state.values.items():
+            try:
+                self._restore(name, stored, present.get(name))
+                self._changed.add(name)
+            except CheckpointError:
+                raise
+            except Exception as error:  # also of the project's load_state_dict
+                lost[name] = str(error) if isinstance(error, Unstorable) else one_line(error)
+        if own := sorted(self._changed - self._generators.keys()):
+            log(INFO, "Restored from the checkpoint: %s.", listed(own, 10))
+        if lost:
+            text = (
+                "Not in the checkpoint: %s. If these change during the training, they now begin "
+                "anew. Numbers, texts, arrays, records and collections of them are restored."
+            )
+            log(WARNING, text, listed([f"{name} ({why})" for name, why in lost.items()], 20))
+
+    def save(self, round: int) -> bool:
+        """Write the state after a round, and return whether that has worked."""
+        values, lost = {}, {}
+        try:
+            for name, value in self._variables.values().items():
+                try:
+                    stored = self._stored(name, value)
+                except Unstorable as reason:
+                    lost[name] = str(reason)
+                    continue
+                if stored:
+                    values[name] = stored
+            self._files.write(round, StoredState(values, lost), self._checkpoint.round)
+        except OSError as error:
+            text = "could not write the strategy's own state to %s: %s"
+            warn_once(self._warned, "write", text, self._checkpoint.folder, error.strerror)
+            return False
+        return True
+
+    def _first_of(self, value: Any) -> _First:
+        if self._variables.has_no_state(value):
+            return _First(value)
+        try:
+            return _First(value, _digest(Encoder(None, self._max_bytes).whole(value)))
+        except TooLarge as reason:
+            return _First(value, too_large=str(reason))
+        except Unstorable:
+            return _First(value)
+
+    def _stored(self, name: str, value: Any) -> StoredValue | None:
+        """Store a variable if it has changed; raises ``Unstorable`` and ``OSError``."""
+        first = self._first.get(name)
+        is_original = first is not None and first.value is value
+        if first and is_original and first.too_large:
+            raise TooLarge(first.too_large)
+        if is_original and self._variables.has_no_state(value):
+            return None
+        encoder = Encoder(self._models, self._max_bytes)
+        try:
+            tree = encoder.whole(value)
+        except Untouched:
+            return None
+        if first and name not in self._changed and first.digest == _digest(tree):
+            return None
+        self._changed.add(name)
+        return self._files.store(tree, is_original, encoder.buffers)
+
+    def _restore(self, name: str, stored: StoredValue, present: Any) -> None:
+        if name.endswith("'s generator") and present is None:
+            raise Unstorable("its library is not imported yet")
+        decoder = Decoder(self._models, self._files.buffers_of(stored).__getitem__)
+        # Filling another object than the original could change what other variables have.
+        if not (stored.is_original and decoder.fill(present, stored.tree)):
+            self._variables.write(name, decoder.value(stored.tree))
+
+
+def _digest(tree: Tree) -> str:
+    return hashlib.sha256(json.dumps(tree).encode()).hexdigest()

@@ -1,0 +1,202 @@
+"""The training that this process works on for ``flwr-gossip run``, and its checkpoints."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
+from logging import INFO, WARNING
+from pathlib import Path
+
+from msgspec import structs
+
+from ...server_free import outages
+from ...server_free.errors import RunError
+from ...server_free.files import FolderInUse, FolderLock, delete_folder, private_folder
+from ...server_free.runs.reader import STOP
+from ...server_free.runs.supervised import (
+    NOTE,
+    Note,
+    Start,
+    State,
+    read_stored,
+    trainings_folder,
+    write_stored,
+)
+from ...server_free.runs.writer import RunFolder
+from ...server_free.support.logs import WaitLog, log
+from ..records.checkpoint import Checkpoint, open_checkpoint
+from ..settings import Settings
+
+_KEPT_S = 7 * 24 * 3600.0
+"""How long the folder of an ended training stays, if the command could not delete it."""
+
+_NO_CHECKPOINT = "%s, so it has no checkpoint: if its ServerApp dies, it begins again with round 1."
+
+_current: list[Training] = []
+
+
+class TrainingStopped(BaseException):
+    """Leaves a ServerApp that starts another run after a stop. It is no error to catch."""
+
+
+class Training:
+    """A training's locked folder; see :func:`working_on`.
+
+    Attributes
+    ----------
+    num_starts : int
+        The calls of ``start`` in this attempt.
+    ending : State
+        The state that the training has if the ServerApp returns now.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.note = read_stored(folder / NOTE, Note) or Note()
+        self.num_starts = 0
+        self.ending: State = "completed"
+        self._thread = threading.current_thread()
+
+    def update(self, **changes: object) -> None:
+        """Change fields of the note. A full disk must not end the run."""
+        self.note = structs.replace(self.note, **changes)
+        try:
+            write_stored(self.folder / NOTE, self.note)
+        except OSError as error:
+            log(WARNING, "could not write %s: %s", self.folder / NOTE, error.strerror)
+
+    def is_stop_requested(self) -> bool:
+        """Return whether the user has pressed Ctrl-C at the command."""
+        return (self.folder / STOP).exists()
+
+    @contextmanager
+    def stoppable(self) -> Iterator[None]:
+        """Tell the command that the run in the block notices a request to stop."""
+        self.update(state="training")
+        try:
+            yield
+        finally:
+            self.update(state="running")
+        if self.is_stop_requested():
+            self.ending = "stopped"
+
+    def _is_stopped(self) -> bool:
+        return self.ending != "completed"
+
+    def revoke(self) -> None:
+        """Note that the SuperLink has ended this attempt."""
+        self.ending = "revoked"
+
+    def finish(self) -> None:
+        """Note that the ServerApp has returned, and delete the checkpoints that were ours.
+
+        A revoked attempt keeps them: only the command can tell a stop from a SuperLink that has
+        forgotten the run.
+        """
+        self.update(state=self.ending)
+        if self.ending != "revoked":
+            for place in self.note.starts:
+                delete_folder(self.folder / str(place))
+
+    def has_returned(self, checkpoint: Path) -> bool:
+        """Return whether the ``start`` with this checkpoint has returned in an earlier attempt."""
+        return Start(str(checkpoint), has_returned=True) in self.note.starts.values()
+
+    def gives_up(self, checkpoint: Checkpoint, obstacle: str) -> bool:
+        """Do without a checkpoint, and return True, unless the app has asked for it."""
+        if checkpoint.folder.parent != self.folder:
+            return False
+        log(WARNING, _NO_CHECKPOINT, obstacle)
+        start = Start(str(checkpoint.folder), obstacle=obstacle)
+        self.update(starts=self.note.starts | {int(checkpoint.folder.name): start})
+        return True
+
+    @contextmanager
+    def checkpoint(
+        self, settings: Settings, run_folder: RunFolder | None, obstacle: str
+    ) -> Iterator[Checkpoint | None]:
+        """Open the checkpoint of the next ``start``, and continue it if it exists.
+
+        ``obstacle`` says why this run cannot be resumed, if that is so.
+        """
+        if self._is_stopped():
+            raise TrainingStopped
+        if threading.current_thread() is self._thread:
+            self.num_starts += 1
+        else:  # the calls of another attempt may come in another order
+            obstacle = "This run is started in a thread of the app"
+        place = self.num_starts
+        earlier = self.note.starts.get(place)
+        obstacle = obstacle or (earlier.obstacle if earlier else "")
+        if obstacle or settings.rehearsal:
+            if not settings.rehearsal:
+                log(WARNING, _NO_CHECKPOINT, obstacle)
+            with open_checkpoint(settings, run_folder) as checkpoint:
+                yield checkpoint
+            return
+
+        if not (settings.checkpoint or settings.resume):
+            settings = replace(settings, checkpoint=self.folder / str(place))
+        elif earlier and not settings.resume:  # checkpoint=True names another folder each time
+            settings = replace(settings, checkpoint=earlier.checkpoint)
+        # A run in the app's own folder is continued only if this training has begun it.
+        continues = earlier is not None or settings.checkpoint == self.folder / str(place)
+        with open_checkpoint(
+            settings, run_folder, is_unattended=True, continues=continues
+        ) as checkpoint:
+            if checkpoint is None:
+                raise RunError(f"the checkpoint in {self.folder} could not be opened.")
+            log(INFO, "The run's checkpoint: %s", checkpoint.folder)
+            if earlier is None:
+                self.update(starts=self.note.starts | {place: Start(str(checkpoint.folder))})
+            yield checkpoint
+        if self.ending != "revoked":
+            start = structs.replace(self.note.starts[place], has_returned=True)
+            self.update(starts=self.note.starts | {place: start})
+
+
+def current_training() -> Training | None:
+    """Return the training of this process, if ``flwr-gossip run`` has submitted its run."""
+    return _current[-1] if _current else None
+
+
+@contextmanager
+def working_on(name: str) -> Iterator[Training]:
+    """Lock a training's folder, once no other attempt is alive, and make it the current one."""
+    with ExitStack() as stack:
+        try:
+            parent = private_folder(trainings_folder(), "the folder for checkpoints")
+            folder = private_folder(parent / name, "the folder for checkpoints")
+        except ValueError as error:
+            raise RunError(f"{error}; FLWR_HOME of the SuperLink decides on it.") from None
+        stack.callback(_lock(folder).release)
+        _delete_ended(parent)
+        training = Training(folder)
+        _current.append(training)
+        stack.callback(_current.remove, training)
+        yield training
+
+
+def _lock(folder: Path) -> FolderLock:
+    deadline = time.monotonic() + outages.OUTAGE_S
+    waiting = WaitLog()
+    while True:
+        try:
+            return FolderLock(folder, wait_s=1.0)
+        except FolderInUse as error:
+            if time.monotonic() >= deadline:
+                raise RunError(f"{error}, an earlier run of this training. End it.") from None
+            waiting.update(f"{error}: still waiting for that earlier run to end")
+
+
+def _delete_ended(parent: Path) -> None:
+    for path in parent.glob(f"*/{NOTE}"):
+        with suppress(OSError, RunError):  # it is in use, or another release has written it
+            note = read_stored(path, Note)
+            is_old = time.time() - path.stat().st_mtime > _KEPT_S
+            if note and note.state in ("completed", "stopped", "revoked") and is_old:
+                FolderLock(path.parent).release()
+                delete_folder(path.parent)

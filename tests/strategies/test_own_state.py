@@ -1,0 +1,259 @@
+"""What the project's code remembers at the ServerApp survives a resume, or the log names it."""
+
+# ruff: noqa: NPY002
+
+from __future__ import annotations
+
+import random
+import re
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from enum import Enum
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+import pytest
+from flwr.app import ArrayRecord, ConfigRecord, MetricRecord, RecordDict
+from flwr.serverapp.strategy import FedAvg, FedProx
+
+from common.apps import initial, play, quadratic_app, to_vector
+from flwr_gossip.server_free.errors import CheckpointError
+from flwr_gossip.strategies import Gossip, serverless
+from flwr_gossip.strategies.own_state import state_files
+from flwr_gossip.strategies.own_state.values import Decoder, Encoder, TooLarge, Unstorable
+
+NODES, ROUNDS, DIES = 4, 6, 4
+
+
+class Death(Exception):
+    """The ServerApp dies."""
+
+
+@pytest.fixture(autouse=True)
+def own_generators() -> Iterator[None]:
+    before = random.getstate(), np.random.get_state()
+    yield
+    random.setstate(before[0])
+    np.random.set_state(before[1])
+
+
+class Phase(Enum):
+    EARLY = 1
+    LATE = 2
+
+
+class Point(NamedTuple):
+    round: int
+    loss: float
+
+
+@dataclass(slots=True)
+class Patience:
+    best: float = np.inf
+    seen: list[Point] = field(default_factory=list)
+
+
+class Remembering(FedAvg):
+    """Keeps a schedule, the best model and the latest one, and samples with two generators."""
+
+    def __init__(self, rate: float = 1.0) -> None:
+        super().__init__(fraction_train=0.5, fraction_evaluate=0.0)
+        self.rate, self.phase, self.patience = rate, Phase.EARLY, Patience()
+        self.best = self.latest = None
+        self.rng = np.random.default_rng(0)
+        self.draws: list[Any] = []
+
+    def configure_train(self, server_round, arrays, config, grid):
+        config["decay"] = config.get("decay", 1.0) * 0.5
+        messages = list(super().configure_train(server_round, arrays, config, grid))
+        nodes = [one.metadata.dst_node_id for one in messages]
+        self.draws.append((nodes, self.rng.random(), np.random.random(), config["decay"]))
+        return messages
+
+    def aggregate_train(self, server_round, replies):
+        self.latest, metrics = super().aggregate_train(server_round, replies)
+        loss = abs(server_round - 2.0)
+        self.patience.seen.append(Point(server_round, loss))
+        if loss < self.patience.best:
+            self.patience.best, self.best = loss, self.latest
+        if server_round == 3:
+            self.phase = Phase.LATE
+        return self.latest, metrics
+
+    def facts(self) -> Any:
+        models = [to_vector(one).tolist() for one in (self.best, self.latest)]
+        return self.draws, self.patience, self.phase, models
+
+
+def dying(at: int | None) -> Callable[[int, Any], None]:
+    def on_round(round: int, _: Any) -> None:
+        if round == at:
+            raise Death
+
+    return on_round
+
+
+def train(strategy: Any, dies: int | None = None, seed: int = 0, **start: Any) -> Any:
+    random.seed(seed)
+    np.random.seed(seed)
+    arrays = initial("float64")
+    return play(strategy, quadratic_app(), NODES, ROUNDS, arrays, on_round=dying(dies), **start)
+
+
+@pytest.mark.parametrize("dies", [2, 3, DIES, None])
+def test_a_strategy_goes_on_as_if_unbroken(tmp_path: Path, dies: int | None, caplog) -> None:
+    unbroken, resumed = Remembering(), Remembering(rate=2.0)
+    expected = train(serverless(unbroken))
+    try:
+        train(serverless(Remembering(), checkpoint=tmp_path), dies)
+    except Death:
+        assert dies
+    result = train(serverless(resumed, resume=tmp_path), seed=1)
+    assert resumed.facts() == unbroken.facts()
+    assert to_vector(result.arrays).tolist() == to_vector(expected.arrays).tolist()
+    assert resumed.rate == 2.0  # what the training has not changed stays the user's choice
+    assert "strategy.patience.best" in caplog.text
+    assert "Not in the checkpoint" not in caplog.text
+
+
+def test_keeping_the_latest_model_does_not_fetch_it(tmp_path: Path, caplog) -> None:
+    train(serverless(Remembering()))
+    train(serverless(Remembering(), checkpoint=tmp_path))
+    without, with_checkpoint = re.findall(r"needed the mean model after (\d+)", caplog.text)
+    assert with_checkpoint == without
+    assert len(list((tmp_path / "state").iterdir())) <= 2
+
+
+TOTAL = 0.0
+
+
+def closure() -> tuple[Callable[..., MetricRecord], list[float]]:
+    best, history, rows = np.inf, [], iter(range(100))
+
+    def evaluate_fn(round: int, arrays: ArrayRecord, calls: list[int] = []) -> MetricRecord:  # noqa: B006
+        nonlocal best
+        global TOTAL
+        best = min(best, abs(round - 1.5) + float(to_vector(arrays)[0]) / 100)
+        TOTAL += best
+        history.append(best)
+        calls.append(next(rows))
+        return MetricRecord({"best": best, "total": TOTAL, "calls": len(calls)})
+
+    return evaluate_fn, history
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda **options: Gossip("ring", evaluate_every=1, **options),
+        lambda **options: serverless(FedProx(proximal_mu=0.1), **options),
+        lambda **options: serverless(FedAvg(), topology="ring", **options),
+    ],
+)
+def test_a_closure_is_restored_or_named(tmp_path: Path, make: Any, caplog) -> None:
+    def run(dies: int | None = None, **options: Any) -> Any:
+        globals()["TOTAL"] = 0.0
+        evaluate_fn, history = closure()
+        result = train(make(**options), dies, evaluate_fn=evaluate_fn)
+        return history, dict(result.evaluate_metrics_serverapp[ROUNDS])
+
+    expected = run()
+    with pytest.raises(Death):
+        run(DIES, checkpoint=tmp_path)
+    assert run(resume=tmp_path) == expected
+    assert "Not in the checkpoint: closure.evaluate_fn.rows (has a range_iterator). " in caplog.text
+
+
+@pytest.mark.slow
+def test_a_schedule_and_a_model_of_pytorch(tmp_path: Path) -> None:
+    torch = pytest.importorskip("torch")
+
+    def run(dies: int | None = None, **options: Any) -> Any:
+        weight = torch.nn.Parameter(torch.ones(2, dtype=torch.bfloat16))
+        optimizer = torch.optim.Adam([weight], lr=0.25)
+        schedule = torch.optim.lr_scheduler.StepLR(optimizer, 2, 0.5)
+
+        def evaluate_fn(round: int, arrays: ArrayRecord) -> None:
+            weight.grad = weight.detach() * round
+            optimizer.step()
+            schedule.step()
+
+        train(serverless(FedAvg(), **options), dies, evaluate_fn=evaluate_fn)
+        return weight.tolist(), schedule.get_last_lr()
+
+    expected = run()
+    with pytest.raises(Death):
+        run(DIES, checkpoint=tmp_path)
+    assert run(resume=tmp_path) == expected
+
+
+def test_a_round_whose_state_cannot_be_written_is_not_saved(tmp_path: Path, monkeypatch) -> None:
+    write = state_files.write_whole
+
+    def fill_disk(path: Path, *args: Any, **kwargs: Any) -> None:
+        if path.name == f"{DIES - 1}.json":
+            raise OSError(28, "No space left on device")
+        write(path, *args, **kwargs)
+
+    unbroken, resumed = Remembering(), Remembering()
+    train(serverless(unbroken))
+    with monkeypatch.context() as patch, pytest.raises(Death):
+        patch.setattr(state_files, "write_whole", fill_disk)
+        train(serverless(Remembering(), checkpoint=tmp_path), DIES)
+    train(serverless(resumed, resume=tmp_path))
+    assert resumed.facts() == unbroken.facts()
+
+
+@pytest.mark.parametrize("content", ['{"values": {"a', "[]", '{"format": 2}'])
+def test_a_damaged_or_newer_state_is_refused(tmp_path: Path, content: str) -> None:
+    with pytest.raises(Death):
+        train(serverless(Remembering(), checkpoint=tmp_path), DIES)
+    (tmp_path / "state" / f"{DIES - 1}.json").write_text(content)
+    with pytest.raises(CheckpointError, match=rf"{DIES - 1}\.json (cannot be read|was written by)"):
+        train(serverless(Remembering(), resume=tmp_path))
+
+
+def test_large_values_are_written_once_and_checked(tmp_path: Path) -> None:
+    class Keeping(FedAvg):
+        def aggregate_train(self, server_round, replies):
+            self.table, self.round = np.arange(10_000.0), server_round
+            return super().aggregate_train(server_round, replies)
+
+    with pytest.raises(Death):
+        train(serverless(Keeping(), checkpoint=tmp_path), DIES)
+    (file,) = (tmp_path / "state").glob("*.arrays")
+    assert file.stat().st_mode & 0o777 == 0o600
+    resumed = Keeping()
+    train(serverless(resumed, resume=tmp_path))
+    file.write_bytes(bytes(80_000))
+    with pytest.raises(CheckpointError, match="its checksum differs"):
+        train(serverless(Keeping(), resume=tmp_path))
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        {(1, "a"): [None, True, 2**80, float("inf")], 3: {4}, "b": b"\xff"},
+        defaultdict(list, {1: [np.float32(0.5), np.arange(6).reshape(2, 3).T, np.array(1)]}),
+        deque([Point(1, 2.0), Phase.LATE, Patience(1.0), Path("a")], maxlen=5),
+        RecordDict({"c": ConfigRecord({"a": [1]}), "m": MetricRecord({"x": 1.0}), "a": initial()}),
+    ],
+)
+def test_values_come_back_with_their_types(value: Any) -> None:
+    encoder = Encoder(None, 1000)
+    tree = encoder.whole(value)
+    back = Decoder(None, lambda digest: bytes(encoder.buffers[digest])).value(tree)
+    assert repr(back) == repr(value)
+
+
+def test_cycles_data_and_classes_of_libraries_are_refused() -> None:
+    cycle: list[Any] = []
+    cycle.append(cycle)
+    with pytest.raises(Unstorable, match="RecursionError"):
+        Encoder(None, 1000).whole(cycle)
+    with pytest.raises(TooLarge):
+        Encoder(None, 1000).whole(np.zeros(1000))
+    with pytest.raises(Unstorable, match="subprocess:Popen"):
+        Decoder(None, bytes).value(["object", "subprocess:Popen", []])

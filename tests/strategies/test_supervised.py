@@ -1,0 +1,239 @@
+"""The ServerApp's side of ``flwr-gossip run``: an unchanged app gets checkpoints, and goes on."""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+from collections.abc import Callable
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
+
+import numpy as np
+import pytest
+from flwr.app import Array, ArrayRecord, Context, RecordDict
+from flwr.serverapp import ServerApp
+from flwr.serverapp.strategy import FedAdam, FedAvg
+
+from common.apps import initial, quadratic_app, to_vector
+from flwr_gossip.server_free import outages
+from flwr_gossip.server_free.errors import CheckpointError, RunError
+from flwr_gossip.server_free.runs.supervised import NOTE, PROGRESS, Note, read_stored
+from flwr_gossip.server_free.simulation import InProcessGrid
+from flwr_gossip.strategies import Gossip, TeleportationSearch, serverless
+from flwr_gossip.strategies.supervised.server_app import supervised
+from flwr_gossip.strategies.supervised.training import working_on
+
+NODES, ROUNDS = 3, 5
+Main = Callable[[Any], Any]
+
+
+class Killed(BaseException):
+    """Stands for the end of the process."""
+
+
+class Lab:
+    """Runs attempts of one training, and notes the rounds that node 0 trains."""
+
+    def __init__(self, home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setenv("FLWR_HOME", str(home))
+        self.folder = home / "gossip" / "trainings" / "one"
+        self.trained: list[int] = []
+        self._monkeypatch = monkeypatch
+        self._calls_left = 0
+
+    def start(self, strategy: Any, grid: Any) -> list[float]:
+        def on_round(*_: Any) -> None:
+            self._calls_left -= 1
+            if self._calls_left == 0:
+                raise Killed
+
+        hidden = Mock(side_effect=on_round)  # the checkpoint must not restore the count
+        result = strategy.start(grid, initial("float64"), ROUNDS, on_round=hidden)
+        return to_vector(result.arrays).tolist()
+
+    def attempt(self, main: Main, dies: int = 0, is_supervised: bool = True) -> Any:
+        """Return what ``main`` does; it is killed after ``dies`` rounds, before their saving."""
+        self.trained.clear()
+        self._calls_left, returned = dies, []
+        app = ServerApp()
+        app.main()(lambda grid, _: returned.append(main(grid)))
+        self._monkeypatch.setitem(sys.modules, "project", SimpleNamespace(app=app))
+        clients = quadratic_app(before_train=lambda n, t: None if n else self.trained.append(t))
+        with InProcessGrid(clients, NODES) as grid:
+            outer = supervised("project:app", "one") if is_supervised else app
+            try:
+                outer(grid, Context(7, 0, {}, RecordDict(), {}))
+            except Killed:
+                return None
+        assert dies == 0
+        return returned[0] if returned else None
+
+    @property
+    def state(self) -> str:
+        return read_stored(self.folder / NOTE, Note).state
+
+
+@pytest.fixture
+def lab(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Lab:
+    return Lab(tmp_path / "home", monkeypatch)
+
+
+def gossip(**options: Any) -> Gossip:
+    return Gossip("ring", rounds_per_message=1, **options)
+
+
+class LoggingAdam(FedAdam):
+    """A subclass, so the ServerApp takes the steps, and a checkpoint must not change that."""
+
+    def aggregate_train(self, server_round, replies):
+        arrays, metrics = super().aggregate_train(server_round, replies)
+        self.size = sum(float(np.abs(one).sum()) for one in self.m_t.values())
+        return arrays, metrics
+
+
+@pytest.mark.parametrize("make", [gossip, lambda: serverless(LoggingAdam())])
+def test_a_killed_training_goes_on_and_is_cleared_away(lab: Lab, make: Any, caplog) -> None:
+    def main(grid: Any) -> Any:
+        return lab.start(make(), grid)
+
+    expected = lab.attempt(main, is_supervised=False)
+    lab.attempt(main, dies=3)
+    assert caplog.text.count(PROGRESS) == 1
+    assert lab.folder.stat().st_mode & 0o777 == 0o700
+    assert lab.attempt(main) == expected
+    assert set(lab.trained) <= {3, 4, 5}
+    assert {path.name for path in lab.folder.iterdir()} == {NOTE, ".lock"}
+    assert lab.attempt(main) is None  # the SuperLink has died before it was told
+    assert (lab.trained, lab.state) == ([], "completed")
+
+
+def test_each_start_has_its_own_checkpoint(lab: Lab) -> None:
+    def main(grid: Any) -> Any:
+        return [lab.start(gossip(momentum=momentum), grid) for momentum in (0.0, 0.5)]
+
+    expected = lab.attempt(main, is_supervised=False)
+    lab.attempt(main, dies=ROUNDS + 3)
+    assert lab.attempt(main) == expected
+    assert set(lab.trained) <= {3, 4, 5}
+
+
+@pytest.mark.parametrize("option", ["checkpoint", "in the run folder", "resume"])
+def test_the_apps_own_checkpoint_is_continued_and_kept(lab: Lab, tmp_path, option: str) -> None:
+    own = tmp_path / "own"
+    options = {option: own}
+    if option == "in the run folder":
+        options, own = {"checkpoint": True, "folder": own}, own / "checkpoints"
+    if option == "resume":
+        lab.attempt(lambda grid: lab.start(gossip(checkpoint=own), grid), 2, is_supervised=False)
+    expected = lab.attempt(lambda grid: lab.start(gossip(), grid), is_supervised=False)
+    lab.attempt(lambda grid: lab.start(gossip(**options), grid), dies=3)
+    assert lab.attempt(lambda grid: lab.start(gossip(**options), grid)) == expected
+    assert set(lab.trained) <= {3, 4, 5}
+    assert (own / "run.jsonl").exists()
+
+
+def test_another_trainings_checkpoint_is_not_continued(lab: Lab, tmp_path: Path) -> None:
+    def main(grid: Any) -> Any:
+        return lab.start(gossip(checkpoint=tmp_path / "own"), grid)
+
+    lab.attempt(main, dies=3, is_supervised=False)
+    with pytest.raises(CheckpointError, match="which has a run up to round"):
+        lab.attempt(main)
+    assert lab.state == "failed"
+
+
+class OwnStart(FedAvg):
+    def start(self, grid, initial_arrays, num_rounds):
+        return super().start(grid, initial_arrays, num_rounds)
+
+
+class FurtherArrays(FedAvg):
+    def configure_train(self, server_round, arrays, config, grid):
+        arrays = ArrayRecord({**arrays, "control": Array(np.zeros(2))})
+        return super().configure_train(server_round, arrays, config, grid)
+
+
+class Twice(FedAvg):
+    def configure_train(self, server_round, arrays, config, grid):
+        grid.send_and_receive(super().configure_train(server_round, arrays, config, grid))
+        return super().configure_train(server_round, arrays, config, grid)
+
+
+@pytest.mark.parametrize(
+    ("make", "reason"),
+    [
+        (lambda: serverless(OwnStart()), "OwnStart has a start of its own"),
+        (lambda: serverless(FurtherArrays()), "FurtherArrays sends further arrays"),
+        (lambda: serverless(Twice()), "Twice trains more than once in a round"),
+        (lambda: TeleportationSearch(metric="first"), "searches for the number of active nodes"),
+    ],
+)
+def test_a_run_that_cannot_be_resumed_works_and_says_so(lab: Lab, make, reason, caplog) -> None:
+    def main(grid: Any) -> Any:
+        model = to_vector(make().start(grid, initial("float64"), 4).arrays).tolist()
+        if first:
+            first.pop()
+            raise Killed
+        return model
+
+    first: list[bool] = []
+    expected = lab.attempt(main, is_supervised=False)
+    first.append(True)
+    lab.attempt(main)
+    assert caplog.text.count(f"{reason}, so it has no checkpoint") == 1
+    assert lab.attempt(main) == expected
+    assert PROGRESS not in caplog.text
+
+
+def test_a_start_in_a_thread_and_an_app_without_ours_are_told(lab: Lab, caplog) -> None:
+    def main(grid: Any) -> None:
+        thread = threading.Thread(target=lab.start, args=(gossip(), grid))
+        thread.start()
+        thread.join()
+
+    lab.attempt(main)
+    assert "started in a thread of the app, so it has no checkpoint" in caplog.text
+    assert lab.trained == [1, 2, 3, 4, 5]
+
+
+def test_ctrl_c_keeps_the_model_and_starts_no_further_run(lab: Lab, tmp_path: Path) -> None:
+    def press(round: int, _: Any) -> None:
+        assert lab.state == "training"
+        if lab.trained[-1] == 2:
+            (lab.folder / "stop").touch()
+
+    def main(grid: Any) -> None:
+        gossip(folder=tmp_path / "run").start(grid, initial(), ROUNDS, on_round=press)
+        gossip().start(grid, initial(), ROUNDS)
+
+    lab.attempt(main)
+    assert (lab.trained, lab.state) == ([1, 2, 3], "stopped")
+    assert list((tmp_path / "run").glob("*.safetensors"))
+
+
+def test_sys_exit_of_the_app_is_no_death(lab: Lab, caplog) -> None:
+    with pytest.raises(RuntimeError, match=r"the app called sys.exit\(3\)"):
+        lab.attempt(lambda _: sys.exit(3))
+    assert lab.state == "failed"
+    lab.attempt(lambda _: sys.exit(0))
+    assert lab.state == "completed"
+    assert "has started no strategy of flwr-gossip" in caplog.text
+
+
+def test_two_attempts_never_run_together(lab: Lab, monkeypatch) -> None:
+    monkeypatch.setattr(outages, "OUTAGE_S", 0.0)
+    with working_on("one"), pytest.raises(RunError, match="an earlier run of this training"):
+        lab.attempt(lambda grid: lab.start(gossip(), grid))
+    assert lab.trained == []
+
+
+def test_only_ended_trainings_are_swept(lab: Lab) -> None:
+    for name in ("completed", "running", "failed"):
+        with working_on(name) as training:
+            training.update(state=name)
+        os.utime(training.folder / NOTE, (0, 0))
+    lab.attempt(lambda _: None)
+    assert {path.name for path in lab.folder.parent.iterdir()} == {"running", "failed", "one"}
