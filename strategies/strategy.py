@@ -41,7 +41,7 @@ from .loop.startup import default_policy, open_run
 from .loop.stop_requests import stop_requests
 from .loop.training_run import TrainingRun
 from .nodes.roster import Roster
-from .own_state.keeper import OwnState
+from .own_state.snapshots import OwnState
 from .planning.budgets import lacks_quorum
 from .records.checkpoint import Checkpoint, open_checkpoint
 from .records.recording import Recording

@@ -1,4 +1,4 @@
-"""What ``flwr-gossip run`` and the ServerApps that it submits tell each other.
+"""The files and log lines that ``flwr-gossip run`` shares with the ServerApps that it submits.
 
 A *training* is one call of the command; each Flower run that it submits is an attempt. The training
 has a folder on the ServerApp's machine, with the checkpoints and a note. A live ServerApp keeps it
@@ -35,7 +35,7 @@ if it has ended with its model because the SuperLink no longer accepts it, as af
 Stored = TypeVar("Stored", bound=msgspec.Struct)
 
 
-class Start(msgspec.Struct, frozen=True):
+class StartNote(msgspec.Struct, frozen=True):
     """One call of a strategy's ``start``."""
 
     checkpoint: str
@@ -50,7 +50,7 @@ class Note(msgspec.Struct, frozen=True):
 
     flower_run: int = 0
     state: State = "running"
-    starts: dict[int, Start] = {}
+    starts: dict[int, StartNote] = {}
     """Those with a checkpoint, by their place among all calls."""
     format: int = SUPERVISION.number
 

@@ -25,7 +25,7 @@ from ...server_free.schedules import Chosen
 from ...server_free.support.logs import log
 from ...server_free.topologies import Topology, from_spec
 from ..gossip import Gossip
-from ..own_state.keeper import OwnState
+from ..own_state.snapshots import OwnState
 from ..records.checkpoint import Checkpoint
 from ..run.initial import InitialModel
 from ..settings import Options, Settings

@@ -82,8 +82,9 @@ def serverless(
     - Floats keep their initial dtype, whichever one the clients or your strategy give them.
     - The run folder and the checkpoint have only the numbers and flat lists that ``evaluate_fn``
       returns; the result has all.
-    - After ``resume``, your code is not called for the rounds before the checkpoint. A class with
-      its own ``start`` cannot resume.
+    - After ``resume``, your code is not called for the rounds before the checkpoint. It gets back
+      the attributes, closures, globals and random generators that it has changed; the log names
+      what cannot be stored. A class with its own ``start`` cannot resume.
     - A rehearsal and ``compare="alone"`` use the config of round 1, without what a subclass adds to
       it.
 

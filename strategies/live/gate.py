@@ -3,6 +3,10 @@
 A SuperNode works for one run at a time. If each of two runs held half of the sites, their clients
 would wait for neighbours that never start. So a run sends nothing until all its leases have begun.
 If that takes long, it releases those that it has, and asks again after a random delay.
+
+After it has held the others for a quarter of ``timeout``, at least 2.5 minutes, it goes on without
+the missing sites. It does not wait for a SuperNode that is offline, nor, in a run without a relay,
+for a site whose peer is down.
 """
 
 from __future__ import annotations

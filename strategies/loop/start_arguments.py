@@ -12,7 +12,7 @@ from flwr.serverapp.strategy import Result
 from ..nodes.connections import Connections
 from ..nodes.joining import assemble
 from ..nodes.roster import Roster
-from ..own_state.keeper import OwnState
+from ..own_state.snapshots import OwnState
 from ..records.checkpoint import Checkpoint
 from ..records.recording import Recording
 from ..records.run_log import RunLog

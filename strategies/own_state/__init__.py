@@ -1,1 +1,1 @@
-"""What the project's code at the ServerApp remembers between rounds, as part of a checkpoint."""
+"""The state that the project's code keeps at the ServerApp, as part of a checkpoint."""

@@ -64,7 +64,7 @@ class Models(Protocol):
         """Return such a model as plain data, or None for any other value."""
 
 
-class Encoder:
+class ValueWriter:
     """Makes the tree of one value.
 
     Attributes
@@ -172,7 +172,7 @@ class Encoder:
         return digest
 
 
-class Decoder:
+class ValueReader:
     """Makes values of trees; ``buffer`` returns the bytes with a digest."""
 
     def __init__(self, models: Models | None, buffer: Callable[[str], bytes]) -> None:

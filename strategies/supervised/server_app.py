@@ -14,7 +14,7 @@ from ...server_free.errors import GossipError, PlanError, one_line
 from ...server_free.flower_internals import is_exit_of_flower, is_from_superlink
 from ...server_free.runs.supervised import LOST_SUPERLINK
 from ...server_free.support.logs import log
-from .training import Training, TrainingStopped, working_on
+from .training import SupervisedTraining, TrainingStopped, working_on
 
 
 def supervised(reference: str, training: str) -> ServerApp:
@@ -36,7 +36,7 @@ def supervised(reference: str, training: str) -> ServerApp:
     return app
 
 
-def _attempt(training: Training, app: ServerApp, grid: Grid, context: Context) -> None:
+def _attempt(training: SupervisedTraining, app: ServerApp, grid: Grid, context: Context) -> None:
     if training.note.state in ("completed", "stopped"):  # the SuperLink died before it was told
         log(INFO, "An earlier run has %s this training.", training.note.state)
         training.update(flower_run=context.run_id)

@@ -19,7 +19,7 @@ from ...server_free.runs.reader import STOP
 from ...server_free.runs.supervised import (
     NOTE,
     Note,
-    Start,
+    StartNote,
     State,
     read_stored,
     trainings_folder,
@@ -35,14 +35,14 @@ _KEPT_S = 7 * 24 * 3600.0
 
 _NO_CHECKPOINT = "%s, so it has no checkpoint: if its ServerApp dies, it begins again with round 1."
 
-_current: list[Training] = []
+_current: list[SupervisedTraining] = []
 
 
 class TrainingStopped(BaseException):
     """Leaves a ServerApp that starts another run after a stop. It is no error to catch."""
 
 
-class Training:
+class SupervisedTraining:
     """A training's locked folder; see :func:`working_on`.
 
     Attributes
@@ -103,14 +103,14 @@ class Training:
 
     def has_returned(self, checkpoint: Path) -> bool:
         """Return whether the ``start`` with this checkpoint has returned in an earlier attempt."""
-        return Start(str(checkpoint), has_returned=True) in self.note.starts.values()
+        return StartNote(str(checkpoint), has_returned=True) in self.note.starts.values()
 
     def gives_up(self, checkpoint: Checkpoint, obstacle: str) -> bool:
         """Do without a checkpoint, and return True, unless the app has asked for it."""
         if checkpoint.folder.parent != self.folder:
             return False
         log(WARNING, _NO_CHECKPOINT, obstacle)
-        start = Start(str(checkpoint.folder), obstacle=obstacle)
+        start = StartNote(str(checkpoint.folder), obstacle=obstacle)
         self.update(starts=self.note.starts | {int(checkpoint.folder.name): start})
         return True
 
@@ -151,20 +151,20 @@ class Training:
                 raise RunError(f"the checkpoint in {self.folder} could not be opened.")
             log(INFO, "The run's checkpoint: %s", checkpoint.folder)
             if earlier is None:
-                self.update(starts=self.note.starts | {place: Start(str(checkpoint.folder))})
+                self.update(starts=self.note.starts | {place: StartNote(str(checkpoint.folder))})
             yield checkpoint
         if self.ending != "revoked":
             start = structs.replace(self.note.starts[place], has_returned=True)
             self.update(starts=self.note.starts | {place: start})
 
 
-def current_training() -> Training | None:
+def current_training() -> SupervisedTraining | None:
     """Return the training of this process, if ``flwr-gossip run`` has submitted its run."""
     return _current[-1] if _current else None
 
 
 @contextmanager
-def working_on(name: str) -> Iterator[Training]:
+def working_on(name: str) -> Iterator[SupervisedTraining]:
     """Lock a training's folder, once no other attempt is alive, and make it the current one."""
     with ExitStack() as stack:
         try:
@@ -174,7 +174,7 @@ def working_on(name: str) -> Iterator[Training]:
             raise RunError(f"{error}; FLWR_HOME of the SuperLink decides on it.") from None
         stack.callback(_lock(folder).release)
         _delete_ended(parent)
-        training = Training(folder)
+        training = SupervisedTraining(folder)
         _current.append(training)
         stack.callback(_current.remove, training)
         yield training

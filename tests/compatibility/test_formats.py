@@ -62,6 +62,8 @@ def records_in(file):
     """Return the name of a file's format and its JSON records, without the package's readers."""
     content = file.read_bytes()
     after_first_line = content.partition(b"\n")[2]
+    if file.parent.name == "state":  # its variables are up to the app
+        return "strategy state", [json.dumps(json.loads(content) | {"values": {}, "lost": {}})]
     if file.suffix == ".safetensors":
         with safe_open(file, "numpy") as opened:
             return "saved model", [json.dumps(opened.metadata())]

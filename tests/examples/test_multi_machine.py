@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
+import subprocess
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
@@ -57,6 +58,22 @@ def test_peers_are_started_with_options_that_exist(file: str, command: str) -> N
     assert supernode.root_certificates and "partition-id=" in supernode.node_config
     assert supernode.auth_supernode_private_key.endswith(".auth")
     assert supernode.superlink.endswith(":8000")
+
+
+@pytest.mark.parametrize(("status", "is_done"), [("0", 1), ("130", 1), ("143", 0), ("KILL", 0)])
+def test_a_reboot_starts_only_an_unfinished_training(tmp_path, status: str, is_done: int) -> None:
+    command, env = unit("flwr-gossip-run@", {})
+    assert env["FLWR_HOME"] == unit("flower-superlink", {})[1]["FLWR_HOME"]
+    run = typer.main.get_command(app).commands[command[1]]  # type: ignore[attr-defined]
+    assert run.make_context("run", command[2:]).params["superlink"] == "hospitals"
+
+    text = (HERE / "systemd" / "flwr-gossip-run@.service").read_text().replace("%i", "app")
+    values = dict(re.findall(r"^(\w+)=(.*)$", text, re.MULTILINE))
+    (tmp_path / "projects").mkdir()
+    after = shlex.split(values["ExecStopPost"].replace("$$", "$"))
+    subprocess.run(after, cwd=tmp_path, env={**env, "EXIT_STATUS": status}, check=True)
+    marker = Path(values["ConditionPathExists"][1:]).relative_to(values["WorkingDirectory"])
+    assert (tmp_path / marker).exists() == is_done
 
 
 def test_the_relay_may_listen_on_the_port_that_proxies_allow() -> None:

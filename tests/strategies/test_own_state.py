@@ -22,7 +22,7 @@ from common.apps import initial, play, quadratic_app, to_vector
 from flwr_gossip.server_free.errors import CheckpointError
 from flwr_gossip.strategies import Gossip, serverless
 from flwr_gossip.strategies.own_state import state_files
-from flwr_gossip.strategies.own_state.values import Decoder, Encoder, TooLarge, Unstorable
+from flwr_gossip.strategies.own_state.values import TooLarge, Unstorable, ValueReader, ValueWriter
 
 NODES, ROUNDS, DIES = 4, 6, 4
 
@@ -242,9 +242,9 @@ def test_large_values_are_written_once_and_checked(tmp_path: Path) -> None:
     ],
 )
 def test_values_come_back_with_their_types(value: Any) -> None:
-    encoder = Encoder(None, 1000)
-    tree = encoder.whole(value)
-    back = Decoder(None, lambda digest: bytes(encoder.buffers[digest])).value(tree)
+    writer = ValueWriter(None, 1000)
+    tree = writer.whole(value)
+    back = ValueReader(None, lambda digest: bytes(writer.buffers[digest])).value(tree)
     assert repr(back) == repr(value)
 
 
@@ -252,8 +252,8 @@ def test_cycles_data_and_classes_of_libraries_are_refused() -> None:
     cycle: list[Any] = []
     cycle.append(cycle)
     with pytest.raises(Unstorable, match="RecursionError"):
-        Encoder(None, 1000).whole(cycle)
+        ValueWriter(None, 1000).whole(cycle)
     with pytest.raises(TooLarge):
-        Encoder(None, 1000).whole(np.zeros(1000))
+        ValueWriter(None, 1000).whole(np.zeros(1000))
     with pytest.raises(Unstorable, match="subprocess:Popen"):
-        Decoder(None, bytes).value(["object", "subprocess:Popen", []])
+        ValueReader(None, bytes).value(["object", "subprocess:Popen", []])

@@ -2,6 +2,7 @@
 
 import logging
 from copy import deepcopy
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -408,8 +409,10 @@ def test_a_resumed_run_calls_the_code_only_for_its_own_rounds(fraction, tmp_path
     with pytest.raises(KeyboardInterrupt):
         Project().start(serverless(make(), seed=3, checkpoint=tmp_path), evaluate_fn=interrupt)
     strategy, whole = make(), Project().start(serverless(make(), seed=3))
+    strategy.aggregate_train = calls = Mock(wraps=strategy.aggregate_train)
     resumed = Project().start(serverless(strategy, seed=3, resume=tmp_path))
-    assert list(strategy.saved) == [3, 4, 5]
+    assert [call.args[0] for call in calls.call_args_list] == [3, 4, 5]
+    assert list(strategy.saved) == [1, 2, 3, 4, 5]  # the earlier ones are from the checkpoint
     assert_close(resumed.arrays, whole.arrays)
     assert list(resumed.train_metrics_clientapp) == [1, 2, 3, 4, 5]
 

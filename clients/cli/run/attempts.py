@@ -15,7 +15,7 @@ _EXCEPTION = "failed with exception"
 
 
 @dataclass(frozen=True, slots=True)
-class Ending:
+class RunEnd:
     """The end of a run. Only one that has ``died`` is submitted again."""
 
     kind: Literal["completed", "stopped", "aborted", "failed", "died"]
@@ -44,7 +44,7 @@ def look(folder: Path, run_id: str) -> Seen | None:
     return Seen(after.state, is_alive=False)
 
 
-def ending_of(run: FlowerRun | None, seen: Seen | None) -> Ending | None:
+def ending_of(run: FlowerRun | None, seen: Seen | None) -> RunEnd | None:
     """Return the end of a run, or None while it goes on; ``run`` is None if Flower forgot it."""
     if seen and seen.is_alive and seen.state in ("running", "training"):
         return None  # whatever Flower says: it may be saving its model
@@ -52,18 +52,18 @@ def ending_of(run: FlowerRun | None, seen: Seen | None) -> Ending | None:
     status = run.status.removeprefix("finished:") if run else "forgotten"
     details = run.status_details if run else ""
     if state == "completed" or state == "stopped":
-        return Ending(state)
+        return RunEnd(state)
     if status == "stopped":
-        return Ending("stopped" if state in (None, "revoked") else "aborted")
+        return RunEnd("stopped" if state in (None, "revoked") else "aborted")
     if status == "completed" and state is None:
-        return Ending("completed")
+        return RunEnd("completed")
     has_raised = status == "failed" and _EXCEPTION in details and LOST_SUPERLINK not in details
     if has_raised:
-        return Ending("failed", details)
+        return RunEnd("failed", details)
     if state == "failed":
-        return Ending("failed", "its ServerApp raised an exception; see the log")
+        return RunEnd("failed", "its ServerApp raised an exception; see the log")
     if run is None:
-        return Ending("died", "the SuperLink no longer knows it")
+        return RunEnd("died", "the SuperLink no longer knows it")
     if not run.is_live:
-        return Ending("died", details.rstrip("."))
-    return Ending("died", "its ServerApp is gone") if seen and not seen.is_alive else None
+        return RunEnd("died", details.rstrip("."))
+    return RunEnd("died", "its ServerApp is gone") if seen and not seen.is_alive else None

@@ -28,7 +28,7 @@ _COLOUR = re.compile(r"\x1b\[[0-9;]*m")
 _SIGNALLED = 128
 
 
-class Format(StrEnum):
+class OutputFormat(StrEnum):
     """The values of ``--format``."""
 
     DEFAULT = "default"
@@ -52,13 +52,13 @@ def run_app(
         bool, typer.Option("--stream", help="Accepted as by flwr run; the log is always shown.")
     ] = False,
     output_format: Annotated[
-        Format,
+        OutputFormat,
         typer.Option(
             "--format",
             case_sensitive=False,
             help="With json, print the outcome; logs go to stderr.",
         ),
-    ] = Format.DEFAULT,
+    ] = OutputFormat.DEFAULT,
 ) -> int:
     """Run an app as flwr run does, and resume it if its ServerApp or SuperLink dies.
 
@@ -72,8 +72,8 @@ def run_app(
     """
     from .app_copy import App
     from .flwr_cli import Flwr
-    from .submission import Request, open_submission
-    from .supervisor import Job, Supervisor, Terminal
+    from .submission import TrainingKey, open_submission
+    from .supervisor import Submitted, Supervisor, Terminal
 
     if app.startswith("@"):
         raise PlanError(f"{app} is not on this machine. Download it first: flwr new {app}")
@@ -81,7 +81,7 @@ def run_app(
     files = App.read(folder)
     if not files.uses_plugin:
         _say("No file of the app mentions flwr_gossip. Only its strategies get a checkpoint.")
-    is_json = output_format is Format.JSON
+    is_json = output_format is OutputFormat.JSON
     with closing(TemporaryFolder(prefix="flwr-gossip-run-")) as temporary:
         given = {"--run-config": run_config, "--federation-config": federation_config}
         options = [f"--federation={federation}"] if federation else []
@@ -91,11 +91,11 @@ def run_app(
             options += own
             described.append(values)
         digest = hashlib.sha256(json.dumps(described, sort_keys=True).encode()).hexdigest()
-        request = Request(str(folder), superlink, files.digest, digest)
+        request = TrainingKey(str(folder), superlink, files.digest, digest)
         with open_submission(request) as record, _signals() as interrupts:
             _introduce(record)
             copy = temporary.path / "app"
-            job = Job(copy, files.write_copy(copy, record.content.training), options)
+            job = Submitted(copy, files.write_copy(copy, record.content.training), options)
             show = partial(_show, sys.stderr if is_json else sys.stdout)
             supervisor = Supervisor(Flwr(superlink), job, record, Terminal(show, _say, interrupts))
             status, code = _outcome(supervisor)

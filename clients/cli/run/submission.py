@@ -25,7 +25,7 @@ from ....server_free.runs.writer import now
 _FILE = "submission.json"
 
 
-class Request(msgspec.Struct, frozen=True):
+class TrainingKey(msgspec.Struct, frozen=True):
     """Everything that must be the same for a training to be continued."""
 
     app: str
@@ -39,7 +39,7 @@ class Request(msgspec.Struct, frozen=True):
 class Submission(msgspec.Struct, frozen=True):
     """The stored record."""
 
-    request: Request
+    request: TrainingKey
     training: str
     began: str
     run_id: str = ""
@@ -52,7 +52,7 @@ class Submission(msgspec.Struct, frozen=True):
 class SubmissionFile:
     """The record of one request, which this process has locked; see :func:`open_submission`."""
 
-    def __init__(self, folder: Path, request: Request) -> None:
+    def __init__(self, folder: Path, request: TrainingKey) -> None:
         self._folder = folder
         earlier = read_stored(folder / _FILE, Submission)
         self.is_new = earlier is None
@@ -79,7 +79,7 @@ class SubmissionFile:
 
 
 @contextmanager
-def open_submission(request: Request) -> Iterator[SubmissionFile]:
+def open_submission(request: TrainingKey) -> Iterator[SubmissionFile]:
     """Lock and read the record of a request; raises ``RunError`` if another process has it."""
     name = hashlib.sha256(repr(request).encode(errors="replace")).hexdigest()[:16]
     field = "the folder for unfinished trainings"

@@ -14,7 +14,7 @@ from ....server_free.files import delete_folder
 from ....server_free.runs.reader import STOP
 from ....server_free.runs.supervised import PROGRESS, trainings_folder
 from ....server_free.support.logs import duration_text
-from .attempts import Ending, ending_of, look
+from .attempts import RunEnd, ending_of, look
 from .flwr_cli import FlowerRun, Flwr, FlwrError, LogStream, Unavailable
 from .submission import SubmissionFile
 
@@ -35,8 +35,8 @@ class GaveUp(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Job:
-    """What is submitted: the copy of the app, the hash of its bundle, and options of flwr run."""
+class Submitted:
+    """The copy of the app, the hash of its bundle, and options of flwr run."""
 
     app: Path
     bundle: str
@@ -85,7 +85,9 @@ class _Log:
 class Supervisor:
     """Works on a training until it has ended."""
 
-    def __init__(self, flwr: Flwr, job: Job, record: SubmissionFile, terminal: Terminal) -> None:
+    def __init__(
+        self, flwr: Flwr, job: Submitted, record: SubmissionFile, terminal: Terminal
+    ) -> None:
         self._flwr = flwr
         self._job = job
         self._record = record
@@ -96,15 +98,15 @@ class Supervisor:
         self._interrupts = 0  # those that were dealt with
         self.run_id = record.content.run_id
 
-    def supervise(self) -> Ending:
+    def supervise(self) -> RunEnd:
         """Return how the training has ended; raises ``GaveUp`` and ``FlwrError``."""
         deaths = 0
         while True:
             if not self._record.content.run_id and not self._submit():
-                return Ending("aborted")
+                return RunEnd("aborted")
             ending, has_progress = self._follow()
             if ending.kind == "died" and self._record.content.is_stopping:
-                ending = Ending("aborted")
+                ending = RunEnd("aborted")
             self._close(ending)
             if ending.kind != "died":
                 return ending
@@ -147,7 +149,7 @@ class Supervisor:
         self._terminal.say(f"Started run {self.run_id}.")
         return True
 
-    def _follow(self) -> tuple[Ending, bool]:
+    def _follow(self) -> tuple[RunEnd, bool]:
         """Show the log of the run; return its end, and whether it has got further."""
         with closing(_Log(self._flwr, self.run_id, self._terminal.show)) as log:
             asked_at = time.monotonic()
@@ -186,7 +188,7 @@ class Supervisor:
             self._pass_on_interrupts()
             time.sleep(_LOOK_S)
 
-    def _close(self, ending: Ending) -> None:
+    def _close(self, ending: RunEnd) -> None:
         """Record the end of a run, and clear away what the training no longer needs."""
         if ending.kind in ("completed", "stopped"):
             self._record.delete()

@@ -18,7 +18,7 @@ from ...server_free.support.generators import global_generators
 from ...server_free.support.logs import listed, log, warn_once
 from ..records.checkpoint import Checkpoint
 from .state_files import StateFiles, StoredState, StoredValue
-from .values import Decoder, Encoder, Models, TooLarge, Tree, Unstorable, Untouched
+from .values import Models, TooLarge, Tree, Unstorable, Untouched, ValueReader, ValueWriter
 from .variables import find_variables
 
 _LEAST_BYTES = 1 << 24
@@ -105,7 +105,7 @@ class OwnState:
         if self._variables.has_no_state(value):
             return _First(value)
         try:
-            return _First(value, _digest(Encoder(None, self._max_bytes).whole(value)))
+            return _First(value, _digest(ValueWriter(None, self._max_bytes).whole(value)))
         except TooLarge as reason:
             return _First(value, too_large=str(reason))
         except Unstorable:
@@ -119,23 +119,23 @@ class OwnState:
             raise TooLarge(first.too_large)
         if is_original and self._variables.has_no_state(value):
             return None
-        encoder = Encoder(self._models, self._max_bytes)
+        writer = ValueWriter(self._models, self._max_bytes)
         try:
-            tree = encoder.whole(value)
+            tree = writer.whole(value)
         except Untouched:
             return None
         if first and name not in self._changed and first.digest == _digest(tree):
             return None
         self._changed.add(name)
-        return self._files.store(tree, is_original, encoder.buffers)
+        return self._files.store(tree, is_original, writer.buffers)
 
     def _restore(self, name: str, stored: StoredValue, present: Any) -> None:
         if name.endswith("'s generator") and present is None:
             raise Unstorable("its library is not imported yet")
-        decoder = Decoder(self._models, self._files.buffers_of(stored).__getitem__)
+        reader = ValueReader(self._models, self._files.buffers_of(stored).__getitem__)
         # Filling another object than the original could change what other variables have.
-        if not (stored.is_original and decoder.fill(present, stored.tree)):
-            self._variables.write(name, decoder.value(stored.tree))
+        if not (stored.is_original and reader.fill(present, stored.tree)):
+            self._variables.write(name, reader.value(stored.tree))
 
 
 def _digest(tree: Tree) -> str:
