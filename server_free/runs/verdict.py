@@ -7,12 +7,17 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 
 import msgspec
+import numpy as np
+from numpy.typing import NDArray
 
 from ..support.logs import counted, node_list
 
 FEW_ROUNDS = 3
 """So many rounds may lack a model without a word in the verdict, unless they are most of a run."""
+SHARE_TOLERANCE = 0.1
+"""A node's share of the training may differ from the intended one by this part of it."""
 _MOST_NAMED = 6
+_MOST_SHARES = 2
 
 
 class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -38,6 +43,13 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         model that any node did not get, and that of a node that is left out since it has failed.
     missing_nodes : tuple of int
         The nodes whose models they lacked, those with the most rounds first.
+    shares, intended_shares : tuple of float
+        Each node's part of the training in the final model, and the part that it would have had
+        without failures and with exact means. Each sums to 1. They are empty with ``robust`` or
+        ``max_staleness``, after a search, and in the vectorized simulation.
+    uneven_nodes : tuple of int
+        The nodes whose share differs from the intended one by more than a tenth of it, and by more
+        than three of their trainings. The largest difference comes first.
     """
 
     no_exchange: bool = False
@@ -49,6 +61,9 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     incomplete_rounds: int = 0
     num_rounds: int = 0
     missing_nodes: tuple[int, ...] = ()
+    shares: tuple[float, ...] = ()
+    intended_shares: tuple[float, ...] = ()
+    uneven_nodes: tuple[int, ...] = ()
 
     @property
     def has_gaps(self) -> bool:
@@ -65,6 +80,8 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         if self.left_out:
             nodes = node_list(self.left_out)
             texts.append(f"The training of {nodes} never reached the final model.")
+        if text := self._shares_text():
+            texts.append(text)
         if self.older_round:
             texts.append(f"The final model is that of round {self.older_round}, not of the last.")
         if self.without_final_model:
@@ -79,6 +96,52 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             whose = f"{len(nodes):,} nodes, most often of {node_list(nodes[:3])}"
         rounds = counted(f"{self.num_rounds:,}", "round")
         return f"{self.incomplete_rounds:,} of {rounds} lacked the models of {whose}."
+
+    def _shares_text(self) -> str:
+        """Name the nodes that count too little; that the others gain then goes without saying."""
+        pairs = dict(enumerate(zip(self.shares, self.intended_shares, strict=False)))
+        uneven = [node for node in self.uneven_nodes if node in pairs]  # it may come from a file
+        below = [node for node in uneven if pairs[node][0] < pairs[node][1]]
+        nodes = below or uneven
+        texts = []
+        for node in nodes[:_MOST_SHARES]:
+            real, intended = map(share_text, pairs[node])
+            whole = "" if texts else " of the training"
+            texts.append(f"node {node} has {real}{whole} instead of {intended}")
+        if rest := nodes[_MOST_SHARES:]:
+            subject = f"{len(rest):,} more nodes have" if rest[1:] else f"node {rest[0]} has"
+            texts.append(f"{subject} too {'little' if below else 'much'} as well")
+        if texts[1:]:
+            texts[-1] = f"and {texts[-1]}"
+        return f"{', '.join(texts).capitalize()}." if texts else ""
+
+
+def share_text(share: float) -> str:
+    """Return a share as a percentage with one decimal, or with two digits if it is small."""
+    percent = 100 * share
+    return f"{percent:.1f} %" if percent >= 1 else f"{round(percent, 4):.2g} %"
+
+
+def with_shares(
+    verdict: Verdict,
+    real: NDArray[np.float64],
+    intended: NDArray[np.float64],
+    turns: NDArray[np.float64],
+) -> Verdict:
+    """Return ``verdict`` with the shares that follow from each node's sums over its ``turns``."""
+    if not (real.any() and intended.any()):
+        return verdict
+    real, intended = real / real.sum(), intended / intended.sum()
+    gaps = np.abs(real - intended)
+    # As with missing models, a few trainings are not worth a word. Rounding must not decide that.
+    allowed = intended * np.maximum(SHARE_TOLERANCE, FEW_ROUNDS / np.maximum(turns, 1.0))
+    uneven = np.flatnonzero(gaps > allowed + 1e-9).tolist()
+    return msgspec.structs.replace(
+        verdict,
+        shares=tuple(real.round(9).tolist()),
+        intended_shares=tuple(intended.round(9).tolist()),
+        uneven_nodes=tuple(sorted(uneven, key=lambda node: -round(gaps[node], 9))),
+    )
 
 
 @dataclass(slots=True)

@@ -179,6 +179,7 @@ class SegmentLoop:
 
     def _add_rounds(self, metrics: SegmentMetrics, ended: EndedRounds) -> None:
         """Record and show rounds of the segment that is running."""
+        self.run.apply(self._provenance.add_rounds(self.run.spec, ended))
         if not takes_single_rounds(self.strategy):
             return
         metrics.add_rounds(ended)

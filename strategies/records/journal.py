@@ -26,7 +26,7 @@ from ...server_free.runs.verdict import Verdict
 from ...server_free.schedules import Turns
 from ..results import METRICS, NodeEvaluation, TrafficTotal, storable
 from ..run.order import SegmentOrder, Task
-from ..run.outcome import Members, Outcome, SegmentEnd, ServedModel
+from ..run.outcome import Contributions, Members, Outcome, SegmentEnd, ServedModel
 from ..run.spec import Reshaped
 from ..settings import Settings
 
@@ -105,6 +105,7 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
     codecs: dict[int, str] = {}
     node_evaluations: dict[int, NodeEvaluation | None] = {}
     first_trained: list[tuple[int, int]] = []
+    contributions: tuple[Contributions, ...] = ()
     verdict: Verdict = Verdict()
     absent: tuple[int, ...] = msgspec.field(default=(), name="lost")
     failing: dict[int, Backoff] = {}
@@ -143,6 +144,7 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
             codecs=outcome.codecs,
             node_evaluations=outcome.node_evaluations,
             first_trained=list(outcome.first_trained.items()),
+            contributions=outcome.contributions,
             verdict=outcome.verdict or Verdict(),
             absent=outcome.end.absent if outcome.end else (),
             failing=dict(outcome.failing or {}),
@@ -178,6 +180,7 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
             codecs=self.codecs,
             node_evaluations=self.node_evaluations,
             first_trained=dict(self.first_trained),
+            contributions=self.contributions,
             verdict=self.verdict,
             end=SegmentEnd(self.absent),
             failing=self.failing,

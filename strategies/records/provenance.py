@@ -2,34 +2,33 @@
 
 from __future__ import annotations
 
-import re
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Sequence
 from itertools import pairwise
 
+import numpy as np
 from flwr.app import Message, MetricRecord
 
 from ...server_free.arrays.models import content_digest
-from ...server_free.arrays.weighting import EXAMPLES
-from ...server_free.flower_internals import from_record
-from ...server_free.messages import FOR_ALL_NODES, MAX_TEXT, SITS_OUT, MissingModel
+from ...server_free.arrays.weighting import EXAMPLES, is_examples
+from ...server_free.flower_internals import from_record, metrics_of
+from ...server_free.messages import MAX_TEXT, SITS_OUT, MissingModel
 from ...server_free.plans import VACANT, Plan
-from ...server_free.runs.verdict import MissingTally, Verdict
+from ...server_free.runs.verdict import MissingTally, Verdict, with_shares
 from ...server_free.support.logs import brief
+from ..nodes.interims import EndedRounds
 from ..nodes.messenger import Answers
 from ..nodes.roster import Roster
 from ..results import GossipResult, SearchResult
-from ..run.outcome import Outcome
+from ..run.outcome import Contributions, Outcome
 from ..run.spec import RunSpec
 from ..run.state import RunState
 from ..runtimes.runtime import Runtime
 from ..settings import Settings
+from .shares import History, Shares, absent_in, shares_of
 
 _NOT_YET, _NO_EXAMPLES = -1, 0
 """Stand for the first trained round of a node that has had a turn, but has trained nothing."""
-
-_EARLIER = re.compile(r"(slot \d+|this node's model) of round (\d{1,18})\b")
-"""A ``MissingModel.used`` that names the model of an earlier round."""
 
 
 class Provenance:
@@ -38,14 +37,38 @@ class Provenance:
     def __init__(self, roster: Roster, runtime: Runtime) -> None:
         self._roster = roster
         self._runtime = runtime
-        self._skipped: set[tuple[int, int]] = set()  # (node, round) of turns without training
+        self._sizes: dict[int, tuple[int, float]] = {}  # node -> its latest round and examples
+
+    def add_rounds(self, spec: RunSpec, ended: EndedRounds) -> Outcome:
+        """Return the sizes in rounds of a running segment, as a node may die before it replies."""
+        if spec.settings.weighting != EXAMPLES:
+            return Outcome()
+        key = spec.settings.weighted_by_key
+        sizes = self._new_sizes(
+            (round, node, metrics_of(records).get(key))
+            for round, by_node in ended.trained.items()
+            for node, records in by_node.items()
+        )
+        return Outcome(contributions=(Contributions(sizes=sizes),) if sizes else ())
 
     def add_segment(self, spec: RunSpec, state: RunState, first: int, answers: Answers) -> Outcome:
-        """Return the nodes whose first training was in the segment from ``first`` on."""
+        """Return who has trained in the segment from ``first`` on, and on how many examples."""
         done = {node: set(one.report.rounds) for node, one in answers.reports.items()}
-        for round in range(first, answers.last + 1):
-            reporting = done.keys() & state.plan.active(round)
-            self._skipped.update((node, round) for node in reporting if round not in done[node])
+        if spec.orders_models:  # a strategy cannot average a model without its reply
+            done = {node: done.get(node, set()) for node in answers.asked}
+        skipped = tuple(
+            (round, node)
+            for round in range(first, answers.last + 1)
+            for node in sorted(done.keys() & state.plan.active(round))
+            if round not in done[node]
+        )
+        sizes = self._new_sizes(
+            (round, node, size)
+            for node, one in sorted(answers.reports.items())
+            for round, size in zip(
+                one.report.rounds, _sizes_in(answers.replies[node], spec.settings), strict=False
+            )
+        )
         first_trained = {}
         for node in answers.asked:
             before = state.first_trained.get(node, _NOT_YET)
@@ -57,11 +80,13 @@ class Provenance:
             if reported := answers.reports.get(node):
                 rounds = reported.report.rounds
                 round = rounds[0] if rounds else before
-                if rounds and _has_no_examples(answers.replies[node], spec.settings):
+                examples = _sizes_in(answers.replies[node], spec.settings)
+                if rounds and examples and not any(examples):
                     round = _NO_EXAMPLES
             if round != state.first_trained.get(node):
                 first_trained[node] = round
-        return Outcome(first_trained=first_trained)
+        contributions = (Contributions(skipped, sizes),) if skipped or sizes else ()
+        return Outcome(first_trained=first_trained, contributions=contributions)
 
     def why_no_exchange(self, spec: RunSpec, result: GossipResult) -> str:
         """Return the reason and the remedy if connections have kept all models from arriving."""
@@ -91,8 +116,19 @@ class Provenance:
         """
         result = state.result
         verdict = Verdict(num_compared=num_compared)
+        # Nodes that were removed, or have spent their privacy budget, are absent on purpose.
+        failed = self._roster.failures.keys() - self._roster.removed - result.without_budget
         if spec.has_final_model or isinstance(result, SearchResult):
-            reached, left_out = self._reached(spec, state)
+            history = History.of(state.contributions)
+            shares = shares_of(
+                state.plan,
+                result,
+                history,
+                failed,
+                is_weighted=spec.settings.weighting == EXAMPLES,
+                is_ordered=spec.orders_models,
+            )
+            reached = _reached(spec, state, history, shares)
             layout = state.layout(spec)
             initial = content_digest(layout.arranged(from_record(spec.initial.shared)))
             has_missing = any(one.holder != one.reader for one in result.missing_models)
@@ -101,31 +137,68 @@ class Provenance:
                 no_exchange=self._runtime.time.has_no_arrivals() and has_missing,
                 is_untrained=not reached or result.digest == initial,
                 older_round=result.served_round if result.served_round < state.last else 0,
-                left_out=tuple(sorted(left_out)),
+                left_out=tuple(sorted(_left_out(state, reached))),
                 without_final_model=tuple(sorted(lacking)),
                 num_compared=num_compared,
             )
-        # Nodes that were removed, or have spent their privacy budget, are absent on purpose.
-        failed = self._roster.failures.keys() - self._roster.removed - result.without_budget
+            verdict = _with_shares(verdict, spec, state, history, shares)
         tally = _missing_rounds(state.plan, state.last, result.missing_models, failed)
         return tally.added_to(verdict, state.last)
 
-    def _reached(self, spec: RunSpec, state: RunState) -> tuple[set[int], set[int]]:
-        """Return the nodes whose training is in the final model, and those whose is not."""
-        result, firsts = state.result, state.first_trained
-        trained = {node: round for node, round in firsts.items() if round > 0}
-        reached: set[int] = set()
-        contributors = _delivered if spec.orders_models else _contributors
-        for round, nodes in contributors(state.plan, result):
-            begun = (node for node in nodes if trained.get(node, round + 1) <= round)
-            reached.update(node for node in begun if (node, round) not in self._skipped)
-            if len(reached) == len(trained):  # usually after the last round alone
-                break
-        left_out = {node for node, round in firsts.items() if round != _NO_EXAMPLES} - reached
-        if left_out and isinstance(result, SearchResult):  # others have trained other candidates
-            turns = map(state.plan.active, range(1, state.last + 1))
-            left_out &= {active[slot] for active in turns for slot in result.slots}
-        return reached, left_out
+    def _new_sizes(
+        self, reported: Iterable[tuple[int, int, object]]
+    ) -> tuple[tuple[int, int, float], ...]:
+        """Return those of the (round, node, examples) that are new, and differ from the last."""
+        new = []
+        for round, node, size in reported:
+            known_round, known = self._sizes.get(node, (0, -1.0))
+            if round > known_round and isinstance(size, int | float) and is_examples(size):
+                self._sizes[node] = round, size
+                if size != known:
+                    new.append((round, node, float(size)))
+        return tuple(new)
+
+
+def _reached(spec: RunSpec, state: RunState, history: History, shares: Shares) -> set[int]:
+    """Return the nodes whose training is in the final model."""
+    trained = {node for node, round in state.first_trained.items() if round > 0}
+    if not spec.orders_models:
+        return trained.intersection(np.flatnonzero(shares.real).tolist())
+    # Whether a project's strategy has given a model a weight is its own affair.
+    missing = {(one.round, one.holder) for one in state.result.missing_models}
+    reached: set[int] = set()
+    for turn in history.turns(state.plan, state.result.served_round):
+        nodes = turn.nodes[turn.has_trained].tolist()
+        reached.update(node for node in nodes if (turn.round, node) not in missing)
+        if reached >= trained:  # usually after the last round alone
+            break
+    return reached & trained
+
+
+def _left_out(state: RunState, reached: set[int]) -> set[int]:
+    """Return the nodes that were asked to train, but are not among the ``reached`` ones."""
+    result, firsts = state.result, state.first_trained
+    left_out = {node for node, round in firsts.items() if round != _NO_EXAMPLES} - reached
+    if left_out and isinstance(result, SearchResult):  # others have trained other candidates
+        turns = map(state.plan.active, range(1, state.last + 1))
+        left_out &= {active[slot] for active in turns for slot in result.slots}
+    return left_out
+
+
+def _with_shares(
+    verdict: Verdict, spec: RunSpec, state: RunState, history: History, shares: Shares
+) -> Verdict:
+    """Return the verdict with the shares, unless the ServerApp cannot know them."""
+    settings, intended = spec.settings, shares.intended.copy()
+    # These mix by the models' values, by their times, or for several candidates at once.
+    if settings.robust or settings.max_staleness or isinstance(state.result, SearchResult):
+        return verdict
+    if settings.weighting == EXAMPLES and not spec.orders_models:
+        unknown = list(set(range(len(intended))) - {node for _, node, _ in history.sizes})
+        if shares.real[unknown].any():  # they have died before they reported their sizes
+            return verdict
+        intended[unknown] = 0.0
+    return with_shares(verdict, shares.real, intended, shares.turns)
 
 
 def reopened(state: RunState) -> Outcome:
@@ -137,14 +210,14 @@ def reopened(state: RunState) -> Outcome:
     return Outcome(verdict=Verdict(), first_trained=first_trained)
 
 
-def _has_no_examples(reply: Message, settings: Settings) -> bool:
-    """Return whether all trainings in a reply have the weight 0."""
+def _sizes_in(reply: Message, settings: Settings) -> Sequence[object]:
+    """Return the weight of each training in a reply; none if models count alike."""
     if settings.weighting != EXAMPLES:
-        return False
+        return ()
     sizes = reply.content.metric_records.get("metrics", MetricRecord()).get(
         settings.weighted_by_key
     )
-    return isinstance(sizes, list) and not any(sizes)
+    return sizes if isinstance(sizes, list) else ()
 
 
 def _missing_rounds(
@@ -163,65 +236,12 @@ def _missing_rounds(
             slot = one.untrained_slot
             if slot is not None and 0 < one.round <= last and slot < plan.num_slots:
                 holders[one.round] |= {plan.active(one.round)[slot]} - {VACANT}
-    newcomers = range(plan.num_nodes - len(plan.joined), plan.num_nodes)
-    joined = dict(zip(newcomers, plan.joined, strict=True))
     firsts = [first for first, _ in plan.live if first <= last] or [1]
     tally = MissingTally()
     for first, end in pairwise([*firsts, last + 1]):
-        live = plan.live_in(first)
-        absent = set() if live is None else failed.difference(live)
-        absent = {node for node in absent if joined.get(node, 1) <= first}
+        absent = absent_in(plan, first, failed)
         reported = [holders[round] for round in range(first, end) if round in holders]
         for nodes in reported:
             tally.add(nodes | absent)
         tally.add(absent, end - first - len(reported))
     return tally
-
-
-def _delivered(plan: Plan, result: GossipResult) -> Iterator[tuple[int, list[int]]]:
-    """Yield each round, the last first, with the nodes whose models of it have arrived.
-
-    Whether a project's strategy has given them a weight is its own affair.
-    """
-    missing = {(one.round, one.holder) for one in result.missing_models}
-    for round in range(result.served_round, 0, -1):
-        nodes = (node for node in plan.active(round) if node != VACANT)
-        yield round, [node for node in nodes if (round, node) not in missing]
-
-
-def _contributors(plan: Plan, result: GossipResult) -> Iterator[tuple[int, list[int]]]:
-    """Yield each round, the last first, with the nodes whose models of it are in the final model.
-
-    This follows the models backwards along the plan, except for those that did not arrive.
-    """
-    missing_in: defaultdict[int, list[MissingModel]] = defaultdict(list)
-    for one in result.missing_models:
-        missing_in[one.round].append(one)
-    replacements: defaultdict[int, set[int]] = defaultdict(set)  # round -> slots
-    slots = set(result.served_slots)
-    readers = plan.active(result.served_round) if result.served_round else ()
-    for round in range(result.served_round, 0, -1):
-        cut = set()
-        unread = {one.slot for one in missing_in[round] if one.used == FOR_ALL_NODES}
-        for one in missing_in[round]:
-            # Other nodes mix a slot's models only to evaluate them.
-            if one.reader_slot not in slots or readers[one.reader_slot] != one.reader:
-                continue
-            # After a failed training, the model with which it began may take its place.
-            if one.untrained_slot != one.slot:
-                cut.add((one.slot, one.reader_slot))
-            if (found := _EARLIER.match(one.used)) and 0 < (earlier := int(found[2])) <= round:
-                is_own = found[1].startswith("this")
-                slot = plan.slot(one.reader, earlier) if is_own else one.reader_slot
-                replacements[earlier].update(() if slot is None else (slot,))
-        holders, (topology, own_round) = plan.active(round), plan.topology_in(round)
-        # A slot usually reads itself, so that the readers of a dense graph are rarely needed.
-        slots = replacements.pop(round, set()) | {
-            slot
-            for slot, node in enumerate(holders)
-            if node != VACANT and slot not in unread
-            if (slot in slots and (slot, slot) not in cut)
-            or any(s in slots and (slot, s) not in cut for s in topology.readers(slot, own_round))
-        }
-        readers = holders
-        yield round, [holders[slot] for slot in slots]

@@ -36,6 +36,17 @@ class Members(msgspec.Struct, frozen=True, tag="members"):
     removed: tuple[int, ...] = ()
 
 
+class Contributions(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The facts about some rounds that the nodes' shares need; see :mod:`..records.shares`."""
+
+    skipped: tuple[tuple[int, int], ...] = ()
+    """Round and node of each turn without a training."""
+    sizes: tuple[tuple[int, int, float], ...] = ()
+    """Round, node and its number of examples from then on, if models are weighted by these."""
+    weights: dict[int, dict[int, float]] = {}
+    """Round -> slot -> its weight in the last mean that a project's strategy has asked for."""
+
+
 @dataclass(frozen=True, slots=True)
 class ServedModel:
     """The mean of the mixed models of ``slots`` after ``round``, as the ServerApp has got it."""
@@ -127,6 +138,7 @@ class Outcome:
     """The nodes whose last training has failed."""
     first_trained: dict[int, int] = field(default_factory=dict)
     """Node -> the first round that it has trained; see :mod:`..records.provenance`."""
+    contributions: tuple[Contributions, ...] = ()
     unreachable: list[Unreachable] | None = None
     privacy: dict[int, PrivacySpent] = field(default_factory=dict)
 

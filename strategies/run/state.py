@@ -14,7 +14,7 @@ from ...server_free.ordered_models import ModelAtNodes
 from ...server_free.plans import Plan
 from ...server_free.runs.rows import DevicesRow
 from ..results import GossipResult, SearchResult
-from .outcome import Members, Outcome, Reached, ServedModel
+from .outcome import Contributions, Members, Outcome, Reached, ServedModel
 from .spec import Reshaped, RunSpec
 
 
@@ -33,6 +33,7 @@ class RunState:
     """As in the latest :class:`.SegmentEnd`."""
     failing: Mapping[int, Backoff] = field(default_factory=dict)
     first_trained: dict[int, int] = field(default_factory=dict)
+    contributions: list[Contributions] = field(default_factory=list)
     names: Names = ()
     reshaped: Reshaped | None = None
     served: ServedModel | None = None
@@ -89,6 +90,7 @@ class RunState:
         if outcome.devices is not None:
             self.devices = outcome.devices
         self.first_trained.update(outcome.first_trained)
+        self.contributions += outcome.contributions
         _add_to_result(self.result, outcome, self.plan)
 
 

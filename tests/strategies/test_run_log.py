@@ -215,6 +215,9 @@ def test_a_node_that_crashes_is_named_again_after_it_was_back(
 
     play(Gossip("ring"), quadratic_app(before_train=before_train), 6, ROUNDS)
     about = [line.partition(" (")[0] for line in log.messages if "node " in line]
-    verdict = f"4 of {ROUNDS} rounds lacked the models of node 1."
+    verdict = (
+        f"4 of {ROUNDS} rounds lacked the models of node 1. "
+        "Node 1 has 12.7 % of the training instead of 16.7 %."
+    )
     assert about == ["node 1", "node 1", "the same on node 1: killed", "node 1", verdict]
     assert sum("is back" in line for line in log.messages) == 2

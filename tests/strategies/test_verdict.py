@@ -122,7 +122,8 @@ def test_the_log_the_result_and_the_report_name_a_closed_site(
         result = run(Gossip(folder=tmp_path / "run", peer_timeout=1.0), nodes=3, grid=grid)
     said = (
         "4 of 4 rounds lacked the models of node 2. "
-        "The training of node 2 never reached the final model."
+        "The training of node 2 never reached the final model. "
+        "Node 2 has 0 % of the training instead of 33.3 %."
     )
     assert result.verdict.left_out == without_mark(result) == (2,)
     assert caplog.messages[-1] == result.problems()[-1] == repr(result).splitlines()[-1] == said
@@ -248,7 +249,10 @@ def test_a_resumed_run_remembers_who_has_trained(tmp_path: Path) -> None:
     second = run(Gossip(resume=tmp_path), rounds=4, failing=[1, 2])
     assert second.verdict.left_out == without_mark(second) == (1,)
     third = run(Gossip(resume=tmp_path), rounds=6, failing=[2])
-    assert str(third.verdict) == "6 of 6 rounds lacked the models of nodes 1 and 2."
+    assert str(third.verdict) == (
+        "6 of 6 rounds lacked the models of nodes 1 and 2. Node 2 has 2.9 % of the training "
+        "instead of 16.7 %, and node 1 has 5.7 % instead of 16.7 %."
+    )
 
 
 @pytest.mark.parametrize("segment", [3, 20])
@@ -259,7 +263,9 @@ def test_the_verdict_counts_the_rounds_in_which_sites_trained_apart(
     cut_links(monkeypatch, lambda reader, id: id.node in (1, 2) and 4 <= id.round < 16)
     strategy = Gossip("complete", folder=tmp_path / "run", rounds_per_message=segment)
     result = run(strategy, rounds=20, nodes=4)
-    said = "12 of 20 rounds lacked the models of nodes 1 and 2."
+    gaps = "12 of 20 rounds lacked the models of nodes 1 and 2."
+    shares = "Node 1 has 11.2 % of the training instead of 25.0 %, and node 2 has 11.2 % instead of"
+    said = f"{gaps} {shares} 25.0 %."
     assert str(result.verdict) == caplog.messages[-1] == said
     (reading,) = read_all([tmp_path / "run"])
     assert headline([reading], "loss") == f"{said} The loss is 1."
@@ -272,7 +278,7 @@ def test_the_verdict_counts_the_rounds_in_which_sites_trained_apart(
     # The same from the rows alone, as for a run of an earlier release or one that was killed.
     assert reading.run.end is not None
     for end in (structs.replace(reading.run.end, verdict=Verdict(num_compared=4)), None):
-        assert str(replace(reading, run=replace(reading.run, end=end)).verdict) == said
+        assert str(replace(reading, run=replace(reading.run, end=end)).verdict) == gaps
 
 
 def test_a_few_missing_models_are_counted_but_raise_no_alarm(
@@ -289,7 +295,10 @@ def test_missing_rounds_are_counted_across_a_resume(
     cut_links(monkeypatch, lambda reader, id: id.node == 1 and id.round in (2, 3, 4, 8, 9))
     run(Gossip("ring", checkpoint=tmp_path / "saved"), rounds=6)
     result = run(Gossip(resume=tmp_path / "saved", folder=tmp_path / "run"), rounds=12)
-    assert str(result.verdict) == "5 of 12 rounds lacked the models of node 1."
+    assert str(result.verdict) == (
+        "5 of 12 rounds lacked the models of node 1. "
+        "Node 1 has 10.4 % of the training instead of 16.7 %."
+    )
     assert headline_of(tmp_path / "run").startswith(str(result.verdict))
 
 
@@ -338,7 +347,11 @@ def test_agreement_is_claimed_only_for_models_that_were_compared(
     assert headline_of(tmp_path / "one") == "The loss is 1."
     run(Gossip(checkpoint=tmp_path / "saved"), rounds=2)
     run(Gossip(resume=tmp_path / "saved", folder=tmp_path / "some"), rounds=12, failing=[4, 5])
-    said = "10 of 12 rounds lacked the models of nodes 4 and 5."
+    said = (
+        "10 of 12 rounds lacked the models of nodes 4 and 5. Node 5 has 1.9 % of the training "
+        "instead of 16.7 %, and node 4 has 2.2 % instead of 16.7 %."
+    )
     assert headline_of(tmp_path / "some") == f"{said} The loss is 1."
     monkeypatch.setattr(Verdict, "has_gaps", False)  # as if they had been lost only at the end
+    monkeypatch.setattr(Verdict, "_shares_text", lambda _: "")
     assert headline_of(tmp_path / "some").endswith("and the 4 nodes that were compared agree.")

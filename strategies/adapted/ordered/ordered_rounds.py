@@ -23,7 +23,7 @@ from ...loop.segments import SegmentLoop
 from ...loop.training_run import TrainingRun
 from ...nodes.messenger import Answers
 from ...run.order import EvaluationOrder, EvaluationTask, Task, UserRecords
-from ...run.outcome import Outcome
+from ...run.outcome import Contributions, Outcome
 from ..arrays.sealed import TrainedModels, Weights, shares_of
 from ..facade import Serverless
 from ..refusals import Refusals
@@ -284,6 +284,8 @@ class OrderedRounds:
         key = shares_of(weights)
         ref = means.get(key) or self._store.add_mean(round, weights, names)
         means[key] = ref
+        chosen = {slot: float(weight) for slot, weight in weights.items()}
+        self._run.apply(Outcome(contributions=(Contributions(weights={round: chosen}),)))
         if self._strategy.optimizer:
             self._stepped.append(ref)
         mean = self._known.content(ref, self._is_old)
