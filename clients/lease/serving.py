@@ -18,7 +18,7 @@ from ...server_free.flower_internals import (
     unpack,
     without_lifespan,
 )
-from ...server_free.leases.lease_messages import LeaseReply, LeaseRequest
+from ...server_free.leases.lease_messages import Ending, LeaseReply, LeaseRequest
 from ...server_free.messages import INITIAL_RECORD
 from ...server_free.peers.client.connect import describe
 from ...server_free.peers.client.spares import keep_connections
@@ -46,6 +46,12 @@ def is_dismissed(metadata: Metadata) -> bool:
     """
     found = _in_work.get(metadata.message_id)
     return found is not None and found[0].is_dismissed(found[1])
+
+
+def told(metadata: Metadata) -> list[bytes]:
+    """Return the ServerApp's notes on the message that is being handled, oldest first."""
+    found = _in_work.get(metadata.message_id)
+    return [] if found is None else found[0].notes(found[1])
 
 
 def server_silent_s(metadata: Metadata) -> float:
@@ -104,21 +110,25 @@ class _Lease:
         from ...server_free.peers.orders.desk import LeaseEnded
 
         desk = self.desk
+        ending: Ending
         try:
             while self._answer_next() or desk.silent_s < self._patience_s():
                 if desk.is_delivered:
                     self._reply = b""
+            ending = "silent"
             reason = f"the ServerApp has been silent for {self._patience_s():g} s"
         except LeaseEnded:
+            ending = "told"
             reason = ""
         except GossipError as error:
+            ending = "cut"
             reason = one_line(error)
         if reason:
             log(WARNING, "gossip_mod: the lease ends, since %s", reason)
         # Nobody listens any more, so a reply that is still on its way goes through Flower.
         is_delivered = desk.close(0.0)
         return LeaseReply(
-            ending="cut" if reason else "told",
+            ending=ending,
             reason=reason,
             taken=self._taken,
             reply=b"" if is_delivered else self._reply,

@@ -8,8 +8,9 @@ import msgspec
 
 from ..messages import Count, Payload, Seconds
 
-Ending = Literal["told", "uncalled", "cut"]
-"""The ServerApp has ended a lease, has never reached the client, or has lost it later."""
+Ending = Literal["told", "uncalled", "silent", "cut"]
+"""The ServerApp has ended a lease, has never reached the client, or has fallen silent later; or the
+client has had an error."""
 
 
 class _Encoded(Payload, frozen=True, kw_only=True):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from dataclasses import dataclass, field
@@ -30,6 +31,7 @@ class Fallbacks:
 
     _lock: threading.Lock = field(default_factory=threading.Lock)
     _uncalled: dict[int, tuple[LeaseSite, float]] = field(default_factory=dict)  # with the time
+    _called: dict[int, float] = field(default_factory=dict)  # with its first failure since then
     _cut: set[int] = field(default_factory=set)
     _crashed: set[int] = field(default_factory=set)
     _logged: set[str] = field(default_factory=set)
@@ -38,6 +40,24 @@ class Fallbacks:
         """Return whether the node has a lease, or can have one for its next message."""
         with self._lock:
             return node_id not in self._uncalled and node_id not in self._cut
+
+    def add_call(self, node_id: int) -> None:
+        """Note that the ServerApp has reached a node's client."""
+        with self._lock:
+            self._called[node_id] = math.inf
+
+    def retries(self, node_id: int, had_outage: bool, longest_s: float) -> bool:
+        """Note that a call has failed, and return whether the node gets another lease at once.
+
+        One that was reached before does so once, which shows whether the others fail too. In an
+        outage, the attempts go on for ``longest_s``; by then, Flower's slow way is the better one.
+        """
+        with self._lock:
+            if not had_outage and node_id not in self._called:
+                return False
+            now, failed_at = time.monotonic(), self._called.get(node_id, math.inf)
+            self._called[node_id] = min(now, failed_at)
+            return failed_at == math.inf or (had_outage and now - failed_at < longest_s)
 
     def add_uncalled(self, node_id: int, site: LeaseSite) -> None:
         """Give no lease to a node whose peer the ServerApp has not reached."""

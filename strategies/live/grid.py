@@ -22,6 +22,8 @@ from ...server_free.flower_internals import set_message_id
 from ...server_free.messages import RECORD
 from ...server_free.peers.tunnel.tickets import Token
 from ...server_free.support.platforms import machine_bytes
+from . import contact
+from .flowers_way import FlowersWay
 from .lease import PackedMessage
 from .reply_box import ATTRIBUTE, ReplyBox
 from .terms import Terms
@@ -44,31 +46,37 @@ class LiveGrid:
     ) -> None:
         # Not at the top: runs in one process need no gRPC.
         from ...server_free.peers.orders.lines import Lines
-        from .keeper import FlowersWay, Keeper
+        from .keeper import Keeper
         from .leases import Leases
 
         self._grid = grid
-        self._flower = FlowersWay(grid)
+        self._contact = contact.Contact(terms.call_s)
+        self._flower = FlowersWay(grid, self._contact)
         self._box = ReplyBox()
         self._direct: set[str] = set()  # the unanswered messages that Flower carries
         self._is_ended = False
         self._close: Callable[[], object] | None = getattr(grid, "close", None)
         # A reply is copied several times, and one node must not be able to use up the memory.
         lines = Lines(identity, tokens, terms.call_s, max_bytes=machine_bytes() // 4)
-        self.leases = Leases(lines, self._box, terms)
+        self.leases = Leases(lines, self._box, terms, self._contact)
         self._keeper = Keeper(self.leases, self._flower)
         self._replacements: dict[str, Any] = {
             "push_messages": self.push_messages,
             "pull_messages": self.pull_messages,
             "send_and_receive": self.send_and_receive,
-            "get_node_ids": self._flower.recent_node_ids,
+            "get_node_ids": self.get_node_ids,
             ATTRIBUTE: self._box,
+            contact.ATTRIBUTE: self._contact,
         }
         if self._close:
             self._replacements["close"] = self.close
         own = vars(grid)
         self._replaced = {name: own[name] for name in self._replacements if name in own}
         own.update(self._replacements)
+
+    def get_node_ids(self) -> list[int]:
+        """Return the nodes that take messages now, or will when an outage is over."""
+        return self._contact.offered(self._flower.online())
 
     def push_messages(self, messages: Iterable[Message]) -> Iterable[str]:
         """Send messages, each over the lease of its node or else through Flower."""
@@ -119,17 +127,18 @@ class LiveGrid:
         """Send messages, and return the replies that arrive within ``timeout`` seconds."""
         wanted = set(filter(None, self.push_messages(messages)))
         deadline = time.monotonic() + (math.inf if timeout is None else timeout)
+        stopwatch = contact.Stopwatch(self._grid)
         replies: list[Message] = []
         pause = _FAST_S
         while True:
-            now = time.monotonic()
+            now = stopwatch.now()
             arrived = list(self.pull_messages(wanted))
             replies += arrived
             wanted -= {reply.metadata.reply_to_message_id for reply in arrived}
             if not wanted or now >= deadline:
                 return replies
             pause = min(_SLOW_S, pause * 1.3)
-            self._box.wait(wanted, min(pause, deadline - now))
+            self._box.wait(wanted, min(pause, max(_FAST_S, deadline - time.monotonic())))
 
     def close(self) -> None:
         """End the leases at once, and close the grid, which may wait for its clients."""

@@ -6,55 +6,21 @@ So no round waits for the SuperLink.
 from __future__ import annotations
 
 import threading
-import time
-from collections.abc import Callable, Iterable
-from typing import Any, cast
+from collections.abc import Callable, Sequence
+from typing import cast
 
 from flwr.app import Error, Message
 from flwr.serverapp import Grid
 
 from ...server_free.flower_internals import ErrorCode, unavailable, unpack
-from ...server_free.peers.orders.lines import Unanswered
 from ..nodes.pending_messages import PendingMessages
+from .flowers_way import FlowersWay
 from .lease import PackedMessage
-from .leases import Leases
+from .leases import REFUSED, Leases
+from .roll_call import RollCall
 
 _FAST_S, _CHANGING_S, _SLOW_S = 0.005, 0.2, 0.5
 """Seconds between two requests to Flower: after a change, at most while leases change, and else."""
-
-_NODES_S = 2.0
-"""The age up to which the list of nodes is used again. Flower takes a minute to miss a node."""
-
-_REFUSED = "Flower accepts no message for it: its SuperNode has left, or Flower's log says why"
-
-
-class FlowersWay:
-    """A grid with the methods that it had before the leases."""
-
-    def __init__(self, grid: Grid) -> None:
-        self.grid = grid
-        self.push_messages = grid.push_messages
-        self.pull_messages = grid.pull_messages
-        self._get_node_ids = grid.get_node_ids
-        self._nodes: tuple[float, list[int]] | None = None  # with the time
-
-    def __getattr__(self, name: str) -> Any:
-        """Return any other attribute of the grid."""
-        return getattr(self.grid, name)
-
-    def get_node_ids(self) -> list[int]:
-        """Ask for the nodes that are online."""
-        nodes = list(self._get_node_ids())
-        self._nodes = time.monotonic(), nodes
-        return list(nodes)
-
-    def recent_node_ids(self) -> list[int]:
-        """Return the nodes that are online, without asking a SuperLink that was just asked."""
-        known = self._nodes
-        is_local = hasattr(self.grid, "num_nodes")
-        if is_local or known is None or time.monotonic() - known[0] > _NODES_S:
-            return self.get_node_ids()
-        return list(known[1])
 
 
 class Keeper:
@@ -62,6 +28,8 @@ class Keeper:
 
     def __init__(self, leases: Leases, flower: FlowersWay) -> None:
         self._leases = leases
+        self._flower = flower
+        self._roll_call = RollCall()
         self._pending = PendingMessages(cast(Grid, flower))
         self._forwarded: dict[str, Message] = {}  # Flower's id -> the message that was pushed here
         self._is_finishing = False
@@ -108,8 +76,7 @@ class Keeper:
     def _listen(self) -> None:
         while not self._is_stopped:
             event = self._leases.lines.receive(_SLOW_S)
-            # A client that nobody reaches ends its lease, and Flower brings the news.
-            if event is not None and not isinstance(event, Unanswered):
+            if event is not None:
                 self._leases.add_event(event)
 
     def _talk_to_flower(self) -> None:
@@ -117,6 +84,8 @@ class Keeper:
         while not self._is_stopped:
             leases.changed.clear()
             self._add_replies(self._pending.pull())
+            online = set(self._flower.online())
+            self._pending.push(self._roll_call.questions(leases.watch(online), online))
             self._push(*leases.for_flower())
             with self._stepped:
                 self._stepped.notify_all()
@@ -130,15 +99,15 @@ class Keeper:
         refused = self._pending.push([*copies, *requests])
         for copy, parcel in zip(copies, parcels, strict=True):
             if copy in refused:
-                error = Error(ErrorCode.NODE_UNAVAILABLE, _REFUSED)
+                error = Error(ErrorCode.NODE_UNAVAILABLE, REFUSED)
                 self._leases.box.put_error(parcel.bare, error)
             else:
                 self._forwarded[copy.metadata.message_id] = parcel.bare
         for request in requests:
             if request in refused:
-                self._leases.add_reply(unavailable(request, _REFUSED))
+                self._leases.add_reply(unavailable(request, REFUSED))
 
-    def _add_replies(self, replies: Iterable[Message]) -> None:
+    def _add_replies(self, replies: Sequence[Message]) -> None:
         for reply in replies:
             asked = self._forwarded.pop(reply.metadata.reply_to_message_id, None)
             if asked is None:
@@ -147,3 +116,7 @@ class Keeper:
                 self._leases.box.put_error(asked, reply.error)
             else:  # its sender knows the message by another id than Flower
                 self._leases.box.put(Message(reply.content, reply_to=asked))
+        # Afterwards, since the reply of a lease may have come together with the later one.
+        for lost in filter(None, map(self._roll_call.conclusion, replies)):
+            self._pending.messages.pop(lost.metadata.reply_to_message_id, None)
+            self._leases.add_reply(lost)

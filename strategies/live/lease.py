@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import socket
+import time
 from collections import deque
 from collections.abc import Sequence
 from copy import copy
@@ -10,13 +12,16 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import NamedTuple
 
-from flwr.app import ArrayRecord, ConfigRecord, Message, MessageType, Metadata, RecordDict
+from flwr.app import ArrayRecord, ConfigRecord, Message, MessageType, RecordDict
 
 from ...server_free.flower_internals import message_with, pack
 from ...server_free.leases.lease_messages import LeaseRequest
 from ...server_free.messages import INITIAL_RECORD, MAX_SECONDS, RECORD, JoinReply
 from ...server_free.peers.addresses import parse_host_port
 from .terms import Terms
+
+AGAIN_S = 1.0
+"""Seconds before a lease that has failed is asked for again, so that failures do not race."""
 
 
 class LeaseSite(NamedTuple):
@@ -93,7 +98,15 @@ class Lease:
     """True if it ends as soon as no message is running."""
     successor: Lease | None = None
     """The lease that follows. Without one, the waiting messages go through Flower."""
-    _asked: Metadata | None = None
+    is_silent: bool = False
+    """True if it has begun, and its line has fallen silent."""
+    is_dismissed: bool = False
+    """True if the run has gone on without the reply to the running message."""
+    asked_at: float = math.inf
+    changed_at: float = math.inf
+    """The time at which it was asked for, or has ended."""
+    request: Message | None = None
+    """The message of :meth:`ask`, without its content."""
 
     @property
     def has_begun(self) -> bool:
@@ -114,6 +127,10 @@ class Lease:
         """Return whether further messages would reach the peer of ``site`` over a lease."""
         following = self.successor if self.is_expired else self
         return following is not None and following.site.peer == site.peer
+
+    def next_one(self) -> Lease | None:
+        """Return the lease that takes the place of this one if it fails; None if none is wanted."""
+        return self.successor if self.is_expired else Lease(self.site, time.monotonic() + AGAIN_S)
 
     def expire(self, successor: Lease | None) -> None:
         """End the lease after the running message."""
@@ -140,13 +157,15 @@ class Lease:
         # It must outlive all messages of its last round.
         metadata.ttl = min(metadata.ttl + 16 * terms.timeout_s, MAX_SECONDS)
         self.phase = Phase.ASKED
-        self._asked = metadata  # the grid gives it an id
+        self.asked_at = time.monotonic()
+        self.changed_at = self.asked_at
+        self.request = message_with(RecordDict(), metadata)  # the grid gives it an id
         return message
 
     def is_ended_by(self, reply: Message) -> bool:
         """Return whether this is the reply to the message of :meth:`ask`."""
-        asked = self._asked
-        return asked is not None and asked.message_id == reply.metadata.reply_to_message_id
+        asked = self.request
+        return asked is not None and asked.metadata.message_id == reply.metadata.reply_to_message_id
 
     def take_next(self) -> Sequence[bytes]:
         """Return the first waiting message for the peer; it is now the running one."""
@@ -160,4 +179,5 @@ class Lease:
     def finish(self) -> PackedMessage | None:
         """Return the running message, which no longer is."""
         running, self.running = self.running, None
+        self.is_dismissed = False
         return running

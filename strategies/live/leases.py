@@ -16,9 +16,10 @@ from ...server_free.errors import GossipError, WireError
 from ...server_free.flower_internals import ErrorCode, unpack_reply
 from ...server_free.leases.lease_messages import LeaseReply
 from ...server_free.messages import MAX_COUNT, MAX_TEXT, RECORD, read
-from ...server_free.peers.orders.lines import AtDesk, DeskReport, Gone, Lines
+from ...server_free.peers.orders.lines import AtDesk, Event, Gone, Lines, Unanswered
 from ...server_free.peers.orders.ways import PeerAddress
 from ...server_free.support.logs import WaitLog, brief, listed, log
+from .contact import Contact, LineState
 from .fallbacks import Fallbacks
 from .gate import Gate, GateStep
 from .lease import Lease, LeaseSite, PackedMessage, Phase
@@ -29,6 +30,8 @@ _LOOK_S = 2.0
 """Seconds between two looks at the sites whose leases are missing."""
 
 _SLOW_BYTES_PER_S = 1e6
+
+REFUSED = "Flower accepts no message for it: its SuperNode has left, or Flower's log says why"
 
 _ABANDONED = LeaseReply(ending="cut", reason="the node is absent", taken=MAX_COUNT)
 
@@ -43,6 +46,7 @@ class Leases:
     lines: Lines
     box: ReplyBox
     terms: Terms
+    contact: Contact
     changed: threading.Event = field(default_factory=threading.Event)
     """Set when there is something to send through Flower, or to expect from it."""
     fallbacks: Fallbacks = field(default_factory=Fallbacks)
@@ -60,12 +64,14 @@ class Leases:
     def hold(self, sites: Mapping[int, LeaseSite], removed: Collection[int] = ()) -> None:
         """Give a lease to each of the ``sites`` that can have one.
 
-        Other nodes keep a lease that works, unless they are ``removed``.
+        Other nodes keep a lease that has begun, unless they are ``removed``: a site that was only
+        cut off returns over it.
         """
         with self._lock:
+            self.contact.expect({node_id: site.name for node_id, site in sites.items()})
             for node_id in self._leases.keys() - sites.keys():
                 other = self._leases[node_id]
-                if other.phase is not Phase.LIVE or self.lines.problem(node_id):
+                if other.phase is not Phase.LIVE:
                     # Flower may have lost the lease's message or its reply. The requests to join
                     # again must not wait behind that.
                     self.lines.end(node_id)
@@ -86,7 +92,7 @@ class Leases:
                 # A node that still works on an earlier message follows when it is done.
                 busy = {node_id for node_id, lease in self._leases.items() if lease.running}
                 awaited = {node_id: site for node_id, site in sites.items() if node_id not in busy}
-                self._gate = _gate_for(awaited, self.terms)
+                self._gate = _gate_for(awaited, self.terms, self.contact)
             self._used_at = time.monotonic()
             self._advance()
 
@@ -109,6 +115,9 @@ class Leases:
             if gate is None or gate.opened.wait(_LOOK_S):
                 return
             self.box.check()
+            if self.contact.is_in_outage:
+                waiting.restart()
+                continue
             with self._lock:
                 leases = {id: self._leases[id] for id in gate.awaited & self._leases.keys()}
                 missing = {id: one.site for id, one in leases.items() if not one.has_begun}
@@ -173,10 +182,34 @@ class Leases:
         with self._lock:
             return any(lease.is_changing for lease in self._leases.values())
 
+    def watch(self, online: Collection[int]) -> dict[int, Message]:
+        """Act on silence, and on the time that has passed; ``online`` are Flower's nodes.
+
+        Returns node -> the message of its lease, if that may have ended without a word.
+        """
+        with self._lock:
+            leases, now = self._leases, time.monotonic()
+            live = {id: one for id, one in leases.items() if one.phase is Phase.LIVE}
+            states = {id: _line_state(self.lines, id, one) for id, one in live.items()}
+            busy = [node_id for node_id, lease in live.items() if lease.is_dismissed]
+            lost = self.contact.update(online, states, busy, self.lines.lacks_relay)
+            for node_id in lost.keys() & live.keys():
+                if _give_up(self.box, live[node_id], lost[node_id]):
+                    self.lines.dismiss(node_id)
+
+            # Overdue leases end while the project's code waits, perhaps for another run to end.
+            running = {one.running.id for one in leases.values() if one.running}
+            if running & self.box.ids() - self.box.ids_of_project():
+                self._used_at = now
+            elif now >= max(self._due_at, self._used_at + self.terms.unused_s):
+                log(DEBUG, "The leases end, since the run has no order for its nodes.")
+                self._expire_all()
+            doubtful = {id: one for id, one in leases.items() if _may_be_lost(one, self.contact)}
+            return {node_id: one.request for node_id, one in doubtful.items() if one.request}
+
     def for_flower(self) -> tuple[list[Message], list[PackedMessage]]:
         """Return the messages that begin leases now, and those that take Flower's way after all."""
         with self._lock:
-            self._release_if_unused()
             self._advance()
             now, requests = time.monotonic(), []
             for node_id, lease in self._leases.items():
@@ -186,7 +219,7 @@ class Leases:
             parcels, self._for_flower = self._for_flower, []
             return requests, [one for one in parcels if self.box.is_wanted(one.id)]
 
-    def add_event(self, event: AtDesk | DeskReport | Gone) -> None:
+    def add_event(self, event: Event) -> None:
         """Take in what has come from a node's peer."""
         with self._lock:
             lease = self._leases.get(event.node)
@@ -194,10 +227,16 @@ class Leases:
                 return
             if isinstance(event, AtDesk):
                 lease.phase = Phase.LIVE
+                lease.is_silent = False
+                self.fallbacks.add_call(event.node)
                 self._advance()
+            elif isinstance(event, Unanswered):  # before that, the client may not have started
+                lease.is_silent = lease.phase is Phase.LIVE
+                self.changed.set()
             elif isinstance(event, Gone):  # Flower's reply will say why
                 if event.crashed:  # that may take a minute, in which further orders are written
                     self.fallbacks.add_crash(event.node)
+                    self.contact.add_crash(event.node)
                 self._hang_up(event.node, lease)
             elif lease.running and event.number == lease.num_sent:
                 asked = lease.running.bare
@@ -215,6 +254,14 @@ class Leases:
                 return
             problem = self.lines.problem(node_id) if lease.phase is Phase.ASKED else ""
             self.lines.end(node_id)
+            if reply.has_error() and _is_only_lost(reply.error, self.contact.is_lost(node_id)):
+                if lease.is_silent:  # its machine may have restarted
+                    self.fallbacks.add_crash(node_id)
+                lost = LeaseReply(ending="cut", reason=reply.error.reason, taken=MAX_COUNT)
+                _settle_running(self.box, lease, lost)
+                is_wanted = not self.contact.is_lost(node_id)
+                self._remove(node_id, lease.next_one() if is_wanted else None)
+                return
             if reply.has_error():
                 self.fallbacks.add_crash(node_id)
                 if reply.error.code == ErrorCode.CLIENT_APP_CRASHED and lease.has_answered:
@@ -224,37 +271,37 @@ class Leases:
                 return
             told = _read_reply(reply)
             _settle_running(self.box, lease, told)
-            if told.ending == "uncalled":
-                self.fallbacks.add_uncalled(node_id, lease.site)
-                if not lease.is_expired or lease.successor:  # else it was not needed any more
-                    self.fallbacks.log_uncalled(lease.site, told.reason or problem)
-            elif told.ending == "cut":
+            had_outage = self.contact.had_outage(since=lease.asked_at)
+            # In an outage the sites need their network anyway, and Flower's way is slow.
+            if told.ending == "silent" and had_outage:
+                self._remove(node_id, lease.next_one(), is_unreached=self.contact.is_in_outage)
+            elif told.ending == "told":
+                self._remove(node_id, lease.successor)
+            elif told.ending != "uncalled":
                 self.fallbacks.log_cut(lease.site, told.reason)
                 if not lease.waiting:
                     self.fallbacks.add_cut(node_id)
-            self._remove(node_id, lease.successor if told.ending == "told" else None)
+                self._remove(node_id, None)
+            elif self.fallbacks.retries(node_id, had_outage, self.terms.lease_s):
+                self._remove(node_id, lease.next_one(), is_unreached=True)
+            else:
+                self.fallbacks.add_uncalled(node_id, lease.site)
+                if not lease.is_expired or lease.successor:  # else it was not needed any more
+                    self.fallbacks.log_uncalled(lease.site, told.reason or problem)
+                self._remove(node_id, None)
 
     # ----- with the lock held
 
     def _expire_all(self) -> None:
         """Let the leases end, so that the next :meth:`hold` asks for new ones together."""
-        for lease in self._leases.values():
-            if lease.phase is not Phase.ASKED:  # else it is still new
+        for node_id, lease in self._leases.items():
+            # One that was asked for is still new, and a lost site returns over its own.
+            if lease.phase is not Phase.ASKED and not self.contact.is_lost(node_id):
                 lease.expire(None)
         self.fallbacks.retry_older(self.terms.lease_s)
         self._needs_gate = True
         self._due_at = math.inf
         self._num_rounds = 0
-
-    def _release_if_unused(self) -> None:
-        """End overdue leases while the project's code waits, perhaps for another run to end."""
-        now = time.monotonic()
-        running = {lease.running.id for lease in self._leases.values() if lease.running}
-        if running - self.box.ids_of_project():
-            self._used_at = now
-        elif now >= max(self._due_at, self._used_at + self.terms.unused_s):
-            log(DEBUG, "The leases end, since the run has no order for its nodes.")
-            self._expire_all()
 
     def _advance(self) -> None:
         if self._gate:
@@ -267,7 +314,9 @@ class Leases:
         awaited = [self._leases[node_id] for node_id in gate.awaited & self._leases.keys()]
         begun = [lease for lease in awaited if lease.has_begun]
         missing = [lease.site.name for lease in awaited if not lease.has_begun]
-        step = gate.step(now, len(begun), len(missing))
+        if missing and self.contact.is_in_outage:
+            return
+        step = gate.step(now - self.contact.stood_s, len(begun), len(missing))
         if step is GateStep.RELEASE:
             text = "No ClientApp has started yet on %s, which may work for another run. %s"
             log(INFO, text, listed(missing), "The other nodes are released, and asked again.")
@@ -298,11 +347,13 @@ class Leases:
     def _hang_up(self, node_id: int, lease: Lease) -> None:
         self.lines.end(node_id)
         lease.phase = Phase.ENDED
+        lease.changed_at = time.monotonic()
         self.changed.set()
 
-    def _remove(self, node_id: int, successor: Lease | None) -> None:
+    def _remove(self, node_id: int, successor: Lease | None, is_unreached: bool = False) -> None:
         """Pass the waiting messages of a lease that is over on to the next one, or to Flower."""
         waiting = self._leases.pop(node_id).waiting
+        self.contact.end_line(node_id, is_unreached and successor is not None)
         if successor is None:
             self._for_flower += waiting
         else:
@@ -311,10 +362,40 @@ class Leases:
         self.changed.set()
 
 
-def _gate_for(sites: Mapping[int, LeaseSite], terms: Terms) -> Gate:
+def _gate_for(sites: Mapping[int, LeaseSite], terms: Terms, contact: Contact) -> Gate:
     initial = next((site.initial for site in sites.values() if site.initial), ArrayRecord())
     transfer_s = sum(len(array.data) for array in initial.values()) / _SLOW_BYTES_PER_S
-    return Gate(set(sites), terms.longest_wait_s, time.monotonic() + terms.turn_s, transfer_s)
+    deadline = time.monotonic() - contact.stood_s + terms.turn_s
+    return Gate(set(sites), terms.longest_wait_s, deadline, transfer_s)
+
+
+def _line_state(lines: Lines, node_id: int, lease: Lease) -> LineState:
+    heard_at, is_refused = lines.heard_at(node_id), lines.is_refused(node_id)
+    return LineState(heard_at, lease.is_silent, is_refused, lines.problem(node_id))
+
+
+def _give_up(box: ReplyBox, lease: Lease, reason: str) -> bool:
+    """Answer the messages of a lost node; return whether its client must be told of that."""
+    error = Error(ErrorCode.NODE_UNAVAILABLE, reason)
+    while lease.waiting:
+        box.put_error(lease.waiting.popleft().bare, error)
+    if lease.running is None or lease.is_dismissed:
+        return False
+    box.put_error(lease.running.bare, error)
+    lease.is_dismissed = True
+    return True
+
+
+def _may_be_lost(lease: Lease, contact: Contact) -> bool:
+    """Return whether a reboot or an outage may have swallowed a lease's message, or its reply."""
+    return lease.is_silent or (lease.is_changing and contact.had_outage(since=lease.changed_at))
+
+
+def _is_only_lost(error: Error, is_node_lost: bool) -> bool:
+    """Return whether Flower has given up the message of a lease, whose node has not ended."""
+    if error.code == ErrorCode.NODE_UNAVAILABLE:
+        return not is_node_lost and error.reason != REFUSED
+    return bool(error.code == ErrorCode.MESSAGE_UNAVAILABLE)
 
 
 def _down_among(sites: Mapping[int, LeaseSite], timeout_s: float) -> list[int]:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from logging import INFO
 from pathlib import Path
 
+from ...server_free.errors import NoNodesLeft
 from ...server_free.flower_internals import from_record, to_record
 from ...server_free.plans import Plan
 from ...server_free.support.logs import log
@@ -22,6 +23,7 @@ from ..planning.scheduler import SegmentScheduler
 from ..records.chronicle import opening
 from ..records.provenance import reopened
 from ..records.recording import run_config
+from ..records.resume_advice import way_to_resume
 from ..results import GossipResult, SearchResult
 from ..run.initial import InitialModel
 from ..run.order import Policy
@@ -152,6 +154,10 @@ def open_run(
             try:
                 with strategy._working_on(run):
                     yield run
+            except NoNodesLeft as error:
+                if runtime.deployed:
+                    error.args = (f"{error}\n{way_to_resume(checkpoint)}",)
+                raise
             finally:
                 run.apply(runtime.time.finish(state, is_complete=False))
 

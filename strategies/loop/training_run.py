@@ -114,6 +114,7 @@ class TrainingRun:
             return self.runtime.shorten(self.spec, underway.requests)
 
         def meanwhile(underway: Underway) -> int | None:
+            self._record_outages()
             try:
                 if underway.ended:
                     add_rounds(underway.ended)
@@ -129,6 +130,7 @@ class TrainingRun:
         briefing = Briefing(self.spec, self.state.plan, layout, self.codecs.current, saved)
         send = partial(self.carrier.carry_out, briefing=briefing, meanwhile=meanwhile)
         answers = self.runtime.carry_out(self.state.plan, order, records, send)
+        self._record_outages()
         self.answers = answers
         self.collected = self.collected.after(order, answers)
         outcome = self.accounting.outcome(self.spec, self.state, order, answers)
@@ -166,13 +168,21 @@ class TrainingRun:
             self.checkpoint = None
         return self.checkpoint is None
 
+    def _record_outages(self) -> None:
+        leases, round = self.runtime.leases, max(self.state.last, self.state.reached.round) + 1
+        events = leases.contact.take_events(round) if leases else ()
+        if events:
+            self.apply(Outcome(events=events))
+
     def _is_outdated(self, underway: Underway) -> bool:
         """Look for new nodes, and return whether the rest of a segment needs another order.
 
         That is so when the members change, when the others have left a late node behind, and when
         the leases are due. Without leases, another order would cost more than it gains.
         """
-        arrivals = self.planner.arrivals
+        arrivals, leases = self.planner.arrivals, self.runtime.leases
+        if leases and leases.contact.is_in_outage:  # no peer would hear of the change
+            return False
         if not (underway.has_begun and self.runtime.all_live):
             arrivals.look()
             return False

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from logging import WARNING
 
@@ -26,6 +26,7 @@ from ...server_free.messages import (
     WorkRequest,
 )
 from ...server_free.support.logs import WaitLog, brief, log, node_list
+from ..live.contact import Stopwatch
 from .client_errors import lacks_evaluate, reason_of
 from .first_shapes import agreed_shapes, may_change_shapes
 from .interims import EndedRounds, Interims
@@ -164,6 +165,7 @@ class Messenger:
     ) -> None:
         """Pass replies to the ``inbox`` until all are there, or no more can be expected."""
         waiting = WaitLog(expected_s)
+        stopwatch = Stopwatch(self.roster.grid)
         give_up_at = math.inf
 
         def silent_nodes() -> set[int]:
@@ -172,7 +174,7 @@ class Messenger:
         def deadline() -> float:
             return inbox.interims.deadline(timeout_s, inbox.last, silent_nodes())
 
-        for replies in _polls(pending, deadline):
+        for replies in pending.poll_until(deadline):
             for interim in pending.take_interim():
                 inbox.add_interim(interim)
             for reply in replies:
@@ -192,6 +194,9 @@ class Messenger:
             is_minority = 2 * len(silent) <= len(inbox.requests)
             is_hopeless = is_minority and silent <= self.roster.reported_dead().keys()
             give_up_at = min(give_up_at, time.monotonic() + _GRACE_S) if is_hopeless else math.inf
+            if stopwatch.is_stopped:  # the log has said what the run waits for
+                give_up_at = math.inf
+                waiting.restart()
             if time.monotonic() >= give_up_at:
                 return
             waiting.update(f"{inbox.subject}: still waiting for {node_list(silent)}")
@@ -356,17 +361,6 @@ def _describe(request: WorkRequest | None) -> str:
     if request.sketch or request.collect:
         return f"models after round {request.last}"
     return "peers"
-
-
-def _polls(pending: PendingMessages, deadline: Callable[[], float]) -> Iterator[list[Message]]:
-    """Yield the replies of each poll until a deadline, which they may move."""
-    due = None
-    while due != deadline():
-        due = deadline()
-        for replies in pending.poll(due - time.monotonic()):
-            yield replies
-            if due != deadline():
-                break
 
 
 def _one_line(reason: str) -> str:

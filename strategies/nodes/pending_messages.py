@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 from flwr.app import Message
 from flwr.serverapp import Grid
 
 from ...server_free.flower_internals import announced_replies, unavailable
+from ..live.contact import Stopwatch
 from ..live.reply_box import reply_box_of
 
 _FAST_S, _SLOW_S = 0.02, 0.5
@@ -80,16 +81,21 @@ class PendingMessages:
         """Yield the replies that arrived since the last poll, again and again until the deadline.
 
         The caller leaves the loop earlier if it expects no more replies, and may push messages in
-        it.
+        it. The time of an outage does not count.
         """
-        deadline, pause = time.monotonic() + timeout_s, _FAST_S
+        deadline = time.monotonic() + timeout_s
+        return self.poll_until(lambda: deadline)
+
+    def poll_until(self, deadline: Callable[[], float]) -> Iterator[list[Message]]:
+        """Like :meth:`poll`, until a time on the monotonic clock that the caller may move."""
+        stopwatch, pause = Stopwatch(self.grid), _FAST_S
         while True:
             # Read the clock before the replies. If this process was suspended past the deadline,
             # the replies that arrived meanwhile still count.
-            now = time.monotonic()
+            now = stopwatch.now()
             replies = self.pull()
             yield replies
-            if now >= deadline:
+            if now >= deadline():
                 return
             pause = _FAST_S if replies else min(_SLOW_S, pause * 1.3)
             if box := reply_box_of(self.grid):

@@ -8,7 +8,7 @@ import socket
 import time
 from collections.abc import Collection, Sequence
 from logging import WARNING
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ...server_free.errors import GossipError, one_line
 from ...server_free.messages import SegmentRequest, WorkRequest
@@ -30,9 +30,6 @@ from ..run.outcome import Outcome
 from ..run.spec import RunSpec
 from .runtime import START_S, PeerSetup, Runtime
 
-if TYPE_CHECKING:
-    from ..live.leases import Leases
-
 _LOOK_AHEAD = 1000
 """Rounds of a plan in which the nodes that train get the initial arrays before the first one."""
 
@@ -46,7 +43,6 @@ class Deployment(Runtime):
     def __init__(self, roster: Roster) -> None:
         self._roster = roster
         self._relays: Relays | None = None
-        self._leases: Leases | None = None
         self._num_orders = 0  # of those with a SegmentRequest
 
     def begin(self, spec: RunSpec, plan: Plan) -> Outcome:
@@ -57,7 +53,7 @@ class Deployment(Runtime):
             tokens = self._relays.tokens if self._relays else {}
             length = settings.rounds_per_message
             terms = Terms(spec.timeout_s, settings.peer_timeout, length, bool(tokens))
-            self._leases = open_leases(roster.grid, spec.identity, tokens, terms)
+            self.leases = open_leases(roster.grid, spec.identity, tokens, terms)
             began = time.monotonic()
             self._hold_leases(spec, _sure_to_work(spec, plan, roster))
             self.lease_start_s = time.monotonic() - began
@@ -68,32 +64,32 @@ class Deployment(Runtime):
     @property
     def all_live(self) -> bool:
         """True if the orders of all live nodes go over leases."""
-        if self._leases is None:
+        if self.leases is None:
             return False
         node_ids = (self._roster.members[node].node_id for node in self._roster.live)
-        return all(map(self._leases.fallbacks.allows_lease, node_ids))
+        return all(map(self.leases.fallbacks.allows_lease, node_ids))
 
     @property
     def lease_s(self) -> float:
         """Seconds until the leases are due to end, between two rounds."""
-        return self._leases.left_s if self._leases else math.inf
+        return self.leases.left_s if self.leases else math.inf
 
     def has_lease(self, node: int) -> bool:
         """Return whether a node has a lease now, which may still be starting."""
         node_id = self._roster.members[node].node_id
-        return self._leases is not None and self._leases.has_lease(node_id)
+        return self.leases is not None and self.leases.has_lease(node_id)
 
     def take_crashed(self) -> set[int]:
         """Return the nodes whose ClientApps have died in a lease since the last call."""
-        node_ids = self._leases.fallbacks.take_crashed() if self._leases else ()
+        node_ids = self.leases.fallbacks.take_crashed() if self.leases else ()
         return set(map(self._roster.node_of, node_ids))
 
     def start_segment(self, order: SegmentOrder) -> Outcome:
         """Renew the leases if they are due: no round is at work now."""
-        if self._leases:
+        if self.leases:
             began, left_s = time.monotonic(), self.lease_s
-            self._leases.begin_rounds(order.last - order.first + 1, self._sites())
-            self._leases.wait_for_turn()
+            self.leases.begin_rounds(order.last - order.first + 1, self._sites())
+            self.leases.wait_for_turn()
             if self.lease_s > left_s:  # these are new ones
                 self.lease_start_s = time.monotonic() - began
         return Outcome()
@@ -155,14 +151,14 @@ class Deployment(Runtime):
 
     def _hold_leases(self, spec: RunSpec, starting: Collection[int]) -> None:
         """Give leases to the nodes that have none, with the initial arrays if they are starting."""
-        if self._leases is None:
+        if self.leases is None:
             return
         members, sites = self._roster.members, self._sites()
         for node in self._roster.live.intersection(starting):
             node_id = members[node].node_id
             sites[node_id] = sites[node_id]._replace(initial=spec.initial.shared)
-        self._leases.hold(sites, [members[node].node_id for node in self._roster.removed])
-        self._leases.wait_for_turn()
+        self.leases.hold(sites, [members[node].node_id for node in self._roster.removed])
+        self.leases.wait_for_turn()
 
     def _sites(self) -> dict[int, LeaseSite]:
         """Return Flower node id -> site, for the live nodes."""

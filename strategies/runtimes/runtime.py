@@ -6,7 +6,7 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ...server_free.messages import WorkRequest
 from ...server_free.options import Place
@@ -18,6 +18,9 @@ from ..run.order import Order, SegmentOrder, UserRecords
 from ..run.outcome import Outcome
 from ..run.spec import RunSpec
 from .timekeeper import Timekeeper
+
+if TYPE_CHECKING:
+    from ..live.leases import Leases
 
 START_S = 120.0
 """Seconds that a client may take to start: it must receive the message and start a process."""
@@ -51,6 +54,8 @@ class Runtime(ABC):
     """True if every node has a peer of its own, on a machine that may fail or be out of reach."""
     network: Network | None = None
     """The simulated network, if there is one."""
+    leases: Leases | None = None
+    """Those of a deployment whose ClientApps can all run at the same time."""
     lease_start_s = 0.0
     """The time for which the run has last waited for new leases."""
     time = Timekeeper()

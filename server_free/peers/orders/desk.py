@@ -28,6 +28,8 @@ from .stripes import decode_stripes
 _SWEEP_S = 0.1
 """Seconds between two looks at the stripes behind the one that is awaited."""
 
+_MAX_NOTES = 256
+
 _HANG_UP_S = 3.0
 """A call that ends so soon after a heartbeat was closed. Any later, it may have timed out."""
 
@@ -61,7 +63,7 @@ class Desk:
         self._invitation = Invitation.decode(invitation)
         self._return_s = return_s
         self._stream = Stream(self._invitation.key, self._invitation.max_bytes, gives_orders=False)
-        self._changed = threading.Condition()  # guards the next seven
+        self._changed = threading.Condition()  # guards the next eight
         self._orders: deque[Parcel] = deque()
         self._error: PeerError | None = None  # raised after the last order
         self._is_open: bool = False
@@ -69,6 +71,7 @@ class Desk:
         self._heard_at = time.monotonic()
         self._is_hung_up = False
         self._dismissed = 0
+        self._notes: deque[Parcel] = deque(maxlen=_MAX_NOTES)
         self._striped: _StripedOrder | None = None  # belongs to the thread that takes the orders
         # The rest belongs to the loop.
         self._id = secrets.token_bytes(16)
@@ -98,6 +101,11 @@ class Desk:
     def is_hung_up(self) -> bool:
         """True if the ServerApp has closed its connection, as it does when it is killed."""
         return self._is_hung_up
+
+    def notes(self, number: int) -> list[bytes]:
+        """Return what the ServerApp has said since it gave an order, oldest first."""
+        with self._changed:
+            return [note.data for note in self._notes if note.number == number]
 
     def is_dismissed(self, number: int) -> bool:
         """Return whether the ServerApp has gone on without the last report on an order."""
@@ -257,6 +265,9 @@ class Desk:
             self._fail(LeaseEnded("the ServerApp has ended the lease"))
         elif parcel and parcel.content == Content.DISMISSAL:
             self._dismissed = parcel.number
+            self._stream.release(parcel)
+        elif parcel and parcel.content == Content.INTERIM:
+            self._notes.append(parcel)
             self._stream.release(parcel)
         elif parcel:
             self._orders.append(parcel)

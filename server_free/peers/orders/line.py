@@ -102,6 +102,7 @@ class OrderLine:
         self._ended_at: float | None = None
         self._finished = False
         self.problem = "it has not been called yet"
+        self.heard_at = time.monotonic()
         self.round_trip_s = 0.0  # until the peer's first answer to the latest call
 
     def send(self, order: Pieces, content: Content = Content.FINAL) -> int:
@@ -112,6 +113,10 @@ class OrderLine:
             self._stream.put_pieces(content, number, order)
         self._num_orders = number
         return number
+
+    def tell(self, note: bytes) -> None:
+        """Queue a note on the latest order."""
+        self._stream.put(Parcel(Content.INTERIM, self._num_orders, note))
 
     def dismiss(self) -> None:
         """Tell the client that nobody waits for its work on the orders so far."""
@@ -222,7 +227,7 @@ class OrderLine:
                 called_at = None
             # The peer speaks for a client that is busy, but not for one that was never heard.
             if self._last_told is not None and self._last_told is not Unanswered:
-                self._silent_s = 0.0
+                self._hear()
             else:
                 self._note("its peer answers, but nothing arrives from its client")
             if envelope.sealed:
@@ -239,7 +244,7 @@ class OrderLine:
         if accepted is None:
             return
         self.problem = ""
-        self._silent_s = 0.0
+        self._hear()
         if self._last_told is not DeskReport:
             self._tell(AtDesk(self._node))
         parcel = accepted.parcel
@@ -261,6 +266,10 @@ class OrderLine:
         if is_final:
             self._open_orders.remove(parcel.number)
         return DeskReport(self._node, parcel.number, parcel.data, is_final)
+
+    def _hear(self) -> None:
+        self._silent_s = 0.0
+        self.heard_at = time.monotonic()
 
     def _note(self, reason: str) -> None:
         if not self._finished:

@@ -131,6 +131,25 @@ class Lines:
         line = self._current.get(node)
         return "it is not invited" if line is None else line.problem
 
+    def heard_at(self, node: int) -> float:
+        """Return the monotonic time of the last sign of life on the line of an invited node."""
+        return self._current[node].heard_at
+
+    def is_refused(self, node: int) -> bool:
+        """Return whether the peer of an invited node has ended: its port refuses connections."""
+        return self._ways.is_refused(self._current[node].peer)
+
+    @property
+    def lacks_relay(self) -> bool:
+        """True if the run has relays and none of them answers."""
+        return self._ways.lacks_relay
+
+    def tell(self, node: int, note: bytes) -> None:
+        """Send a note to the client while it works on the latest order."""
+        with self._changed:
+            if line := self._current.get(node):
+                line.tell(note)
+
     def dismiss(self, node: int) -> None:
         """Tell the client that nobody waits for its work on the orders so far."""
         with self._changed:

@@ -51,6 +51,7 @@ class Content(IntEnum):
     NOTHING = 0
     """A heartbeat, which takes no position."""
     INTERIM = 1
+    """A report ahead of the last one, or a note on an order that is in work."""
     FINAL = 2
     """An order, or the last report on one."""
     END = 3

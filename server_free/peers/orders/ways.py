@@ -67,6 +67,20 @@ class Ways:
         self._identity = identity
         self._tickets = tickets
         self._site = Site(HostPort("127.0.0.1", 0))  # it has no peer that a caller could reach
+        self._has_answered: set[str] = set()  # addresses, on the direct way
+        self._refusing: set[str] = set()
+
+    def is_refused(self, peer: PeerAddress) -> bool:
+        """Return whether a peer's port refuses connections; for any thread.
+
+        That says something only if the peer has answered there before, and not its router.
+        """
+        return peer.address in self._refusing and peer.address in self._has_answered
+
+    @property
+    def lacks_relay(self) -> bool:
+        """True if the run has relays and none of them answers; for any thread."""
+        return any(self._site.lacks_relay(ticket.run) for ticket in self._tickets)
 
     def renew(self, tickets: Sequence[Ticket]) -> None:
         """Use newer tickets for the same run from now on; for any thread."""
@@ -87,6 +101,10 @@ class Ways:
         found: asyncio.Future[Any] = asyncio.Future()
 
         def note_all() -> None:
+            if "refused" in reasons.get(direct, "").lower():
+                self._refusing.add(peer.address)
+            else:
+                self._refusing.discard(peer.address)
             note("; ".join(f"{_way(target)}: {reason}" for target, reason in reasons.items()))
 
         async def try_way(target: Target, after_s: float) -> None:
@@ -102,6 +120,9 @@ class Ways:
                         reasons[target] = reason
                         note_all()
                         await asyncio.sleep(RETRY_S)
+                    if target is direct:
+                        self._has_answered.add(peer.address)
+                        self._refusing.discard(peer.address)
                     if not found.done():
                         found.set_result(channel)
                         channel = None

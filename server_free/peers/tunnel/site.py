@@ -90,6 +90,11 @@ class Site:
         if left := self._runs.pop(run, None):
             await left.close()
 
+    def lacks_relay(self, run: str) -> bool:
+        """Return whether this site has joined a run, but no relay answers it; for any thread."""
+        joined = self._runs.get(run)
+        return joined is not None and not joined.is_connected
+
     async def diagnose(self, run: str, node: int) -> str | None:
         """Return why no relay leads to ``node`` at the moment, or None if one does."""
         if run not in self._runs:
@@ -119,6 +124,11 @@ class _Run:
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.url = f"http://{login}@127.0.0.1:{self._listener.getsockname()[1]}"
         self._tasks.start(serve(self._listener, self._serve_client))
+
+    @property
+    def is_connected(self) -> bool:
+        """True if it is registered at a relay."""
+        return bool(self._connected)
 
     def use(self, tickets: Sequence[Ticket]) -> None:
         """Replace the tickets. Register anew only if a relay has something to learn from them."""

@@ -517,20 +517,23 @@ def test_a_node_that_crashes_outside_a_training_gets_its_private_layers_again(ca
 
 @pytest.mark.slow
 def test_messages_to_a_supernode_that_goes_offline_get_an_error() -> None:
-    app, may_reply = quadratic_app(), threading.Event()
+    app = quadratic_app()
+
+    class Leaving(Mortal):
+        def _pull(self, wanted: Any) -> list[Message]:
+            replies = super()._pull(wanted)
+            return [one for one in replies if one.metadata.src_node_id not in self.offline]
 
     @app.query()
     def leave(msg: Message, ctxt: Context) -> Message:
         grid.offline = (ctxt.node_id,)
-        assert may_reply.wait(TIMEOUT_S)
-        return empty_reply(msg, ctxt)
+        raise SystemExit  # a ClientApp follows its SuperNode
 
     def ask() -> None:
         replies = grid.send_and_receive([query(grid.ids[0]), query(grid.ids[0])])
-        may_reply.set()
         assert [one.error.code for one in replies] == [ErrorCode.NODE_UNAVAILABLE] * 2
 
-    with deployment(app, kind=Mortal) as grid:
+    with deployment(app, kind=Leaving) as grid:
         train(grid, 1, ask)
 
 

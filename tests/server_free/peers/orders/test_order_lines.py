@@ -132,15 +132,17 @@ def test_orders_and_reports_travel(stack: ExitStack, tmp_path: Path, keys: str) 
     assert lines.receive(LONGEST_S) == Gone(NODE, "its client has closed its desk", crashed=False)
 
 
-def test_a_dismissal_reaches_a_busy_client_and_is_no_order(stack: ExitStack) -> None:
+def test_a_note_and_a_dismissal_reach_a_busy_client_and_are_no_orders(stack: ExitStack) -> None:
     lines, desk = open_line(stack, stack.enter_context(PeerHost()))
     lines.send(NODE, b"first")
     assert desk.next(LONGEST_S) == (1, b"first")
     assert not desk.is_dismissed(1)
+    lines.tell(NODE, b"go on")
     lines.dismiss(NODE)
     lines.send(NODE, b"second")
     assert desk.next(LONGEST_S) == (2, b"second")
     assert (desk.is_dismissed(1), desk.is_dismissed(2)) == (True, False)
+    assert (desk.notes(1), desk.notes(2)) == ([b"go on"], [])
 
 
 @pytest.mark.parametrize("was_silent", [False, True])

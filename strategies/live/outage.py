@@ -1,0 +1,89 @@
+"""One outage, in which the ServerApp hears fewer than half of its nodes."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from logging import INFO, WARNING
+
+from ...server_free import outages
+from ...server_free.errors import NoNodesLeft
+from ...server_free.runs.events import Event
+from ...server_free.support.logs import duration_text, listed, log
+
+RECOVERY_S = 180.0
+"""The longest wait for the other nodes once half are back. A SuperNode keeps its old connection,
+on which TCP tries again after as long as the outage has lasted, and at least every two minutes."""
+
+START_S = 30.0
+"""The time for a new lease, which adds to the wait after a shorter outage."""
+
+REMINDER_S = 60.0
+"""The log repeats what the run waits for after this time, and whenever that has doubled."""
+
+
+@dataclass(slots=True)
+class Outage:
+    """Its times are on the monotonic clock."""
+
+    began: float
+    cause: str
+    ended: float | None = None
+    _until: str = ""
+    _event: Event | None = None
+    _recovery_ends: float | None = None
+    _remind_after_s: float = field(default_factory=lambda: REMINDER_S)
+
+    @classmethod
+    def begin(cls, began: float, unheard: Mapping[str, str], num_nodes: int) -> Outage:
+        """Log a new outage; ``unheard`` is the name of a node -> what is known to be wrong."""
+        left_s = began + outages.OUTAGE_S - time.monotonic()
+        until = time.strftime("%H:%M on %Y-%m-%d", time.localtime(time.time() + left_s))
+        cause = f"the ServerApp hears {num_nodes - len(unheard)} of {num_nodes} nodes"
+        name, reason = next(one for one in unheard.items() if one[1])
+        text = (
+            "Outage: %s. Its own network or the relay may be down, so none counts as failed. The "
+            "run waits for %s until %s. For %s, %s."
+        )
+        log(WARNING, text, cause, listed(list(unheard)), until, name, reason)
+        return cls(began, cause, _until=until)
+
+    @property
+    def seconds(self) -> float:
+        """Its duration so far."""
+        return (time.monotonic() if self.ended is None else self.ended) - self.began
+
+    def event(self, round: int) -> Event:
+        """Return it for the run's records. The ``round`` of the first call counts."""
+        now = time.monotonic()
+        if self._event is None:
+            self._event = Event.now("outage", round, cause=self.cause, since_s=now - self.began)
+        return self._event if self.ended is None else self._event.over(since_s=now - self.ended)
+
+    def is_over(self, unheard: Mapping[str, str], has_half: bool) -> bool:
+        """Return whether all nodes are back, or half are and the others have had their time.
+
+        Raises ``NoNodesLeft`` if that takes too long.
+        """
+        now, seconds = time.monotonic(), self.seconds
+        if not has_half:
+            self._recovery_ends = None
+        elif self._recovery_ends is None:
+            self._recovery_ends = now + min(RECOVERY_S, seconds + START_S)
+        names = listed(list(unheard))
+        if self._recovery_ends is not None and (not unheard or now >= self._recovery_ends):
+            self.ended = now
+            without = f", without {names}" if unheard else ""
+            log(INFO, "The outage is over after %s%s.", duration_text(seconds), without)
+            return True
+        if not has_half and seconds >= outages.OUTAGE_S:
+            raise NoNodesLeft(
+                f"the ServerApp has not heard {names} for {duration_text(seconds)}. Check its "
+                "network, the relay and these sites."
+            )
+        if seconds >= self._remind_after_s:
+            self._remind_after_s = 2 * seconds
+            text = "Outage: still waiting for %s after %s, at most until %s."
+            log(INFO, text, names, duration_text(seconds), self._until)
+        return False

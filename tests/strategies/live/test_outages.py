@@ -1,0 +1,307 @@
+"""A run outlives the network of its coordinator, and that of a site."""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+from threading import Event
+from typing import Any
+
+import numpy as np
+import pytest
+from flwr.app import ArrayRecord, Context, Message, MetricRecord
+from flwr.serverapp.strategy import FedAvg
+
+from common.apps import TIMEOUT_S, Calls, initial, play, quadratic_app, to_vector
+from flwr_gossip.clients import gossip_mod
+from flwr_gossip.server_free import outages
+from flwr_gossip.server_free.errors import NoNodesLeft
+from flwr_gossip.server_free.messages import RECORD
+from flwr_gossip.server_free.runs import read_run
+from flwr_gossip.strategies import Gossip, GossipResult, serverless
+from flwr_gossip.strategies.live import contact, leases, terms
+from flwr_gossip.strategies.live import grid as live_grid
+from message_fields import fields_of
+from superlink import SuperLink, hurry, superlink, wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("patient_probes", "running_clock")]
+
+X0, ROUNDS = initial("float64"), 4
+JOIN, LEASE = "join request", "lease request"
+
+
+@pytest.fixture(autouse=True)
+def hasty(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+    hurry(monkeypatch)
+    caplog.set_level("INFO", "flwr")
+
+
+def counting(msg: Message, ctxt: Context, call_next: Any) -> Message:
+    """Let a model depend on the number of its node's trainings, which is in ``Context.state``."""
+    reply = call_next(msg, ctxt)
+    if "arrays" in reply.content:
+        state = ctxt.state.setdefault("calls", MetricRecord({"n": 0}))
+        state["n"] += 1
+        reply.content["metrics"]["num-examples"] += state["n"]
+    return reply
+
+
+def app_for(calls: Calls | None = None, **options: Any) -> Any:
+    return quadratic_app(calls, mods=[gossip_mod, counting], **options)
+
+
+def read_model(round: int, arrays: ArrayRecord) -> MetricRecord:
+    return MetricRecord({"first": float(to_vector(arrays)[0])})
+
+
+def ordered(grid: Any, timeout: float = TIMEOUT_S, **options: Any) -> GossipResult:
+    random.seed(0)
+    strategy = serverless(FedAvg(), **options)
+    return strategy.start(grid, X0, ROUNDS, timeout, evaluate_fn=read_model)
+
+
+def standing(grid: Any, timeout: float = TIMEOUT_S, **options: Any) -> GossipResult:
+    options = {"rounds_per_message": ROUNDS, **options}
+    return Gossip("complete", weighting="examples", **options).start(grid, X0, ROUNDS, timeout)
+
+
+def assert_unbroken(result: GossipResult, calls: Calls, num_nodes: int, *fractions: float) -> None:
+    """Compare with Flower's own FedAvg."""
+    expected = Calls()
+    random.seed(0)
+    app = quadratic_app(expected, mods=[counting])
+    plain = play(FedAvg(*fractions), app, num_nodes, ROUNDS, X0)
+    assert (result.failures, result.missing_models) == ({}, [])
+    assert sorted(calls.trained) == sorted(expected.trained)
+    np.testing.assert_allclose(to_vector(result.arrays), to_vector(plain.arrays), rtol=1e-12)
+
+
+@contextmanager
+def outage(grid: SuperLink, *conditions: Callable[[], Any], **how: Any) -> Iterator[Any]:
+    """Yield a function that cuts the coordinator off, once, until all ``conditions`` have held."""
+    has_begun = Event()
+
+    def mend() -> None:
+        try:
+            wait_until(lambda: is_in_outage(grid))
+            for condition in conditions:
+                wait_until(condition)
+        finally:
+            grid.mend()
+
+    def cut() -> None:
+        if not has_begun.is_set():
+            has_begun.set()
+            grid.cut(**how)
+            mending.append(pool.submit(mend))
+
+    mending: list[Any] = []
+    with ThreadPoolExecutor(1) as pool:
+        yield cut
+    mending[0].result()
+
+
+def is_in_outage(grid: SuperLink) -> bool:
+    found = contact.contact_of(grid)
+    return found is not None and found.is_in_outage
+
+
+def is_long_offline(grid: SuperLink) -> Callable[[], bool]:
+    """Return a condition: the ServerApp has had time to ask Flower for the replies."""
+    return lambda: all(time.monotonic() > one.cut_at + contact.LATEST_S + 0.7 for one in grid.nodes)
+
+
+def cut_at_order(monkeypatch: Any, cut: Any, is_it: Callable[[dict[str, Any]], Any]) -> None:
+    """Call ``cut`` just before the first order whose fields satisfy ``is_it`` is sent."""
+    send = live_grid.LiveGrid._send
+
+    def sending(self: Any, message: Message) -> str:
+        if is_it(fields_of(message.content)):
+            cut()
+        return send(self, message)
+
+    monkeypatch.setattr(live_grid.LiveGrid, "_send", sending)
+
+
+@pytest.mark.parametrize("ends_leases", [False, True])
+@pytest.mark.parametrize("run", [ordered, standing])
+def test_an_outage_in_a_training_costs_nothing(
+    run: Any, ends_leases: bool, monkeypatch: Any, caplog: Any, tmp_path: Path
+) -> None:
+    calls, meanwhile = Calls(), []
+    monkeypatch.setattr(terms.Terms, "silence_s", 1.5 if ends_leases else TIMEOUT_S)
+
+    def has_trained_on() -> bool:
+        meanwhile.append(list(grid.get_node_ids()))
+        return len(calls.trained) == 3 * (ROUNDS if run is standing else 2)
+
+    def are_leases_over() -> bool:
+        return not (ends_leases and any(node.is_busy for node in grid.nodes))
+
+    app = app_for(calls, before_train=lambda node, round: round == 2 and cut())
+    with (
+        superlink(app, 3) as grid,
+        outage(grid, is_long_offline(grid), has_trained_on, are_leases_over) as cut,
+    ):
+        result = run(grid, folder=tmp_path)
+    assert_unbroken(result, calls, 3)
+    assert meanwhile[0] == grid.ids
+    assert [one.carried[LEASE] for one in grid.nodes] == [1 + ends_leases] * 3
+    assert all(one.carried.keys() == {JOIN, LEASE} for one in grid.nodes)
+    assert caplog.text.count("Outage: the ServerApp hears ") == 1
+    assert caplog.text.count("The outage is over after ") == 1
+    (event,) = (one for one in read_run(tmp_path).events if one.kind != "start")
+    assert (event.kind, event.nodes) == ("outage", ())
+    assert event.ended - event.began > contact.LATEST_S
+
+
+@pytest.mark.parametrize(
+    ("is_it", "fraction_evaluate"),
+    [
+        (lambda order: order["kind"] == "evaluation" and order["round"] == 2, 1.0),
+        (lambda order: order.get("collect") and order["kind"] == "segment", 0.0),
+    ],
+    ids=["evaluation", "mean"],
+)
+def test_an_order_waits_for_the_end_of_an_outage(
+    is_it: Any, fraction_evaluate: float, monkeypatch: Any
+) -> None:
+    """The outage is longer than the strategy's timeout, and Flower makes no errors."""
+    calls = Calls()
+
+    def is_overdue() -> bool:
+        return time.monotonic() > grid.nodes[0].cut_at + 3.5
+
+    monkeypatch.setattr(terms.Terms, "silence_s", 1.5)
+    with superlink(app_for(calls), 3) as grid, outage(grid, is_overdue) as cut:
+        grid.makes_errors = False
+        cut_at_order(monkeypatch, cut, is_it)
+        random.seed(0)
+        strategy = serverless(FedAvg(0.67, fraction_evaluate))
+        result = strategy.start(grid, X0, ROUNDS, 3.0, evaluate_fn=read_model)
+    assert_unbroken(result, calls, 3, 0.67, fraction_evaluate)
+    assert list(result.evaluate_metrics_serverapp) == list(range(ROUNDS + 1))
+
+
+@pytest.mark.parametrize("when", ["first lease", "lost message", "end", "lost reply", "started"])
+def test_an_outage_hits_the_change_of_leases(when: str, monkeypatch: Any, caplog: Any) -> None:
+    calls, expire_all = Calls(), leases.Leases._expire_all
+
+    def on_push(message: Message) -> None:
+        if message.content[RECORD]["kind"] != LEASE:
+            return
+        is_renewal = bool(calls.trained)
+        if when == "first lease" or (when == "lost message" and is_renewal):
+            cut()
+
+    def on_message(message: Message) -> None:
+        if when == "started" and calls.trained and message.content[RECORD]["kind"] == LEASE:
+            cut()
+
+    def expiring(self: leases.Leases) -> None:
+        if when in ("end", "lost reply"):
+            cut()
+        expire_all(self)
+
+    def lose() -> bool:
+        grid.nodes[0].swallows = int(when.startswith("lost"))
+        return True
+
+    monkeypatch.setattr(leases.Leases, "_expire_all", expiring)
+    app = app_for(calls)
+    app.on_message = on_message
+    with superlink(app, 2) as grid, outage(grid, is_long_offline(grid), lose) as cut:
+        grid.on_push = on_push
+        result = standing(grid, rounds_per_message=2)
+    assert_unbroken(result, calls, 2)
+    assert all(one.carried.keys() == {JOIN, LEASE} for one in grid.nodes)
+    assert "cannot call the peer" not in caplog.text
+
+
+def test_leases_return_after_their_connections_were_closed(caplog: Any) -> None:
+    """As when the relay is killed: Flower works all the time, and the clients end their leases."""
+    calls = Calls()
+
+    def has_tried_twice() -> bool:
+        return all(node.carried[LEASE] >= 3 for node in grid.nodes)
+
+    app = app_for(calls, before_train=lambda node, round: round == 2 and cut())
+    with superlink(app, 2) as grid, outage(grid, has_tried_twice, lines="cut", flower=False) as cut:
+        result = ordered(grid)
+    assert_unbroken(result, calls, 2)
+    assert all(one.carried.keys() == {JOIN, LEASE} for one in grid.nodes)
+    assert "the ServerApp has been silent for 2 s" in caplog.text
+
+
+def test_an_outage_without_an_end_names_the_way_to_resume(monkeypatch: Any, tmp_path: Path) -> None:
+    monkeypatch.setattr(outages, "OUTAGE_S", 1.5)
+    monkeypatch.setattr(live_grid, "_END_S", 0.1)
+    app = app_for(before_train=lambda node, round: round == 3 and grid.cut())
+    with superlink(app, 2) as grid, pytest.raises(NoNodesLeft) as raised:
+        ordered(grid, checkpoint=tmp_path)
+    assert str(raised.value).startswith("the ServerApp has not heard node 0 (partition-id 0) and")
+    assert f"after round 2 when the nodes are back, give the strategy resume='{tmp_path}'" in str(
+        raised.value
+    )
+
+
+@pytest.mark.parametrize("how", ["refused", "goodbye"])
+def test_nodes_that_have_ended_are_not_waited_for(how: str, monkeypatch: Any, caplog: Any) -> None:
+    monkeypatch.setattr(live_grid, "_END_S", 0.1)
+
+    def end() -> None:
+        for node in grid.nodes:
+            node.has_left = how == "goodbye"
+            grid._network.run(node.line.stop() if how == "refused" else node.line.set_mode("mute"))
+
+    with superlink(app_for(), 2) as grid, pytest.raises(NoNodesLeft, match="has no checkpoint"):
+        cut_at_order(monkeypatch, end, lambda order: order.get("first") == 2)
+        ordered(grid)
+    assert "Outage" not in caplog.text
+
+
+@pytest.mark.parametrize("is_rebooted", [False, True])
+@pytest.mark.parametrize("is_ordered", [False, True])
+def test_the_others_go_on_without_a_site_until_it_is_back(
+    is_ordered: bool, is_rebooted: bool, monkeypatch: Any, caplog: Any
+) -> None:
+    """Flower never misses the site that is cut off, and is no help when it returns."""
+    monkeypatch.setattr("superlink.OFFLINE_S", TIMEOUT_S)
+    monkeypatch.setattr(terms.Terms, "silence_s", 1.5 if is_rebooted else TIMEOUT_S)
+    calls, back_in = Calls(), []
+
+    def before_train(node: int, round: int) -> None:
+        if (node, round) == (2, 3):
+            grid.cut(2)
+        elif node == 0 and round > 3:
+            time.sleep(0.02)
+
+    def on_round(round: int, result: GossipResult) -> None:
+        if round >= 5 and not back_in:
+            if is_rebooted:
+                wait_until(lambda: not grid.nodes[2].is_busy)
+                grid.nodes[2].swallows = 1
+            grid.mend(flower=is_rebooted)
+            wait_until(lambda: grid.ids[2] in grid.get_node_ids())
+            back_in.append(round)
+
+    def is_back(round: int, result: GossipResult) -> bool:
+        on_round(round, result)
+        return any(node == 2 and t > 5 for node, t in calls.trained)
+
+    monkeypatch.setattr(live_grid, "_END_S", 0.1)
+    with superlink(quadratic_app(calls, before_train=before_train), 3) as grid:
+        strategy = serverless(FedAvg()) if is_ordered else Gossip("complete", evaluate_every=1)
+        result = strategy.start(grid, X0, 500, TIMEOUT_S, should_stop=is_back)
+    assert list(result.failures) == [2]
+    assert result.failures[2][0].startswith("the ServerApp has lost its connection to it: ")
+    assert "Outage" not in caplog.text
+    assert len(calls.trained) == len(set(calls.trained))
+    assert all(2 not in result.plan.active(round) for round in (4, 5))
+    assert 2 in result.plan.active(result.plan.num_rounds)
+    if not is_rebooted:
+        assert grid.nodes[2].carried == {JOIN: 1, LEASE: 1}
