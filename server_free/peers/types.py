@@ -66,6 +66,10 @@ class Kind(StrEnum):
     """The peer's list of the models that it holds for a node; see :mod:`.inventory`."""
 
 
+EXPIRING, RELEASED = -2, -3
+"""Instead of a checkpoint's round: from now on the training counts as one without a checkpoint.
+With the second, the clients' saved states go at once."""
+
 OWN_KINDS = (Kind.ACCOUNT, Kind.STATE, Kind.INVENTORY)
 """The kinds that a peer serves only to the clients on its own machine."""
 

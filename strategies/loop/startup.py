@@ -35,6 +35,7 @@ from ..runtimes.selection import open_runtime
 from ..runtimes.simulated_time import ClockOptions
 from ..settings import Settings
 from ..supervised.progress import ProgressLog
+from ..supervised.release import release_sites
 from .accounting import Accounting, without_reason
 from .carrier import MessageCarrier
 from .contract import SegmentStrategy, overrides
@@ -160,6 +161,7 @@ def open_run(
                 raise
             finally:
                 run.apply(runtime.time.finish(state, is_complete=False))
+        release_sites(run, checkpoint)  # only now that the run folder has the model
 
 
 def _specification(strategy: SegmentStrategy, arguments: StartArguments, kind: RunKind) -> RunSpec:

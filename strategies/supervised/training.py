@@ -105,9 +105,13 @@ class SupervisedTraining:
         """Return whether the ``start`` with this checkpoint has returned in an earlier attempt."""
         return StartNote(str(checkpoint), has_returned=True) in self.note.starts.values()
 
+    def is_automatic(self, checkpoint: Checkpoint) -> bool:
+        """Return whether the app has not asked for this checkpoint."""
+        return checkpoint.folder.parent == self.folder
+
     def gives_up(self, checkpoint: Checkpoint, obstacle: str) -> bool:
         """Do without a checkpoint, and return True, unless the app has asked for it."""
-        if checkpoint.folder.parent != self.folder:
+        if not self.is_automatic(checkpoint):
             return False
         log(WARNING, _NO_CHECKPOINT, obstacle)
         start = StartNote(str(checkpoint.folder), obstacle=obstacle)

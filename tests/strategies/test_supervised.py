@@ -6,6 +6,7 @@ import os
 import sys
 import threading
 from collections.abc import Callable
+from contextlib import ExitStack
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -20,6 +21,9 @@ from flwr.serverapp.strategy import FedAdam, FedAvg
 from common.apps import initial, quadratic_app, to_vector
 from flwr_gossip.server_free import outages
 from flwr_gossip.server_free.errors import CheckpointError, RunError
+from flwr_gossip.server_free.peers.server.host import PeerHost
+from flwr_gossip.server_free.peers.server.store import Store
+from flwr_gossip.server_free.peers.types import Kind
 from flwr_gossip.server_free.runs.supervised import NOTE, PROGRESS, Note, read_stored
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, TeleportationSearch, serverless
@@ -41,6 +45,7 @@ class Lab:
         monkeypatch.setenv("FLWR_HOME", str(home))
         self.folder = home / "gossip" / "trainings" / "one"
         self.trained: list[int] = []
+        self.grid: dict[str, Any] = {}
         self._monkeypatch = monkeypatch
         self._calls_left = 0
 
@@ -62,7 +67,7 @@ class Lab:
         app.main()(lambda grid, _: returned.append(main(grid)))
         self._monkeypatch.setitem(sys.modules, "project", SimpleNamespace(app=app))
         clients = quadratic_app(before_train=lambda n, t: None if n else self.trained.append(t))
-        with InProcessGrid(clients, NODES) as grid:
+        with InProcessGrid(clients, NODES, **self.grid) as grid:
             outer = supervised("project:app", "one") if is_supervised else app
             try:
                 outer(grid, Context(7, 0, {}, RecordDict(), {}))
@@ -108,6 +113,28 @@ def test_a_killed_training_goes_on_and_is_cleared_away(lab: Lab, make: Any, capl
     assert {path.name for path in lab.folder.iterdir()} == {NOTE, ".lock"}
     assert lab.attempt(main) is None  # the SuperLink has died before it was told
     assert (lab.trained, lab.state) == ([], "completed")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_own", [False, True])
+def test_the_sites_keep_nothing_for_a_finished_one(lab: Lab, tmp_path: Path, is_own: bool) -> None:
+    def main(grid: Any) -> Any:
+        return lab.start(gossip(checkpoint=is_own and tmp_path / "own"), grid)
+
+    def kept() -> set[tuple[bool, bool]]:
+        states = [one for host in hosts for one in host.mailbox.trainings.states.values()]
+        return {(one.checkpointed, Kind.STATE in {id.kind for id in one.ids()}) for one in states}
+
+    with ExitStack() as stack:
+        stores = [Store(tmp_path / f"store-{node}") for node in range(NODES)]
+        hosts = [stack.enter_context(PeerHost(store=store)) for store in stores]
+        lab.grid["node_config"] = lambda node: {"gossip-peer": hosts[node].local_address}
+        lab.grid["max_workers"] = NODES
+        lab.attempt(main, dies=3)
+        before = kept()
+        assert {checkpointed for checkpointed, _ in before} == {True}
+        lab.attempt(main)
+        assert kept() == (before if is_own else {(False, False)})
 
 
 def test_each_start_has_its_own_checkpoint(lab: Lab) -> None:
