@@ -61,7 +61,7 @@ def run_evaluation(request: EvaluationRequest, code: UserCode, msg: Message) -> 
     folder = session.link.info.save_models if session else ""
     about_saving = ""
     if request.save_as and folder and fetched.model is not None:
-        about_saving = _save(Path(folder), fetched.model, metrics, request, code)
+        about_saving = save_final_model(Path(folder), fetched.model, metrics, request, code)
 
     if evaluation and evaluation.error:
         return Message(evaluation.error, reply_to=msg)
@@ -96,7 +96,7 @@ def _fetch(session: Session, request: EvaluationRequest) -> _Fetched:
     return _Fetched(mean, findings=findings)
 
 
-def _save(
+def save_final_model(
     folder: Path, model: Model, metrics: Metrics, request: EvaluationRequest, code: UserCode
 ) -> str:
     """Save the final model in ``folder``; return a warning for the ServerApp's log, or ""."""

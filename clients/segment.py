@@ -32,6 +32,7 @@ from .privacy import PrivacyBudget
 from .reports import report_of
 from .session import Session, open_session
 from .steps import Participant
+from .unattended_model import provide_for_final_model
 from .user.first_reply import Calls, calls_in, keep_calls
 from .user.records import state_key
 from .user.user_code import UserCode
@@ -57,6 +58,7 @@ def run_segment(request: SegmentRequest, code: UserCode, msg: Message, earlier: 
                 _await_final(session.link, request, code.ctxt.run_id)
             node = participant(session, code, request.max_epsilon, earlier)
             work, collected = _work(node, told)
+            provide_for_final_model(request, session, work, code)
     except Exception as error:
         work = replace(work, fault=_fault(error, _outside_rounds(request, work), code))
     if request.first == 1 and layout.follows_shapes:

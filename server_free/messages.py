@@ -320,7 +320,8 @@ class SegmentRequest(Request, frozen=True, kw_only=True):
 
     ``max_epsilon`` is the option of the strategy, or 0 without a maximum.
     If all nodes get the same model in the end, ``final_key`` is the public key with which the
-    ServerApp signs it (Ed25519).
+    ServerApp signs it (Ed25519). In the last segment, ``mean_holder`` then computes that model. If
+    the ServerApp falls silent, the client saves it under the name of the strategy, ``save_as``.
     """
 
     KIND: ClassVar[str] = "segment"
@@ -341,6 +342,8 @@ class SegmentRequest(Request, frozen=True, kw_only=True):
     trains_slot: int = -1
     max_epsilon: float = 0.0
     final_key: bytes = b""
+    mean_holder: int = -1
+    save_as: str = ""
 
 
 class EvaluationRequest(Request, frozen=True, kw_only=True):

@@ -80,8 +80,8 @@ class MeanExchange:
         """Return the mean model from the first of the nodes that has it, or None.
 
         The last of them computed it, the others pass it on with :meth:`offer_final`. The ``digest``
-        of the arranged model shows whether a node has sent another one. The result may lack the
-        arrays that the ``layout`` does not hand out.
+        of the arranged model shows whether a node has sent another one, unless it is "". The result
+        may lack the arrays that the ``layout`` does not hand out.
         """
         for node in holders:
             if node == holders[-1]:
@@ -91,7 +91,7 @@ class MeanExchange:
             else:  # it is arranged already, so only its digest can validate it
                 id = final_id(node)
                 (answer,) = self.link.fetch([id], self.timeouts)
-            if not isinstance(answer, Missing) and content_digest(answer) != digest:
+            if digest and not isinstance(answer, Missing) and content_digest(answer) != digest:
                 answer = Missing(id, "refused", "its digest is not the one that the ServerApp has")
             if isinstance(answer, Missing):
                 reason = brief(answer.reason, 300)

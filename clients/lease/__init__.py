@@ -1,5 +1,21 @@
 """The client's side of a lease; see :mod:`...server_free.leases`."""
 
-from .serving import has_lease, is_dismissed, send_interim, serve_lease, server_silent_s, told
+from .serving import (
+    has_lease,
+    if_server_is_silent,
+    is_dismissed,
+    send_interim,
+    serve_lease,
+    server_silent_s,
+    told,
+)
 
-__all__ = ["has_lease", "is_dismissed", "send_interim", "serve_lease", "server_silent_s", "told"]
+__all__ = [
+    "has_lease",
+    "if_server_is_silent",
+    "is_dismissed",
+    "send_interim",
+    "serve_lease",
+    "server_silent_s",
+    "told",
+]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import dataclass
 from logging import ERROR, WARNING
 from typing import TYPE_CHECKING
@@ -34,6 +35,10 @@ _in_work: dict[str, tuple[Desk, int]] = {}
 """Message id -> the desk and the number of the messages of leases that this process is handling."""
 
 
+_left_to_do: dict[str, Callable[[], None]] = {}
+"""Message id -> the work of :func:`if_server_is_silent`, until that message is answered."""
+
+
 def has_lease(metadata: Metadata) -> bool:
     """Return whether the message that is being handled has come over a lease."""
     return metadata.message_id in _in_work
@@ -58,6 +63,12 @@ def server_silent_s(metadata: Metadata) -> float:
     """Return the seconds since the ServerApp was last heard; infinity without a lease."""
     found = _in_work.get(metadata.message_id)
     return math.inf if found is None else found[0].silent_s
+
+
+def if_server_is_silent(metadata: Metadata, work: Callable[[], None]) -> None:
+    """Do ``work`` after the reply to a message, if the ServerApp is silent instead of going on."""
+    if has_lease(metadata):
+        _left_to_do[metadata.message_id] = work
 
 
 def send_interim(metadata: Metadata, content: RecordDict) -> bool:
@@ -105,6 +116,7 @@ class _Lease:
     attached: RecordDict
     _taken: int = 0
     _reply: bytes = b""  # the last one, until the ServerApp has it
+    _if_silent: Callable[[], None] | None = None
 
     def serve(self) -> LeaseReply:
         from ...server_free.peers.orders.desk import LeaseEnded
@@ -112,7 +124,7 @@ class _Lease:
         desk = self.desk
         ending: Ending
         try:
-            while self._answer_next() or desk.silent_s < self._patience_s():
+            while self._answer_next() or self._waits():
                 if desk.is_delivered:
                     self._reply = b""
             ending = "silent"
@@ -133,6 +145,15 @@ class _Lease:
             taken=self._taken,
             reply=b"" if is_delivered else self._reply,
         )
+
+    def _waits(self) -> bool:
+        """Do what was left for a silence, and return whether to wait for further messages."""
+        silent_s, patience_s = self.desk.silent_s, self._patience_s()
+        if self._if_silent is None or silent_s < min(self.request.call_s, patience_s):
+            return silent_s < patience_s
+        work, self._if_silent = self._if_silent, None
+        work()
+        return True
 
     def _patience_s(self) -> float:
         request = self.request
@@ -157,6 +178,7 @@ class _Lease:
             self._reply = b"".join(_reply_of(self.app, message, self.ctxt))
         finally:
             del _in_work[message.metadata.message_id]
+            self._if_silent = _left_to_do.pop(message.metadata.message_id, None)
         self.desk.report(number, self._reply)
         return True
 

@@ -60,6 +60,8 @@ class MessageCarrier:
     roster: Roster
     runtime: Runtime
     messenger: Messenger
+    strategy: str
+    """The name under which nodes save the final model."""
     _started: set[int] = field(default_factory=set)  # nodes that have the initial model
     _num_setups: int = 0
 
@@ -103,6 +105,9 @@ class MessageCarrier:
         final_key = b""
         if order.signs_final_model:
             final_key = spec.signing_key.public_key().public_bytes_raw()
+        averagers = (node for node in nodes if order.tasks[node].average)
+        is_final = order.signs_final_model and order.last == briefing.plan.num_rounds
+        mean_holder = next(averagers, -1) if is_final else -1
         return [
             SegmentRequest(
                 run=run,
@@ -114,6 +119,8 @@ class MessageCarrier:
                 digest=briefing.plan.digest(node, order.first, order.last),
                 max_epsilon=spec.settings.max_epsilon or 0.0,
                 final_key=final_key,
+                mean_holder=mean_holder,
+                save_as=self.strategy if mean_holder >= 0 else "",
                 **asdict(order.tasks[node]),
                 **further.get(node, {}),
             )

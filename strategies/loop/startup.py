@@ -142,7 +142,7 @@ def open_run(
                 spec=spec,
                 state=state,
                 planner=_planner(spec, plan, roster, runtime, evaluations, kind, folder),
-                carrier=MessageCarrier(roster, runtime, messenger),
+                carrier=MessageCarrier(roster, runtime, messenger, type(strategy).__name__),
                 accounting=Accounting(roster, runtime, ledger, arguments.warned, entered),
                 records=[
                     arguments.log,

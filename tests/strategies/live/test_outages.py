@@ -6,7 +6,7 @@ import random
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from threading import Event
 from typing import Any
@@ -15,13 +15,17 @@ import numpy as np
 import pytest
 from flwr.app import ArrayRecord, Context, Message, MetricRecord
 from flwr.serverapp.strategy import FedAvg
+from safetensors.numpy import load_file
 
 from common.apps import TIMEOUT_S, Calls, initial, play, quadratic_app, to_vector
-from flwr_gossip.clients import gossip_mod
+from flwr_gossip.clients import gossip_mod, unattended_model
+from flwr_gossip.clients.exchange.fetcher import Fetcher
 from flwr_gossip.server_free import outages
 from flwr_gossip.server_free.errors import NoNodesLeft
 from flwr_gossip.server_free.messages import RECORD
+from flwr_gossip.server_free.peers.types import Kind, Missing
 from flwr_gossip.server_free.runs import read_run
+from flwr_gossip.server_free.runs.saved_models import list_models
 from flwr_gossip.strategies import Gossip, GossipResult, serverless
 from flwr_gossip.strategies.live import contact, leases, terms
 from flwr_gossip.strategies.live import grid as live_grid
@@ -305,3 +309,59 @@ def test_the_others_go_on_without_a_site_until_it_is_back(
     assert 2 in result.plan.active(result.plan.num_rounds)
     if not is_rebooted:
         assert grid.nodes[2].carried == {JOIN: 1, LEASE: 1}
+
+
+@pytest.mark.parametrize("returns", [False, True])
+def test_sites_that_get_to_the_end_alone_save_the_final_model(
+    returns: bool, monkeypatch: Any, tmp_path: Path
+) -> None:
+    saved_alone: list[Any] = []
+
+    def have_saved() -> bool:
+        saved_alone[:] = list_models(tmp_path).items()
+        if len(saved_alone) == 3 and not returns:
+            monkeypatch.setattr(outages, "OUTAGE_S", 0.0)
+            wait_until(lambda: contact.contact_of(grid) is None)
+        return len(saved_alone) == 3
+
+    monkeypatch.setattr(live_grid, "_END_S", 0.1)
+    app = app_for(before_train=lambda node, round: round == 2 and cut())
+    with (
+        superlink(app, 3, save_models=str(tmp_path)) as grid,
+        outage(grid, have_saved) as cut,
+        nullcontext() if returns else pytest.raises(NoNodesLeft),
+    ):
+        result = standing(grid)
+    plain = play(FedAvg(), quadratic_app(mods=[counting]), 3, ROUNDS, X0)
+    models = list_models(tmp_path)
+    assert len(models) == 3
+    for path, info in models.items():
+        saved = load_file(path)
+        vector = np.concatenate([saved[name].ravel() for name in X0])
+        np.testing.assert_allclose(vector, to_vector(plain.arrays), rtol=1e-12)
+        assert (info.strategy, info.round, bool(info.metrics)) == ("Gossip", ROUNDS, returns)
+    assert not list(tmp_path.glob("*.awaited"))
+    if returns:
+        assert {info.digest for _, info in saved_alone} == {result.digest}
+
+
+def test_a_site_saves_nothing_alone_without_the_mean(
+    monkeypatch: Any, tmp_path: Path, caplog: Any
+) -> None:
+    def have_given_up() -> bool:
+        if caplog.text.count("gossip: no mean model from node 0") < 2:
+            return False
+        assert not list_models(tmp_path)
+        return True
+
+    def fetch(self: Any, id: Any, *timeouts: Any) -> Any:
+        is_withheld = id.kind == Kind.MEAN and is_in_outage(grid)
+        return Missing(id, "dropped", "gone") if is_withheld else real(self, id, *timeouts)
+
+    real = Fetcher.fetch
+    monkeypatch.setattr(Fetcher, "fetch", fetch)
+    monkeypatch.setattr(unattended_model, "log", lambda *_: wait_until(lambda: is_in_outage(grid)))
+    app = app_for(before_train=lambda node, round: round == 2 and cut())
+    with superlink(app, 2, save_models=str(tmp_path)) as grid, outage(grid, have_given_up) as cut:
+        result = standing(grid)
+    assert [info.digest for info in list_models(tmp_path).values()] == [result.digest] * 2

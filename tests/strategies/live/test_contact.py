@@ -1,0 +1,144 @@
+"""The rules by which the ServerApp tells its own outage from the failure of a site."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from flwr_gossip.server_free.errors import NoNodesLeft
+from flwr_gossip.strategies.live.contact import ATTRIBUTE, Contact, LineState, Stopwatch
+
+SILENCE_S = 10.0
+NODES = [3, 0, 2, 1]
+
+
+class Run:
+    """Four nodes in simulated time. Each of ``cut`` and ``offline`` is node -> since when."""
+
+    def __init__(self) -> None:
+        self.now = 0.0
+        self.cut: dict[int, float] = {}
+        self.offline: dict[int, float] = {}
+        self.leased: Collection[int] = NODES
+        self.refusing: Collection[int] = ()
+        self.lacks_relay = False
+        self.contact = Contact(SILENCE_S)
+        self.contact.expect({node: f"node {node}" for node in NODES})
+        self.grid: Any = SimpleNamespace(**{ATTRIBUTE: self.contact})
+        self.lost_at: dict[int, float] = {}
+
+    def until(self, end: float, step_s: float = 0.5) -> None:
+        """Let time pass. A strategy must see all nodes that are not lost, in Flower's order."""
+        while self.now < end:
+            self.now += step_s
+            online = [node for node in NODES if self.now < self.offline.get(node, 1e9)]
+            lines = {node: self._line(node) for node in self.leased}
+            lost = self.contact.update(online, lines, (), self.lacks_relay)
+            self.lost_at = dict.fromkeys(lost, self.now) | self.lost_at
+            assert self.contact.offered(online) == [node for node in NODES if node not in lost]
+
+    def _line(self, node: int) -> LineState:
+        heard_at = min(self.now, self.cut.get(node, 1e9))
+        is_silent = self.now - heard_at >= SILENCE_S
+        return LineState(heard_at, is_silent, node in self.refusing, "no answer")
+
+
+@pytest.fixture
+def run(monkeypatch: pytest.MonkeyPatch) -> Run:
+    one = Run()
+    monkeypatch.setattr(time, "monotonic", lambda: one.now)
+    return one
+
+
+@pytest.mark.parametrize("leased", [NODES, [0], []])
+def test_an_outage_loses_nobody_although_nodes_go_and_return_one_by_one(run: Run, leased) -> None:
+    run.leased = leased
+    run.cut = {0: 100.0, 1: 100.5, 2: 101.0, 3: 101.0}
+    run.offline = {0: 134.0, 1: 150.0, 2: 159.0, 3: 160.0}
+    run.until(400.0)
+    assert run.contact.is_in_outage
+    assert run.contact.awaited() == set(NODES)
+    for node, back_at in enumerate([405.0, 410.0, 480.0, 520.0]):
+        run.until(back_at)
+        del run.cut[node], run.offline[node]
+    run.until(521.0)
+    assert (run.lost_at, run.contact.is_in_outage) == ({}, False)
+    first, second = run.contact.take_events(7)
+    assert (first.kind, first.round, first.began) == ("outage", 7, second.began)
+
+
+def test_a_deadline_stands_still_from_the_last_word_on(run: Run) -> None:
+    run.until(1.0)
+    stopwatch = Stopwatch(run.grid)
+    run.cut = dict.fromkeys(NODES, 20.0)
+    for end in (20.0, 29.0, 300.0):
+        run.until(end)
+        assert stopwatch.now() <= 20.0
+    run.cut = {}
+    run.until(305.5)
+    assert stopwatch.now() == 25.0
+
+
+@pytest.mark.parametrize("silent", [[1], [1, 2]])
+def test_with_half_of_the_nodes_heard_the_others_are_lost_at_once(run: Run, silent) -> None:
+    run.cut = dict.fromkeys(silent, 5.0)
+    run.until(100.0)
+    assert run.lost_at == dict.fromkeys(silent, 15.0)
+    assert (run.contact.stood_s, run.contact.awaited()) == (0.0, set(NODES))
+
+
+def test_a_node_without_a_line_is_lost_when_flower_misses_it(run: Run) -> None:
+    run.leased, run.offline = [0, 1, 2], {3: 50.0}
+    run.until(60.0)
+    assert (run.lost_at, run.contact.awaited()) == ({3: 50.0}, {0, 1, 2})
+
+
+def test_half_of_the_nodes_are_waited_for_while_no_relay_answers(run: Run) -> None:
+    run.cut, run.lacks_relay = {1: 5.0, 2: 5.0}, True
+    run.until(600.0)
+    assert (run.lost_at, run.contact.is_in_outage) == ({}, True)
+    run.until(800.0)
+    assert run.lost_at.keys() == {1, 2}
+
+
+def test_a_node_that_has_died_in_an_outage_is_lost_after_it(run: Run) -> None:
+    run.cut = dict.fromkeys(NODES, 5.0)
+    run.until(305.0)
+    run.cut = {1: 5.0}
+    run.until(600.0)
+    assert run.lost_at == {1: 485.5}
+
+
+@pytest.mark.parametrize("has_said_goodbye", [False, True])
+def test_nodes_that_have_ended_are_no_outage(run: Run, has_said_goodbye: bool) -> None:
+    run.cut = dict.fromkeys(NODES, 5.0)
+    if has_said_goodbye:
+        run.offline = dict.fromkeys(NODES, 6.0)
+    else:
+        run.refusing = NODES
+    run.until(20.0)
+    assert (run.lost_at, run.contact.stood_s) == (dict.fromkeys(NODES, 15.0), 0.0)
+
+
+def test_flower_is_not_asked_while_it_may_miss_a_node_at_any_moment(run: Run) -> None:
+    run.cut = {1: 5.0}
+    for end, spared in [(25.0, set()), (38.0, {1}), (65.0, {1}), (71.0, set())]:
+        run.until(end)
+        assert run.contact.may_go_offline() == spared
+
+
+def test_the_log_repeats_itself_ever_less_often_until_the_run_gives_up(run: Run, caplog) -> None:
+    caplog.set_level("INFO", "flwr")
+    run.cut = dict.fromkeys(NODES, 10.0)
+    with pytest.raises(NoNodesLeft, match=r"has not heard node 0, .* for 6 hours\. Check its"):
+        run.until(1e5, step_s=10.0)
+    first, *later = caplog.messages
+    assert first.startswith("Outage: the ServerApp hears 0 of 4 nodes. ")
+    assert " and node 3 until " in first
+    after = [line.partition(" after ")[2].partition(",")[0] for line in later]
+    assert after[:4] == ["60 s", "2 minutes", "4 minutes", "8 minutes"]
+    assert len(later) == 9
