@@ -11,17 +11,18 @@ import os
 import signal
 import threading
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from logging import WARNING
 from types import FrameType
 from typing import Any
-from unittest.mock import patch
 
 from flwr.app import Message
 from flwr.serverapp import Grid
 
 from ...server_free.flower_internals import is_flowers_handler, is_refusal
 from ...server_free.support.logs import log
+
+_METHODS = ("get_node_ids", "push_messages", "pull_messages")
 
 _ANSWER_S = 8.0
 """How long the SuperLink's refusal may take: Flower sleeps for six seconds in the first one."""
@@ -147,13 +148,20 @@ def surviving_flwr_stop(grid: Grid) -> Iterator[None]:
         return
     stop = FlowerStop(grid, flowers)
     signal.signal(signal.SIGINT, stop)
-    with ExitStack() as stack:
-        for name in ("get_node_ids", "push_messages", "pull_messages"):
-            stack.enter_context(patch.object(grid, name, getattr(stop, name)))
-        try:
-            yield
-        finally:
-            if stop.is_requested:
-                stop.give_way_after(_AFTERWARDS_S)
-            elif signal.getsignal(signal.SIGINT) is stop:
+    own = vars(grid)
+    ours = {name: getattr(stop, name) for name in _METHODS}
+    replaced = {name: own[name] for name in _METHODS if name in own}
+    own.update(ours)
+    try:
+        yield
+    finally:
+        if stop.is_requested:  # the grid stays quiet, also for the rest of Flower's old loop
+            stop.give_way_after(_AFTERWARDS_S)
+        else:
+            if signal.getsignal(signal.SIGINT) is stop:
                 signal.signal(signal.SIGINT, flowers)
+            # Leases stay on top while the app has replies to pull. Ours then pass all calls on.
+            if all(own.get(name) is ours[name] for name in _METHODS):
+                for name in _METHODS:
+                    del own[name]
+                own.update(replaced)

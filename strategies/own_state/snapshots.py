@@ -21,9 +21,12 @@ from .state_files import StateFiles, StoredState, StoredValue
 from .values import Models, TooLarge, Tree, Unstorable, Untouched, ValueReader, ValueWriter
 from .variables import find_variables
 
-_LEAST_BYTES = 1 << 24
 _MODELS = 4
-"""A variable may have as many bytes as so many models, or 16 MiB. Larger ones are usually data."""
+_FIRST_BYTES, _FIRST_ITEMS = 1 << 20, 5_000
+"""Limits for a variable when the run begins, or as many bytes as ``_MODELS`` models. Each variable
+is read in every round, and one that is larger from the start is usually data."""
+_GROWTH = 20
+"""A variable may grow to so many times these limits."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +48,7 @@ class OwnState:
         self.is_restored = False
         self._checkpoint = checkpoint
         self._files = StateFiles(checkpoint.folder)
-        self._max_bytes = max(_LEAST_BYTES, _MODELS * model_bytes)
+        self._max_bytes = max(_FIRST_BYTES, _MODELS * model_bytes)
         self._generators = {f"{name}'s generator": one for name, one in global_generators().items()}
         self._variables = find_variables(strategy, {**given, **self._generators})
         self._models: Models | None = None
@@ -105,7 +108,9 @@ class OwnState:
         if self._variables.has_no_state(value):
             return _First(value)
         try:
-            return _First(value, _digest(ValueWriter(None, self._max_bytes).whole(value)))
+            return _First(
+                value, _digest(ValueWriter(None, self._max_bytes, _FIRST_ITEMS).whole(value))
+            )
         except TooLarge as reason:
             return _First(value, too_large=str(reason))
         except Unstorable:
@@ -119,7 +124,7 @@ class OwnState:
             raise TooLarge(first.too_large)
         if is_original and self._variables.has_no_state(value):
             return None
-        writer = ValueWriter(self._models, self._max_bytes)
+        writer = ValueWriter(self._models, _GROWTH * self._max_bytes, _GROWTH * _FIRST_ITEMS)
         try:
             tree = writer.whole(value)
         except Untouched:

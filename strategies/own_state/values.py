@@ -26,9 +26,6 @@ from ...server_free.support.tracebacks import is_of_project
 
 Tree = Any
 
-_MAX_ITEMS = 50_000
-"""Of one value. Each is looked at in every round, and a longer list is usually data."""
-
 _SCALARS = (type(None), bool, int, float, str)
 _SEQUENCES: dict[str, Any] = {kind.__name__: kind for kind in (list, tuple, set, frozenset)}
 _MAPPINGS: dict[str, Any] = {
@@ -73,11 +70,11 @@ class ValueWriter:
         The contents of its arrays, by digest. They are views, and valid until the value changes.
     """
 
-    def __init__(self, models: Models | None, max_bytes: int) -> None:
+    def __init__(self, models: Models | None, max_bytes: int, max_items: int) -> None:
         self.buffers: dict[str, bytes | memoryview] = {}
         self._models = models
         self._bytes_left = max_bytes
-        self._items_left = _MAX_ITEMS
+        self._items_left = max_items
 
     def whole(self, value: Any) -> Tree:
         """Return the tree of a variable's value; raises ``Unstorable``."""
@@ -95,7 +92,7 @@ class ValueWriter:
     def _tree(self, value: Any) -> Tree:
         self._items_left -= 1
         if self._items_left < 0:
-            raise TooLarge(f"more than {_MAX_ITEMS:,} items")
+            raise TooLarge("too many items")
         kind, name = type(value), type(value).__name__
         if kind in _SCALARS:
             return value

@@ -128,6 +128,15 @@ class SupervisedTraining:
         """
         if self._is_stopped():
             raise TrainingStopped
+        with self._open(settings, run_folder, obstacle) as checkpoint:
+            yield checkpoint
+        if self.ending == "revoked":  # the model is saved, whatever becomes of the app's own code
+            self.update(state="revoked")
+
+    @contextmanager
+    def _open(
+        self, settings: Settings, run_folder: RunFolder | None, obstacle: str
+    ) -> Iterator[Checkpoint | None]:
         if threading.current_thread() is self._thread:
             self.num_starts += 1
         else:  # the calls of another attempt may come in another order

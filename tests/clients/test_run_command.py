@@ -206,6 +206,9 @@ def test_it_waits_for_the_superlink_and_shows_each_line_once(link: Link, monkeyp
 
 def test_after_sigterm_the_same_command_follows_the_same_run(link: Link) -> None:
     assert link.command([None, send(signal.SIGTERM)]).exit_code == 143
+    (link.folder / "runs/one").mkdir(parents=True)
+    for name in ("config.json", "metrics.jsonl"):  # of a local SuperLink
+        (link.folder / "runs/one" / name).write_text("{}")
     result = link.command([COMPLETED])
     assert "Continuing the unfinished training" in result.stderr
     assert (result.exit_code, len(link.trainings), link.stopped) == (0, 1, [])
@@ -266,6 +269,17 @@ def test_a_run_that_dies_after_ctrl_c_keeps_its_checkpoint(link: Link) -> None:
     result = link.command([None, press, lambda: link.server_app("training")])
     assert (result.exit_code, len(link.trainings)) == (130, 1)
     assert [path.name for path in trainings_folder().glob("*/[!.]*")] == [NOTE]
+
+
+def test_a_stop_that_did_not_get_through_is_repeated(link: Link, monkeypatch) -> None:
+    def press() -> Exception:
+        send(signal.SIGINT)()
+        return Unavailable("no answer")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(link, "stop", lambda run_id: None)
+        assert link.command([None, press]).exit_code == 130
+    assert (link.command([None]).exit_code, link.stopped) == (0, ["1"])
 
 
 def test_bad_input_is_named(link: Link) -> None:

@@ -242,7 +242,7 @@ def test_large_values_are_written_once_and_checked(tmp_path: Path) -> None:
     ],
 )
 def test_values_come_back_with_their_types(value: Any) -> None:
-    writer = ValueWriter(None, 1000)
+    writer = ValueWriter(None, 1000, 10_000)
     tree = writer.whole(value)
     back = ValueReader(None, lambda digest: bytes(writer.buffers[digest])).value(tree)
     assert repr(back) == repr(value)
@@ -252,8 +252,8 @@ def test_cycles_data_and_classes_of_libraries_are_refused() -> None:
     cycle: list[Any] = []
     cycle.append(cycle)
     with pytest.raises(Unstorable, match="RecursionError"):
-        ValueWriter(None, 1000).whole(cycle)
+        ValueWriter(None, 1000, 10_000).whole(cycle)
     with pytest.raises(TooLarge):
-        ValueWriter(None, 1000).whole(np.zeros(1000))
+        ValueWriter(None, 1000, 10_000).whole(np.zeros(1000))
     with pytest.raises(Unstorable, match="subprocess:Popen"):
         ValueReader(None, bytes).value(["object", "subprocess:Popen", []])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import tomllib
 from dataclasses import dataclass
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 
 import tomlkit
 
@@ -14,6 +14,9 @@ from ....server_free.flower_internals import app_files, build_bundle, files_in
 
 PROJECT = "pyproject.toml"
 _MODULE = "flwr_gossip_run"
+
+_WRITTEN = ("metrics.jsonl", "run.jsonl")
+"""The marks of a run folder and of a checkpoint. A local SuperLink writes them into the app."""
 
 _WRAPPER = '''"""Added by flwr-gossip run: it gives the runs of the ServerApp a checkpoint."""
 
@@ -53,8 +56,15 @@ class App:
 
     @property
     def digest(self) -> str:
-        """A hash of all names and contents."""
-        digests = [(name, hashlib.sha256(one).digest()) for name, one in sorted(self.files.items())]
+        """A hash of all names and contents, except those that runs have written."""
+        paths = {name: PurePosixPath(name) for name in sorted(self.files)}
+        written = {path.parent for path in paths.values() if path.name in _WRITTEN}
+        written.discard(PurePosixPath())
+        digests = [
+            (name, hashlib.sha256(self.files[name]).digest())
+            for name, path in paths.items()
+            if path.suffix == ".py" or written.isdisjoint(path.parents)
+        ]
         return hashlib.sha256(repr(digests).encode()).hexdigest()
 
     @property

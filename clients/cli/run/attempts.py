@@ -46,7 +46,7 @@ def look(folder: Path, run_id: str) -> Seen | None:
 
 def ending_of(run: FlowerRun | None, seen: Seen | None) -> RunEnd | None:
     """Return the end of a run, or None while it goes on; ``run`` is None if Flower forgot it."""
-    if seen and seen.is_alive and seen.state in ("running", "training"):
+    if seen and seen.is_alive:
         return None  # whatever Flower says: it may be saving its model
     state = seen.state if seen else None
     status = run.status.removeprefix("finished:") if run else "forgotten"
@@ -66,4 +66,4 @@ def ending_of(run: FlowerRun | None, seen: Seen | None) -> RunEnd | None:
         return RunEnd("died", "the SuperLink no longer knows it")
     if not run.is_live:
         return RunEnd("died", details.rstrip("."))
-    return RunEnd("died", "its ServerApp is gone") if seen and not seen.is_alive else None
+    return RunEnd("died", "its ServerApp is gone") if seen else None

@@ -101,6 +101,8 @@ class Supervisor:
     def supervise(self) -> RunEnd:
         """Return how the training has ended; raises ``GaveUp`` and ``FlwrError``."""
         deaths = 0
+        if self._record.content.is_stopping:  # the earlier command may not have got through
+            self._stop(is_urgent=False)
         while True:
             if not self._record.content.run_id and not self._submit():
                 return RunEnd("aborted")
@@ -210,8 +212,13 @@ class Supervisor:
             return
         self._interrupts = count
         self._record.update(is_stopping=True)
+        self._stop(is_urgent=count > 1)
+        if count > 1:
+            raise KeyboardInterrupt
+
+    def _stop(self, is_urgent: bool) -> None:
         seen = look(self._folder, self.run_id)
-        if count == 1 and seen and seen.is_alive and seen.state == "training":
+        if not is_urgent and seen and seen.is_alive and seen.state == "training":
             (self._folder / STOP).touch()  # unlike flwr stop, this lets the log go on
             self._terminal.say(
                 "Stopping after the rounds in progress; the model is kept. Press Ctrl-C again to "
@@ -223,8 +230,6 @@ class Supervisor:
             self._flwr.stop(self.run_id)
         except FlwrError as error:
             self._terminal.say(str(error))
-        if count > 1:
-            raise KeyboardInterrupt
 
     def _runs(self) -> list[FlowerRun]:
         """Return the SuperLink's runs, once it answers."""

@@ -1,0 +1,100 @@
+"""A ServerApp tells ``flwr stop`` from the other causes for which Flower ends its process."""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+from collections.abc import Iterator
+from typing import Any
+
+import httpx
+import pytest
+
+from flwr_gossip.server_free.runs.life_cycle import end_row
+from flwr_gossip.strategies.loop import flower_stop
+from flwr_gossip.strategies.loop.flower_stop import surviving_flwr_stop
+
+WAIT_S = 60.0
+
+
+class Link:
+    """A grid whose SuperLink answers with ``status``."""
+
+    status = 200
+
+    def get_node_ids(self) -> list[int]:
+        httpx.Response(self.status, request=httpx.Request("POST", "/")).raise_for_status()
+        return [1, 2]
+
+    def push_messages(self, messages: Any) -> list[Any]:
+        return Link.get_node_ids(self)
+
+    pull_messages = push_messages
+
+
+@pytest.fixture
+def exited(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
+    """Set when Flower's handler of SIGINT is called."""
+    event = threading.Event()
+
+    def handler(*_: object) -> None:
+        event.set()
+
+    handler.__module__ = "flwr.supercore.exit.signal_handler"
+    monkeypatch.setattr(flower_stop, "_SHORTEN_S", 0.0)
+    monkeypatch.setattr(flower_stop, "_AFTERWARDS_S", threading.TIMEOUT_MAX / 2)
+    before = signal.signal(signal.SIGINT, handler)
+    yield event
+    signal.signal(signal.SIGINT, before)
+
+
+def has_happened(event: threading.Event) -> bool:
+    # In steps, since the handler runs in this thread.
+    return any(event.wait(0.01) for _ in range(int(WAIT_S * 100)))
+
+
+@pytest.mark.parametrize("has_leases", [True, False])
+def test_a_refusal_is_a_request_to_stop(exited: threading.Event, has_leases: bool) -> None:
+    grid: Any = Link()
+    with surviving_flwr_stop(grid):
+        stop: Any = signal.getsignal(signal.SIGINT)
+        with stop.armed(lambda: has_leases):
+            grid.get_node_ids()
+            grid.status = 500
+            with pytest.raises(httpx.HTTPStatusError):
+                grid.pull_messages(["a"])
+            grid.status = 401
+            assert grid.pull_messages(["a"]) == []
+            assert (grid.get_node_ids(), grid.push_messages(["a"])) == ([1, 2], [None])
+            assert stop.is_requested
+            if has_leases:
+                signal.raise_signal(signal.SIGINT)
+                assert not exited.is_set()
+            else:
+                assert has_happened(exited)
+
+
+@pytest.mark.parametrize("cause", ["no run is open", "the parent has died", "a plain signal"])
+def test_flower_ends_the_process_otherwise(exited, monkeypatch, cause: str) -> None:
+    grid: Any = Link()
+    flowers = signal.getsignal(signal.SIGINT)
+    with surviving_flwr_stop(grid):
+        stop: Any = signal.getsignal(signal.SIGINT)
+        if cause == "the parent has died":
+            grid.status = 401
+            monkeypatch.setattr(os, "getppid", lambda: -1)
+        if cause == "no run is open":
+            signal.raise_signal(signal.SIGINT)
+        else:
+            with stop.armed(lambda: True):
+                signal.raise_signal(signal.SIGINT)
+        assert has_happened(exited)
+        assert not stop.is_requested
+    assert signal.getsignal(signal.SIGINT) is flowers
+    assert vars(grid).keys() <= {"status"}
+
+
+def test_the_run_folder_explains_flowers_exit() -> None:
+    assert "its run is stopped or its SuperLink ends" in str(end_row(3, 1.0, SystemExit(0)).error)
+    assert end_row(3, 1.0, SystemExit(2)).error == "SystemExit: 2"
