@@ -41,6 +41,7 @@ from ..server_free.peers.client.connect import check_relays
 from ..server_free.peers.client.connect import describe as describe_peer
 from ..server_free.peers.types import WIRE_VERSION
 from ..server_free.support.logs import log
+from ..server_free.support.repeats import without_repeats
 from ..server_free.support.versions import mixed_versions
 from .evaluation import run_evaluation
 from .lease import serve_lease
@@ -121,7 +122,8 @@ def gossip_mod(msg: Message, ctxt: Context, call_next: ClientAppCallable) -> Mes
         )
         if isinstance(request, EvaluationRequest):
             return run_evaluation(request, code, msg)
-        return run_segment(request, code, msg, earlier)
+        with without_repeats():
+            return run_segment(request, code, msg, earlier)
     except GossipError as error:
         log(ERROR, "gossip_mod: %s", error)
         return _reply(msg, Report(failure=str(error)))
@@ -135,7 +137,8 @@ def _lease(
         return LeaseReply(ending="uncalled", reason="its gossip_mod runs outside a ClientApp")
     try:
         request = read(LeaseRequest, values, SERVER)
-        return serve_lease(request, content, placement.app, ctxt, configured_peer(ctxt))
+        with without_repeats():
+            return serve_lease(request, content, placement.app, ctxt, configured_peer(ctxt))
     except GossipError as error:  # the next message comes through Flower, and reports it
         return LeaseReply(ending="cut", reason=str(error))
 

@@ -26,6 +26,7 @@ from ...server_free.files import TemporaryFolder
 from ...server_free.peers.server.host import PeerHost
 from ...server_free.peers.server.limits import allow_more_files
 from ...server_free.support.logs import LOGGER
+from ...server_free.support.repeats import without_repeats
 from ...server_free.support.validation import CONFIG_PAIR
 from .flags import PeerOptions
 
@@ -92,7 +93,7 @@ def run_peer(options: PeerOptions) -> None:
     """
     host = _prepare(options)
     stop = threading.Event()
-    with _on_stop_signal(lambda number: stop.set()), host:
+    with _on_stop_signal(lambda number: stop.set()), without_repeats(), host:
         _print_ready(host)
         # Not without a limit: if the system delivers the signal to another thread, it does not wake
         # this one, which alone runs the handler.
@@ -120,7 +121,7 @@ def run_supernode(
     host = _prepare(options)
     program = find_flower_supernode()
     events: SimpleQueue[int | None] = SimpleQueue()  # numbers of signals; None: the child ended
-    with _on_stop_signal(events.put), host, closing(TemporaryFolder()) as folder:
+    with _on_stop_signal(events.put), without_repeats(), host, closing(TemporaryFolder()) as folder:
         arguments = add_to_node_config(flower_options or [], host.local_address, folder.path)
         _print_ready(host)
         child = _spawn([program, *arguments])

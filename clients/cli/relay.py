@@ -13,6 +13,7 @@ from ...server_free.peers.addresses import check_can_listen, parse_host_port
 from ...server_free.peers.server.limits import allow_more_files
 from ...server_free.peers.tunnel.tickets import TOKEN_FILE, TOKEN_VARIABLE, default_folder
 from ...server_free.support.platforms import check_peers_can_run
+from ...server_free.support.repeats import without_repeats
 from .peer import STOP_SIGNALS, log_to_stderr
 
 FILES_PER_CONNECTION = 4
@@ -64,4 +65,5 @@ def run_relay(
             )
             await stop.wait()
 
-    asyncio.run(serve())
+    with without_repeats():
+        asyncio.run(serve())

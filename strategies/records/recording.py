@@ -21,6 +21,7 @@ from ...server_free.runs.tensorboard import EventFiles, check_installed
 from ...server_free.runs.writer import claim, default_folder, now, recorded_settings
 from ...server_free.simulation.network.description import described
 from ...server_free.support.logs import log
+from ...server_free.support.repeats import without_repeats
 from ...server_free.support.versions import plugin_version
 from ..nodes.roster import Roster
 from ..run.outcome import Outcome, ServedModel
@@ -83,6 +84,7 @@ class Recording:
         folder = self.folder or claim(self._wanted)
         self.folder = None
         with ExitStack() as stack:
+            stack.enter_context(without_repeats())
             sinks: list[Show] = []
             if folder:
                 stack.callback(folder.release)

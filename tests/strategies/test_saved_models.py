@@ -46,6 +46,7 @@ from flwr_gossip.server_free.peers.server import store
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.runs import saved_models
 from flwr_gossip.server_free.runs.saved_models import ModelInfo, list_models
+from flwr_gossip.server_free.support.repeats import SHOWN
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
 from flwr_gossip.strategies.strategy import Decentralized
 
@@ -234,7 +235,8 @@ def test_a_full_disk_is_a_warning(
     result = train_and_save(Gossip("ring"), tmp_path)
     assert not result.failures
     assert result.evaluate_metrics_clientapp[ROUNDS]
-    assert caplog.text.count("the final model could not be saved: ") == 5
+    # These sites share one log, in which the same line is not repeated.
+    assert caplog.text.count("gossip: the final model could not be saved: ") == SHOWN
     for node in range(5):  # in the ServerApp's log
         said = f"(partition-id {node}): the final model could not be saved there: No space left"
         assert caplog.text.count(said) == 1

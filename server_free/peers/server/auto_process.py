@@ -20,6 +20,7 @@ from ... import peers
 from ...errors import PeerError
 from ...files import FolderLock, delete_folder, write_whole
 from ...runs.saved_models import default_models_folder
+from ...support.repeats import without_repeats
 from ..addresses import HostPort, check_can_listen
 from ..client.auto import GATE, READY, is_running, stamp
 from .host import PeerHost
@@ -53,7 +54,8 @@ def main() -> None:
     allow_more_files()
     _delete_abandoned(folder.parent)
     store, models = Store(folder / "store"), default_models_folder(folder.name)
-    with PeerHost(_listen(folder), store=store, save_models=models, own_key=True) as host:
+    host = PeerHost(_listen(folder), store=store, save_models=models, own_key=True)
+    with without_repeats(), host:
         write_whole(folder / PORT, [host.address.rpartition(":")[2].encode()])
         write_whole(folder / READY, [f"{stamp()} {host.local_address}".encode()])
         log.info("peer ready: listen=%s local=%s", host.address, host.local_address)

@@ -1,0 +1,95 @@
+"""Keeps an error that recurs in each round from filling the log.
+
+It is a filter of Flower's logger, since Flower's strategies repeat such errors too. Lines that the
+user's own code logs are left alone.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from traceback import format_exception_only, walk_tb
+
+from .logs import LOGGER
+
+SHOWN = 3
+"""A line is logged this often, and then only for the 10th, 100th, 1,000th ... time."""
+QUIET_S = 600.0
+"""A line that has not come for this long is news again."""
+_MOST_KINDS = 1000
+
+_OF_THE_PACKAGES = re.compile(r"[/\\]flwr(_gossip)?[/\\]")
+_ERROR = re.compile(r"\berror\b")  # Flower logs the error in a reply as INFO
+# Rounds, times and sizes differ between repeats. Nodes and lines of code tell errors apart.
+_NUMBER = re.compile(r"(\b(?:node|line|reader)s?[ =]\d+(?:(?:,| and| to) \d+)*)|\d+(?:\.\d+)?")
+
+
+class RepeatFilter(logging.Filter):
+    """Lets few of the warnings and errors pass that differ only in numbers, such as their round."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._lock = threading.Lock()
+        self._seen: dict[int, tuple[int, float]] = {}  # kind -> count, and when it came last
+        self._num_users = 0
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        """Return whether to log a record; add the count to one that stands for others."""
+        is_problem = record.levelno >= logging.WARNING or _ERROR.search(str(record.msg))
+        if not (is_problem and _OF_THE_PACKAGES.search(record.pathname)):
+            return True
+        try:
+            text = record.getMessage()
+        except (TypeError, ValueError):  # the handler reports it; here it would reach the caller
+            return True
+        count = self._count(_kind_of(text, record))
+        if count < SHOWN:
+            return True
+        if count > SHOWN and str(count).rstrip("0") != "1":
+            return False
+        note = f"at least {count:,} times so far; further ones are rarely logged"
+        record.msg, record.args = f"{text} ({note})", ()
+        return True
+
+    @contextmanager
+    def applied(self) -> Iterator[None]:
+        """Filter Flower's log in the block. Blocks may overlap; the counts end with the last."""
+        logger = logging.getLogger(LOGGER)
+        with self._lock:
+            self._num_users += 1
+            logger.addFilter(self)
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._num_users -= 1
+                if not self._num_users:
+                    logger.removeFilter(self)
+                    self._seen.clear()
+
+    def _count(self, kind: int) -> int:
+        with self._lock:
+            now = time.monotonic()
+            count, last = self._seen.pop(kind, (0, now))
+            count = 1 if now - last > QUIET_S else count + 1
+            self._seen[kind] = count, now
+            if len(self._seen) > _MOST_KINDS:  # other machines write parts of these lines
+                del self._seen[next(iter(self._seen))]
+            return count
+
+
+def _kind_of(text: str, record: logging.LogRecord) -> int:
+    """Return a number that the repeats of a line share; its exception counts too."""
+    _, error, traceback = record.exc_info or (None, None, None)
+    places = tuple((frame.f_code.co_filename, line) for frame, line in walk_tb(traceback))
+    if error is not None:
+        text = f"{text} {format_exception_only(error)}"  # it copes with a __str__ that raises
+    return hash((_NUMBER.sub(lambda found: found[1] or "#", text), places))
+
+
+without_repeats = RepeatFilter().applied
+"""A context in which this process logs an error only a few times."""
