@@ -58,6 +58,8 @@ class Refusals:
         is_sealed = isinstance(error, TypeError) and any(n in str(error) for n in _SEALED_TYPES)
         if is_sealed and not self.first:
             return self._error(READS, round, reversed(list(walk_tb(error.__traceback__))))
+        if self._doubts and isinstance(error, Exception):  # the code went on with a wrong array
+            return self.first or self._doubts[0]
         return self.first or error
 
     def _error(self, deed: str, round: int, frames: Iterable[tuple[FrameType, int]]) -> PlanError:

@@ -109,6 +109,17 @@ class Decisions:
         if self.recipe.mean == "average":
             weights = np.array(weights, self.recipe.dtype)
             return [np.average(layer, axis=0, weights=weights) for layer in layers]
+        if self.recipe.mean == "stack":
+            weights = np.array(weights, self.recipe.dtype)
+            return [np.tensordot(weights, np.stack(layer), axes=1) / total for layer in layers]
+        if self.recipe.mean == "in place":
+            mean = [np.zeros_like(array, dtype=np.float64) for array in models[0]]
+            for model, weight in zip(models, weights, strict=True):
+                for own, array in zip(mean, model, strict=True):
+                    own += weight * array.astype(np.float64, copy=False)
+            for own in mean:
+                own /= total
+            return [own.astype(self.recipe.dtype) for own in mean]
         if self.recipe.mean == "updates":
             mean = [array.copy() for array in sent]
             for model, weight in zip(models, weights, strict=True):

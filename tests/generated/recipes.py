@@ -34,7 +34,9 @@ class Recipe:
     schedule: bool = choice(False, True)
     counts_bytes: bool = choice(False, True, chance=0.15)
     replies: str = choice("all", "drop", "repeat", "reweight", chance=0.45)
-    mean: str = choice("super", "helper", "average", "sum", "updates")
+    mean: str = choice(
+        "super", "helper", "average", "sum", "updates", "in place", "stack", chance=0.4
+    )
     failures: str = choice("none", "train", "evaluate", "whole round")
     accept_failures: bool = choice(True, False)
     discards: str = choice("never", "before the mean", "after the mean", chance=0.2)

@@ -85,7 +85,7 @@ def stacked_and_scaled(models, sizes, start):
 
 
 def through_another_name(models, sizes, start):
-    total = [np.zeros_like(one) for one in start]
+    total = [np.zeros_like(one) for one in models[0]]
     for own, arrays in zip(total, layers(models), strict=True):
         for one in arrays:
             own += one
@@ -100,6 +100,31 @@ def through_views(models, sizes, start):
         for one in arrays:
             view += one / len(arrays)
     return total
+
+
+def through_another_name_of_real_zeros(models, sizes, start):
+    total = [np.zeros_like(one) for one in start]
+    for own, arrays in zip(total, layers(models), strict=True):
+        for one in arrays:
+            own += one
+        own /= len(arrays)
+    return total
+
+
+def into_the_model(models, sizes, start):
+    for model in models:
+        for place, one in enumerate(model):
+            start[place] += one / 8
+    return start
+
+
+def with_the_model(models, sizes, start):
+    return [np.average(one, 0, [50, *sizes]) for one in layers([start, *models])]
+
+
+def of_whole_models(models, sizes, start):
+    (first,) = np.mean([model[:1] for model in models], axis=0)
+    return [first, np.mean([model[1] for model in models], axis=0, dtype=np.float64)]
 
 
 def message_api(rule):
@@ -145,7 +170,9 @@ RULES = [
     stacked,
     stacked_and_scaled,
     through_another_name,
-    through_views,
+    into_the_model,
+    with_the_model,
+    of_whole_models,
 ]
 
 
@@ -158,10 +185,32 @@ def test_a_weighted_mean_is_that_of_a_server(rule):
     assert_close(project.serve(serverless(old_api(rule)))[0], project.serve(old_api(rule))[0])
 
 
+@pytest.mark.parametrize("rule", [with_sum, with_average, with_mean, with_numpy_sum, stacked])
+def test_a_mean_of_counters_is_that_of_a_server(rule):
+    class Counting(Project):
+        def train(self, arrays, node, round, config):
+            return [arrays[0] + node, np.array([7 * node + round, node % 2])]
+
+    def run(wrap):
+        means = []
+
+        def keeping(models, sizes, start):
+            means.extend(rule(models, sizes, start))
+            return start
+
+        initial = [np.zeros((2, 3), np.float32), np.zeros(2, np.int64)]
+        Counting(rounds=1, initial=initial).start(wrap(message_api(keeping)))
+        return means
+
+    for found, wanted in zip(run(serverless), run(lambda one: one), strict=True):
+        assert found.dtype == wanted.dtype
+        np.testing.assert_allclose(found, wanted, rtol=1e-6)
+
+
 @pytest.mark.parametrize("reads", [(1,), (1, 3)], ids=str)
 def test_a_sum_under_two_names_that_is_read_halfway_is_never_wrong(reads):
     def rule(models, sizes, start):
-        total = [np.zeros_like(one) for one in start]
+        total = [np.zeros_like(one) for one in models[0]]
         for own, arrays in zip(total, layers(models), strict=True):
             for place, one in enumerate(arrays):
                 own += one / len(arrays)
@@ -170,12 +219,33 @@ def test_a_sum_under_two_names_that_is_read_halfway_is_never_wrong(reads):
         return total
 
     project = Project(rounds=1)
-    if 3 in reads:
-        ours = project.start(serverless(message_api(rule)))
-        assert_close(ours.arrays, project.start(message_api(rule)).arrays)
-    else:  # nothing shows that the last two terms complete the sum
-        with pytest.raises(PlanError, match=r"in place .*test_means_by_hand.py:"):
-            project.start(serverless(message_api(rule)))
+    ours = project.start(serverless(message_api(rule)))
+    assert_close(ours.arrays, project.start(message_api(rule)).arrays)
+
+
+def with_a_guard(models, sizes, start):
+    """Nothing tells the run of this read through the other name, which lacks the terms so far."""
+    total = [np.zeros_like(one) for one in start]
+    for place, own in enumerate(total):
+        for model in models:
+            own += model[place] / len(models)
+            sizes.append(np.abs(total[place]).max())
+    return [one / max(sizes[len(models) :]) for one in total]
+
+
+def past_a_view(models, sizes, start):
+    total = models[0][0] + models[1][0]
+    first_row = total[0]
+    total += models[2][0]
+    return [total, first_row[:2]]
+
+
+@pytest.mark.parametrize(
+    "rule", [through_another_name_of_real_zeros, through_views, with_a_guard, past_a_view]
+)
+def test_a_term_that_another_name_of_a_real_array_would_miss_is_refused(rule):
+    with pytest.raises(PlanError, match=r"in place .*test_means_by_hand.py:"):
+        Project(rounds=1).start(serverless(message_api(rule)))
 
 
 def test_complete_means_are_real_arrays():

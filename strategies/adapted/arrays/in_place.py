@@ -1,31 +1,36 @@
-"""Follows a real array to which ``+=`` has added the array of a node."""
+"""Makes sure that no code goes on with a real array to which ``+=`` has added that of a node."""
 
 from __future__ import annotations
 
+import sys
 import weakref
+from types import FrameType
 
 import numpy as np
 
 from .sealed import TrainedModels
 
 IN_PLACE = (
-    "adds the arrays of single nodes to an array in place (write total = total + ... instead)"
+    "adds the arrays of single nodes in place to an array that has another name or a view "
+    "(write total[i] = total[i] + ... instead)"
 )
 
 
-class ReplacedArray:
-    """The caller of ``+=`` goes on with a sum, and any other holder of the array misses the term.
+def expect_release(array: np.ndarray, models: TrainedModels, caller: FrameType) -> None:
+    """Let the run stop unless the running line of ``caller`` frees the memory of ``array``.
 
-    So the array is filled with NaN, and the run stops unless it is seen to be gone, or gets the
-    numbers of the sum.
+    That line goes on with a sum instead of the array, so any other holder misses the term. Filling
+    the array in later would not do: nothing tells us whether code has read it in the meantime.
     """
+    owner = array if array.base is None else array.base
+    if type(owner) is not np.ndarray or owner.base is not None:  # such as a tensor's memory
+        models.stop(IN_PLACE)
+    withdraw_doubt = models.refusals.doubt(IN_PLACE, models.round)
+    line = caller.f_code, caller.f_lineno
 
-    def __init__(self, array: np.ndarray, models: TrainedModels) -> None:
-        # A view may be gone while code still holds the array that it is a part of.
-        self._array = weakref.ref(array) if array.base is None else lambda: array
-        self.withdraw_doubt = models.refusals.doubt(IN_PLACE, models.round)
-        array.fill(np.nan)
+    def on_release() -> None:
+        frame = sys._getframe(1).f_back  # the one below that of weakref.finalize
+        if frame and (frame.f_code, frame.f_lineno) == line:
+            withdraw_doubt()
 
-    def get(self) -> np.ndarray | None:
-        """Return the array, if code still holds it."""
-        return self._array()
+    weakref.finalize(owner, on_release)

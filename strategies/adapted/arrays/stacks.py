@@ -12,6 +12,13 @@ from numpy.lib.mixins import NDArrayOperatorsMixin
 _FIRST_AXES = (1, (0, 0), ([0], [0]), ((0,), (0,)))
 """The ``axes`` with which ``np.tensordot`` multiplies a vector with the rows of an array."""
 
+_POSITIONAL: dict[Any, tuple[str, str]] = {
+    np.sum: ("axis", "dtype"),
+    np.mean: ("axis", "dtype"),
+    np.average: ("axis", "weights"),
+}
+REDUCTIONS = tuple(_POSITIONAL)
+
 
 class StackOfReplies(NDArrayOperatorsMixin):
     """Rows of the same shape, which can be scaled and then summed or averaged along axis 0.
@@ -24,7 +31,7 @@ class StackOfReplies(NDArrayOperatorsMixin):
         self.dtype = np.result_type(*(row.dtype for row in rows))
         self.shape = (len(rows), *rows[0].shape)
         self.ndim = len(self.shape)
-        self._rows = [row.copy() for row in rows]
+        self._rows = [row.astype(self.dtype) for row in rows]
 
     def sum(self, *args: Any, **kwargs: Any) -> Any:
         """See ``np.sum``."""
@@ -38,6 +45,8 @@ class StackOfReplies(NDArrayOperatorsMixin):
         return len(self._rows)
 
     def __iter__(self) -> Iterator[Any]:
+        if self.ndim == 1:  # numpy yields scalars then, and no views
+            return (row * self.dtype.type(1) for row in self._rows)
         return iter(self._rows)
 
     def __getattr__(self, name: str) -> NoReturn:
@@ -51,12 +60,12 @@ class StackOfReplies(NDArrayOperatorsMixin):
     __array__ = __getitem__ = __setitem__ = __reduce_ex__ = _read
 
     def __array_function__(self, function: Any, types: Any, args: Any, kwargs: Any) -> Any:
-        if function in (np.sum, np.mean, np.average) and args and args[0] is self:
+        if function in REDUCTIONS and args and args[0] is self:
             return self._reduced(function, *args[1:], **kwargs)
         if function is np.tensordot and len(args) >= 2 and args[1] is self:
             axes = args[2] if len(args) > 2 else kwargs.get("axes")
             if axes in _FIRST_AXES:
-                return reduce(np.add, self._scaled(args[0]))
+                return self._dot(np.asarray(args[0]))
         self._stop()
 
     def __array_ufunc__(self, ufunc: np.ufunc, method: str, *inputs: Any, **kwargs: Any) -> Any:
@@ -65,19 +74,42 @@ class StackOfReplies(NDArrayOperatorsMixin):
         factors = np.asarray(inputs[1] if inputs[0] is self else inputs[0])
         if factors.shape != (len(self),) + (1,) * (self.ndim - 1):
             self._stop()
-        return StackOfReplies(self._scaled(factors.ravel()), self._stop)
+        dtype = np.result_type(self.dtype, factors.dtype)
+        return StackOfReplies(self._scaled(factors.ravel(), dtype), self._stop)
 
-    def _reduced(self, function: Any, axis: Any = None, *others: Any, **options: Any) -> Any:
-        weights = options.pop("weights", None) if function is np.average else None
-        if axis != 0 or others or options:
+    def _reduced(self, function: Any, *args: Any, **kwargs: Any) -> Any:
+        options = dict(zip(_POSITIONAL[function], args, strict=False)) | kwargs
+        if len(args) > 2 or options.pop("axis", None) != 0:
+            self._stop()
+        weights = options.pop("weights", None)
+        dtype = _reduced_dtype(function, self.dtype, weights, options.pop("dtype", None))
+        if options.pop("keepdims", False) or options:
             self._stop()
         if weights is not None:
-            return reduce(np.add, self._scaled(weights)) / np.sum(weights)
-        total = reduce(np.add, self._rows)
-        return total if function is np.sum else total / len(self)
-
-    def _scaled(self, factors: Any) -> list[Any]:
-        """Return each row times its factor."""
-        if np.shape(factors) != (len(self),):
+            weights = np.asarray(weights, dtype)
+            if not weights.sum():
+                raise ZeroDivisionError("Weights sum to zero, can't be normalized")
+            return reduce(np.add, self._scaled(weights, dtype)) / weights.sum()
+        total = reduce(np.add, [row.astype(dtype) for row in self._rows], dtype.type(0))
+        if function is not np.sum and dtype.kind not in "fc":
             self._stop()
-        return [row * factor for row, factor in zip(self._rows, np.asarray(factors), strict=True)]
+        return total if function is np.sum else total / dtype.type(len(self))
+
+    def _dot(self, factors: np.ndarray) -> Any:
+        total = reduce(np.add, self._scaled(factors, np.result_type(self.dtype, factors.dtype)))
+        return total if self.ndim > 1 else np.asarray(total)  # no scalar, unlike a sum
+
+    def _scaled(self, factors: np.ndarray, dtype: np.dtype[Any]) -> list[Any]:
+        """Return each row times its factor."""
+        if factors.shape != (len(self),):
+            self._stop()
+        pairs = zip(self._rows, factors.astype(dtype), strict=True)
+        return [row.astype(dtype) * factor for row, factor in pairs]
+
+
+def _reduced_dtype(function: Any, rows: np.dtype[Any], weights: Any, asked: Any) -> np.dtype[Any]:
+    """Return the dtype that numpy gives a sum or a mean of rows."""
+    if asked is not None:
+        return np.dtype(asked)
+    options = {} if weights is None else {"weights": np.ones(1, np.asarray(weights).dtype)}
+    return np.dtype(function(np.ones(1, rows), axis=0, **options).dtype)

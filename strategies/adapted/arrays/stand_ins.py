@@ -1,4 +1,4 @@
-"""The functions of Flower that work differently while ``serverless`` runs a strategy.
+"""The functions of Flower and numpy that work differently while ``serverless`` runs a strategy.
 
 They differ only for sealed arrays, or for that strategy object. So the object keeps its class, and
 it does not matter whether it calls them through ``super()``, a wrapped strategy or an import.
@@ -19,7 +19,8 @@ from flwr.app import Array, RecordDict
 from ....server_free.flower_internals import find_function, old, record_with
 from ....server_free.support.patching import Undo, entered, shared, wrapped
 from .sealed import SealedTensor, TrainedModels, is_sealed, whole_reply
-from .sums import SumOfReplies
+from .stacks import REDUCTIONS
+from .sums import SumOfReplies, sealed_stack
 
 Method = Callable[..., Any]
 """Is called as ``method(original, strategy, *args, **kwargs)``."""
@@ -40,6 +41,7 @@ def sealed_arrays_in_flower(is_old: bool) -> Iterator[None]:
         "aggregate_arrayrecords": (["records", "weighting_metric_name"], _aggregate_records)
     }
     with ExitStack() as stack:
+        stack.enter_context(sealed_lists_in_numpy())
         stack.enter_context(wrapped(Array.numpy, _numpy))  # type: ignore[arg-type]
         if is_old:
             stack.enter_context(wrapped(old.bytes_to_ndarray, _to_ndarray))
@@ -52,6 +54,35 @@ def sealed_arrays_in_flower(is_old: bool) -> Iterator[None]:
             if function := find_function(name, parameters):
                 stack.enter_context(wrapped(function, wrapper))
         yield
+
+
+@contextmanager
+def sealed_lists_in_numpy() -> Iterator[None]:
+    """Let numpy's sums and means take a list of sealed arrays during the block.
+
+    numpy asks an array how to compute these, but not the elements of a list.
+    """
+    with ExitStack() as stack:
+        for function, wrapper in _FOR_LISTS.items():
+            stack.enter_context(wrapped(function.__wrapped__, wrapper))
+        yield
+
+
+def _reduce_list(function: Any, original: Method, /, a: Any, *args: Any, **kwargs: Any) -> Any:
+    """Return the sum or the mean of a list of arrays, or of models with layers of one shape."""
+    if type(a) not in (list, tuple):
+        return original(a, *args, **kwargs)
+    stack = sealed_stack(a)
+    if stack is not None:
+        return function(stack, *args, **kwargs)
+    if a and all(type(model) in (list, tuple) and len(model) == len(a[0]) for model in a):
+        stacks = [sealed_stack(layer) for layer in zip(*a, strict=True)]
+        if stacks and all(one is not None for one in stacks):
+            return np.array([function(one, *args, **kwargs) for one in stacks])
+    return original(a, *args, **kwargs)
+
+
+_FOR_LISTS = {function: partial(_reduce_list, function) for function in REDUCTIONS}
 
 
 @contextmanager

@@ -8,6 +8,7 @@ model of a single node.
 from __future__ import annotations
 
 import sys
+import weakref
 from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import Any
@@ -15,18 +16,32 @@ from typing import Any
 import numpy as np
 from numpy.lib.mixins import NDArrayOperatorsMixin
 
-from .in_place import IN_PLACE, ReplacedArray
+from .in_place import IN_PLACE, expect_release
 from .sealed import SealedTensor, Spec, TrainedModels
 from .stacks import StackOfReplies
 
 _OF_SHAPE_AND_DTYPE = (np.shape, np.ndim, np.size, np.can_cast, np.result_type)
+_LINEAR = (np.add, np.subtract, np.negative, np.multiply, np.true_divide)
 
 
 class SumOfReplies(NDArrayOperatorsMixin):
-    """The array ``offset + sum(weight * array of the reply)``, which passes for one of numpy."""
+    """The array ``offset + sum(weight * array of the reply)``, which passes for one of numpy.
 
-    _target: ReplacedArray | None = None
-    _is_shared = False  # the offset is an array that code holds under another name too
+    While it has weights, its offset is never changed in place. Without weights it stands for the
+    offset, which code may also hold, or have a view of.
+    """
+
+    # With slots, an assignment to ``shape`` or ``flat`` fails instead of having no effect.
+    __slots__ = (
+        "__weakref__",
+        "dtype",
+        "is_mean",
+        "is_scalar",
+        "models",
+        "offset",
+        "spec",
+        "weights",
+    )
 
     def __init__(
         self,
@@ -36,6 +51,7 @@ class SumOfReplies(NDArrayOperatorsMixin):
         dtype: np.dtype[Any],
         offset: np.ndarray | None = None,
         is_mean: bool = False,
+        is_scalar: bool = False,
     ) -> None:
         self.models = models
         self.spec = spec
@@ -43,6 +59,7 @@ class SumOfReplies(NDArrayOperatorsMixin):
         self.dtype = dtype
         self.offset = offset
         self.is_mean = is_mean  # Flower has averaged these replies, even if there is only one
+        self.is_scalar = is_scalar  # numpy would have a scalar here, which ``+=`` does not change
         if len(weights) > 1 or _is_mean(self):
             models.sums[id(self)] = self
 
@@ -56,25 +73,15 @@ class SumOfReplies(NDArrayOperatorsMixin):
     def __class__(self) -> type:
         return np.ndarray  # Flower's records take nothing else
 
-    def numbers(self) -> np.ndarray:
+    def numbers(self) -> Any:
         """Return the array, which this object stands for from now on."""
+        self.models.refusals.check()
         if not _is_mean(self):
             self.models.stop()
-        weights = {place: abs(one) for place, one in self.weights.items() if one}
-        if weights or self.offset is None:
-            value = np.zeros(self.spec.shape) if self.offset is None else self.offset
-            if weights:
-                value = value + sum(self.weights.values()) * self.models.array(weights, self.spec)
-            self.offset = np.array(value, self.dtype)
-        if self._target:
-            self._target.withdraw_doubt()
-            held = self._target.get()
-            if held is not None:
-                held[...] = self.offset
-                self.offset = held
-                self._is_shared = True
-        self.weights, self._target = {}, None
-        return self.offset
+        if self.weights or self.offset is None:
+            self.offset = _computed(self)
+            self.weights = {}
+        return self.offset[()] if self.is_scalar else self.offset
 
     def settle(self) -> None:
         """Compute the numbers if that is possible."""
@@ -83,11 +90,14 @@ class SumOfReplies(NDArrayOperatorsMixin):
 
     def astype(self, dtype: Any, *args: Any, **kwargs: Any) -> Any:
         """Return the sum in another dtype, or its numbers if that dtype would round them."""
-        is_coarser = np.dtype(dtype).itemsize < 4 and not np.can_cast(self.dtype, dtype)
-        if np.dtype(dtype).kind not in "fc" or is_coarser:
+        dtype = np.dtype(dtype)
+        is_wide = dtype.kind in "fc" and dtype.itemsize >= 4
+        keeps_numbers = np.can_cast(self.dtype, dtype, "same_kind" if is_wide else "safe")
+        if not (self.weights and keeps_numbers) or args or kwargs.keys() - {"copy"}:
             return self.numbers().astype(dtype, *args, **kwargs)
-        offset = None if self.offset is None else self.offset.astype(dtype)
-        return _like(self, self.weights, np.dtype(dtype), offset)
+        if dtype == self.dtype and not kwargs.get("copy", True):
+            return self
+        return _like(self, self.weights, dtype, self.offset)
 
     def copy(self, *_: Any) -> SumOfReplies:
         """Return a sum that does not change with this one."""
@@ -103,55 +113,47 @@ class SumOfReplies(NDArrayOperatorsMixin):
         return getattr(_stand_in(self) if is_known else self.numbers(), name)
 
     def __array__(self, dtype: Any = None, copy: bool | None = None) -> np.ndarray:
-        if not _is_mean(self) and _adds_along_list(sys._getframe(1)):
-            boxed = np.empty((), object)  # numpy then adds the sums as Python objects
-            boxed[()] = self
-            return boxed
         array = np.asarray(self.numbers(), dtype)
         return array.copy() if copy else array
 
     def __array_ufunc__(self, ufunc: np.ufunc, method: str, *inputs: Any, **kwargs: Any) -> Any:
-        for one in (one for one in inputs if type(one) is SumOfReplies):
-            if one._target and one._target.get() is None:  # no other name misses a term
-                one._target.withdraw_doubt()
-                one._target = None
-            if one.is_mean:  # it is complete, and code changes it
-                one.numbers()
+        self.models.refusals.check()
+        (out, *_) = kwargs.get("out", [None])
+        if type(out) is SumOfReplies and out.is_scalar:
+            del kwargs["out"]
+            out = None
         is_plain = method == "__call__" and kwargs.keys() <= {"out"}
         found = _linear(ufunc, inputs) if is_plain else None
-        if found is None:
+        if found is None or not (out is None or _fits(found, out)):
             return getattr(ufunc, method)(*_with_numbers(inputs), **_with_numbers(kwargs))
-        if "out" not in kwargs:
-            # Dividing the sum of all replies completes a mean, and not all code takes a stand-in.
-            is_complete = ufunc is np.true_divide and len(found.weights) == len(found.models.forms)
-            return found.numbers() if is_complete and _is_mean(found) else found
-        (out,) = kwargs["out"]
-        if type(out) is SumOfReplies and out._is_shared:
-            out = out.offset  # the other name must not miss this term either
-        if not np.can_cast(found.dtype, out.dtype, "same_kind"):
-            raise TypeError(f"Cannot cast ufunc output from {found.dtype} to {out.dtype}")
-        if type(out) is SumOfReplies:
-            out.__init__(found.models, found.spec, found.weights, out.dtype, found.offset)  # type: ignore[misc]
-            is_complete = len(out.weights) == len(out.models.forms) and _is_mean(out)
-            return out.numbers() if is_complete and out._target else out
-        if _is_mean(found):
-            out[...] = found.numbers()
-            return out
-        result = _like(found, found.weights, out.dtype, found.offset)
-        result._target = ReplacedArray(out, self.models)
-        return result
+        if out is not None:
+            found = _stored(found, out, sys._getframe(1))
+        if ufunc is np.true_divide and type(found) is SumOfReplies and _is_complete(found):
+            return found.numbers()  # the mean is finished, and not all code takes a stand-in
+        return found
 
     def __array_function__(self, function: Any, types: Any, args: Any, kwargs: Any) -> Any:
         if function in _OF_SHAPE_AND_DTYPE:
             return function(*_replaced(args, _stand_in), **kwargs)
         if function is np.zeros_like and len(args) == 1 and kwargs.keys() <= {"dtype"}:
-            return _like(self, {}, np.dtype(kwargs.get("dtype") or self.dtype), None)
-        if function is np.stack and len(args) == 1 and kwargs in ({}, {"axis": 0}):
-            rows = args[0]
-            is_sealed = all(type(row) is SumOfReplies and not _is_mean(row) for row in rows)
-            if is_sealed and len({row.shape for row in rows}) == 1:
-                return StackOfReplies(rows, self.models.stop)
+            dtype = np.dtype(kwargs.get("dtype") or self.dtype)
+            return SumOfReplies(self.models, self.spec._replace(shape=self.shape), {}, dtype)
+        if function is np.stack and args and (args[1:] or (kwargs.get("axis", 0),)) == (0,):
+            stack = sealed_stack(args[0]) if kwargs.keys() <= {"axis"} else None
+            if stack is not None:
+                return stack
         return function(*_with_numbers(args), **_with_numbers(kwargs))
+
+    def take_over(self, other: SumOfReplies) -> bool:
+        """Become another sum and return True, unless code holds the numbers of this one."""
+        if self.offset is not None and not self.weights:
+            numbers = weakref.ref(self.offset)
+            self.offset = None
+            self.offset = numbers()  # it is gone unless code holds it or a view of it
+            if self.offset is not None:
+                return False
+        self.__init__(other.models, other.spec, other.weights, self.dtype, other.offset)  # type: ignore[misc]
+        return True
 
     def __len__(self) -> int:
         return len(_stand_in(self))
@@ -168,6 +170,12 @@ class SumOfReplies(NDArrayOperatorsMixin):
     def __float__(self) -> float:
         return float(self.numbers())
 
+    def __int__(self) -> int:
+        return int(self.numbers())
+
+    def __complex__(self) -> complex:
+        return complex(self.numbers())
+
     def __bool__(self) -> bool:
         return bool(self.numbers())
 
@@ -180,6 +188,17 @@ class SumOfReplies(NDArrayOperatorsMixin):
         return f"<an array of shape {self.spec.shape} that stays at the node>"
 
 
+def sealed_stack(rows: Any) -> StackOfReplies | None:
+    """Return the stack of a list of arrays, if one of them has to stay sealed; else None."""
+    if type(rows) not in (list, tuple) or SumOfReplies not in map(type, rows):
+        return None
+    sealed = [row for row in rows if type(row) is SumOfReplies and not _is_mean(row)]
+    if not sealed or not all(map(_is_numeric, rows)) or len(set(map(np.shape, rows))) > 1:
+        return None
+    arrays = [row if type(row) is SumOfReplies else np.asarray(row) for row in rows]
+    return StackOfReplies(arrays, sealed[0].models.stop)
+
+
 def _is_mean(one: SumOfReplies) -> bool:
     """Return whether the nodes can compute the sum as a mean, which shows no single model."""
     weights = [weight for weight in one.weights.values() if weight]
@@ -188,76 +207,130 @@ def _is_mean(one: SumOfReplies) -> bool:
     return all(weight > 0 for weight in weights) or all(weight < 0 for weight in weights)
 
 
+def _is_complete(one: SumOfReplies) -> bool:
+    """Return whether the sum is a mean of all replies."""
+    return len(one.weights) == len(one.models.forms) and _is_mean(one)
+
+
 def _like(
     one: SumOfReplies, weights: dict[int, float], dtype: np.dtype[Any], offset: np.ndarray | None
 ) -> SumOfReplies:
-    return SumOfReplies(one.models, one.spec, weights, dtype, offset, one.is_mean)
+    return SumOfReplies(one.models, one.spec, weights, dtype, offset, one.is_mean, one.is_scalar)
 
 
 def _stand_in(one: SumOfReplies) -> np.ndarray:
     """Return an array of the same shape and dtype that takes no memory."""
-    return np.broadcast_to(np.zeros((), one.dtype), one.spec.shape)
+    shape = one.spec.shape if one.offset is None else one.offset.shape
+    return np.broadcast_to(np.zeros((), one.dtype), shape)
+
+
+def _computed(one: SumOfReplies) -> np.ndarray:
+    """Return a new array with the numbers of a sum whose weights have the same sign."""
+    value = np.zeros(one.spec.shape) if one.offset is None else one.offset
+    weights = {place: abs(weight) for place, weight in one.weights.items() if weight}
+    if weights:
+        total = np.float64(sum(one.weights.values()))
+        value = value + total * one.models.array(weights, one.spec)
+    if one.dtype.kind in "iu":
+        value = np.rint(value)  # 3 * (1 / 3) may be a little less than 1
+    return np.array(value, one.dtype)
+
+
+def _fits(found: SumOfReplies, out: Any) -> bool:
+    """Return whether ``out`` would hold the result of an operation as it is."""
+    is_writable = type(out) is SumOfReplies or (type(out) is np.ndarray and out.flags.writeable)
+    if not is_writable or out.shape != found.shape or not _is_linear_in(out.dtype):
+        return False
+    is_coarser = out.dtype.itemsize < min(4, found.dtype.itemsize)
+    return np.can_cast(found.dtype, out.dtype, "same_kind") and not is_coarser
+
+
+def _stored(found: SumOfReplies, out: Any, caller: FrameType) -> Any:
+    """Write a sum to ``out``, and return what the caller goes on with."""
+    if type(out) is SumOfReplies and out.take_over(found):
+        return out
+    if _is_mean(found):
+        out[...] = found.numbers()
+        return out
+    if type(out) is SumOfReplies:
+        found.models.stop(IN_PLACE)
+    expect_release(out, found.models, caller)
+    return SumOfReplies(found.models, found.spec, found.weights, out.dtype, found.offset)
+
+
+def _is_linear_in(dtype: np.dtype[Any]) -> bool:
+    """Return whether numpy adds in this dtype as on paper: not with "or", and not modulo 256."""
+    return dtype.kind in "fc" or (dtype.kind == "i" and dtype.itemsize >= 4)
 
 
 def _linear(ufunc: np.ufunc, inputs: tuple[Any, ...]) -> SumOfReplies | None:
     """Return the result of an operation if it is a weighted sum again, else None."""
-    places = [place for place, one in enumerate(inputs) if type(one) is SumOfReplies]
-    if not any(inputs[place].weights for place in places):
+    operands = [_operand(one) for one in inputs]
+    sums = [one for one in operands if type(one) is SumOfReplies]
+    if ufunc not in _LINEAR or not sums or not all(map(_is_numeric, operands)):
         return None
-    own = inputs[places[0]]
-    other: Any = inputs[1 - places[0]] if len(inputs) == 2 else None
-    is_number = len(places) == 1 and np.ndim(other) == 0 and np.asarray(other).dtype.kind in "biuf"
-    if ufunc is np.negative:
-        factor = -1.0
-    elif ufunc is np.multiply and is_number:
-        factor = float(other)
-    elif ufunc is np.true_divide and is_number and places == [0] and other != 0:
-        factor = 1.0 / float(other)
-    elif ufunc in (np.add, np.subtract):
-        return _added(own, inputs, ufunc)
-    else:
+    own = sums[0]
+    if any((one.models, one.spec.name) != (own.models, own.spec.name) for one in sums):
         return None
-    weights = {place: factor * weight for place, weight in own.weights.items()}
-    offset = None if own.offset is None else np.asarray(factor * own.offset)
-    return _like(own, weights, _dtype(ufunc, inputs), offset)
-
-
-def _added(own: SumOfReplies, inputs: tuple[Any, ...], ufunc: np.ufunc) -> SumOfReplies | None:
-    """Return the sum or the difference of two arrays, unless they do not belong together."""
-    own = next((one for one in inputs if type(one) is SumOfReplies and one.weights), own)
+    terms = _terms(ufunc, operands)
+    if not terms or any(np.shape(term) not in (own.spec.shape, ()) for _, term in terms):
+        return None
+    dtype = ufunc(*map(_without_numbers, operands)).dtype
+    if not _is_linear_in(dtype):
+        return None
     weights: dict[int, float] = {}
     offset: np.ndarray | None = None
-    for one, sign in zip(inputs, (1.0, -1.0 if ufunc is np.subtract else 1.0), strict=True):
-        if np.shape(one) not in (own.spec.shape, ()):
-            return None
-        term = one
-        if type(one) is SumOfReplies:
-            if one.weights and (one.models, one.spec.name) != (own.models, own.spec.name):
-                return None
-            weights |= {p: weights.get(p, 0.0) + sign * w for p, w in one.weights.items()}
-            term = one.offset
-        elif np.size(one) and np.isnan(np.asarray(one).flat[0]):  # see ReplacedArray
-            own.models.stop(IN_PLACE)
-        if term is not None:
-            term = np.broadcast_to(sign * np.asarray(term), own.spec.shape)
-            offset = np.array(term if offset is None else offset + term)
-    return SumOfReplies(own.models, own.spec, weights, _dtype(ufunc, inputs), offset)
+    for factor, term in terms:
+        known = term
+        if type(term) is SumOfReplies:
+            weights |= {p: weights.get(p, 0.0) + factor * w for p, w in term.weights.items()}
+            known = term.offset
+        if known is not None:
+            known = factor * np.asarray(known, np.result_type(dtype, 1.0))
+            known = np.broadcast_to(known, own.spec.shape)
+            offset = np.array(known if offset is None else offset + known)
+    return SumOfReplies(own.models, own.spec, weights, dtype, offset, is_scalar=not own.spec.shape)
 
 
-def _dtype(ufunc: np.ufunc, inputs: tuple[Any, ...]) -> np.dtype[Any]:
-    """Return the dtype that numpy gives the result."""
-    empty = (np.empty(0, one.dtype) if isinstance(one, np.ndarray) else one for one in inputs)
-    dtype: np.dtype[Any] = ufunc(*(one if np.ndim(one) < 2 else 0.0 for one in empty)).dtype
-    return dtype
+def _operand(one: Any) -> Any:
+    """Return the numbers of a sum that has them, or that Flower has averaged; else the same."""
+    if type(one) is SumOfReplies and (one.is_mean or not one.weights):
+        return one.numbers()
+    return np.asarray(one) if type(one) in (list, tuple) else one
 
 
-def _adds_along_list(frame: FrameType) -> bool:
-    """Return whether numpy converts a list here, to add up its elements and to do nothing else."""
-    if not str(frame.f_globals.get("__name__")).startswith("numpy."):
-        return False
-    name, local = frame.f_code.co_name, frame.f_locals
-    adds = name in ("average", "_mean") or local.get("ufunc") is np.add
-    return adds and isinstance(local.get("axis"), int) and local["axis"] == 0
+def _is_numeric(one: Any) -> bool:
+    """Return whether numpy has no special rules for an operand, as it has for a masked array."""
+    if type(one) in (SumOfReplies, np.ndarray) or isinstance(one, np.generic):
+        return one.dtype.kind in "biufc"
+    return isinstance(one, int | float | complex)
+
+
+def _terms(ufunc: np.ufunc, operands: list[Any]) -> list[tuple[float, Any]]:
+    """Return the result of an operation as factors and arrays; none if it is not linear."""
+    first, last = operands[0], operands[-1]
+    if ufunc is np.negative:
+        return [(-1.0, first)]
+    if ufunc in (np.add, np.subtract):
+        return [(1.0, first), (1.0 if ufunc is np.add else -1.0, last)]
+    if ufunc is np.multiply and _is_factor(first):
+        return [(float(first), last)]
+    if ufunc is np.multiply and _is_factor(last):
+        return [(float(last), first)]
+    if ufunc is np.true_divide and _is_factor(last) and last != 0:
+        return [(1.0 / float(last), first)]
+    return []
+
+
+def _is_factor(one: Any) -> bool:
+    return type(one) is not SumOfReplies and np.ndim(one) == 0 and np.isrealobj(one)
+
+
+def _without_numbers(one: Any) -> Any:
+    """Return an operand that gives the result of an operation the same dtype, at no cost."""
+    if type(one) is SumOfReplies:
+        return np.ones((1,) * one.ndim, one.dtype)
+    return np.ones(1, one.dtype) if np.ndim(one) else one
 
 
 def _with_numbers(value: Any) -> Any:
