@@ -8,6 +8,7 @@ from copy import copy
 from dataclasses import dataclass, field
 from functools import partial
 from inspect import Parameter, signature
+from logging import WARNING
 from typing import Any, NoReturn
 
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
@@ -15,6 +16,7 @@ from flwr.serverapp.strategy import FedAvg, FedProx, Result, Strategy
 
 from ...server_free.errors import PlanError
 from ...server_free.flower_internals import content_of, record_with
+from ...server_free.support.logs import log
 from ..loop.evaluating import EvaluateFn
 from ..loop.start_arguments import OnRound, ShouldStop
 from ..results import METRICS
@@ -64,8 +66,14 @@ class MessageApiStrategy(Facade):
                 "with round 1. Leave resume out, or move that code to evaluate_fn or on_round."
             )
         start = dict(given, should_stop=should_stop, on_round=on_round)
-        if driven.strategy.settings.rehearsal and not _takes_flowers_arguments(evaluate_fn):
-            start["evaluate_fn"] = None  # only the strategy's own start knows how to call it
+        is_rehearsal = driven.strategy.settings.rehearsal
+        if is_rehearsal and evaluate_fn and not _takes_flowers_arguments(evaluate_fn):
+            text = (
+                "The rehearsal leaves out evaluate_fn, since only the start of %s knows its "
+                "arguments. Its forecast lacks the time and the traffic of that evaluation."
+            )
+            log(WARNING, text, traits.name)
+            start["evaluate_fn"] = None
         if isinstance(strategy, FedProx):  # for a rehearsal and for training alone
             mu = {"proximal-mu": strategy.proximal_mu}
             start["train_config"] = ConfigRecord({**(given.get("train_config") or {}), **mu})
@@ -177,9 +185,7 @@ class _ServerEvaluation:
         driven, round = self._driven, self._grid.latest_round
         if not driven.is_due(round, evaluating=True):
             return None
-        models = [one for one in (*args, *kwargs.values()) if isinstance(one, ArrayRecord)]
-        swaps = {id(one): _handed(driven, one) for one in models[:1]}
-        metrics = _call_with(swaps, self.__wrapped__, args, kwargs)
+        metrics = self.__wrapped__(*args, **kwargs)
         if metrics is not None:
             driven.add_server_metrics(round, metrics)
         return metrics
@@ -262,10 +268,7 @@ class _ForFlowersLoop(Strategy):
         """Return the metrics of ``evaluate_fn``, which the loop calls last in each round."""
         if self.evaluate_fn is None:
             return None
-        is_ours = isinstance(self.evaluate_fn, _ServerEvaluation)
-        metrics = self.evaluate_fn(
-            server_round, arrays if is_ours else _handed(self.driven, arrays)
-        )
+        metrics = self.evaluate_fn(server_round, _handed(self.driven, arrays))
         if metrics is not None:
             self.result.evaluate_metrics_serverapp[server_round] = metrics
         self.driven.end_round(self.grid.round_of(server_round))

@@ -1,7 +1,8 @@
 """``serverless`` with a strategy whose ``start`` has a loop of its own."""
 
+import numpy as np
 import pytest
-from flwr.app import ConfigRecord, Message, RecordDict
+from flwr.app import ArrayRecord, ConfigRecord, Message, RecordDict
 from flwr.serverapp.strategy import FedAvg, Result
 
 from flower_projects import EVERYWHERE, Project, assert_close
@@ -85,12 +86,26 @@ def test_the_loop_may_call_evaluate_fn_in_any_way(function, call):
     assert_same(ours, theirs)
 
 
-def test_a_rehearsal_leaves_out_an_evaluate_fn_that_it_cannot_call():
+def test_a_rehearsal_leaves_out_an_evaluate_fn_that_it_cannot_call(caplog):
     function, call = CALLS["a further argument"]
     project = Project(rounds=2)
     result = project.start(serverless(Looping(call), rehearsal=True), evaluate_fn=function)
     assert project.asked("train")
     assert not result.evaluate_metrics_serverapp
+    assert caplog.text.count("The rehearsal leaves out evaluate_fn") == 1
+
+
+@pytest.mark.parametrize("options", [{}, {"weighting": "equal"}], ids=str)
+def test_evaluate_fn_may_get_other_arrays_before_the_model(options):
+    def call(function, round, arrays):
+        return function(ArrayRecord([np.ones(3)]), arrays)
+
+    def function(reference, arrays):
+        return {"reference": total(reference), "score": total(arrays)}
+
+    result = Project(rounds=2).start(serverless(Looping(call), **options), evaluate_fn=function)
+    wanted = {"reference": 3.0, "score": pytest.approx(total(result.arrays))}
+    assert dict(result.evaluate_metrics_serverapp[2]) == wanted
 
 
 @pytest.mark.parametrize("idle", [(1,), (2,), (3,), (1, 2, 3)], ids=str)

@@ -5,6 +5,7 @@ On a grid that needs neither, each wrapper passes the call on.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
@@ -158,9 +159,11 @@ def _polls(start: Callable[..., Any]) -> bool:
 def _recorded_evaluation(evaluate_fn: EvaluateFn, recorder: ServerRecorder) -> EvaluateFn:
     @wraps(evaluate_fn)
     def evaluate(*args: Any, **kwargs: Any) -> Any:
-        metrics = evaluate_fn(*args, **kwargs)  # a start of the project may pass anything
+        metrics = evaluate_fn(*args, **kwargs)
         if isinstance(metrics, Mapping):
-            server_round = args[0] if args and type(args[0]) is int else None
+            # A start of the project may pass anything, so its round is that of its messages.
+            is_flowers_call = sys._getframe(1).f_globals.get("__name__") == Strategy.__module__
+            server_round = args[0] if is_flowers_call and args else None
             recorder.evaluated(server_round, dict(metrics), ends_round=True)
         return metrics
 

@@ -259,7 +259,7 @@ def test_rounds_are_counted_if_the_strategy_does_not_tell_them(runs: Path) -> No
 def test_a_start_of_the_project_may_call_evaluate_fn_in_any_way(runs: Path) -> None:
     class Calling(FedAvg):
         def start(self, grid: Grid, arrays: ArrayRecord, evaluate_fn: Any) -> Any:  # type: ignore[override]
-            first = evaluate_fn(0, arrays, 2.0)
+            first = evaluate_fn(64, arrays, 2.0)  # such as a batch size
             grid.send_and_receive(self.configure_train(1, arrays, ConfigRecord(), grid))
             return first, evaluate_fn(model=arrays, scale=3.0), evaluate_fn(scale=None)
 
