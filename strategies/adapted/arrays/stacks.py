@@ -109,7 +109,8 @@ class StackOfReplies(NDArrayOperatorsMixin):
 
 def _reduced_dtype(function: Any, rows: np.dtype[Any], weights: Any, asked: Any) -> np.dtype[Any]:
     """Return the dtype that numpy gives a sum or a mean of rows."""
-    if asked is not None:
-        return np.dtype(asked)
-    options = {} if weights is None else {"weights": np.ones(1, np.asarray(weights).dtype)}
-    return np.dtype(function(np.ones(1, rows), axis=0, **options).dtype)
+    options = {} if asked is None else {"dtype": asked}
+    if weights is not None:
+        options["weights"] = np.ones(1, np.asarray(weights).dtype)
+    dtype: np.dtype[Any] = function(np.ones(1, rows), axis=0, **options).dtype
+    return dtype

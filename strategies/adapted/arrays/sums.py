@@ -7,9 +7,10 @@ model of a single node.
 
 from __future__ import annotations
 
+import operator
 import sys
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
@@ -22,6 +23,11 @@ from .stacks import StackOfReplies
 
 _OF_SHAPE_AND_DTYPE = (np.shape, np.ndim, np.size, np.can_cast, np.result_type)
 _LINEAR = (np.add, np.subtract, np.negative, np.multiply, np.true_divide)
+
+
+def _on_numbers(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a method that passes the numbers of a sum to a function."""
+    return lambda self, *args: function(self.numbers(), *args)
 
 
 class SumOfReplies(NDArrayOperatorsMixin):
@@ -158,26 +164,13 @@ class SumOfReplies(NDArrayOperatorsMixin):
     def __len__(self) -> int:
         return len(_stand_in(self))
 
-    def __getitem__(self, key: Any) -> Any:
-        return self.numbers()[key]
-
-    def __setitem__(self, key: Any, value: Any) -> None:
-        self.numbers()[key] = value
-
-    def __iter__(self) -> Iterator[Any]:
-        return iter(self.numbers())
-
-    def __float__(self) -> float:
-        return float(self.numbers())
-
-    def __int__(self) -> int:
-        return int(self.numbers())
-
-    def __complex__(self) -> complex:
-        return complex(self.numbers())
-
-    def __bool__(self) -> bool:
-        return bool(self.numbers())
+    __getitem__ = _on_numbers(operator.getitem)
+    __setitem__ = _on_numbers(operator.setitem)
+    __iter__ = _on_numbers(iter)
+    __bool__ = _on_numbers(bool)
+    __int__ = _on_numbers(int)
+    __float__ = _on_numbers(float)
+    __complex__ = _on_numbers(complex)
 
     def __reduce_ex__(self, protocol: Any) -> Any:
         return self.numbers().__reduce_ex__(protocol)
