@@ -51,8 +51,10 @@ def serverless(
     -----
     These stop the run:
 
-    - A mean by hand with PyTorch or ``np.array(models)``, or of one reply among several. Sums and
-      ``np.stack`` work.
+    - A mean by hand with PyTorch or ``np.array(models)``, or of one reply among several. Sums,
+      ``np.stack``, and ``np.sum``, ``np.mean`` or ``np.average`` of a list with ``axis=0`` work.
+    - Adding a reply in place to an array of your own that has a second name or a view. Write
+      ``total[i] = total[i] + ...``, or start from ``np.zeros_like`` of a reply's array.
     - A negative weight, replies of different trainings in one mean, pickling a reply, or a second
       ``ArrayRecord`` in it.
     - A second training within one of Flower's rounds, if the run has ``checkpoint``,
