@@ -107,7 +107,7 @@ class _Node:
 
 
 class Contact:
-    """What the ServerApp hears of its nodes, by Flower node id. Any thread may call its methods.
+    """The nodes that the ServerApp hears, by Flower node id. Any thread may call its methods.
 
     A line counts as silent after ``silence_s``.
     """

@@ -64,14 +64,14 @@ class Leases:
     def hold(self, sites: Mapping[int, LeaseSite], removed: Collection[int] = ()) -> None:
         """Give a lease to each of the ``sites`` that can have one.
 
-        Other nodes keep a lease that has begun, unless they are ``removed``: a site that was only
-        cut off returns over it.
+        Other nodes keep a lease that has begun, unless they are ``removed`` or replaced: a site
+        that was only cut off returns over it.
         """
         with self._lock:
             self.contact.expect({node_id: site.name for node_id, site in sites.items()})
             for node_id in self._leases.keys() - sites.keys():
                 other = self._leases[node_id]
-                if other.phase is not Phase.LIVE:
+                if other.phase is not Phase.LIVE or (other.is_silent and node_id in removed):
                     # Flower may have lost the lease's message or its reply. The requests to join
                     # again must not wait behind that.
                     self.lines.end(node_id)
@@ -257,7 +257,7 @@ class Leases:
             if reply.has_error() and _is_only_lost(reply.error, self.contact.is_lost(node_id)):
                 if lease.is_silent:  # its machine may have restarted
                     self.fallbacks.add_crash(node_id)
-                lost = LeaseReply(ending="cut", reason=reply.error.reason, taken=MAX_COUNT)
+                lost = LeaseReply(ending="cut", reason=reply.error.reason or "", taken=MAX_COUNT)
                 _settle_running(self.box, lease, lost)
                 is_wanted = not self.contact.is_lost(node_id)
                 self._remove(node_id, lease.next_one() if is_wanted else None)
@@ -370,7 +370,7 @@ def _gate_for(sites: Mapping[int, LeaseSite], terms: Terms, contact: Contact) ->
 
 
 def _line_state(lines: Lines, node_id: int, lease: Lease) -> LineState:
-    heard_at, is_refused = lines.heard_at(node_id), lines.is_refused(node_id)
+    heard_at, is_refused = lines.signs(node_id)
     return LineState(heard_at, lease.is_silent, is_refused, lines.problem(node_id))
 
 

@@ -41,8 +41,7 @@ class RollCall:
         for node_id, lease in leases.items():
             if node_id in online and now >= self._asked_at.get(node_id, -math.inf) + REPEAT_S:
                 self._asked_at[node_id] = now
-                question = join_request(node_id)
-                question.metadata.ttl = 2 * REPEAT_S
+                question = join_request(node_id, ttl_s=2 * REPEAT_S)
                 self._open.setdefault(node_id, []).append((question, lease))
                 questions.append(question)
         return questions

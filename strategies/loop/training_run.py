@@ -182,6 +182,8 @@ class TrainingRun:
         """
         arrivals, leases = self.planner.arrivals, self.runtime.leases
         if leases and leases.contact.is_in_outage:  # no peer would hear of the change
+            for node_id in arrivals.restarted() & leases.contact.unheard():
+                leases.contact.dismiss(node_id, "its SuperNode has a new Flower node id")
             return False
         if not (underway.has_begun and self.runtime.all_live):
             arrivals.look()

@@ -102,6 +102,16 @@ class Arrivals:
         may_enter = any(self.admits or self._arrived[one].identity in known for one in new)
         return may_enter or bool(self.leaving())
 
+    def restarted(self) -> set[int]:
+        """Ask new SuperNodes; return the Flower node ids of the live nodes that they replace."""
+        self.look()
+        self._add_replies(self.requests.pull())
+        new_ids = {member.identity: node_id for node_id, member in self._arrived.items()}
+        live = (self.roster.members[node] for node in self.roster.live)
+        return {
+            one.node_id for one in live if new_ids.get(one.identity, one.node_id) != one.node_id
+        }
+
     def wait_for(self, nodes: Collection[int], timeout_s: float) -> bool:
         """Wait for the replies of absent nodes whose SuperNodes are online, once in each absence.
 

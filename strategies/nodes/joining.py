@@ -52,10 +52,12 @@ class Member:
         return f"partition-id {reply.partition}" if reply.partition >= 0 else _NAMELESS
 
 
-def join_request(node_id: int, tickets: Iterable[bytes] = ()) -> Message:
+def join_request(
+    node_id: int, tickets: Iterable[bytes] = (), ttl_s: float | None = None
+) -> Message:
     """Return the join request to a node."""
     record = ConfigRecord(JoinRequest(tickets=list(tickets)).to_values())
-    return Message(RecordDict({RECORD: record}), node_id, MessageType.TRAIN)
+    return Message(RecordDict({RECORD: record}), node_id, MessageType.TRAIN, ttl=ttl_s)
 
 
 def send_join_requests(

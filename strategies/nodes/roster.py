@@ -52,6 +52,8 @@ class Roster:
     """The nodes that take part in the next segment."""
     removed: set[int] = field(default_factory=set)
     """The nodes that the operator has removed for good."""
+    former_ids: set[int] = field(default_factory=set)
+    """The Flower node ids of members that have returned under another one."""
     evaluating: set[int] = field(init=False)
     """The nodes whose apps have an evaluate function, as far as is known."""
     missing: list[MissingModel] = field(default_factory=list)
@@ -154,8 +156,10 @@ class Roster:
         """Make ``member`` the live node with this number; the next free number adds a node."""
         # Its previous Flower node id may be another site's by now.
         self._nodes = {id: other for id, other in self._nodes.items() if other != node}
+        self.former_ids.update(one.node_id for one in self.members[node : node + 1])
         self.members[node : node + 1] = [member]
         self._nodes[member.node_id] = node
+        self.former_ids -= self._nodes.keys()
         self.live.add(node)
         if member.join_reply.evaluates:
             self.evaluating.add(node)

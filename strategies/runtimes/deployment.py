@@ -157,7 +157,8 @@ class Deployment(Runtime):
         for node in self._roster.live.intersection(starting):
             node_id = members[node].node_id
             sites[node_id] = sites[node_id]._replace(initial=spec.initial.shared)
-        self.leases.hold(sites, [members[node].node_id for node in self._roster.removed])
+        removed = {members[node].node_id for node in self._roster.removed}
+        self.leases.hold(sites, removed | self._roster.former_ids)
         self.leases.wait_for_turn()
 
     def _sites(self) -> dict[int, LeaseSite]:

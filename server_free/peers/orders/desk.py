@@ -50,6 +50,11 @@ class Desk:
     timeout_s, return_s : float (default: 10.0)
         As in :func:`..client.connect.connect`.
 
+    Attributes
+    ----------
+    is_hung_up : bool
+        True if the ServerApp has closed its connection, as it does when it is killed.
+
     Raises
     ------
     PeerError
@@ -69,7 +74,7 @@ class Desk:
         self._is_open: bool = False
         self._is_called = False
         self._heard_at = time.monotonic()
-        self._is_hung_up = False
+        self.is_hung_up = False
         self._dismissed = 0
         self._notes: deque[Parcel] = deque(maxlen=_MAX_NOTES)
         self._striped: _StripedOrder | None = None  # belongs to the thread that takes the orders
@@ -96,11 +101,6 @@ class Desk:
         striped = self._striped
         desks = [self, *striped.desks] if striped else [self]
         return time.monotonic() - max(desk._heard_at for desk in desks)
-
-    @property
-    def is_hung_up(self) -> bool:
-        """True if the ServerApp has closed its connection, as it does when it is killed."""
-        return self._is_hung_up
 
     def notes(self, number: int) -> list[bytes]:
         """Return what the ServerApp has said since it gave an order, oldest first."""
@@ -254,12 +254,12 @@ class Desk:
                 if accepted:
                     self._take(accepted.parcel)
                 elif envelope.notice == pb.LEFT:
-                    self._is_hung_up |= time.monotonic() - self._heard_at < _HANG_UP_S
+                    self.is_hung_up |= time.monotonic() - self._heard_at < _HANG_UP_S
                 self._changed.notify_all()
 
     def _take(self, parcel: Parcel | None) -> None:
         self._is_called = True
-        self._is_hung_up = False
+        self.is_hung_up = False
         self._heard_at = time.monotonic()
         if parcel and parcel.content == Content.END:
             self._fail(LeaseEnded("the ServerApp has ended the lease"))

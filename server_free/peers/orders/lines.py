@@ -82,8 +82,8 @@ class Lines:
             with self._changed:
                 seat = self._num_invited
                 self._num_invited += 1
-            self._ways.renew(self._tickets(NO_NODE))
-            tickets = self._tickets(seat) if peer.is_secure else []
+            self._ways.renew(_tickets(self._tokens, self._name, NO_NODE))
+            tickets = _tickets(self._tokens, self._name, seat) if peer.is_secure else []
             line, invitation = self._new_line(node, seat, peer, self._max_bytes, tickets)
             with self._changed:
                 self._current[node] = line
@@ -131,13 +131,10 @@ class Lines:
         line = self._current.get(node)
         return "it is not invited" if line is None else line.problem
 
-    def heard_at(self, node: int) -> float:
-        """Return the monotonic time of the last sign of life on the line of an invited node."""
-        return self._current[node].heard_at
-
-    def is_refused(self, node: int) -> bool:
-        """Return whether the peer of an invited node has ended: its port refuses connections."""
-        return self._ways.is_refused(self._current[node].peer)
+    def signs(self, node: int) -> tuple[float, bool]:
+        """Return when an invited node was last heard, and whether its port refuses connections."""
+        line = self._current[node]
+        return line.heard_at, self._ways.is_refused(line.peer)
 
     @property
     def lacks_relay(self) -> bool:
@@ -209,9 +206,6 @@ class Lines:
         self._unfinished.add(line)
         return invitation
 
-    def _tickets(self, seat: int) -> list[Ticket]:
-        return [token.ticket(relay, self._name, seat) for relay, token in self._tokens.items()]
-
     def _add(self, line: OrderLine, event: Event) -> None:
         with self._changed:
             if self._current.get(event.node) is line:
@@ -239,3 +233,7 @@ class Lines:
         await self._tasks.cancel()
         self._running.clear()
         await self._ways.close()
+
+
+def _tickets(tokens: Mapping[str, Token], run: str, seat: int) -> list[Ticket]:
+    return [token.ticket(relay, run, seat) for relay, token in tokens.items()]

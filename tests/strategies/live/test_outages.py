@@ -268,6 +268,29 @@ def test_nodes_that_have_ended_are_not_waited_for(how: str, monkeypatch: Any, ca
     assert "Outage" not in caplog.text
 
 
+def test_sites_that_are_back_under_new_node_ids_end_an_outage(monkeypatch: Any) -> None:
+    """Two of three sites restart together. The spare nodes of the grid are their new SuperNodes."""
+    monkeypatch.setattr(live_grid, "_END_S", 0.1)
+    monkeypatch.setattr("flwr_gossip.strategies.nodes.arrivals._LOOK_S", 0.1)
+
+    def restart() -> None:
+        if grid.nodes[3].has_left:
+            grid.cut(1, 2)
+            for node in grid.nodes[3:]:
+                node.has_left = False
+
+    with superlink(quadratic_app(), 5) as grid:
+        config = grid._node_config
+        numbers = [0, 1, 2, 1, 2]
+        grid._node_config = lambda n: config(n) | {"partition-id": numbers[n], "num-partitions": 3}
+        for node in grid.nodes[3:]:
+            node.has_left = True
+        cut_at_order(monkeypatch, restart, lambda order: order["kind"] == "evaluation")
+        result = ordered(grid)
+    assert result.failures.keys() == {1, 2}
+    assert result.plan.active(ROUNDS) == (0, 1, 2)
+
+
 @pytest.mark.parametrize("is_rebooted", [False, True])
 @pytest.mark.parametrize("is_ordered", [False, True])
 def test_the_others_go_on_without_a_site_until_it_is_back(
