@@ -149,10 +149,10 @@ def private_folder() -> Iterator[Path]:
 
 def stop_all(home: Path, grace_s: float) -> None:
     """End every process whose Flower home is ``home`` or a folder inside it."""
-    for pid in _processes_of(home):
+    for pid in processes_of(home):
         _signal(pid, signal.SIGTERM)
-    wait_until(lambda: not _processes_of(home), grace_s)
-    for pid in _processes_of(home):
+    wait_until(lambda: not processes_of(home), grace_s)
+    for pid in processes_of(home):
         _signal(pid, signal.SIGKILL)
 
 
@@ -161,8 +161,9 @@ def _stop_and_delete(folder: Path) -> None:
     delete_folder(folder)
 
 
-def _processes_of(home: Path) -> list[int]:
-    mark = f"{HOME_VARIABLE}={home}".encode()
+def processes_of(home: Path, variable: str = HOME_VARIABLE) -> list[int]:
+    """Return the processes that have ``home``, or a path inside it, in an environment variable."""
+    mark = f"{variable}={home}".encode()
     found = []
     for environ in Path("/proc").glob("[0-9]*/environ"):
         with suppress(OSError):  # ended in the meantime, or another user's

@@ -27,14 +27,19 @@ NO_NGINX = "nginx is not installed: apt-get install nginx"
 READY_S = 180.0
 
 
+def settings(name: str, key: str) -> list[str]:
+    """Return the values that a unit has for a key."""
+    text = (EXAMPLE / "systemd" / f"{name}.service").read_text().replace("\\\n", " ")
+    return re.findall(rf"^{key}=(.*)$", text, re.MULTILINE)
+
+
 def unit(name: str, variables: Mapping[str, str]) -> tuple[list[str], dict[str, str]]:
     """Return the command and the environment of a unit; ``variables`` is its EnvironmentFile."""
-    text = (EXAMPLE / "systemd" / f"{name}.service").read_text().replace("\\\n", " ")
     env = {"PATH": SYSTEMD_PATH}
-    for line in re.findall(r"^Environment=(.*)$", text, re.MULTILINE):
+    for line in settings(name, "Environment"):
         env |= dict(pair.split("=", 1) for pair in shlex.split(line))
     env |= variables
-    (command,) = re.findall(r"^ExecStart=(.*)$", text, re.MULTILINE)
+    (command,) = settings(name, "ExecStart")
     return [Template(word).substitute(env) for word in shlex.split(command)], env
 
 
@@ -97,6 +102,10 @@ class Services:
 
     def proxy(self) -> Program:
         """Start nginx at the public address."""
+        return self._start("nginx", self.proxy_command(), {}, "start worker process")
+
+    def proxy_command(self) -> list[str]:
+        """Write the configuration of nginx, and return its command."""
         if NGINX is None:
             raise LocalError(NO_NGINX)
         home = self.folder / "nginx"
@@ -110,8 +119,7 @@ class Services:
             "daemon off;\npid nginx.pid;\nerror_log stderr notice;\nevents {}\n"
             f"http {{\naccess_log access.log;\n{temporary}{site}}}\n"
         )
-        command = [NGINX, "-p", str(home), "-c", "nginx.conf"]
-        return self._start("nginx", command, {}, "start worker process")
+        return [NGINX, "-p", str(home), "-c", "nginx.conf"]
 
     def relay(self) -> Program:
         """Start the relay's unit in the SuperLink's folder, where the ServerApp finds the token."""
@@ -159,6 +167,21 @@ class Services:
         command = [word.replace('"auto"', f'"{peer}"') for word in command]
         return self._start(name, command, env, "SuperNode ID:")
 
+    def moved(
+        self, command: Sequence[str], env: Mapping[str, str], home: Path
+    ) -> tuple[list[str], dict[str, str]]:
+        """Return the command and the environment of a unit with the paths of this deployment."""
+        places = {"/opt/flower": sys.prefix, "/etc/flower": self.keys, "/var/lib/flower": home}
+
+        def move(text: str) -> str:
+            return re.sub("|".join(places), lambda found: str(places[found[0]]), text)
+
+        # As under systemd, a service does not inherit our environment, above all not our PATH.
+        kept = {*QUIET, "TMPDIR", "OMP_NUM_THREADS", "PYTHONPATH"}
+        variables = {key: value for key, value in environment(home).items() if key in kept}
+        variables |= {key: move(value) for key, value in env.items()}
+        return [move(word) for word in command], variables
+
     def _start(
         self,
         name: str,
@@ -168,16 +191,8 @@ class Services:
         home: Path | None = None,
     ) -> Program:
         home = home or self.folder / name
-        places = {"/opt/flower": sys.prefix, "/etc/flower": self.keys, "/var/lib/flower": home}
-
-        def moved(text: str) -> str:
-            return re.sub("|".join(places), lambda found: str(places[found[0]]), text)
-
-        # As under systemd, a service does not inherit our environment, above all not our PATH.
-        kept = {*QUIET, "TMPDIR", "OMP_NUM_THREADS", "PYTHONPATH"}
-        variables = {key: value for key, value in environment(home).items() if key in kept}
-        variables |= {key: moved(value) for key, value in env.items()}
-        program = start(name, [moved(word) for word in command], home, variables, cwd=home)
+        command, variables = self.moved(command, env, home)
+        program = start(name, command, home, variables, cwd=home)
         try:
             program.wait_ready(lambda: ready_text in read(program.log), READY_S)
         except BaseException:

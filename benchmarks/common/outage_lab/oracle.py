@@ -1,0 +1,115 @@
+"""Recomputes a run of the app in dense numpy, without the models that its result calls missing."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+from numpy.typing import NDArray
+
+from common.reference import Vector, weights
+from flwr_gossip.server_free.plans import Plan
+
+from .app.stateful_sites import EXAMPLES, Local, digest, initial, step
+from .ledger import SITES, Result, Training
+
+
+@dataclass(frozen=True, slots=True)
+class Mixing:
+    """Who has averaged whose models.
+
+    Attributes
+    ----------
+    matrices : (rounds, sites, sites) float64
+        The weight that each reader has given to each holder.
+    missing : (rounds, sites, sites) bool
+        The models that a reader has done without.
+    served : sequence of int
+        The sites in the final mean.
+    """
+
+    matrices: Vector
+    missing: NDArray[np.bool_]
+    served: Sequence[int] = SITES
+
+    def counted(self) -> NDArray[np.bool_]:
+        """Return which trainings have gone into the final model, (rounds, sites)."""
+        counted = np.zeros(self.matrices.shape[:2], bool)
+        readers = np.isin(SITES, self.served)
+        for place in reversed(range(len(counted))):
+            counted[place] = self.matrices[place, readers].any(axis=0)
+            readers = counted[place]
+        return counted
+
+    def left_out(self) -> NDArray[np.bool_]:
+        """Return which trainings the final model lacks, wholly or in part, (rounds, sites)."""
+        counted = self.counted()
+        readers = np.vstack([counted[1:], np.isin(SITES, self.served)])
+        return ~counted | (self.missing & readers[:, :, None]).any(axis=1)
+
+
+@dataclass(frozen=True, slots=True)
+class Reference:
+    """A recomputed run.
+
+    Attributes
+    ----------
+    weights : (d,) float64
+        The final model.
+    digests : (rounds + 1, sites, 8) float64
+        Those of the model that each site has after each round; round 0 is the initial one.
+    """
+
+    weights: Vector
+    digests: Vector
+
+
+def fedavg(arrived: Sequence[Collection[int]]) -> Mixing:
+    """Return the means of FedAvg over the sites whose models have arrived in each round."""
+    has_arrived = np.array([[site in sites for site in SITES] for sites in arrived])
+    examples = has_arrived * np.array(EXAMPLES)
+    shares = examples / examples.sum(axis=1, keepdims=True).clip(min=1)
+    matrices = np.repeat(shares[:, None, :], len(SITES), axis=1)
+    return Mixing(matrices, matrices == 0)
+
+
+def as_reported(strategy: str, num_rounds: int, result: Result) -> Mixing:
+    """Return the means of a run, without the models that its result names."""
+    rounds = range(1, num_rounds + 1)
+    missing = np.zeros((num_rounds, len(SITES), len(SITES)), bool)
+    for reader, round, holder in result.missing:
+        missing[round - 1, reader, holder] = True
+    if strategy == "serverless":
+        lost = [set(np.flatnonzero(pairs.any(axis=0))) for pairs in missing]
+        return fedavg([set(result.counted.get(round, ())) - lost[round - 1] for round in rounds])
+    plan = Plan.from_json(result.plan)
+    matrices = [weights(plan, round, result.missing) for round in rounds]
+    return Mixing(np.array(matrices), missing, result.served_slots)
+
+
+def recompute(mixing: Mixing, trainings: Sequence[Training] = ()) -> Reference:
+    """Return the run of the app with these means.
+
+    A site's state must have each training that counts, once. Its other trainings may be in it or
+    not, as with a reply that FedAvg has lost. Only that is taken from the ledger.
+    """
+    state_of = {(one.site, one.round): one.state_of for one in trainings}
+    z = np.tile(initial()["weights"], (len(SITES), 1))
+    # For each site: round -> the state after it, from its last training that counts.
+    states = [{0: Local.new(initial()["norm"])} for _ in SITES]
+    digests = [[digest(model) for model in z]]
+    for round, (matrix, counts) in enumerate(
+        zip(mixing.matrices, mixing.counted(), strict=True), 1
+    ):
+        h = z.copy()
+        for site, own in enumerate(states):
+            if counts[site] or (site, round) in state_of:
+                before = own.get(state_of.get((site, round), -1), own[min(own)])
+                h[site], after = step(z[site], before, site, round)
+                if counts[site]:
+                    own.clear()
+                own[round] = after
+        z = np.where(matrix.any(axis=1, keepdims=True), matrix @ h, z)
+        digests.append([digest(model) for model in z])
+    return Reference(z[list(mixing.served)].mean(axis=0), np.array(digests))

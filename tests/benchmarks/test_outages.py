@@ -1,0 +1,125 @@
+"""The oracle and the checks of ``benchmarks/outages.py``. Its events take too long for a test."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import msgspec
+import numpy as np
+import pytest
+from flwr.app import Array, ArrayRecord, Context, RecordDict
+from flwr.serverapp.strategy import FedAvg
+
+from common.outage_lab import usage
+from common.outage_lab.app import stateful_sites as app
+from common.outage_lab.checks import Incident, judge, share_in_training
+from common.outage_lab.ledger import SITES, Ledger, Result, Training, read_result
+from common.outage_lab.oracle import fedavg, recompute
+from flwr_gossip.server_free.simulation import InProcessGrid
+
+ROUNDS = 12
+CUT = Incident("cut", 3.7, 6.2, able=6.2, settled=11.7, may_lose=(frozenset({3}),))
+
+
+def config(folder, strategy="serverless"):
+    values = {"strategy": strategy, "relay": "", "num-rounds": 3, "train-seconds": 0.0}
+    return values | {"folder": str(folder)}
+
+
+def made_up(away=(), forgets=False, alone=False):
+    """Return a run of FedAvg in which round t begins at time t, and site 3 misses some rounds."""
+    weights = app.initial()["weights"]
+    states = [app.Local.new(app.initial()["norm"])] * len(SITES)
+    trainings, counted, evaluated = [], {}, {0: app.digest(weights)}
+    for round in range(1, ROUNDS + 1):
+        counted[round] = [site for site in SITES if site != 3 or round not in away]
+        models = []
+        for site in counted[round]:
+            entry = (site, round, states[site].round, 1, round, round + 0.5, app.digest(weights))
+            trainings.append(Training(*entry))
+            model, states[site] = app.step(weights, states[site], site, round)
+            models.append(model)
+        if round in away and forgets:
+            states[3] = app.Local.new(app.initial()["norm"])
+        if round in away and alone:
+            trainings.append(Training(3, round, states[3].round, 1, round, round + 0.5, [0.0] * 8))
+        weights = np.average(models, axis=0, weights=[app.EXAMPLES[n] for n in counted[round]])
+        evaluated[round] = app.digest(weights)
+    return Result("", weights.tolist(), [], [], counted, evaluated, []), trainings
+
+
+def misses(run, incident=CUT):
+    return "; ".join(judge("serverless", ROUNDS, *run, [incident]).misses)
+
+
+def test_the_oracle_is_flowers_fedavg(tmp_path):
+    arrays = ArrayRecord({name: Array(array) for name, array in app.initial().items()})
+    with InProcessGrid(app.client, len(SITES), run_config=config(tmp_path)) as grid:
+        result = FedAvg(fraction_evaluate=0.0).start(grid, arrays, 3)
+    expected = recompute(fedavg([SITES] * 3)).weights
+    np.testing.assert_allclose(result.arrays["weights"].numpy(), expected, rtol=0, atol=1e-12)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("strategy", ["serverless", "gossip"])
+def test_a_run_of_the_app_passes_and_another_model_does_not(strategy, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    values = config(tmp_path, strategy)
+    context = Context(run_id=1, node_id=1, node_config={}, state=RecordDict(), run_config=values)
+    with InProcessGrid(app.client, len(SITES), run_config=values) as grid:
+        app.server(grid, context)
+    result, trainings = read_result(tmp_path), Ledger(tmp_path).read()
+    judgement = judge(strategy, 3, result, trainings, [])
+    assert (judgement.misses, judgement.is_unbroken, len(trainings)) == ([], True, 12)
+
+    wrong = msgspec.structs.replace(result, weights=[result.weights[0] + 1e-6, *result.weights[1:]])
+    assert judge(strategy, 3, wrong, trainings, []).misses == [
+        "the final model is 1.0e-06 from the reference"
+    ]
+
+
+def test_a_site_may_miss_the_rounds_of_its_fault():
+    result, trainings = made_up(away=range(4, 9))
+    judgement = judge("serverless", ROUNDS, result, trainings, [CUT])
+    (effect,) = judgement.effects
+    assert (judgement.misses, judgement.is_unbroken) == ([], False)
+    assert (effect.left_out, effect.meanwhile, effect.back_rounds) == ({3: 5}, 2, 2)
+    assert effect.back_s == pytest.approx(9 - 6.2)
+
+
+def test_each_kind_of_wrong_run_is_a_miss():
+    away = range(4, 7)
+    assert "site 3 is missing in 3 rounds" in misses(made_up(away), replace(CUT, may_lose=()))
+    assert "without any event, site 3 is missing in round 1" in misses(
+        made_up([1]), replace(CUT, began=6.0)
+    )
+    assert "missed 3 rounds in which it could" in misses(made_up(range(4, 10)))
+    assert "site 3 trained apart in 3 rounds" in misses(made_up(away, alone=True))
+    forgetful = misses(made_up(away, forgets=True))
+    assert "site 3 had the wrong state in round 7" in forgetful
+    assert "from the reference" in forgetful
+    assert "only 0 rounds were trained" in misses(
+        made_up(), replace(CUT, ended=4.4, trains_on=True)
+    )
+
+    result, trainings = made_up(away)
+    silent = msgspec.structs.replace(result, counted=made_up()[0].counted)
+    assert "from the reference" in misses((silent, trainings))
+    assert "evaluate_fn lacks the reference's model in 9 rounds" in misses((silent, trainings))
+
+    result, trainings = made_up()
+    again = [msgspec.structs.replace(one, ended=20.0) for one in trainings if one.site == 0]
+    assert misses((result, trainings + again[4:5])) == ""
+    assert misses((result, trainings + again[4:6])) == "cut: a site trained 2 rounds twice"
+
+
+def test_the_share_of_training_leaves_out_the_faults():
+    _, trainings = made_up(away=range(4, 7))
+    cut = replace(CUT, began=4.0, ended=7.0)
+    assert share_in_training(trainings, [cut], until=13.0) == pytest.approx(0.5)
+
+
+def test_growth_is_found_and_a_restart_is_none():
+    samples = [(10.0 * n, [500, 20, 5, 900 + 10 * n, 5, 12]) for n in range(60)]
+    samples[30] = (300.0, [0] * 6)
+    assert [text.split(" has ")[0] for text in usage.grown(samples)] == ["sites: memory, MB"]
