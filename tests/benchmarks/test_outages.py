@@ -10,12 +10,12 @@ import pytest
 from flwr.app import Array, ArrayRecord, Context, RecordDict
 from flwr.serverapp.strategy import FedAvg
 
-from common.outage_lab import usage
-from common.outage_lab.app import stateful_sites as app
-from common.outage_lab.checks import Incident, judge, share_in_training
-from common.outage_lab.ledger import SITES, Ledger, Result, Training, read_result
-from common.outage_lab.oracle import fedavg, recompute
 from flwr_gossip.server_free.simulation import InProcessGrid
+from outage_lab import usage
+from outage_lab.app import stateful_sites as app
+from outage_lab.checks import Incident, judge, share_in_training
+from outage_lab.ledger import SITES, Ledger, Result, Training, read_result
+from outage_lab.oracle import fedavg, recompute
 
 ROUNDS = 12
 CUT = Incident("cut", 3.7, 6.2, able=6.2, settled=11.7, may_lose=(frozenset({3}),))
