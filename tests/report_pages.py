@@ -2,23 +2,31 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from datetime import datetime
 from html.parser import HTMLParser
 from pathlib import Path
 from typing import Any
 
 from msgspec.structs import replace as changed
 
+from flwr_gossip.server_free.messages import MissingModel
 from flwr_gossip.server_free.report import page, read_all
 from flwr_gossip.server_free.runs.devices import DeviceStates
+from flwr_gossip.server_free.runs.events import Event
 from flwr_gossip.server_free.runs.rows import (
+    EarlierRow,
     EndRow,
     EvaluationRow,
+    EventRow,
     MissingModelRow,
+    RoundRow,
     Row,
     SegmentRow,
 )
+from flwr_gossip.server_free.runs.verdict import Verdict
 from flwr_gossip.server_free.simulation.network.description import described
 from flwr_gossip.server_free.simulation.network.networks import Network
 from run_samples import sample_config, sample_rows, write_sample
@@ -149,3 +157,60 @@ def write_hostile(folder: Path) -> Path:
         return row
 
     return write_sample(folder, config, map(change, sample_rows(config)))
+
+
+def write_eventful(folder: Path, cause: str = "no connection") -> Path:
+    """Write a resumed deployment of five sites, in which each kind of event happens once."""
+    start = datetime.fromisoformat("2026-01-31T12:00:00+01:00").timestamp()
+
+    def event(kind: Any, round: int, nodes: Any, began: float, ended: float = 0.0) -> EventRow:
+        times = {"began": start + began, "ended": start + ended if ended else None}
+        own = cause if kind in ("outage", "pause", "absence") else ""
+        return EventRow(Event(kind=kind, round=round, nodes=tuple(nodes), cause=own, **times))
+
+    def accuracy(round: int) -> dict[str, float]:
+        mean = 0.9 - 0.7 * math.exp(-round / 25)
+        return {"accuracy": mean, "accuracy-min": mean - 0.05, "accuracy-max": mean + 0.04}
+
+    def seconds(round: int) -> float:
+        return 10.0 * (round - 40) + 60 * (round >= 60)
+
+    config = replace(
+        sample_config(nodes=5, rounds=100, active=None),
+        runtime="deployment",
+        nodes=tuple(f"peer-name {name!r}" for name in ("Oslo", "Bern", "Graz", "Lyon", "Porto")),
+        resumed_after=40,
+        started="2026-01-31T12:13:20+01:00",
+    )
+    rows: list[Row] = [
+        event("start", 1, (), 0),
+        event("outage", 21, (), 200, 500),
+        event("resume", 41, (), 700, 800),
+        EarlierRow({round: accuracy(round) for round in range(5, 41, 5)}, {}, (), 800_000, 9000),
+        event("join", 51, [4], 900),
+        event("pause", 60, [0], 990, 1049),
+        event("pause", 60, [1], 991, 1050),
+        event("absence", 70, [2], 1165),
+        event("return", 80, [2], 1250),
+        event("removal", 91, [3], 1360),
+    ]
+    working = dict.fromkeys(range(5), 1.0)
+    for last in range(45, 101, 5):
+        rows += [RoundRow(t, seconds(t), {"loss": 1 / t}) for t in range(last - 4, last + 1)]
+        rows.append(EvaluationRow(last, seconds(last), accuracy(last)))
+        sent = {"bytes_between_clients": 20_000 * last, "node_seconds": working}
+        rows.append(SegmentRow(last - 4, last, seconds(last), 5, **sent))
+    rows += [  # node 1 gets nothing, but all nodes go on working
+        MissingModelRow(MissingModel(round, node, node, 1, 1, "silent", cause, "own model"))
+        for round in (84, 85, 86)
+        for node in (0, 2, 3)
+    ]
+    verdict = Verdict(
+        incomplete_rounds=13,
+        num_rounds=100,
+        missing_nodes=(2, 0, 3),
+        shares=(0.24, 0.24, 0.19, 0.22, 0.11),
+        intended_shares=(0.23, 0.23, 0.23, 0.205, 0.105),
+        uneven_nodes=(2,),
+    )
+    return write_sample(folder, config, [*rows, EndRow(100, 665.0, "finished", verdict=verdict)])

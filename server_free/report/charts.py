@@ -8,11 +8,15 @@ from collections.abc import Sequence
 from io import StringIO
 from typing import TYPE_CHECKING
 
+import numpy as np
+
 from ..support.pictures import color_of, new_figure
 from .reading import Evaluation, Reading, is_loss, plain
+from .timeline import LABELS, Episode
 from .verdicts import axes_of
 
 if TYPE_CHECKING:
+    from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
 MAX_RUNS = 8  # as many as there are colours
@@ -29,11 +33,17 @@ def points(reading: Reading, metric: str) -> list[Evaluation]:
 
 
 def draw(
-    readings: Sequence[Reading], metric: str, axis: str, width: float, target: float | None = None
+    readings: Sequence[Reading],
+    metric: str,
+    axis: str,
+    width: float,
+    target: float | None = None,
+    episodes: Sequence[Sequence[Episode]] = (),
 ) -> Figure:
     """Plot a metric of up to eight runs: the mean, and a band from the worst to the best node.
 
-    ``axis`` is a key of ``AXES``, and ``width`` is in inches. A dashed line marks the ``target``.
+    ``axis`` is a key of ``AXES``, and ``width`` is in inches. A dashed line marks the ``target``,
+    and dotted ones the ``episodes`` of each run.
     """
     height, left, bottom = 3.4 + 0.08 * width, 0.6, 0.5
     figure = new_figure(width, height)
@@ -60,7 +70,15 @@ def draw(
     # The plot is as wide as the labels at the ends of its lines allow.
     free = width - left - 0.2
     room = min([free, *((free - _LETTER * len(n)) * end / x for _, x, n, _ in ends if x)])
-    axes.set_position((left / width, bottom / height, room / width, 1 - (bottom + 0.1) / height))
+    top = 0.35 if any(episodes) else 0.1
+    axes.set_position((left / width, bottom / height, room / width, 1 - (bottom + top) / height))
+    marks = [
+        (x / end, LABELS[episode.kind], color_of(place) if len(readings) > 1 else _GREY)
+        for place, (reading, own) in enumerate(zip(readings, episodes, strict=False))
+        for episode, x in zip(own, _costs_before(reading, own, axis), strict=True)
+        if 0 <= x <= end
+    ]
+    _mark(axes, marks, room)
     axes.locator_params("x", nbins=max(3, int(width)))
     axes.locator_params("y", nbins=5)
     axes.spines[:].set_visible(False)
@@ -77,6 +95,30 @@ def draw(
             x, above, text, color=color, va="center", weight="bold", size=11, parse_math=False
         )
     return figure
+
+
+def _costs_before(reading: Reading, episodes: Sequence[Episode], axis: str) -> list[float]:
+    """Return where on an axis the curve of a run was when each episode began."""
+    known = [(e.round, getattr(e, axis)) for e in reading.evaluations]
+    rounds, costs = zip((0, 0.0), *(one for one in known if math.isfinite(one[1])), strict=True)
+    found = np.interp([one.first - 1 for one in episodes], rounds, costs, right=math.nan)
+    return list(found / (1e6 if axis == "bytes" else 1))
+
+
+def _mark(axes: Axes, marks: Sequence[tuple[float, str, str]], room: float) -> None:
+    """Draw lines at places from 0 to 1 of a plot that is ``room`` inches wide.
+
+    Each gets its label if there is room for that.
+    """
+    free = -math.inf  # the inches up to which there are labels
+    for place, label, color in sorted({(round(x, 2), *rest) for x, *rest in marks}):
+        axes.plot([place] * 2, [0, 1], ":", color=color, linewidth=1.2, transform=axes.transAxes)
+        length = 0.85 * _LETTER * len(label) + 0.05  # these are not bold
+        start = max(0.0, min(place * room - length / 2, room - length))
+        if start >= free:
+            free = start + length
+            where = {"ha": "center", "va": "bottom", "transform": axes.transAxes}
+            axes.text((start + length / 2) / room, 1.02, label, color=color, size=11, **where)
 
 
 def as_svg(figure: Figure, salt: str) -> str:

@@ -9,13 +9,16 @@ from pathlib import Path
 from ..errors import RunError
 from ..files import FOR_ALL, write_whole
 from ..runs.display import epsilon_text, time_text
+from ..runs.verdict import share_text
 from ..support.logs import counted, size_text
 from ..support.pictures import save_picture
 from . import simulated_network, verdicts
 from .charts import MAX_RUNS, NARROW, WIDE, as_svg, draw, points
+from .faults import link_text
 from .race import Race, race_of
 from .reading import Reading, common_metrics, is_finite, is_loss, plain
 from .sites import baseline, overall, sites
+from .timeline import MAX_LISTED, Episode, Timeline, timeline_of
 
 MAX_NODES = 50  # in the table of a run
 
@@ -37,10 +40,12 @@ def write_pngs(readings: Sequence[Reading], folder: Path, target: str | None = N
     written = []
     race = race_of(readings, target)
     metrics, axes, shown = _charted(readings, race)
+    marked = _marked([timeline_of(reading) for reading in shown])
     for place, metric in enumerate(metrics):
         for axis in axes:
             written.append(folder / f"metric{place}-{axis}.png")
-            save_picture(draw(shown, metric, axis, 8.0, _line(race, metric)), written[-1])
+            figure = draw(shown, metric, axis, 8.0, _line(race, metric), marked)
+            save_picture(figure, written[-1])
     return written
 
 
@@ -55,10 +60,12 @@ def page(readings: Sequence[Reading], target: str | None = None) -> str:
 
     race = race_of(readings, target)
     metrics, axes, charted = _charted(readings, race)
+    timelines = [timeline_of(reading) for reading in charted]
+    marked = _marked(timelines)
 
     def chart(metric: str, axis: str, width: float) -> Markup:
         # matplotlib has escaped the names of runs and metrics.
-        figure = draw(charted, metric, axis, width, _line(race, metric))
+        figure = draw(charted, metric, axis, width, _line(race, metric), marked)
         return Markup(as_svg(figure, f"{metric} {axis} {width}"))
 
     # What a run does not have is undefined, and shown as a dash.
@@ -66,6 +73,7 @@ def page(readings: Sequence[Reading], target: str | None = None) -> str:
         autoescape=True, trim_blocks=True, lstrip_blocks=True, undefined=ChainableUndefined
     )
     environment.filters |= {"size": _size, "time": _time, "number": verdicts.number}
+    environment.filters["share"] = share_text
     template = environment.from_string(Path(__file__).with_name("page.html").read_text("utf-8"))
     return template.render(
         about=_about,
@@ -75,6 +83,9 @@ def page(readings: Sequence[Reading], target: str | None = None) -> str:
         charted=charted,
         devices=simulated_network,
         epsilon_text=epsilon_text,
+        link_text=link_text,
+        marked=any(marked),
+        max_listed=MAX_LISTED,
         metric=metrics[0] if metrics else "",
         metrics=metrics,
         nodes=_nodes,
@@ -83,7 +94,9 @@ def page(readings: Sequence[Reading], target: str | None = None) -> str:
         race=race,
         readings=readings,
         settings=_settings(readings),
+        shares=_shares,
         sites=sites,
+        timelines=[one for one in timelines if one],
         verdicts=verdicts,
         widths=(WIDE, NARROW),
     )
@@ -102,6 +115,10 @@ def _charted(
 
 def _line(race: Race | None, metric: str) -> float | None:
     return race.target if race and race.metric == metric else None
+
+
+def _marked(timelines: Sequence[Timeline | None]) -> list[list[Episode]]:
+    return [one.told if one else [] for one in timelines]
 
 
 def _about(readings: Sequence[Reading], name: str = "") -> str:
@@ -132,6 +149,16 @@ def _nodes(reading: Reading, metric: str) -> tuple[list[int], int]:
     nodes, half = sorted({*last.nodes, *odd}, key=order), MAX_NODES // 2
     shown = nodes if len(nodes) <= MAX_NODES else nodes[:half] + nodes[-half:]
     return shown, len(nodes)
+
+
+def _shares(reading: Reading) -> list[tuple[int, float, float]]:
+    """Return nodes with their real and intended shares; of many, those that differ most."""
+    verdict = reading.verdict
+    pairs = enumerate(zip(verdict.shares, verdict.intended_shares, strict=False))
+    rows = [(node, real, intended) for node, (real, intended) in pairs]
+    if len(rows) <= MAX_NODES:
+        return rows
+    return sorted(rows, key=lambda row: -abs(row[1] - row[2]))[:MAX_NODES]
 
 
 def _settings(readings: Sequence[Reading]) -> list[list[str]]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import re
 from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
 from operator import itemgetter
@@ -24,6 +24,7 @@ from ..runs.single_file import read_single_file
 from ..runs.verdict import MissingTally, Verdict
 from ..schedules import Teleport
 from ..topologies.live import num_parts
+from .clock import Clock
 
 MAX_SETTINGS = 100
 _LOSS = re.compile("loss|error|perplexity|ms[el]|mae|nll|entropy", re.IGNORECASE)
@@ -127,6 +128,8 @@ class Reading:
         if self.is_simulated and run.simulated:
             return run.simulated[-1].get("seconds", math.nan)
         times = [_seconds(run, row) for row in (*run.rounds, *run.segments, run.end) if row]
+        before_s = _seconds_before(run)
+        times = [before_s + seconds for seconds in times]
         times += [evaluation.seconds for evaluation in self.evaluations]
         return max(filter(math.isfinite, times), default=math.nan)
 
@@ -267,9 +270,14 @@ def _reading(run: Run, weighted: bool) -> Reading:
         plan = config.plan if config.plan_json else None
     except PlanError:
         plan = None  # damaged, or of another version; the metrics are shown all the same
+    before_s = _seconds_before(run)
     rows: list[tuple[int, float, Mapping[str, Any], Mapping[int, Any], str]] = [
-        *((e.round, _seconds(run, e), e.metrics, e.nodes, "") for e in run.evaluations),
-        *((e.round, _seconds(run, e), e.metrics, {}, SERVED) for e in run.server_evaluations),
+        *((e.round, before_s + _seconds(run, e), e.metrics, e.nodes, "") for e in run.evaluations),
+        *(
+            (e.round, before_s + _seconds(run, e), e.metrics, {}, SERVED)
+            for e in run.server_evaluations
+        ),
+        *_earlier_evaluations(run),
     ]
     for record in run.simulated:
         models = "nodes_" if "nodes_loss" in record else "test_"  # of all nodes, or of the slots
@@ -295,11 +303,40 @@ def _seconds(run: Run, row: Any) -> float:
     return math.nan if seconds is None else float(seconds)
 
 
+def _seconds_before(run: Run) -> float:
+    """Return the wall time from the start of the training to that of the run which resumed it."""
+    if run.earlier is None or run.config.network is not None:
+        return 0.0
+    clock = Clock.of(run)
+    return clock.opened - clock.times[0]
+
+
+def _earlier_evaluations(
+    run: Run,
+) -> Iterator[tuple[int, float, Mapping[str, Any], Mapping[int, Any], str]]:
+    """Yield those before a resume, unless the run has them again; their times are interpolated."""
+    if run.earlier is None:
+        return
+    clock = Clock.of(run)
+    is_timed = run.config.network is None and clock.rounds[0] == 0
+    for by_round, own, suffix in (
+        (run.earlier.evaluations, run.evaluations, ""),
+        (run.earlier.server_evaluations, run.server_evaluations, SERVED),
+    ):
+        for round in by_round.keys() - {row.round for row in own}:
+            seconds = clock.end_of(round) - clock.times[0] if is_timed else math.nan
+            yield round, seconds, by_round[round], {}, suffix
+
+
 def _costs(run: Run, last: int) -> list[tuple[float, ...]]:
     """Return the ends of segments, and the totals of updates and of both kinds of bytes then."""
     slots = run.config.num_slots or math.nan
     updates, sent = 0.0, 0.0
     steps = [(float(run.config.resumed_after), 0.0, 0.0, 0.0)]
+    if earlier := run.earlier:
+        updates = run.config.resumed_after * slots
+        totals = earlier.bytes_between_clients, earlier.bytes_through_server
+        steps = [(0.0, 0.0, 0.0, 0.0), (run.config.resumed_after, updates, *totals)]
     for record in run.simulated:
         updates, sent = updates + record.get("active", 0), sent + record.get("bytes", 0)
         steps.append((record["round"], updates, sent, 0.0))

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import product, takewhile
 from statistics import median
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
-from ..messages import SITS_OUT
 from ..runs.display import outlier_text
 from ..support.logs import counted, listed, node_list, size_text
+from .faults import failure_texts, failures
 from .reading import Evaluation, Reading, is_finite, is_loss, plain
 from .sites import BETTER_ALONE, GAINED, NOTHING, SiteComparison, baseline, overall, sites, summary
 
@@ -24,22 +23,7 @@ MOST_COUNTED = 10_000  # more examples of a node would show differences that do 
 AXES = {"updates": "local updates", "bytes": "MB sent", "seconds": "seconds", "round": "rounds"}
 """Costs in an ``Evaluation``, and their names."""
 
-BELOW, OTHER_DATA, NOT_REACHED = "below the others", "other data", "not always reached"
-_OF_THE_NODE = frozenset({"failed", "gone"})
-"""Kinds of missing models with which a node says itself that it has failed."""
-_SOURCE = re.compile(
-    r"^(node \d+'s peer at \S+ |is known to be missing: |says about [^:]+: |round \d+: "
-    "|RuntimeError: )+"
-)
-_SIMULATED = re.compile("^simulated: |(the node is offline|was lost)$")
-
-
-class Failure(NamedTuple):
-    """Failures or missing models of a node with the same cause, and their rounds."""
-
-    node: int
-    cause: str
-    rounds: list[int]
+BELOW, OTHER_DATA = "below the others", "other data"
 
 
 def axes_of(readings: Sequence[Reading]) -> dict[str, str]:
@@ -49,56 +33,6 @@ def axes_of(readings: Sequence[Reading]) -> dict[str, str]:
         clock = {"seconds": "simulated seconds"}
         return clock | others if 2 * count > len(readings) else others | clock
     return AXES if all(reading.is_timed for reading in readings) else others
-
-
-def failures(reading: Reading) -> list[Failure]:
-    """Return the failures of nodes, the most frequent ones first.
-
-    The offline nodes and missing models of a simulated network are assumptions, and no failures.
-    Nor has a node failed that the project's strategy did not select.
-    """
-
-    def is_real(reason: str) -> bool:
-        is_assumed = reading.is_simulated and _SIMULATED.search(reason)
-        return not (is_assumed or reason.endswith(SITS_OUT))
-
-    missing = [one for one in reading.run.missing_models if is_real(one.reason)]
-    reasons = [(one.holder, one.reason, one.round) for one in missing]
-    holders = {node for node, *_ in reasons}
-    for segment in reading.run.segments:  # nobody may have needed the model of a failed node
-        reasons += [
-            (n, why, segment.first)
-            for n, why in segment.missing.items()
-            if n not in holders and is_real(why)
-        ]
-    found: dict[tuple[int, str], set[int]] = {}
-    for node, reason, round in reasons:
-        cause = plain(_SOURCE.sub("", reason[:1000]), 160)
-        found.setdefault((node, cause), set()).add(round)
-    every = [Failure(*key, sorted(rounds)) for key, rounds in found.items()]
-    return sorted(every, key=lambda one: (-len(one.rounds), one.node))
-
-
-def _working_nodes(reading: Reading) -> set[int]:
-    """Return the nodes whose models were missing although they went on working.
-
-    Such a node has reported on every segment with a missing model of its own, and none of these
-    says that it has failed. The fault may be anywhere between it and its readers.
-    """
-    run = reading.run
-    missing = [one for one in run.missing_models if not one.reason.endswith(SITS_OUT)]
-    failed = {one.holder for one in missing if one.kind in _OF_THE_NODE or one.holder == one.reader}
-    reasons = {(one.holder, one.reason) for one in run.missing_models}
-    is_cut = run.end is not None and run.end.missing_left_out > 0
-    named: set[int] = set()
-    for segment in run.segments:
-        named |= segment.missing.keys()
-        for node, reason in segment.missing.items():
-            # A reason that no reader gave is that of a failure which the ServerApp has seen.
-            is_of_a_reader = is_cut or (node, reason) in reasons
-            if node not in segment.node_seconds or not is_of_a_reader:
-                failed.add(node)
-    return named - failed
 
 
 def problems(readings: Sequence[Reading]) -> list[str]:
@@ -120,23 +54,7 @@ def _problems(reading: Reading) -> Iterator[str]:
     training = run.rounds[-1].train if run.rounds else next(reversed(run.simulated), {})
     if any(is_loss(name) and value != value for name, value in training.items()):
         yield "The training loss is not a number any more: try a smaller learning rate."
-    working = _working_nodes(reading)
-    groups: dict[tuple[str, bool], list[Failure]] = {}
-    for failure in failures(reading):
-        key = failure.cause.partition(". ")[0], failure.node in working
-        groups.setdefault(key, []).append(failure)
-    for (cause, is_working), group in groups.items():
-        nodes = node_list(one.node for one in group)
-        if len({one.cause for one in group}) == 1:
-            cause = group[0].cause  # with the details, such as the line of code
-        times = sum(len(one.rounds) for one in group)
-        first, last = min(one.rounds[0] for one in group), max(one.rounds[-1] for one in group)
-        when = f"rounds {first} to {last}" if last > first else f"round {first}"
-        if is_working:
-            yield f"Models of {nodes} did not reach all their readers, in {when}: {cause}"
-        else:
-            often = f"{times:,} times" if times > 1 else "once"
-            yield f"{nodes.capitalize()} failed {often}, in {when}: {cause}"
+    yield from failure_texts(failures(reading))
     for node, counts in reading.outliers.items():
         yield outlier_text(node, *counts)
 
@@ -148,9 +66,8 @@ def odd_nodes(reading: Reading, metric: str) -> dict[int, str]:
     # If all nodes evaluated the same model, only their data can make the difference.
     odd = dict.fromkeys(below, OTHER_DATA if reading.has_one_model else BELOW)
     odd |= dict.fromkeys(_slow_nodes(reading), "slow") | dict.fromkeys(reading.outliers, "clipped")
-    working = _working_nodes(reading)
-    affected = (failure.node for failure in failures(reading))
-    return odd | {node: NOT_REACHED if node in working else "failed" for node in affected}
+    # The most frequent failure of a node counts. A lost link says nothing about its ends.
+    return odd | {one.node: one.blame for one in failures(reading)[::-1] if one.blame != "link"}
 
 
 def odd_nodes_text(reading: Reading, metric: str) -> str:

@@ -30,6 +30,7 @@ from .events import Event, settled
 from .rows import (
     CrossSiteRow,
     DevicesRow,
+    EarlierRow,
     EndRow,
     EvaluationRow,
     EventRow,
@@ -155,6 +156,8 @@ class Run(OldRun):
         The states of the devices over time, once a run on a simulated network has ended.
     events : tuple of Event
         The outages, pauses and changes of the nodes, also those before a resume.
+    earlier : EarlierRow or None
+        In a resumed run, the evaluations, missing models and traffic of the runs before it.
     """
 
     folder: Path
@@ -170,6 +173,7 @@ class Run(OldRun):
     missing_left_out: int = 0
     devices: DevicesRow | None = None
     events: tuple[Event, ...] = ()
+    earlier: EarlierRow | None = None
 
     @property
     def last_round(self) -> int:
@@ -316,4 +320,5 @@ def sorted_rows(folder: Path, config: RunConfig, rows: Iterable[Row]) -> Run:
         missing_left_out=sum(row.missing_left_out for row in found[EndRow]),
         devices=next(reversed(found[DevicesRow]), None),
         events=tuple(settled(row.event for row in found[EventRow])),
+        earlier=next(reversed(found[EarlierRow]), None),
     )

@@ -148,6 +148,19 @@ class EventRow(msgspec.Struct, frozen=True, tag_field="kind", tag="event"):
     event: Event
 
 
+class EarlierRow(msgspec.Struct, frozen=True, tag_field="kind", tag="earlier"):
+    """The rounds before a resume, as far as the checkpoint has them; their own rows are elsewhere.
+
+    ``evaluations`` and ``server_evaluations`` are round -> metrics, and the bytes are totals.
+    """
+
+    evaluations: dict[int, Metrics] = {}
+    server_evaluations: dict[int, Metrics] = {}
+    missing_models: tuple[MissingModel, ...] = ()
+    bytes_between_clients: int = 0
+    bytes_through_server: int = 0
+
+
 class SimulatedRow(msgspec.Struct, OldRow, frozen=True, tag_field="kind", tag="simulated"):
     """A round of the vectorized runtime, as a record of its history."""
 
@@ -198,6 +211,7 @@ Row = (
     | CrossSiteRow
     | MissingModelRow
     | EventRow
+    | EarlierRow
     | SimulatedRow
     | DevicesRow
     | EndRow

@@ -124,6 +124,9 @@ class Checkpoint:
             with suppress(OSError):  # the next outcome tries again
                 self._append(SavedEvents(self._events))
                 self._events = ()
+        if outcome.reached:  # its time tells a resumed run how long this one has lived
+            with suppress(OSError):
+                (self.folder / _JOURNAL).touch()
         if outcome.order:
             with suppress(OSError):  # the segment's outcome meets the same error, and reports it
                 self._append(SavedOrder.of(outcome.order))

@@ -21,6 +21,7 @@ from ...server_free.runs.life_cycle import Ending, FinalModel, end_row
 from ...server_free.runs.pending import PendingSegment, write_pending
 from ...server_free.runs.rows import (
     CrossSiteRow,
+    EarlierRow,
     EvaluationRow,
     EventRow,
     Metrics,
@@ -98,6 +99,8 @@ class RunRecorder:
         self._simulated = _SimulatedTimes()
         self._simulated.add(earlier.simulated_rounds)
         self._write_events(earlier.events)
+        if writer and earlier.last:
+            writer.write([_earlier_row(self._totals.result)])
 
     def add(self, outcome: Outcome) -> None:
         """Take the outcome of a step, and write the rows that are complete with it."""
@@ -256,6 +259,17 @@ class RunRecorder:
 
 def _active(plan: Plan, round: int) -> set[int]:
     return set(plan.active(round)) - {VACANT} if round else set()
+
+
+def _earlier_row(result: GossipResult) -> EarlierRow:
+    at_nodes, at_server = result.evaluate_metrics_clientapp, result.evaluate_metrics_serverapp
+    return EarlierRow(
+        evaluations={round: storable(one) for round, one in at_nodes.items()},
+        server_evaluations={round: storable(one) for round, one in at_server.items()},
+        missing_models=tuple(result.missing_models[:MAX_MISSING_ROWS]),
+        bytes_between_clients=result.traffic.bytes_between_clients,
+        bytes_through_server=result.traffic.bytes_through_server,
+    )
 
 
 def _segment_row(

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import json
 from contextlib import ExitStack
 
 import pytest
 
 from flwr_gossip.server_free.peers.client.auto import LOG, is_running
+from flwr_gossip.server_free.peers.sites import SITE
+from flwr_gossip.server_free.runs.saved_models import list_models
 from harness.local_flower import superlink, supernode, supernodes
 from harness.local_processes import wait_until
 from integration.cases import Case, check_folder, check_whole, play
@@ -40,5 +43,10 @@ def test_stock_supernodes_start_their_peers() -> None:
         # A process that was killed keeps its lock until the system has cleaned it up.
         assert wait_until(lambda: not any(map(is_running, folders)), 120.0)
         assert not any((folder / f"{LOG}.1").exists() for folder in folders)  # started only once
+        # Each client has found its SuperNode's process, by which it knows its site again.
+        assert all(json.loads((folder / SITE).read_text())["name"] for folder in folders)
+        saved = [list_models(folder.parents[1] / "models").values() for folder in folders]
+        assert [len(own) for own in saved] == NODES * [1]
+        assert len({info.digest for own in saved for info in own}) == 1
     check_whole(case, played.outcomes[case.name], NODES)
     assert "cannot call the peer" not in played.run.text

@@ -7,6 +7,9 @@ import time
 import pytest
 
 from common.apps import Crash, play, quadratic_app
+from flwr_gossip.server_free.report import read_all
+from flwr_gossip.server_free.report.timeline import timeline_of
+from flwr_gossip.server_free.report.verdicts import odd_nodes
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.runs.events import Event, settled, still_absent
 from flwr_gossip.strategies import Gossip
@@ -69,3 +72,15 @@ def test_a_resumed_run_has_the_events_of_a_segment_that_was_never_saved(tmp_path
     assert told(first) == [("start", 1, ()), ("absence", 3, (1,))]
     assert read_run(second).events[:2] == read_run(first).events
     assert told(second)[2:] == [("resume", 3, ()), ("return", 3, (1,))]
+
+
+def test_the_report_of_a_resumed_run_tells_the_whole_training(tmp_path):
+    saved = tmp_path / "checkpoint"
+    play(Gossip(checkpoint=saved, evaluate_every=2), crash_in((1, 2)), 3, 6)
+    play(Gossip(resume=saved, evaluate_every=2, folder=tmp_path / "run"), crash_in(), 3, 10)
+    (reading,) = read_all([tmp_path / "run"])
+    assert [(one.round, one.updates) for one in reading.evaluations] == [
+        (round, 3 * round) for round in (2, 4, 6, 8, 10)
+    ]
+    assert [one.kind for one in timeline_of(reading).told] == ["absence", "resume"]
+    assert odd_nodes(reading, "first") == {1: "failed"}

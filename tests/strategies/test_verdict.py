@@ -270,10 +270,10 @@ def test_the_verdict_counts_the_rounds_in_which_sites_trained_apart(
     (reading,) = read_all([tmp_path / "run"])
     assert headline([reading], "loss") == f"{said} The loss is 1."
     assert problems([reading]) == [
-        "Models of nodes 1 and 2 did not reach all their readers, in rounds 4 to 15: "
+        "The links of nodes 1 and 2 with nodes 0 and 3 lost models in rounds 4 to 15: "
         "the link is cut"
     ]
-    assert odd_nodes_text(reading, "loss") == "nodes 1 and 2 not always reached"
+    assert odd_nodes_text(reading, "loss") == "none"
     assert ">Yes<" not in page([reading])
     # The same from the rows alone, as for a run of an earlier release or one that was killed.
     assert reading.run.end is not None

@@ -9,7 +9,7 @@ import pytest
 
 from browser import CHROMIUM, Browser
 from flwr_gossip.server_free.report import read_all, write_report
-from report_pages import write_fedavg, write_hostile, write_on_network
+from report_pages import HOSTILE, write_eventful, write_fedavg, write_hostile, write_on_network
 from run_samples import sample_config, write_sample, write_simulated
 
 pytestmark = [
@@ -50,6 +50,7 @@ def reports(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
         "one": [write_sample(root / "one")],
         "several": [gossip, write_simulated(root / "simulated"), fedavg],
         "race": [write_on_network(root / name, name) for name in ("FedAvg", "Gossip")],
+        "eventful": [write_eventful(root / "eventful", HOSTILE)],
         "hostile": [write_hostile(root / "hostile")],
     }
     for name, folders in runs.items():
@@ -58,7 +59,7 @@ def reports(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
 
 
 @pytest.mark.parametrize("width", [360, 1280])
-@pytest.mark.parametrize("name", ["one", "several", "hostile", "race"])
+@pytest.mark.parametrize("name", ["one", "several", "hostile", "race", "eventful"])
 def test_a_report_is_readable_at_this_width(
     browser: Browser, reports: dict[str, Path], name: str, width: int
 ) -> None:

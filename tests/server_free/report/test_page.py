@@ -36,7 +36,8 @@ def test_every_kind_of_run_has_a_page(samples: dict[str, Path], name: str) -> No
     html = page(read_all([samples[name]]))
     document = parsed(html)
     charts = [e for e in document.all("div") if e.attributes.get("role") == "img"]
-    assert all(e.attributes["aria-label"] and len(e.all("svg")) == 2 for e in charts)
+    assert all(e.attributes["aria-label"] for e in charts)
+    assert all(len(e.all("svg")) == 2 for e in charts if e.attributes["class"] != "timeline")
     assert bool(charts) == (name != "unfinished")
     assert not re.search(r"\bnan\b", html)
 

@@ -1,0 +1,186 @@
+"""The failures in a run, and whether a node or a link was at fault."""
+
+from __future__ import annotations
+
+import math
+import re
+from bisect import bisect_left
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterator, Sequence
+from typing import Literal, NamedTuple
+
+from ..messages import SITS_OUT, MissingModel
+from ..runs.reader import Run
+from ..support.logs import node_list
+from .reading import Reading, plain
+
+Blame = Literal["failed", "unreachable", "link"]
+"""The node has failed; or it was gone, which may have been its network; or it went on working."""
+
+_OF_THE_NODE = frozenset({"failed", "gone"})
+"""Kinds of missing models with which a node says itself that it has failed."""
+_OF_THE_WAY = frozenset({"unreachable", "silent"})
+_NO_CONTACT = re.compile("has lost its connection to it|the node is offline|does not answer")
+"""The ServerApp's own words for a node of which it hears nothing."""
+_SOURCE = re.compile(
+    r"^(node \d+'s peer at \S+ |is known to be missing: |says about [^:]+: |round \d+: "
+    "|RuntimeError: )+"
+)
+_SIMULATED = re.compile("^simulated: |(the node is offline|was lost)$")
+
+
+class Failure(NamedTuple):
+    """Failures or missing models of a node with the same cause, and their rounds."""
+
+    node: int
+    cause: str
+    rounds: list[int]
+    blame: Blame
+    readers: frozenset[int]
+    """The nodes that did not get its models."""
+
+
+def failures(reading: Reading) -> list[Failure]:
+    """Return the failures of nodes and of links, the most frequent ones first.
+
+    The offline nodes and missing models of a simulated network are assumptions, and no failures.
+    Nor has a node failed that the project's strategy did not select.
+    """
+    run, is_simulated = reading.run, reading.is_simulated
+
+    def is_real(reason: str) -> bool:
+        is_assumed = is_simulated and _SIMULATED.search(reason)
+        return not (is_assumed or reason.endswith(SITS_OUT))
+
+    earlier = run.earlier.missing_models if run.earlier else ()
+    missing = [one for one in (*earlier, *run.missing_models) if is_real(one.reason)]
+    holders = {one.holder for one in missing}
+    for segment in run.segments:  # nobody may have needed the model of a failed node
+        missing += [
+            MissingModel(segment.first, -1, node, node, -1, "", why, "")
+            for node, why in segment.missing.items()
+            if node not in holders and is_real(why)
+        ]
+    troubles = _Troubles(run, missing)
+    groups: defaultdict[tuple[int, str, bool], list[MissingModel]] = defaultdict(list)
+    for one in missing:
+        cause = plain(_SOURCE.sub("", one.reason[:1000]), 160)
+        groups[one.holder, cause, troubles.was_working(one.holder, one.round)].append(one)
+    every = [
+        Failure(
+            node,
+            cause,
+            sorted({one.round for one in group}),
+            "link" if was_working else _blame(group),
+            frozenset(one.reader for one in group) - {node},
+        )
+        for (node, cause, was_working), group in groups.items()
+    ]
+    return sorted(every, key=lambda one: (-len(one.rounds), one.node))
+
+
+def _blame(missing: Sequence[MissingModel]) -> Blame:
+    is_silent = any(one.kind in _OF_THE_WAY or _NO_CONTACT.search(one.reason) for one in missing)
+    has_failed = any(one.kind in _OF_THE_NODE for one in missing)
+    return "unreachable" if is_silent and not has_failed else "failed"
+
+
+class _Troubles:
+    """The rounds in which a node itself was in trouble, as far as a run folder tells."""
+
+    def __init__(self, run: Run, missing: Collection[MissingModel]) -> None:
+        self._resumed = run.config.resumed_after
+        self._reporting = [segment.node_seconds.keys() for segment in run.segments]
+        self._lasts = [segment.last for segment in run.segments]
+        self._failed = {
+            (one.holder, one.round)
+            for one in missing
+            if one.kind in _OF_THE_NODE or one.holder == one.reader
+        }
+        # A reason that no reader gave is that of a failure which the ServerApp has seen.
+        reasons = {(one.holder, one.reason) for one in run.missing_models}
+        is_cut = run.end is not None and run.end.missing_left_out > 0
+        self._suspects = [
+            {
+                node
+                for node, reason in segment.missing.items()
+                if node not in segment.node_seconds or not (is_cut or (node, reason) in reasons)
+            }
+            for segment in run.segments
+        ]
+        self._absences: defaultdict[int, list[list[float]]] = defaultdict(list)
+        for event in run.events:
+            for node in event.nodes:
+                own = self._absences[node]
+                if event.kind in ("absence", "removal"):  # its last model may have been unread
+                    own.append([event.round - 1, math.inf])
+                elif event.kind == "return":
+                    for absence in own:
+                        absence[1] = min(absence[1], event.round)
+
+    def was_working(self, node: int, round: int) -> bool:
+        """Return whether a node has reported on a round and the next, without a failure."""
+        if (node, round) in self._failed:
+            return False
+        if any(first <= round < end for first, end in self._absences.get(node, ())):
+            return False
+        if round < self._resumed:  # of earlier runs, only the events are known
+            return True
+        places = {bisect_left(self._lasts, one) for one in (round, round + 1)}
+        places.discard(len(self._lasts))
+        has_reported = any(node in self._reporting[place] for place in places)
+        return has_reported and not any(node in self._suspects[place] for place in places)
+
+
+def link_ends(group: Collection[Failure]) -> tuple[set[int], set[int]]:
+    """Return a few nodes that all these links have at one end, and the nodes at their other ends.
+
+    A site whose own line is down misses the models of all others. It is then the only one here.
+    """
+    pairs = {(one.node, reader) for one in group for reader in one.readers}
+    counts = Counter(node for pair in pairs for node in pair)
+    holders = {holder for holder, _ in pairs}
+
+    def rank(node: int) -> tuple[int, bool, int]:
+        return counts[node], node in holders, -node
+
+    ends: set[int] = set()
+    for pair in sorted(pairs, key=lambda pair: max(map(rank, pair)), reverse=True):
+        if ends.isdisjoint(pair):
+            ends.add(max(pair, key=rank))
+    return ends, counts.keys() - ends
+
+
+def link_text(group: Collection[Failure]) -> str:
+    """Return "link between node 3 and node 0", or its plural."""
+    ends, others = link_ends(group)
+    noun = "link" if len(ends) == len(others) == 1 else "links"
+    if len(ends) > 1:
+        return f"{noun} of {node_list(ends)} with {node_list(others)}"
+    return f"{noun} between {node_list(ends)} and {node_list(others)}"
+
+
+def failure_texts(found: Sequence[Failure]) -> Iterator[str]:
+    """Yield a sentence for each cause."""
+    groups: dict[tuple[str, Blame], list[Failure]] = {}
+    for failure in found:
+        groups.setdefault((failure.cause.partition(". ")[0], failure.blame), []).append(failure)
+    for (cause, blame), group in groups.items():
+        nodes = node_list(one.node for one in group).capitalize()
+        if len({one.cause for one in group}) == 1:
+            cause = group[0].cause  # with the details, such as the line of code
+        first, last = min(one.rounds[0] for one in group), max(one.rounds[-1] for one in group)
+        when = rounds_text(first, last)
+        if blame == "link":
+            yield f"The {link_text(group)} lost models in {when}: {cause}"
+        elif blame == "unreachable":
+            yield f"{nodes} could not be reached in {when}: {cause}"
+        else:
+            times = sum(len(one.rounds) for one in group)
+            often = f"{times:,} times" if times > 1 else "once"
+            yield f"{nodes} failed {often}, in {when}: {cause}"
+
+
+def rounds_text(first: int, last: int) -> str:
+    """Return "round 3" or "rounds 3 to 7"."""
+    return f"rounds {first} to {last}" if last > first else f"round {first}"

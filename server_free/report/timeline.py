@@ -1,0 +1,274 @@
+"""The story of a run: what has happened to its coordinator and its sites, and when."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from ..runs.events import Event
+from ..support.logs import counted, duration_text, listed, node_list
+from .clock import Clock, events_of
+from .faults import Failure, failures, link_ends, link_text, rounds_text
+from .reading import Reading, plain
+
+MAX_LANES = 24
+MAX_LISTED = 100
+
+LABELS = {
+    "outage": "outage",
+    "resume": "resume",
+    "pause": "pause",
+    "absence": "absent",
+    "link": "lost link",
+    "failure": "failed",
+    "join": "join",
+    "removal": "removal",
+}
+"""Kind of an episode -> its name in the legend and on the curve."""
+
+_WIDTH = 1000  # of a lane
+_MEMBERS = ("join", "removal")
+
+
+@dataclass(frozen=True, slots=True)
+class Episode:
+    """A stretch of the run, or a moment. Times are in seconds since 1970."""
+
+    kind: str
+    nodes: tuple[int, ...]
+    began: float
+    ended: float
+    first: int
+    last: int
+    """The rounds that it affects; ``last`` is ``first`` if it only delays a round."""
+    cause: str = ""
+    subject: str = ""
+    """Replaces the list of the nodes in its text."""
+
+    @property
+    def text(self) -> str:
+        """A sentence without its full stop."""
+        nodes = node_list(self.nodes) if self.nodes else "the nodes"
+        are = "was" if len(self.nodes) == 1 else "were"
+        said = {
+            "outage": f"the coordinator could not reach {nodes}",
+            "resume": "no ServerApp ran, until a new one resumed the training",
+            "pause": f"{nodes} paused",
+            "absence": f"{nodes} {are} absent",
+            "link": f"the {self.subject} lost models",
+            "failure": f"{nodes} failed",
+            "join": f"{nodes} joined",
+            "removal": f"{nodes} {are} removed",
+        }[self.kind]
+        return said[0].upper() + said[1:] + (f": {self.cause}" if self.cause else "")
+
+    @property
+    def rounds(self) -> str:
+        """Its rounds as text."""
+        return rounds_text(self.first, self.last)
+
+    @property
+    def duration(self) -> str:
+        """Its duration as text, or "" for a moment."""
+        return duration_text(self.ended - self.began) if self.ended > self.began else ""
+
+
+class Shape(NamedTuple):
+    """A line in a lane, from x = 0 to 1,000."""
+
+    kind: str
+    path: str
+
+
+@dataclass(frozen=True, slots=True)
+class Timeline:
+    """The episodes of a run, in the order of their beginnings."""
+
+    reading: Reading
+    clock: Clock
+    episodes: Sequence[Episode]
+    began: float
+    ended: float
+
+    @property
+    def kinds(self) -> dict[str, str]:
+        """Kind -> label, for the kinds that the run has."""
+        found = {one.kind for one in self.episodes}
+        return {kind: label for kind, label in LABELS.items() if kind in found}
+
+    @property
+    def told(self) -> list[Episode]:
+        """The episodes for a list and for the curve. Failed trainings have a table of their own."""
+        return _joined(one for one in self.episodes if one.kind != "failure")
+
+    @property
+    def summary(self) -> str:
+        """A sentence or two about all episodes, or "" if nodes have only failed."""
+        by_kind: defaultdict[str, list[Episode]] = defaultdict(list)
+        for one in self.told:
+            by_kind[one.kind].append(one)
+        counts = []
+        for kind in ("outage", "resume", "pause"):
+            if found := by_kind[kind]:
+                seconds = sum(one.ended - one.began for one in found)
+                lost = f" ({duration_text(seconds)})" if seconds else ""
+                counts.append(f"{counted(f'{len(found):,}', kind)}{lost}")
+        texts = [f"The run had {listed(counts)}."] if counts else []
+        clauses = [_clause(kind, by_kind[kind]) for kind in ("absence", *_MEMBERS) if by_kind[kind]]
+        if clauses:
+            texts.append(f"{'; '.join(clauses).capitalize()}.")
+        return " ".join(texts)
+
+    def nodes(self) -> list[int]:
+        """Return the nodes with a lane: all of a few, else those with the most episodes."""
+        count = self.reading.run.config.num_nodes
+        if count <= MAX_LANES:
+            return list(range(count))
+        often = Counter(node for one in self.episodes for node in one.nodes)
+        return sorted(node for node, _ in often.most_common(MAX_LANES))
+
+    def name(self, node: int | None) -> str:
+        """Return the short name of a lane."""
+        if node is None:
+            return "coordinator"
+        return re.sub(r"peer-name ['\"](.*?)['\"]?$", r"\1", self.reading.node(node))
+
+    def lane(self, node: int | None) -> list[Shape]:
+        """Return the shapes for a node, or for the coordinator; later ones cover earlier ones."""
+        if node is None:
+            own = [one for one in self.episodes if one.kind in ("outage", "resume")]
+        else:
+            own = [one for one in self.episodes if one.kind != "outage" and node in one.nodes]
+        begin = max((one.began for one in own if one.kind == "join"), default=self.began)
+        end = min((one.began for one in own if one.kind == "removal"), default=self.ended)
+        shapes = [Shape("present", self._path([(begin, end)]))]
+        for kind in ("link", "failure", "absence", "outage", "resume", "pause", *_MEMBERS):
+            if spans := [(one.began, one.ended) for one in own if one.kind == kind]:
+                shapes.append(Shape(kind, self._path(spans)))
+        return shapes
+
+    def ticks(self) -> list[str]:
+        """Return the times at the left end, in the middle and at the right end."""
+        length = self.ended - self.began
+        format = "%b %d, %H:%M" if length > 12 * 3600 else "%H:%M:%S"
+        return [self.clock.text(self.began + part * length, format) for part in (0, 0.5, 1)]
+
+    def _path(self, spans: Iterable[tuple[float, float]]) -> str:
+        """Return lines that stay visible however short they are; many may share one."""
+        scale = _WIDTH / ((self.ended - self.began) or 1.0)
+        lines = set()
+        for span in spans:
+            left, right = (min(_WIDTH, max(0.0, (at - self.began) * scale)) for at in span)
+            length = max(5, round(right - left))
+            lines.add((min(round(left), _WIDTH - length), length))
+        return "".join(f"M{left} 0h{length}" for left, length in sorted(lines))
+
+
+def timeline_of(reading: Reading) -> Timeline | None:
+    """Return the timeline of a run; None if nothing has happened, or if its time is simulated."""
+    run = reading.run
+    if reading.is_simulated or run.simulated:
+        return None
+    clock = Clock.of(run)
+    events = events_of(run, reading.plan, clock)
+    times = [*clock.times, *(at for one in events for at in (one.began, one.ended) if at)]
+    episodes = list(_of_events(events, clock, max(times), run.last_round))
+    episodes += _of_failures(failures(reading), clock)
+    if not episodes:
+        return None
+    episodes.sort(key=lambda one: one.began)
+    return Timeline(reading, clock, episodes, min(times), max(times))
+
+
+def _of_events(events: Sequence[Event], clock: Clock, end: float, last: int) -> Iterator[Episode]:
+    """Yield the episodes of events, in a run that has got to round ``last`` by ``end``."""
+    absent: dict[int, Event] = {}
+    for place, event in enumerate(events):
+        if event.kind == "absence":
+            absent = dict.fromkeys(event.nodes, event) | absent
+        elif event.kind in ("return", "removal"):
+            over = {node: absent.pop(node) for node in event.nodes if node in absent}
+            yield from _absences(over, clock, event.began, event.round - 1)
+        if event.kind in ("start", "absence", "return"):
+            continue
+        ended = event.began if event.ended is None else event.ended
+        if event.kind in ("outage", "pause") and event.ended is None:  # its run has died meanwhile
+            resumes = (one.began for one in events[place:] if one.kind == "resume")
+            ended = next(resumes, end)
+        cause, round = plain(event.cause, 200), event.round
+        yield Episode(event.kind, event.nodes, event.began, ended, round, round, cause)
+    yield from _absences(absent, clock, end, last)
+
+
+def _absences(absent: dict[int, Event], clock: Clock, end: float, last: int) -> Iterator[Episode]:
+    """Yield the absences of nodes, each since its event, up to the time ``end``."""
+    together: defaultdict[int, list[int]] = defaultdict(list)
+    for node, event in absent.items():
+        together[id(event)].append(node)
+    for nodes in together.values():
+        event = absent[nodes[0]]
+        # The ServerApp may learn of it many rounds later, and an outage may come in between.
+        began = min(event.began, clock.end_of(event.round))
+        cause = plain(event.cause, 200)
+        yield Episode("absence", tuple(nodes), began, end, event.round, last, cause)
+
+
+def _of_failures(found: Sequence[Failure], clock: Clock) -> Iterator[Episode]:
+    """Yield an episode for each stretch of rounds in which a node failed, or links did."""
+    links: defaultdict[int, list[Failure]] = defaultdict(list)
+    for failure in found:
+        if failure.blame == "link":
+            for round in failure.rounds:
+                links[round].append(failure)
+        elif failure.blame == "failed":
+            for first, last in _stretches(failure.rounds):
+                span = clock.start_of(first), clock.end_of(last)
+                yield Episode("failure", (failure.node,), *span, first, last, failure.cause)
+    # With a topology that changes, a link is not used in every round.
+    for first, last in _stretches(sorted(links), most_apart=3):
+        group = list({id(f): f for t in range(first, last + 1) for f in links.get(t, ())}.values())
+        ends, others = link_ends(group)
+        nodes = tuple(sorted(ends | others if len(others) <= len(ends) else ends))
+        span = clock.start_of(first), clock.end_of(last + 1)  # they are read in the next round
+        yield Episode("link", nodes, *span, first, last, group[0].cause, link_text(group))
+
+
+def _stretches(rounds: Sequence[int], most_apart: int = 1) -> list[tuple[int, int]]:
+    """Return the first and the last of each group of close rounds, which are sorted."""
+    found: list[tuple[int, int]] = []
+    for round in rounds:
+        if found and round - found[-1][1] <= most_apart:
+            found[-1] = found[-1][0], round
+        else:
+            found.append((round, round))
+    return found
+
+
+def _joined(episodes: Iterable[Episode]) -> list[Episode]:
+    """Return the episodes with one pause in place of those of several nodes that overlap."""
+    found: list[Episode] = []
+    latest = -1  # the place of the last pause
+    for one in episodes:
+        if one.kind == "pause" and latest >= 0 and one.began <= found[latest].ended:
+            before = found[latest]
+            nodes = tuple(sorted({*before.nodes, *one.nodes}))
+            found[latest] = replace(before, nodes=nodes, ended=max(before.ended, one.ended))
+            continue
+        if one.kind == "pause":
+            latest = len(found)
+        found.append(one)
+    return found
+
+
+def _clause(kind: str, episodes: Sequence[Episode]) -> str:
+    """Return a clause about the absences, the joins or the removals of a run."""
+    nodes = {node for one in episodes for node in one.nodes}
+    are = "was" if len(nodes) == 1 else "were"
+    verb = {"absence": f"{are} absent", "join": "joined", "removal": f"{are} removed"}[kind]
+    if len(episodes) == 1:
+        return f"{node_list(nodes)} {verb} in {episodes[0].rounds}"
+    often = f" {len(episodes):,} times in all" if kind == "absence" else ""
+    return f"{node_list(nodes)} {verb}{often}"
