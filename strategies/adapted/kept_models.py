@@ -8,6 +8,7 @@ from typing import Any
 
 from ..own_state.values import Untouched
 from .arrays.deferred import Deferred, is_unread
+from .arrays.sums import SumOfReplies
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,7 +23,10 @@ class KeptModels:
         return is_unread(value) and value is self.current()
 
     def loaded(self, value: object) -> object | None:
-        """Return the numbers of a content. The run would fetch a kept one anyway."""
+        """Return the numbers of a content or a mean. The run would fetch a kept one anyway."""
+        if type(value) is SumOfReplies:
+            value.settle()
+            return None if value.weights or value.offset is None else value.numbers()
         if not isinstance(value, Deferred):
             return None
         if value.model is None:  # the state of an optimizer whose steps the nodes take

@@ -88,6 +88,8 @@ class OwnState:
     def save(self, round: int) -> bool:
         """Write the state after a round, and return whether that has worked."""
         values, lost = {}, {}
+        if self._variables.left_out:
+            lost[f"{self._variables.left_out} and what follows"] = "too many objects"
         try:
             for name, value in self._variables.values().items():
                 try:

@@ -16,7 +16,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import Enum
 from functools import partial
-from types import CodeType, FunctionType, MethodType, ModuleType
+from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 from flwr.app import Context
@@ -25,7 +25,7 @@ from flwr.serverapp import Grid
 from ...server_free.support.tracebacks import is_of_project
 from .values import Unstorable, attributes_of, has_state_dict, is_plain
 
-_MAX_SCOPES = 1000
+_MAX_SCOPES = 3000
 
 _STATELESS = (type, ModuleType, logging.Logger, re.Pattern, range, property, Enum)
 _LOCKS = (type(threading.Lock()), type(threading.RLock()))
@@ -50,6 +50,8 @@ class Variables:
     scopes: tuple[Scope, ...]
     owners: dict[int, object]
     """The objects whose state is in these scopes, by id."""
+    left_out: str
+    """The first scope beyond the limit, if there is one."""
 
     @property
     def has_code(self) -> bool:
@@ -104,7 +106,7 @@ def find_variables(strategy: object | None, given: Mapping[str, Any]) -> Variabl
             if inner:
                 owners[id(value)] = value
                 waiting += inner
-    return Variables(tuple(scopes.values()), owners)
+    return Variables(tuple(scopes.values()), owners, waiting[0].name if waiting else "")
 
 
 def _both(*reads: Callable[[], Mapping[str, Any]]) -> dict[str, Any]:
@@ -129,6 +131,8 @@ def _scopes_of(name: str, value: Any) -> list[Scope]:
         return list(_of_function(value))
     if kind is MethodType:
         return [_fixed(name, {"self": value.__self__, "function": value.__func__})]
+    if kind is BuiltinMethodType and not isinstance(value.__self__, ModuleType | None):
+        return [_fixed(name, {"self": value.__self__})]  # as for history.append
     if kind in (staticmethod, classmethod):
         return [_fixed(name, {"function": value.__func__})]
     if kind is partial:

@@ -43,3 +43,27 @@ def test_steps_in_place_give_flowers_model(mean):
     found, _ = Project(rounds=3).serve(serverless(Stepping(mean)))
     wanted, _ = Project(rounds=3).serve(Stepping(mean))
     assert_close(found, wanted)
+
+
+def by_shares(pairs):
+    total = sum(count for _, count in pairs)
+    return [sum(count / total * model[i] for model, count in pairs) for i in range(len(INITIAL))]
+
+
+class Lagging(Stepping):
+    """Goes on from the mean of the round before, which no code has read when it is saved."""
+
+    def aggregate_fit(self, server_round, results, failures):
+        pairs = [(parameters_to_ndarrays(r.parameters), r.num_examples) for _, r in results]
+        before, self.model = self.model, self.mean(pairs)
+        return ndarrays_to_parameters(before), {}
+
+
+@pytest.mark.parametrize("kind", [Lagging, Stepping])
+@pytest.mark.slow_but_first
+def test_what_is_kept_of_a_mean_survives_a_resume(kind, tmp_path, caplog):
+    Project(rounds=2).serve(serverless(kind(by_shares), checkpoint=tmp_path))
+    found, _ = Project(rounds=4).serve(serverless(kind(by_shares), resume=tmp_path))
+    wanted, _ = Project(rounds=4).serve(kind(by_shares))
+    assert "Not in the checkpoint" not in caplog.text
+    assert_close(found, wanted)
