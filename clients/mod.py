@@ -45,6 +45,7 @@ from ..server_free.support.repeats import without_repeats
 from ..server_free.support.versions import mixed_versions
 from .evaluation import run_evaluation
 from .lease import serve_lease
+from .saved import put_bookmark, restored, saving_changes, take_bookmark
 from .segment import run_segment
 from .session import configured_peer
 from .user.adapters import adapter_for
@@ -100,17 +101,22 @@ def gossip_mod(msg: Message, ctxt: Context, call_next: ClientAppCallable) -> Mes
     if record is not None and record.get("kind") == LeaseRequest.KIND:
         return _reply(msg, _lease(dict(record.items()), msg.content, find_placement(), ctxt))
     earlier = take_calls(ctxt.state)  # before any code of the user could see them
+    bookmark = take_bookmark(ctxt.state)
     if record is None:
         _log_if_other_strategy(msg)
-        return call_next(msg, ctxt)
+        with saving_changes(ctxt.state, bookmark):
+            return call_next(msg, ctxt)
     values = dict(record.items())
     placement = find_placement()
     if values.get("kind") == JoinRequest.KIND:
+        put_bookmark(ctxt.state, bookmark)
         return _reply(msg, _identify(values, placement, ctxt))
     try:
         _check_outermost(placement)
         request = read_request(values)
         is_evaluation = isinstance(request, EvaluationRequest)
+        if isinstance(request, EvaluationRequest):
+            bookmark = restored(request, ctxt, bookmark)
         code = UserCode(
             train=call_next,
             evaluate=call_next if is_evaluation else placement.evaluate_function(call_next),
@@ -121,9 +127,10 @@ def gossip_mod(msg: Message, ctxt: Context, call_next: ClientAppCallable) -> Mes
             run=request.run,
         )
         if isinstance(request, EvaluationRequest):
-            return run_evaluation(request, code, msg)
+            with saving_changes(ctxt.state, bookmark):
+                return run_evaluation(request, code, msg)
         with without_repeats():
-            return run_segment(request, code, msg, earlier)
+            return run_segment(request, code, msg, earlier, bookmark)
     except GossipError as error:
         log(ERROR, "gossip_mod: %s", error)
         return _reply(msg, Report(failure=str(error)))

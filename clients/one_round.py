@@ -14,13 +14,17 @@ from .session import Session
 from .steps import NoModel, Participant, evaluation_of, still_reporting, train_mixed
 
 
+def unsaved(outcome: RoundOutcome, slot: int) -> None:
+    """Save nothing, as in a run without a checkpoint."""
+
+
 def run_round(
     node: Participant,
     told: Instructions,
     slot: int,
     round: int,
     before: Progress,
-    save: Callable[[RoundOutcome, int], None] = lambda outcome, slot: None,
+    save: Callable[[RoundOutcome, int], None] = unsaved,
 ) -> RoundOutcome:
     """Compute the mixed model z, train h = train(z), and publish the half-step model h.
 

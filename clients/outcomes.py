@@ -26,6 +26,7 @@ from ..server_free.messages import (
 from ..server_free.peers.types import Traffic
 from ..server_free.plans import Plan
 from ..server_free.reachability import Probed
+from ..server_free.site_progress import SiteProgress
 from .exchange import Published
 
 Metrics = dict[str, Any]
@@ -182,3 +183,5 @@ class Work:
     privacy: PrivacySpent | None = None
     seconds: float = 0.0
     failed_round: int = 0  # the round that the fault has ended before its publication, if any
+    progress: SiteProgress | None = None  # for a survey
+    state_warning: str = ""

@@ -105,6 +105,10 @@ class PrivacyBudget:
     unbounded: set[Mechanism] = field(default_factory=set)
     warnings: dict[str, str] = field(default_factory=dict)
 
+    def recall(self) -> None:
+        """Read the count, for a report on rounds that an earlier client has trained."""
+        self._load()
+
     def is_used_up(self) -> bool:
         """Return whether another round like the last one would exceed the maximum."""
         return self.max_epsilon is not None and self._rounds_left(self.max_epsilon, 1) == 0

@@ -63,6 +63,8 @@ def report_of(work: Work, usage: Usage, run: RunSetup) -> RecordDict:
         omitted=list(published[-1].omitted) if published else [],
         privacy=work.privacy,
         seconds=work.seconds,
+        progress=work.progress,
+        state_warning=work.state_warning,
         measured=_measured(run, usage, last.traffic, rounds_s, evaluations),
     )
     return _with_metrics(report, rounds)

@@ -26,45 +26,62 @@ from .instructions import Instructions
 from .lease.reporter import InterimReporter
 from .local_training import LocalTrainer
 from .noise import NoisyTraining
-from .one_round import run_round
+from .one_round import run_round, unsaved
 from .outcomes import Fault, LastMixing, Progress, RoundFailed, RoundOutcome, Usage, Work
 from .privacy import PrivacyBudget
 from .reports import report_of
+from .saved import Bookmark, SavedRounds, put_bookmark
 from .session import Session, open_session
 from .steps import Participant
 from .unattended_model import provide_for_final_model
 from .user.first_reply import Calls, calls_in, keep_calls
+from .user.private_layers import PrivateLayers
 from .user.records import state_key
 from .user.user_code import UserCode
 from .user.user_errors import fault_of
 
 
-def run_segment(request: SegmentRequest, code: UserCode, msg: Message, earlier: Calls) -> Message:
+def run_segment(
+    request: SegmentRequest,
+    code: UserCode,
+    msg: Message,
+    earlier: Calls,
+    bookmark: Bookmark | None = None,
+) -> Message:
     """Run the rounds of ``request`` and return the reply to the ServerApp.
 
     The reply has a report, the metrics, and a model if the request asks for one. A failure of the
     training costs that round. Any other one ends the segment; the report then has the error and the
-    rounds that were completed. ``earlier`` are the calls that the previous message has kept.
+    rounds that were completed. ``earlier`` and ``bookmark`` are what the previous message has kept.
     """
     told = Instructions.of(request, msg.content)
     layout = request.run.layout
     if not (request.first == 1 and layout.has_stand_ins):  # the first segment has counted
         earlier.clear()
-    work, collected, session = Work(), None, None
+    work, collected, session, saved = Work(), None, None, None
     try:
         with open_session(request, msg, code.ctxt) as session:
             _check_digest(told)
             if request.final_key and session.link.info.save_models:
                 _await_final(session.link, request, code.ctxt.run_id)
+            if request.checkpoint >= 0:
+                saved = SavedRounds(session, request, code.ctxt.state, bookmark)
+                private = PrivateLayers.of(request.run, RecordDict(), code.ctxt.state)
+                code = replace(code, private=private)  # they may have come back just now
             node = participant(session, code, request.max_epsilon, earlier)
-            work, collected = _work(node, told)
+            work, collected = _work(node, told, saved)
+            if saved:
+                progress = saved.progress() if request.survey else None
+                bookmark = saved.close(has_failed=work.fault is not None)
+                work = replace(work, progress=progress, state_warning=saved.warning)
             provide_for_final_model(request, session, work, code)
     except Exception as error:
         work = replace(work, fault=_fault(error, _outside_rounds(request, work), code))
     if request.first == 1 and layout.follows_shapes:
         keep_calls(code.ctxt.state, calls_in(work))
+    put_bookmark(code.ctxt.state, bookmark if request.checkpoint >= 0 else None)
     usage = session.usage(has_failed=work.fault is not None) if session else Usage()
-    content = report_of(work, usage, request.run)
+    content = report_of(work, saved.added_to(usage) if saved else usage, request.run)
     if collected is not None:
         content[request.run.arrays_key] = _moved_to_record(collected)
     return Message(content, reply_to=msg)
@@ -88,7 +105,9 @@ def participant(
     return Participant(session, code, trainer)
 
 
-def _work(node: Participant, told: Instructions) -> tuple[Work, dict[str, np.ndarray] | None]:
+def _work(
+    node: Participant, told: Instructions, saved: SavedRounds | None
+) -> tuple[Work, dict[str, np.ndarray] | None]:
     """Run all rounds and the last mixing; also return the model for the ServerApp, if any."""
     session, request = node.session, told.request
     began = time.monotonic()
@@ -98,11 +117,20 @@ def _work(node: Participant, told: Instructions) -> tuple[Work, dict[str, np.nda
     reporter = InterimReporter(request, node.code.metadata, session.exchange)
     place = ""
     failed_round = 0
+    save = saved.before_publishing if saved else unsaved
     try:
+        for outcome in saved.replayed if saved else ():
+            rounds.append(outcome)
+            progress = outcome.progress
+            reporter.add(outcome)
+        if rounds:
+            _stand_by_replayed(node, request)
         for round, slot in _turns(session, request):
             if round > progress.published:  # else this node has skipped it
                 place = f"round {round}"
-                rounds.append(run_round(node, told, slot, round, progress))
+                rounds.append(run_round(node, told, slot, round, progress, save))
+                if saved:
+                    saved.after_publishing(rounds[-1])
                 progress = rounds[-1].progress
                 reporter.add(rounds[-1])
         place = _outside_rounds(request, Work(rounds))
@@ -123,6 +151,14 @@ def _work(node: Participant, told: Instructions) -> tuple[Work, dict[str, np.nda
     privacy = node.trainer.budget.report(session.plan.num_rounds - last)
     seconds = time.monotonic() - began
     return Work(rounds, last_mixing, fault, privacy, seconds, failed_round), collected
+
+
+def _stand_by_replayed(node: Participant, request: SegmentRequest) -> None:
+    """Do what the replayed rounds would have done for the report and for other nodes."""
+    node.trainer.budget.recall()
+    ordered = request.run.ordered
+    if ordered and request.node in {*ordered.keepers, *ordered.averagers}:
+        node.session.exchange.mix(request.trains_slot, request.first - 1, trains=True)
 
 
 def _turns(session: Session, request: SegmentRequest) -> Iterator[tuple[int, int]]:

@@ -147,7 +147,7 @@ def open_session(request: WorkRequest, msg: Message, ctxt: Context) -> Iterator[
     since Flower keeps it until the reply: take the user's records out of it before.
     """
     run, plan = request.run, request.run.plan
-    context = _context_of(request)
+    context = context_of(request)
     local = own_peer(request, ctxt)
     # Nodes on one peer have no transfers to hide. They mix first, with the same result.
     is_remote = not (run.local or local.startswith("memory:"))
@@ -178,7 +178,7 @@ def open_session(request: WorkRequest, msg: Message, ctxt: Context) -> Iterator[
         yield Session(run, link, exchange, algorithm, local, probed, overlaps)
 
 
-def _context_of(request: WorkRequest) -> RunContext:
+def context_of(request: WorkRequest) -> RunContext:
     """Return this client's role in the run, as its peer needs it."""
     run, plan = request.run, request.run.plan
     segment = (
@@ -201,6 +201,7 @@ def _context_of(request: WorkRequest) -> RunContext:
         relayed=request.relayed,
         relays=request.relays,
         resumed=run.resumed,
+        adopted=run.adopted,
         run_no=run.run_no,
         checkpoint=request.checkpoint,
         num_slots=plan.num_slots,

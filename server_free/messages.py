@@ -31,6 +31,7 @@ from .membership import Membership
 from .ordered_models import ModelOrder
 from .plans import Plan, PlanContent
 from .reachability import Probed, RelayAccess, Relayed
+from .site_progress import SiteProgress
 from .support.logs import brief
 from .support.versions import mixed_versions, plugin_version
 
@@ -54,6 +55,9 @@ FIRST_REPLY_RECORD = "flwr-gossip.first-reply"
 
 BUDGET_RECORD = "flwr-gossip.budget"
 """Name of a copy of the node's privacy budget in its Flower context."""
+
+BOOKMARK_RECORD = "flwr-gossip.bookmark"
+"""Name of the note in a node's Flower context that says which saved state it has."""
 
 EVALUATION_RECORD = "flwr-gossip.evaluation"
 """Key of the user's evaluate config in a segment's message, and of the metrics in its reply."""
@@ -187,7 +191,7 @@ class RunSetup(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
     Attributes
     ----------
-    training, key, addresses, resumed, run_no, members
+    training, key, addresses, resumed, adopted, run_no, members
         As in :class:`.RunContext`.
     local : str
         Address of an embedded peer host, or "" if the client has a peer of its own
@@ -237,6 +241,7 @@ class RunSetup(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     layout: ArrayLayout = ArrayLayout()
     discarded: str = ""
     ordered: ModelOrder | None = None
+    adopted: int = 0
 
     @cached_property
     def plan(self) -> Plan:
@@ -318,6 +323,9 @@ class SegmentRequest(Request, frozen=True, kw_only=True):
     A node that ``sits_out`` does not train, and its readers do without its models. One that holds
     several slots in a round gets a request for each, which names it in ``trains_slot``.
 
+    With an ``order`` id, the client saves each round, and replays those that it has saved under the
+    same id. With ``survey``, it reports its :class:`.SiteProgress`.
+
     ``max_epsilon`` is the option of the strategy, or 0 without a maximum.
     If all nodes get the same model in the end, ``final_key`` is the public key with which the
     ServerApp signs it (Ed25519). In the last segment, ``mean_holder`` then computes that model. If
@@ -344,6 +352,8 @@ class SegmentRequest(Request, frozen=True, kw_only=True):
     final_key: bytes = b""
     mean_holder: int = -1
     save_as: str = ""
+    order: str = ""
+    survey: bool = False
 
 
 class EvaluationRequest(Request, frozen=True, kw_only=True):
@@ -684,6 +694,10 @@ class Report(Payload, frozen=False, kw_only=True):  # type: ignore[misc]
         and after this work.
     about_saving : str
         A warning about the file with the final model, or "".
+    progress : SiteProgress, optional
+        The answer to a survey.
+    state_warning : str
+        The reason why ``Context.state`` was not saved or not given back, or "".
     reached : int
         Only in an interim report, which is about the node's turns since the one before: the round
         of the latest turn. Its ``bytes_fetched`` are those of the whole segment so far.
@@ -729,6 +743,8 @@ class Report(Payload, frozen=False, kw_only=True):  # type: ignore[misc]
     findings: dict[Finding, list[str]] = {}
     failed_writes: tuple[Count, Count] = (0, 0)
     about_saving: str = ""
+    progress: SiteProgress | None = None
+    state_warning: str = ""
     reached: Count = 0
 
     def _fields(self) -> dict[str, Any]:

@@ -384,11 +384,6 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
         ),
         *_CHECKPOINTS,
         Refused((Place.CLOCK,), "starts at time 0: leave resume out, or the network."),
-        Limited(
-            Option("private"),
-            "checkpoints lack the private layers, so these start from their initial values again: "
-            "allow some rounds to train them.",
-        ),
     ),
     "rehearsal": (
         Refused(Option("resume"), f"a rehearsal trains from the initial arrays: {_ONE_OUT}"),

@@ -360,10 +360,6 @@ def test_arguments_of_simulate_take_precedence(
     ("options", "text"),
     [
         ({"tensorboard": True, "folder": ""}, "tensorboard is True and folder ''; no event files"),
-        (
-            {"private": ["b"], "resume": "old"},
-            "resume is 'old' and private ['b']; checkpoints lack",
-        ),
     ],
 )
 def test_a_pair_of_options_is_warned_of_by_the_run(

@@ -101,7 +101,7 @@ class MessageCarrier:
     ) -> list[WorkRequest]:
         spec = briefing.spec
         run = self._setup(briefing, order.first, order.model, records)
-        segment = secrets.token_hex(4)
+        segment = order.segment_in(spec.run_no) or secrets.token_hex(4)
         final_key = b""
         if order.signs_final_model:
             final_key = spec.signing_key.public_key().public_bytes_raw()
@@ -121,6 +121,7 @@ class MessageCarrier:
                 final_key=final_key,
                 mean_holder=mean_holder,
                 save_as=self.strategy if mean_holder >= 0 else "",
+                order=order.id,
                 **asdict(order.tasks[node]),
                 **further.get(node, {}),
             )
@@ -197,6 +198,7 @@ class MessageCarrier:
             members=members,
             local=peers.local,
             resumed=spec.resumed,
+            adopted=spec.adopted,
             run_no=spec.run_no,
             signature=spec.signature,
             arrays_key=arrays_key,

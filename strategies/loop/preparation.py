@@ -5,26 +5,27 @@ from __future__ import annotations
 from ...server_free.errors import CheckpointError
 from ...server_free.messages import MAX_TEXT
 from ...server_free.support.logs import brief
+from ..planning.unfinished import Survey
 from ..records.chronicle import roster_changes
 from ..run.order import Task
 from ..run.outcome import Members, Outcome
 from .training_run import TrainingRun
 
 
-def connect(run: TrainingRun) -> None:
+def connect(run: TrainingRun) -> Survey:
     """Let the nodes register a resumed run with their peers, and test their connections.
 
     The peers still hold the models of the earlier run, but serve them only to clients that have the
     key of the run that is registered. In a new run the nodes do both with their first segment,
     unless the settings say what to do about pairs that cannot connect. Raises ``PeerUnreachable``
     if there are some and the settings say ``unreachable="refuse"``, and ``CheckpointError`` if a
-    peer refuses the resumed run.
+    peer refuses the resumed run. Returns how far the nodes of a resumed run have come.
     """
     roster = run.roster
     is_resumed = run.spec.run_no > 0
     if not run.runtime.deployed or not (is_resumed or roster.connections.mode != "report"):
-        return
-    answers = run.request(dict.fromkeys(roster.live, Task()))
+        return {}
+    answers = run.request(dict.fromkeys(roster.live, Task(survey=is_resumed)))
     for node, reported in sorted(answers.reports.items()) if is_resumed else ():
         # Going on without it would move the checkpoint past models that it still has.
         if failure := reported.report.failure:
@@ -34,6 +35,8 @@ def connect(run: TrainingRun) -> None:
             )
     roster.check_alive()
     roster.connections.check(roster.live)
+    reports = {node: one.report for node, one in answers.reports.items()}
+    return {node: report.progress for node, report in reports.items() if report.progress}
 
 
 def readmit(run: TrainingRun) -> None:

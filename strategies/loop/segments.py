@@ -22,6 +22,7 @@ from ..records.provenance import Provenance
 from ..results import METRICS
 from ..run.order import Policy, SegmentOrder, UserRecords
 from ..run.outcome import Outcome, SegmentEnd
+from .adoption import Adoption
 from .contract import SegmentStrategy
 from .evaluating import (
     Evaluated,
@@ -93,11 +94,16 @@ class SegmentLoop:
             run.checkpoint.begin(
                 type(self.strategy).__name__, run.spec, state.plan, run.roster.members
             )
-        if state.plan.num_rounds:
+        self._adoption = None
+        if run.checkpoint and run.runtime.deployed and state.plan.num_rounds:
+            self._adoption = Adoption(run, run.checkpoint)
+            self._adoption.connect()
+        elif state.plan.num_rounds:
             connect(run)
         # Only now, since the peer of a node that was absent in a resumed run may have models.
-        if run.roster.live.difference(state.absent):
-            run.roster.leave_out(state.absent)
+        absent = set(state.absent).difference(self._unfinished.live if self._unfinished else ())
+        if run.roster.live - absent:
+            run.roster.leave_out(absent)
         self._provenance = Provenance(run.roster, run.runtime)
         self._last_complete = run.evaluations.last_complete(state, self.policy, state.last)
         self._prepared = -1  # the round after which the members were last decided
@@ -108,13 +114,22 @@ class SegmentLoop:
         """True if the ServerApp needs models or metrics of the last round before the next one."""
         return self.policy.pauses_after(self.run.state.last, self.run.state.plan.num_rounds)
 
+    @property
+    def _unfinished(self) -> SegmentOrder | None:
+        """The order of the earlier run whose rounds the next one is to adopt."""
+        return self._adoption.work.order if self._adoption and self._adoption.work else None
+
     def prepare(self) -> None:
         """Decide, once, which nodes take part in the next segment."""
         run = self.run
         if self._prepared < run.state.last:
             self._prepared = run.state.last
-            readmit(run)
-            run.apply(Outcome(plan=run.planner.next_plan(run.spec, run.state)))
+            if order := self._unfinished:
+                plan = run.state.plan.with_live(order.first, order.live)
+            else:
+                readmit(run)
+                plan = run.planner.next_plan(run.spec, run.state)
+            run.apply(Outcome(plan=plan))
 
     def train(self, policy: Policy, configure: Configure) -> list[Evaluated]:
         """Train the next segment, and return the evaluations that were part of it."""
@@ -122,6 +137,8 @@ class SegmentLoop:
         self.policy = policy
         self.prepare()  # nodes return, join and leave
         order = run.planner.next_order(run.spec, run.state, policy)
+        if self._unfinished and not policy.by_round:  # its length came from a measured time
+            order = self._unfinished.with_all()
         records = configure(order)  # what the user's code writes for each node
         order = order.only(records.by_node)
         metrics = SegmentMetrics(self.strategy, run, order)
@@ -142,10 +159,17 @@ class SegmentLoop:
         add_rounds: Callable[[EndedRounds], None] = ignore,
     ) -> Answers:
         """Journal an order for rounds, have it carried out, and apply what the answers tell."""
-        self.run.apply(Outcome(order=order))
-        answers, wall_s = self.run.train(order, records, self.is_stop_requested, add_rounds)
+        run, is_adopted = self.run, False
+        if self._adoption and run.checkpoint:
+            order, is_adopted = self._adoption.identified(order, records)
+        run.apply(Outcome(order=order))
+        answers, wall_s = run.train(order, records, self.is_stop_requested, add_rounds)
         self._count_failures(order, answers)
-        self._adapt(order, answers, wall_s)
+        if not is_adopted:  # replayed rounds take no time
+            run.planner.scheduler.record_duration(
+                answers.last - order.first + 1, answers.rounds_s, wall_s
+            )
+        self._adapt(answers)
         return answers
 
     def end_training(self) -> None:
@@ -207,10 +231,9 @@ class SegmentLoop:
         run.apply(Outcome(failing=retries.add_segment(state.plan, state.failing, answers)))
         run.apply(self._provenance.add_segment(run.spec, state, order.first, answers))
 
-    def _adapt(self, order: SegmentOrder, answers: Answers, wall_s: float) -> None:
-        """Adapt the length and the codec of later segments to the times of this one."""
+    def _adapt(self, answers: Answers) -> None:
+        """Adapt the codec of later segments to the times of this one."""
         run, last = self.run, answers.last
-        run.planner.scheduler.record_duration(last - order.first + 1, answers.rounds_s, wall_s)
         run.codecs.update_sizes(last, [one.report for one in answers.reports.values()])
         run.apply(run.runtime.time.end_segment(run.state.plan, answers, run.codecs))
         if not run.state.is_over:
@@ -237,6 +260,8 @@ class SegmentLoop:
         if advice := self._provenance.why_no_exchange(run.spec, state.result):
             if state.is_over:
                 run.apply(Outcome(verdict=Verdict(no_exchange=True)))
+                if run.checkpoint:
+                    run.checkpoint.abandon_order()
                 raise PeerUnreachable(f"{state.result.verdict} {advice}")
             text = "No model was exchanged so far; without one the run will fail. %s"
             warn_once(self._warned, "no exchange", text, advice)

@@ -62,7 +62,8 @@ class StartArguments:
 
     def roster(self, grid: Grid, settings: Settings, least: int = 0) -> Roster:
         """Wait for the nodes, by default for ``least`` of them or more, and return them."""
-        if self.saved:
-            return self.saved.restore_roster(grid, settings)
+        if self.checkpoint and self.saved:
+            is_unattended = self.checkpoint.is_unattended
+            return self.saved.restore_roster(grid, settings, self.timeout_s, is_unattended)
         members = assemble(grid, settings.min_available_nodes, settings.join_timeout, least)
         return Roster(grid, members, Connections(settings.unreachable))

@@ -182,12 +182,13 @@ def _specification(strategy: SegmentStrategy, arguments: StartArguments, kind: R
     )
     if checkpoint is None or saved is None:
         return spec
-    run_no = checkpoint.begin_resumed(saved)
+    run_no, order = checkpoint.begin_resumed(saved), saved.adoptable
     spec = replace(
         spec,
         initial=InitialModel.of(to_record(saved.initial), settings, saved.head.as_server),
         training=saved.head.training,
         resumed=saved.state.last,
+        adopted=order.last if order and order.last <= arguments.num_rounds else 0,
         run_no=run_no,
         whole_models=saved.head.whole_models,
     )

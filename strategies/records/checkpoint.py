@@ -6,7 +6,8 @@ A checkpoint folder holds the initial model, the newest mean model, and a journa
 The training itself continues from the nodes' own models. In a deployment their peers keep these.
 
 A resume writes nothing until its settings and nodes are accepted. It then records its number. The
-checkpoint's round and its models stay until the first new segment is saved.
+checkpoint's round and its models stay until the first new segment is saved. The rounds that the
+sites have finished since are adopted; see :mod:`..loop.adoption`.
 """
 
 from __future__ import annotations
@@ -33,17 +34,28 @@ from ...server_free.files import (
     write_whole,
 )
 from ...server_free.flower_internals import from_record
+from ...server_free.messages import MAX_TEXT
 from ...server_free.migrations.formats import CHECKPOINT
 from ...server_free.plans import Plan, turns_of, with_turns
 from ...server_free.runs.events import Event
 from ...server_free.runs.writer import RunFolder
-from ...server_free.support.logs import log
+from ...server_free.support.logs import brief, log, warn_once
 from ...server_free.support.versions import plugin_version
 from ..nodes.joining import Member
 from ..run.outcome import Members, Outcome, SegmentEnd, merged
 from ..run.spec import RunSpec
 from ..settings import Settings
-from .journal import Entry, Resumption, RunHead, SavedEvents, SavedOrder, SavedSegment, run_identity
+from .journal import (
+    Abandoned,
+    Caller,
+    Entry,
+    Resumption,
+    RunHead,
+    SavedEvents,
+    SavedOrder,
+    SavedSegment,
+    run_identity,
+)
 from .saved_run import INITIAL, SavedRun, mean_file, read_run
 
 _JOURNAL = "run.jsonl"
@@ -75,6 +87,9 @@ class Checkpoint:
         self._events: tuple[Event, ...] = ()  # those that are not written yet
         self._members = Members()  # as last written
         self._plan: Plan | None = None  # likewise
+        self._caller: Caller | None = None  # likewise
+        self._run_no = 0  # likewise
+        self._warned: set[str] = set()
         if self._journal.records:
             records = self._in_current_format(self._journal.records)
             self.saved = read_run(folder, records, (folder / _JOURNAL).stat().st_mtime)
@@ -109,7 +124,37 @@ class Checkpoint:
             if self._upgraded:
                 self._journal.replace(self._upgraded)
             self._append(Resumption(run_no))
+        self._run_no = run_no
+        if self._upgraded and saved.head.run.get("private"):
+            text = (
+                "The release that wrote this checkpoint did not save the private layers, so these "
+                "start from their initial values again: allow some rounds to train them."
+            )
+            log(WARNING, text)
         return run_no
+
+    def go_back(self) -> int:
+        """Give up the unfinished order; return the run number under which the peers drop it."""
+        with self._required():
+            self._append(Abandoned())
+            self._append(Resumption(self._run_no + 1))
+        self._run_no += 1
+        return self._run_no
+
+    def abandon_order(self) -> None:
+        """Let a resumed run train the current segment again, since it has ended in an error."""
+        with suppress(OSError):  # that error is the one to report
+            self._append(Abandoned())
+
+    def note_caller(self, spec: RunSpec, members: Sequence[Member]) -> None:
+        """Write how this run calls the peers, if that has changed."""
+        key, certificate = (one.decode() for one in spec.identity)
+        peers = tuple(member.join_reply for member in members)
+        caller = Caller(spec.training, spec.run_no, key, certificate, peers)
+        if caller != self._caller:
+            with suppress(OSError):  # the segment's outcome meets the same error, and reports it
+                self._append(caller)
+                self._caller = caller
 
     def add(self, outcome: Outcome) -> None:
         """Keep an outcome, and write all of a segment in one line when it ends.
@@ -119,6 +164,10 @@ class Checkpoint:
         than that under which its peer counts its privacy budget.
         """
         self._unsaved.append(outcome)
+        for node, report in outcome.reports:
+            if report.state_warning:
+                text = brief(report.state_warning, MAX_TEXT)
+                warn_once(self._warned, str(node), "node %d: %s", node, text)
         self._events += outcome.events
         if self._events and (self.saved or self._plan):  # the head must be the first line
             with suppress(OSError):  # the next outcome tries again

@@ -2,7 +2,7 @@
 
 The first line describes the run. Each segment adds its order before the nodes get it, and its
 outcome afterwards. Events and changes of the members have lines too, and so has each run that
-resumes the training.
+resumes the training. In a deployment, each run also notes how it calls the peers.
 """
 
 from __future__ import annotations
@@ -202,7 +202,25 @@ class SavedEvents(msgspec.Struct, tag="events"):
     events: tuple[Event, ...]
 
 
-Entry = SavedOrder | SavedSegment | SavedEvents | Resumption | Members
+class Caller(msgspec.Struct, frozen=True, tag="caller"):
+    """All that a later run needs to end the order of this one at the peers of a deployment.
+
+    The key only signs such orders. It gives no access to a model.
+    """
+
+    training: str
+    run_no: int
+    key: str
+    certificate: str
+    peers: tuple[JoinReply, ...]
+    """By node number."""
+
+
+class Abandoned(msgspec.Struct, tag="abandoned"):
+    """Says that no run adopts the rounds that the sites have trained since the last segment."""
+
+
+Entry = SavedOrder | SavedSegment | SavedEvents | Resumption | Members | Caller | Abandoned
 """A line after the first one."""
 
 

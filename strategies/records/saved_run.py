@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from logging import INFO
@@ -11,6 +12,7 @@ import msgspec
 from flwr.app import ArrayRecord
 from flwr.serverapp import Grid
 
+from ...server_free import outages
 from ...server_free.arrays.model_files import read_model
 from ...server_free.arrays.models import Model, check_signature, signature
 from ...server_free.arrays.serialization import decode
@@ -27,7 +29,19 @@ from ..run.order import SegmentOrder
 from ..run.outcome import Members, Outcome, merged
 from ..run.state import RunState
 from ..settings import Settings
-from .journal import Entry, Resumption, RunHead, SavedEvents, SavedOrder, SavedSegment, run_identity
+from .earlier_order import ending_order
+from .journal import (
+    Abandoned,
+    Caller,
+    Entry,
+    Resumption,
+    RunHead,
+    SavedEvents,
+    SavedOrder,
+    SavedSegment,
+    run_identity,
+)
+from .weights import lacks_most, missing_text, weights_of
 
 INITIAL = "initial.model"
 
@@ -54,8 +68,17 @@ class SavedRun:
     """The number of the latest run of this training, counted from 0."""
     unfinished: SegmentOrder | None
     """The last order, if it has no outcome."""
+    adoptable: SegmentOrder | None
+    """The same, if it is the only such order and the sites have saved its rounds."""
+    caller: Caller | None
+    """That of the latest run of a deployment."""
     written: float
     """The time of the journal's last entry, in seconds since 1970."""
+
+    @property
+    def examples(self) -> dict[int, float]:
+        """Node -> the weight of its latest training; empty unless the run weights by examples."""
+        return {node: size for part in self.outcome.contributions for _, node, size in part.sizes}
 
     def check(self, strategy: str, settings: Settings, plan: Plan, initial: ArrayRecord) -> None:
         """Raise ``CheckpointError`` for the first field in which the new run differs."""
@@ -74,21 +97,35 @@ class SavedRun:
                 f"{_WHAT_TO_DO}"
             ) from None
 
-    def restore_roster(self, grid: Grid, settings: Settings) -> Roster:
+    def restore_roster(
+        self, grid: Grid, settings: Settings, timeout_s: float, is_unattended: bool
+    ) -> Roster:
         """Wait for the nodes that were live when the checkpoint was written, and return the roster.
 
         Nodes that do not come are marked absent. Raises ``RosterError`` if there is no node, and
-        ``CheckpointError`` if the ``num-partitions`` of a node has changed.
+        ``CheckpointError`` if those that are there lack most of the weight, or if the
+        ``num-partitions`` of a node has changed.
         """
         state = self.state
         log(INFO, "Resuming after round %d of the run in %s", state.last, self.folder)
-        if order := self.unfinished:
+        if self.unfinished and not self.adoptable:
             text = "It ended during the segment up to round %d, which is trained again."
-            log(INFO, text, order.last)
+            log(INFO, text, self.unfinished.last)
         before, removed = self.head.roster + state.members.newcomers, set(state.members.removed)
         live = state.plan.live_in(state.last + 1)
         awaited = set(range(len(before)) if live is None else live) - removed
-        found = reassemble(grid, before, awaited, settings.join_timeout)
+        needed = awaited.difference(state.absent)
+        if self.adoptable:  # with the nodes that have returned or joined for it
+            needed = set(self.adoptable.live) - removed
+        weights = weights_of(needed, self.examples)
+        patient_until = time.monotonic() + (outages.OUTAGE_S if is_unattended else 0.0)
+        with ending_order(self.caller, self.unfinished, settings, timeout_s) as is_at_work:
+
+            def waits_on(found: set[int]) -> bool:
+                is_hopeless = lacks_most(weights, needed - found)
+                return is_at_work() or (is_hopeless and time.monotonic() < patient_until)
+
+            found = reassemble(grid, before, awaited | needed, settings.join_timeout, waits_on)
         for node, member in found.items():
             now, then = member.join_reply.num_partitions, before[node].num_partitions
             if now != then:
@@ -107,6 +144,14 @@ class SavedRun:
             found.get(node) or Member(-1 - node, msgspec.structs.replace(reply, **runtime))
             for node, reply in enumerate(before)
         ]
+        if lacks_most(weights, needed - found.keys()):
+            raise CheckpointError(
+                f"the run in {self.folder} is not resumed, since most of it is missing: "
+                f"{missing_text(weights, needed - found.keys(), members)}, did not answer within "
+                f"join_timeout={settings.join_timeout:g} s. The checkpoint is unchanged. Start "
+                "their SuperNodes, registered again if the SuperLink has no database, and resume "
+                "again. To train without them, start a new run."
+            )
         failures = {node: list(reasons) for node, reasons in state.result.failures.items()}
         roster = Roster(grid, members, Connections(settings.unreachable), failures)
         roster.remove(removed)
@@ -128,19 +173,27 @@ def read_run(folder: Path, records: Sequence[Record], written: float) -> SavedRu
     first, *others = records
     head = msgspec.convert(first, RunHead, str_keys=True)
     plan_json, run_no = head.plan, 0
-    unfinished = None
+    orders: list[SavedOrder] = []  # since the last segment
+    is_spoilt = False  # a run has given these up
+    caller = None
     outcomes = []
     turns: list[tuple[int, tuple[int, ...]]] = []
     for entry in msgspec.convert(others, list[Entry], str_keys=True):
         if isinstance(entry, Resumption):
             run_no = entry.run_no
+            is_spoilt = is_spoilt or not _is_one_order(orders)
         elif isinstance(entry, SavedOrder):
-            unfinished = entry
+            orders = [entry] if is_spoilt else [*orders, entry]
+            is_spoilt = False
+        elif isinstance(entry, Abandoned):
+            is_spoilt = True
+        elif isinstance(entry, Caller):
+            caller = entry
         elif isinstance(entry, SavedSegment):
             outcomes.append(entry.outcome())
             plan_json = entry.plan or plan_json
             turns += entry.turns
-            unfinished = None
+            orders = []
         elif isinstance(entry, SavedEvents):
             outcomes.append(Outcome(events=entry.events))
         else:
@@ -156,8 +209,18 @@ def read_run(folder: Path, records: Sequence[Record], written: float) -> SavedRu
         outcome = replace(outcome, served=replace(served, arrays=arrays))
     state = RunState(plan, GossipResult(arrays=to_record(initial)))
     state.apply(outcome)
-    order = unfinished.order() if unfinished else None
-    return SavedRun(folder, head, initial, outcome, state, run_no, order, written)
+    order = orders[-1].order() if orders else None
+    is_next = order is not None and order.first == state.last + 1
+    adoptable = order if is_next and _is_one_order(orders) and not is_spoilt else None
+    return SavedRun(
+        folder, head, initial, outcome, state, run_no, order, adoptable, caller, written
+    )
+
+
+def _is_one_order(orders: Sequence[SavedOrder]) -> bool:
+    """Return whether these are the same order with an id, which several runs may have given."""
+    ids = {one.rounds.id for one in orders}
+    return len(ids) == 1 and "" not in ids
 
 
 def _read_model(path: Path) -> Model:

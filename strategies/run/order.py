@@ -58,6 +58,7 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     average: list[int] = []
     sits_out: bool = False
     trains_slot: int = -1
+    survey: bool = False
 
 
 class SegmentOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, tag="segment"):
@@ -83,16 +84,30 @@ class SegmentOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     """The expected wall time until all replies are there; 0 if it is unknown."""
     model: ModelOrder | None = None
     """The model of the training or of the tasks, if the plan does not decide on it."""
+    id: str = ""
+    """If set, the nodes save their rounds under it. A run that adopts them gives it again."""
+    contents: str = ""
+    """With an id, the digest of all that decides what the nodes train."""
+    live: tuple[int, ...] = ()
+    """With an id, the live nodes of the plan in its rounds."""
 
     @staticmethod
     def after(round: int, tasks: dict[int, Task], probed: Collection[int] = ()) -> SegmentOrder:
         """Return an order for tasks after ``round``, without further rounds."""
         return SegmentOrder(first=round + 1, last=round, tasks=tasks, probed=frozenset(probed))
 
+    def segment_in(self, run_no: int) -> str:
+        """Return the name under which the peers know this order in a run; "" without an id."""
+        return f"{self.id}.{run_no}" if self.id else ""
+
     @property
     def has_rounds(self) -> bool:
         """True if the nodes train."""
         return self.first <= self.last
+
+    def with_all(self) -> SegmentOrder:
+        """Return the order in which no node sits out."""
+        return replace(self, tasks={n: replace(t, sits_out=False) for n, t in self.tasks.items()})
 
     def only(self, nodes: Collection[int] | None) -> SegmentOrder:
         """Return the order in which only ``nodes`` train, unless that is None.

@@ -24,6 +24,11 @@ def new_training_id() -> str:
     return secrets.token_hex(16)
 
 
+def new_key() -> bytes:
+    """Return the key of a run."""
+    return secrets.token_bytes(32)
+
+
 class Reshaped(msgspec.Struct, frozen=True):
     """The training that took the place of the first one; see :mod:`..nodes.first_shapes`."""
 
@@ -64,7 +69,7 @@ class RunSpec:
     orders_models: bool = False
     """True if a project's strategy decides who trains which model, and which mean is computed."""
 
-    key: bytes = field(default_factory=lambda: secrets.token_bytes(32), repr=False)
+    key: bytes = field(default_factory=new_key, repr=False)
     """The key from which clients make the tokens for models. It is new for every run."""
     signing_key: Ed25519PrivateKey = field(default_factory=Ed25519PrivateKey.generate)
     """Signs the final model."""

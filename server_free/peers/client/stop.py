@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
-from logging import WARNING
+from logging import INFO, WARNING
 from typing import Any
 
 import grpc
@@ -18,6 +18,7 @@ from ..auth import stop_text
 from ..orders.ways import PeerAddress, Ways, reason_of
 from ..own_keys import sign
 from ..peer_pb2_grpc import PeerStub
+from ..tunnel.connection import cancel
 from ..tunnel.tickets import Ticket
 from ..types import MAX_HOLD_S
 
@@ -32,6 +33,7 @@ class _Caller:
     peer: PeerAddress
     node: int
     reason: str = "no answer"
+    is_at_work: bool = False
     _channel: Any = None
 
     async def deliver(self, order: pb.StopRequest) -> int:
@@ -41,7 +43,9 @@ class _Caller:
                 self._channel = await self.ways.connect(self.peer, self.node, self._note)
             self._note("no answer")
             try:
-                return int((await PeerStub(self._channel).Stop(order)).begun)
+                reply = await PeerStub(self._channel).Stop(order)
+                self.is_at_work = reply.at_work
+                return int(reply.begun)
             except grpc.aio.AioRpcError as error:
                 self._note(reason_of(error))
             await self.close()  # another way may be better now
@@ -82,11 +86,13 @@ class SegmentStop:
             callers = {node: _Caller(ways, peer, node) for node, peer in peers.items()}
             for caller in callers.values():
                 stack.push_async_callback(caller.close)
-            return await self._agree(callers)
+            return await self.agree(callers)
 
-    async def _agree(self, callers: Mapping[int, _Caller]) -> int:
+    async def agree(self, callers: Mapping[int, _Caller]) -> int:
+        """Do :meth:`run` with these callers."""
+
         async def tell_all(within_s: float, hold_s: float = 0.0, last: int = 0) -> list[int | str]:
-            calls = (self._tell(node, callers[node], within_s, hold_s, last) for node in callers)
+            calls = (self.tell(node, callers[node], within_s, hold_s, last) for node in callers)
             return await asyncio.gather(*calls)
 
         # An empty order first, so that nobody is held while connections are made.
@@ -97,13 +103,13 @@ class SegmentStop:
             await tell_all(self.hold_s / 3, last=self.last)  # ends the hold
             raise
         # A client must know the last round before it begins it: its models are kept and sent whole.
-        last = min(self.last, max(self.first, max(begun) + 1))
+        last = min(self.last, max(self.first, max(begun, default=0) + 1))
         for answer in await tell_all(self.hold_s, last=last):
             if isinstance(answer, str):  # there is no way back: others may have ended already
                 log(WARNING, "%s. The node fails if it trains beyond round %d.", answer, last)
         return last
 
-    async def _tell(
+    async def tell(
         self, node: int, caller: _Caller, within_s: float, hold_s: float, last: int
     ) -> int | str:
         """Return the newest round that ``node`` has begun, or why its peer took no order."""
@@ -118,6 +124,62 @@ class SegmentStop:
                 f"the peer of node {node} did not take the order in {within_s:g} s "
                 f"({caller.reason})"
             )
+
+
+@dataclass(slots=True)
+class Recall:
+    """Ends the segment of a run that has died, and follows which of its clients still work.
+
+    ``ordered`` are the nodes that have got it. A peer that is silent for ``silence_s`` is left out:
+    the others must not train on for long because one site is down.
+    """
+
+    stop: SegmentStop
+    ordered: frozenset[int]
+    silence_s: float
+    at_work: frozenset[int] = field(init=False)
+    """With those that have yet to answer for the first time. Any thread may read this."""
+    _ended: asyncio.Event = field(default_factory=asyncio.Event)
+
+    def __post_init__(self) -> None:
+        self.at_work = self.ordered
+
+    async def run(self, peers: Mapping[int, PeerAddress], tickets: Sequence[Ticket]) -> None:
+        """Work until :meth:`end`; the arguments are those of :meth:`SegmentStop.run`."""
+        async with AsyncExitStack() as stack:
+            ways = Ways(self.stop.identity, tickets)
+            stack.push_async_callback(ways.close)
+            callers = {node: _Caller(ways, peer, node) for node, peer in peers.items()}
+            for caller in callers.values():
+                stack.push_async_callback(caller.close)
+            work = asyncio.create_task(self._work(callers))
+            await self._ended.wait()
+            await cancel([work])
+
+    def end(self) -> None:
+        """Let :meth:`run` return; call this in its event loop."""
+        self._ended.set()
+
+    async def _work(self, callers: Mapping[int, _Caller]) -> None:
+        is_stopped = self.stop.last <= self.stop.first + 1
+        while True:
+            answers = await asyncio.gather(*(self._ask(*one) for one in callers.items()))
+            heard = {node for node, answer in zip(callers, answers, strict=True) if answer}
+            if not is_stopped and self.at_work:
+                with suppress(PeerUnreachable):  # the next pass leaves that peer out
+                    last = await self.stop.agree({n: callers[n] for n in heard & self.ordered})
+                    is_stopped = True
+                    text = "The sites still train for the earlier run, and end after round %d."
+                    log(INFO, text, last)
+            await asyncio.sleep(_RETRY_S)
+
+    async def _ask(self, node: int, caller: _Caller) -> bool:
+        """Note whether a node is at work, and return whether its peer has answered."""
+        answer = await self.stop.tell(node, caller, self.silence_s, 0.0, 0)
+        has_answered = not isinstance(answer, str)
+        others = self.at_work - {node}
+        self.at_work = others | {node} if has_answered and caller.is_at_work else others
+        return has_answered
 
 
 def _check(answers: Sequence[int | str]) -> list[int]:

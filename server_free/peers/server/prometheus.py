@@ -17,7 +17,7 @@ from ...errors import PeerError
 from ...support.logs import RateLimitedLog, brief
 from .. import peer_pb2 as pb
 from ..addresses import HostPort, check_can_listen, parse_host_port
-from ..types import NotComing, Ready
+from ..types import Kind, NotComing, Ready
 from .limits import Refusal
 from .mailbox import Mailbox
 
@@ -92,7 +92,8 @@ class Monitor:
         finally:
             if self.metrics:
                 self.metrics.fetched(event)
-            if event.reason:
+            is_first_look = event.outcome == "dropped" and request.id.kind == Kind.STATE
+            if event.reason and not is_first_look:
                 self._log.warning(
                     f"gossip peer: {event.outcome} training={brief(request.training)} "
                     f"key={request.run.hex()[:16]} segment={brief(request.segment)} "

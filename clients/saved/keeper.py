@@ -1,0 +1,212 @@
+"""Saves a node's ``Context.state`` and gives it back.
+
+A state is saved before the model of its round is published, and counts only if that model is in the
+peer. So both belong to the same round, whenever the process dies. A resumed run either adopts the
+later rounds or goes back to its checkpoint, so the states for both are kept.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import replace as with_fields
+from logging import WARNING
+
+import msgspec
+from flwr.app import RecordDict
+from msgspec.structs import replace
+
+from ...server_free.errors import MailboxFull, one_line
+from ...server_free.peers.client.connect import PeerClient
+from ...server_free.peers.types import ModelId
+from ...server_free.support.logs import log
+from .bookmark import Bookmark, this_process
+from .shelf import INDEX, NOWHERE, STATES, Entry, Index, RoundLog, Shelf
+from .snapshot import EMPTY, Snapshot, read_state, replace_state
+
+_NO_ENTRY = Entry(number=0, round=0, is_trained=False, digest=EMPTY, place=NOWHERE)
+
+_BEGINS_ANEW = "so Context.state and the private layers do not go on from where they were"
+
+
+class StateKeeper:
+    """The saved states of one node during one message; ``state`` is that of Flower's context.
+
+    Attributes
+    ----------
+    index : Index
+        As the peer has it, without the entries that no longer count.
+    has_index : bool
+        False if the peer had nothing of this node.
+    warning : str
+        The first reason why a state was not saved or not given back.
+    """
+
+    def __init__(self, link: PeerClient, state: RecordDict, bookmark: Bookmark | None) -> None:
+        self.shelf = Shelf(link)
+        self.warning = ""
+        self._link = link
+        self._state = state
+        is_own = bookmark is not None and bookmark.context.training == link.context.training
+        self._bookmark = bookmark if is_own else None
+        stored = self._read_index()
+        self.has_index = stored is not None
+        self.index = stored or Index()
+        valid = self._valid_entries()
+        if valid != self.index.entries:
+            self._write_index(valid, self.index.log)
+        self._current = self.newest()  # the entry from which the state descends
+
+    def newest(self, last: int | None = None, *, is_trained: bool = False) -> Entry:
+        """Return the latest state, or that up to round ``last``, or that after a training."""
+        entries = [one for one in self.index.entries if last is None or one.round <= last]
+        return _newest(one for one in entries if one.is_trained or not is_trained)
+
+    def go_on_from(self, entry: Entry, round: int) -> None:
+        """Give the state of ``entry`` back after ``round``, unless the context has it already."""
+        bookmark = self._bookmark
+        self._current = entry
+        if self._is_ahead():
+            self.save(round)
+        elif bookmark is None or bookmark.entry != entry.number:
+            self._restore(entry)
+
+    def save(self, round: int, *, is_trained: bool = False) -> None:
+        """Save the state after ``round``, if it has changed."""
+        snapshot = self._snapshot()
+        if snapshot and snapshot.digest != self._current.digest:
+            self._add(snapshot, round, is_trained, (), self.index.log)
+
+    def save_round(self, round: int, awaited: Sequence[ModelId], rounds: RoundLog) -> None:
+        """Save the state after a training, whose model is about to be published as ``awaited``."""
+        self._add(self._snapshot(), round, True, tuple(awaited), rounds)
+
+    def confirm(self, rounds: RoundLog, *, writes: bool) -> None:
+        """Take note that the model is published. Unless this ``writes``, the next entry does."""
+        entries = tuple(replace(one, awaited=()) for one in self.index.entries)
+        self.index = replace(self.index, entries=entries, log=rounds)
+        if writes:
+            self._write_index(_needed(entries, self._link.context.checkpoint), rounds)
+
+    def bookmark(self, peer: str, round: int) -> Bookmark:
+        """Return the bookmark after an order up to ``round``, for the own ``peer``."""
+        context = with_fields(self._link.context, segment="", first=0, last=0, readers=frozenset())
+        current = self._current
+        return Bookmark(current.number, current.digest, round, context, peer, this_process())
+
+    def warn(self, text: str) -> None:
+        """Log the first problem, and keep it for the ServerApp."""
+        if not self.warning:
+            self.warning = text
+            log(WARNING, "gossip: %s", text)
+
+    def _read_index(self) -> Index | None:
+        data = self.shelf.read(INDEX)
+        try:
+            return None if data is None else msgspec.msgpack.decode(data, type=Index)
+        except (msgspec.MsgspecError, ValueError) as error:
+            self.warn(f"the index of its saved states is damaged ({error}), {_BEGINS_ANEW}.")
+            return None
+
+    def _valid_entries(self) -> tuple[Entry, ...]:
+        """Return the entries without those of rounds that were not finished, or are repeated."""
+        context, entries = self._link.context, self.index.entries
+        if any(one.awaited for one in entries):
+            held = self.shelf.inventory()
+            entries = tuple(replace(e, awaited=()) for e in entries if held.issuperset(e.awaited))
+        if self.index.run_no == context.run_no:
+            return entries
+        # A resumed run repeats all orders after its checkpoint but the adopted training.
+        return tuple(
+            one
+            for one in entries
+            if one.round <= context.resumed or (one.is_trained and one.round <= context.adopted)
+        )
+
+    def _is_ahead(self) -> bool:
+        """Return whether the context is newer than all in the peer, which may have restarted."""
+        bookmark = self._bookmark
+        if bookmark is None or not bookmark.is_of(self._link.context):
+            return not self.has_index
+        return bookmark.entry > self.index.num_entries
+
+    def _restore(self, entry: Entry) -> None:
+        saved = RecordDict()
+        try:
+            if entry.digest != EMPTY:
+                data = self.shelf.read(entry.place, entry.digest) if entry.place else None
+                if data is None:
+                    raise ValueError("its peer had no room for it")
+                saved = read_state(data)
+        except (msgspec.MsgspecError, ValueError, TypeError) as error:
+            self.warn(f"its state after round {entry.round} is lost ({error}), {_BEGINS_ANEW}.")
+            return
+        replace_state(self._state, saved)
+
+    def _snapshot(self) -> Snapshot | None:
+        try:
+            return Snapshot.of(self._state)
+        except (TypeError, OverflowError, UnicodeError, msgspec.MsgspecError) as error:
+            self.warn(f"its Context.state is not saved, so a resumed run would lack it: {error}.")
+            return None
+
+    def _add(
+        self,
+        snapshot: Snapshot | None,
+        round: int,
+        is_trained: bool,
+        awaited: tuple[ModelId, ...],
+        rounds: RoundLog,
+    ) -> None:
+        checkpoint = self._link.context.checkpoint
+        before = _needed(self.index.entries, checkpoint)
+        place = self._stored(snapshot, before) if snapshot else NOWHERE
+        if is_trained:  # a node that has missed a stop has trained rounds that do not count
+            before = tuple(one for one in before if one.round <= round)
+        # The numbers go on even if the peer has lost the index.
+        number = max(self.index.num_entries, self._bookmark.entry if self._bookmark else 0) + 1
+        digest = snapshot.digest if snapshot else "unknown"
+        self._current = Entry(number, round, is_trained, digest, place, awaited)
+        self.index = replace(self.index, num_entries=number)
+        self._write_index(_needed([*before, self._current], checkpoint), rounds)
+
+    def _stored(self, snapshot: Snapshot, needed: Sequence[Entry]) -> int:
+        """Return the place of a state; it is written unless one of the ``needed`` is the same."""
+        if snapshot.digest == EMPTY:
+            return NOWHERE
+        for one in needed:
+            if one.digest == snapshot.digest and one.place != NOWHERE:
+                return one.place
+        place = min(set(STATES) - {one.place for one in needed})
+        try:
+            self.shelf.write(place, snapshot.pieces, snapshot.digest)
+        except MailboxFull as error:
+            self._warn_of_room(error)
+            return NOWHERE
+        return place
+
+    def _write_index(self, entries: tuple[Entry, ...], rounds: RoundLog) -> None:
+        self.index = Index(self._link.context.run_no, self.index.num_entries, entries, rounds)
+        try:
+            self.shelf.write(INDEX, [msgspec.msgpack.encode(self.index)])
+        except MailboxFull as error:
+            self._warn_of_room(error)
+
+    def _warn_of_room(self, error: MailboxFull) -> None:
+        self.warn(
+            f"its Context.state is not saved, so a resumed run would lack it: {one_line(error)}"
+        )
+
+
+def _newest(entries: Iterable[Entry]) -> Entry:
+    return max(entries, key=lambda one: (one.round, one.number), default=_NO_ENTRY)
+
+
+def _needed(entries: Sequence[Entry], checkpoint: int) -> tuple[Entry, ...]:
+    """Return the entries that a client may still have to go on from."""
+    certain = [one for one in entries if not one.awaited]
+    needed = {
+        _newest(one for one in certain if one.round <= checkpoint),
+        _newest(one for one in certain if one.is_trained),
+        _newest(certain),
+    }
+    return tuple(one for one in entries if one.awaited or one in needed)

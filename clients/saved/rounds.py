@@ -1,0 +1,230 @@
+"""Saves each round of a segment, and replays them if a resumed run gives the same order again."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace as with_fields
+
+import msgspec
+from flwr.app import RecordDict
+from msgspec.structs import replace
+
+from ...server_free.arrays.models import signature_bytes
+from ...server_free.compression import Codec
+from ...server_free.errors import GossipError, MailboxFull
+from ...server_free.messages import PROTOCOL, MissingModel, SegmentRequest
+from ...server_free.peers.types import Kind, ModelId, Traffic
+from ...server_free.site_progress import SiteProgress
+from ...server_free.support.versions import plugin_version
+from ..exchange.model_parts import ModelParts
+from ..outcomes import RoundOutcome, Usage
+from ..session import Session
+from .bookmark import Bookmark
+from .keeper import StateKeeper
+from .shelf import FIRST_PAGE, RoundLog
+from .snapshot import as_builtin
+
+PAGE_BYTES = 32 << 10
+"""The index is written in each round, so its rounds move to a page once they are this large."""
+
+_Encoded = tuple[tuple[int, bytes], ...]
+
+
+class _SavedRound(msgspec.Struct, frozen=True):
+    outcome: RoundOutcome
+    missing: list[MissingModel]
+    """Those that were found since the round before."""
+    traffic: Traffic
+    """Of the whole order so far."""
+    is_last: bool
+
+
+class SavedRounds:
+    """Keeps the work on one request. Making it gives the node the state to go on from.
+
+    A simulation ends together with its ServerApp, so only the state after the order is saved there.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        request: SegmentRequest,
+        state: RecordDict,
+        bookmark: Bookmark | None,
+    ) -> None:
+        self._session = session
+        self._request = request
+        self._keeper = keeper = StateKeeper(session.link, state, bookmark)
+        self._trains = request.first <= request.last
+        self._log = RoundLog(request.order, request.first, _release())
+        self._earlier: list[_SavedRound] = []
+        self._num_missing = 0  # those of this client that earlier rounds have
+        self._unpublished: RoundOutcome | None = None
+        self._has_saved = False
+        stored = keeper.index.log
+        if request.order and request.order == stored.order:
+            self._earlier = self._read(stored) or []
+        if self._earlier:
+            last = self._earlier[-1].outcome.round
+            self._log = replace(stored, tail=tuple(one for one in stored.tail if one[0] <= last))
+        keeper.go_on_from(keeper.newest(None if self._trains else request.last), request.first - 1)
+
+    @property
+    def replayed(self) -> list[RoundOutcome]:
+        """The rounds of this order that the node has finished for an earlier run."""
+        return [one.outcome for one in self._earlier]
+
+    @property
+    def warning(self) -> str:
+        """The reason why a state was not saved or not given back, if there is one."""
+        return self._keeper.warning
+
+    def before_publishing(self, outcome: RoundOutcome, slot: int) -> None:
+        """Save a round, which counts as finished as soon as its model is published."""
+        if self._request.order:
+            self._turn_page()
+            self._unpublished = outcome
+            self._keeper.save_round(
+                outcome.round, self._ids(slot, outcome.round), self._with(outcome)
+            )
+
+    def after_publishing(self, outcome: RoundOutcome) -> None:
+        """Complete the saved round, for instance by an evaluation that was postponed."""
+        before, self._unpublished = self._unpublished, None
+        if before is None:
+            return
+        self._log = self._with(outcome)
+        self._num_missing = len(self._session.exchange.missing)
+        self._has_saved = True
+        has_evaluated = outcome.evaluation is not before.evaluation
+        self._keeper.confirm(self._log, writes=False)
+        if has_evaluated:
+            self._keeper.save_round(outcome.round, (), self._log)
+
+    def close(self, has_failed: bool) -> Bookmark | None:
+        """Save what is left, and return the bookmark; a failed session has no link any more."""
+        keeper, request = self._keeper, self._request
+        last = self._session.link.context.last or request.last
+        if not has_failed:
+            with suppress(GossipError):  # the work is done, and the next order meets this error
+                if self._has_saved:
+                    keeper.confirm(self._log, writes=True)
+                elif self._trains and not request.order:
+                    keeper.save(last, is_trained=True)
+        if self._unpublished is not None:
+            return None  # the next order goes back to the state of the last published model
+        bookmark = keeper.bookmark(self._session.peer, last)
+        if request.run.local and not (bookmark.entry or keeper.has_index):
+            return None  # a simulated node without a state then needs no context
+        return replace(bookmark, peer="") if bookmark.context.final else bookmark
+
+    def added_to(self, usage: Usage) -> Usage:
+        """Return the usage of this message, with that of the replayed rounds."""
+        if not self._earlier:
+            return usage
+        missing = [one for saved in self._earlier for one in saved.missing]
+        traffic = self._with_earlier(usage.traffic)
+        return with_fields(usage, traffic=traffic, missing=[*missing, *usage.missing])
+
+    def progress(self) -> SiteProgress:
+        """Return how far the node has come, and which models its peer still has."""
+        keeper = self._keeper
+        stored, held = keeper.index.log, keeper.shelf.inventory()
+        rounds = self._read(stored)
+        latest = rounds[-1] if rounds else None
+        # The public copies of such a codec are only in the memory of the clients.
+        feeds_back = Codec(self._request.run.options.codec).feeds_back
+        return SiteProgress(
+            has_saved=keeper.has_index,
+            order=stored.order,
+            first=stored.first,
+            last=keeper.newest(is_trained=True).round,
+            can_replay=rounds is not None,
+            needs_all=feeds_back,
+            is_at_end=latest is not None and latest.is_last,
+            has_failed=latest is not None and latest.outcome.training.fault is not None,
+            trained=sorted({id.round for id in held if id.kind in (Kind.HALF_STEP, Kind.PART)}),
+            ordered=sorted((id.round, id.slot) for id in held if id.kind == Kind.ORDERED),
+        )
+
+    def _read(self, stored: RoundLog) -> list[_SavedRound] | None:
+        """Return the rounds of a log up to the node's state; None if they are not all there."""
+        last = self._keeper.newest(is_trained=True).round
+        if last < stored.first or not stored.order:
+            return []
+        if stored.release != _release():
+            return None
+        encoded: list[tuple[int, bytes]] = []
+        try:
+            for page in range(stored.num_pages):
+                data = self._keeper.shelf.read(FIRST_PAGE + page, stored.order)
+                if data is None:
+                    return None
+                encoded += msgspec.msgpack.decode(data, type=_Encoded)
+            encoded += [one for one in stored.tail if one[0] <= last]
+            rounds = [msgspec.msgpack.decode(data, type=_SavedRound) for _, data in encoded]
+        except (msgspec.MsgspecError, ValueError):
+            return None
+        return rounds if rounds and rounds[-1].outcome.round == last else None
+
+    def _with(self, outcome: RoundOutcome) -> RoundLog:
+        """Return the log with a further round."""
+        exchange, training, evaluation = (
+            self._session.exchange,
+            outcome.training,
+            outcome.evaluation,
+        )
+        if training.shapes or training.awaits_shapes:  # the segment begins again
+            return replace(self._log, release="")
+        plain = with_fields(
+            outcome,
+            training=with_fields(training, reply=None),
+            evaluation=evaluation and with_fields(evaluation, error=None),
+        )
+        saved = _SavedRound(
+            outcome=plain,
+            missing=exchange.missing[self._num_missing :],
+            traffic=self._with_earlier(exchange.traffic),
+            is_last=outcome.round == self._session.link.context.last,
+        )
+        try:
+            data = msgspec.msgpack.encode(saved, enc_hook=as_builtin)
+        except (TypeError, OverflowError, UnicodeError):  # rare, in users' metrics and errors
+            return replace(self._log, release="")
+        return replace(self._log, tail=(*self._log.tail, (outcome.round, data)))
+
+    def _turn_page(self) -> None:
+        log = self._log
+        if sum(len(data) for _, data in log.tail) < PAGE_BYTES:
+            return
+        try:
+            page = [msgspec.msgpack.encode(log.tail)]
+            self._keeper.shelf.write(FIRST_PAGE + log.num_pages, page, log.order)
+            self._log = replace(log, num_pages=log.num_pages + 1, tail=())
+        except MailboxFull:
+            self._log = replace(log, release="", tail=())
+
+    def _ids(self, slot: int, round: int) -> list[ModelId]:
+        """Return the messages in which the node publishes its model of a round."""
+        run = self._request.run
+        own = ModelId(round, slot, self._request.node)
+        model_bytes = signature_bytes(run.signature) if run.options.in_parts else 0
+        ids = ModelParts(run.plan, run.signature, model_bytes).ids(own)
+        return [*ids, with_fields(own, kind=Kind.PRIVATE)] if run.plan.algorithm.own else ids
+
+    def _with_earlier(self, traffic: Traffic) -> Traffic:
+        if not self._earlier:
+            return traffic
+        earlier = self._earlier[-1].traffic
+        holders = traffic.relayed.keys() | earlier.relayed.keys()
+        return with_fields(
+            traffic,
+            bytes_fetched=traffic.bytes_fetched + earlier.bytes_fetched,
+            bytes_published=traffic.bytes_published + earlier.bytes_published,
+            bytes_relayed=traffic.bytes_relayed + earlier.bytes_relayed,
+            relayed={n: traffic.relayed.get(n, 0) + earlier.relayed.get(n, 0) for n in holders},
+        )
+
+
+def _release() -> str:
+    return f"{plugin_version()}/{PROTOCOL}"

@@ -1,0 +1,30 @@
+"""A node's answer when a resumed run asks how far it has come."""
+
+from __future__ import annotations
+
+import msgspec
+
+
+class SiteProgress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The work that a node has saved for earlier runs, and the models that its peer still has."""
+
+    has_saved: bool = False
+    """False if its peer has nothing that a client has saved."""
+    order: str = ""
+    """The id of the latest order in which it has trained."""
+    first: int = 0
+    """The first round of that order."""
+    last: int = 0
+    """The latest round that it has finished."""
+    can_replay: bool = True
+    """False if it lacks the outcomes of some rounds of that order."""
+    needs_all: bool = False
+    """True if it can go on only where all nodes have ended together."""
+    is_at_end: bool = False
+    """True if that order has ended with round ``last``, perhaps early."""
+    has_failed: bool = False
+    """True if the training of that round has failed."""
+    trained: list[int] = []
+    """The rounds of which its peer has the trained model."""
+    ordered: list[tuple[int, int]] = []
+    """The round and the number of each model that it keeps for a project's strategy."""

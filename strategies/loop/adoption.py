@@ -1,0 +1,135 @@
+"""Lets a resumed run take over the rounds that the sites have finished for the earlier one.
+
+Orders are idempotent. The journal has each one before it is sent, with an id under which the
+clients save their rounds. A resumed run gives the unfinished order again: each client then reports
+the rounds that it has, and trains the rest. So the sites need not agree on a last common round.
+
+The ServerApp decides for all sites, after it has asked how far they are. If their work cannot be
+adopted, it registers once more as a later run. The peers then drop the later models, and the
+clients go back to their states at the checkpoint. A refusal comes before that, so it loses nothing.
+"""
+
+from __future__ import annotations
+
+import secrets
+from dataclasses import dataclass, replace
+from logging import INFO, WARNING
+
+from msgspec import structs
+
+from ...server_free.errors import CheckpointError
+from ...server_free.support.logs import log, node_list
+from ..planning.unfinished import FinishedWork, Survey, contents_of, finished_work, saved_weights
+from ..records.checkpoint import Checkpoint
+from ..records.saved_run import SavedRun
+from ..records.weights import lacks_most, missing_text
+from ..run.order import SegmentOrder, UserRecords
+from ..run.outcome import Outcome
+from ..run.spec import new_key
+from .preparation import connect
+from .training_run import TrainingRun
+
+
+@dataclass(slots=True)
+class Adoption:
+    """Gives the orders of a deployment with a checkpoint new ids, or that of the earlier run."""
+
+    run: TrainingRun
+    checkpoint: Checkpoint
+    work: FinishedWork | None = None
+    """That which the next order adopts, if it is the same as the earlier run's."""
+    _survey: Survey | None = None
+
+    def connect(self) -> None:
+        """Register with the peers, and decide from where a resumed run goes on.
+
+        Raises ``CheckpointError`` if most of the weight is missing.
+        """
+        run, saved = self.run, self.checkpoint.saved
+        self.checkpoint.note_caller(run.spec, run.roster.members)
+        survey = self._survey = connect(run)
+        if saved is None:
+            return
+        order = saved.adoptable if run.spec.adopted else None
+        found: FinishedWork | str = ""
+        if order:
+            plan = run.state.plan.with_live(order.first, order.live)
+            may_be_stale = run.spec.settings.max_staleness > 0
+            found = finished_work(plan, order, survey, saved.examples, may_be_stale)
+        if isinstance(found, FinishedWork):
+            self._check_models(saved, found)
+            self.work = found
+            run.go_on_as(replace(run.spec, adopted=found.last))
+        else:
+            self._go_back(saved, found)
+        self._warn_of_lost_states(saved, survey)
+
+    def identified(self, order: SegmentOrder, records: UserRecords) -> tuple[SegmentOrder, bool]:
+        """Return an order with its id, and whether the sites have done some of it already."""
+        run, plan, saved = self.run, self.run.state.plan, self.checkpoint.saved
+        contents = contents_of(plan, order, records, run.spec.settings.arrayrecord_key)
+        live = plan.live_in(order.first) or tuple(range(plan.num_nodes))
+        work, self.work = self.work, None
+        if work and saved and work.order.contents != contents:
+            self._go_back(saved, "this run orders other nodes, another config or another model")
+            work = None
+        if work:
+            self._adopt(work)
+        self.checkpoint.note_caller(run.spec, run.roster.members)
+        id = work.order.id if work else secrets.token_hex(8)
+        return structs.replace(order, id=id, contents=contents, live=live), work is not None
+
+    def _adopt(self, work: FinishedWork) -> None:
+        run, first = self.run, work.order.first
+        log(INFO, "Adopting what the sites have finished of %s.", _rounds(first, work.last))
+        for node in sorted(work.behind & run.roster.live):
+            run.roster.mark_absent(node, "the others went on without it before the run was resumed")
+        if work.behind:  # they may have trained in these rounds, and report nothing
+            run.apply(Outcome(privacy=run.accounting.ledger.add(work.behind, {})))
+
+    def _go_back(self, saved: SavedRun, reason: str) -> None:
+        """Let the sites go on from the checkpoint's round."""
+        run = self.run
+        self._check_models(saved, None)
+        if not run.spec.adopted:
+            return
+        if reason:
+            text = "The rounds after round %d are trained again, since %s."
+            log(INFO, text, run.spec.resumed, reason)
+        run_no = self.checkpoint.go_back()
+        run.go_on_as(replace(run.spec, adopted=0, run_no=run_no, key=new_key()))
+        connect(run)
+
+    def _check_models(self, saved: SavedRun, work: FinishedWork | None) -> None:
+        """Raise ``CheckpointError`` if the models to go on from lack most of the weight."""
+        run, survey, round = self.run, self._survey or {}, self.run.spec.resumed
+        state, gone = run.state, {*saved.state.absent, *run.roster.removed}
+        weights, lacking = saved_weights(
+            state.plan, round, state.current, saved.examples, gone, survey
+        )
+        if work and work.last > round + 1:
+            return  # the sites have gone on from these models, and their later ones are there
+        if not lacks_most(weights, lacking):
+            return
+        raise CheckpointError(
+            f"the run in {saved.folder} is not resumed, since most of it is missing: there is no "
+            f"model of round {round} at {missing_text(weights, lacking, run.roster.members)}. The "
+            "checkpoint can still be resumed. Start these sites with the peers that they had: a "
+            "peer keeps its models over a restart only in its --store DIR, and with "
+            'gossip-peer="auto" in FLWR_HOME. If the models are lost, start a new run.'
+        )
+
+    def _warn_of_lost_states(self, saved: SavedRun, survey: Survey) -> None:
+        if saved.caller is None:  # an earlier release saved none
+            return
+        trained = {node for node, round in saved.state.first_trained.items() if round > 0}
+        if lost := [node for node, one in survey.items() if node in trained and not one.has_saved]:
+            text = (
+                "%s: the peer has lost what its client had saved, so Context.state and private "
+                "layers begin anew. A peer keeps them over a restart only with --store DIR."
+            )
+            log(WARNING, text, node_list(lost))
+
+
+def _rounds(first: int, last: int) -> str:
+    return f"round {first}" if first == last else f"rounds {first} to {last}"

@@ -1,0 +1,237 @@
+"""A resumed run adopts what the sites have finished, goes back if it cannot, or refuses."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from contextlib import ExitStack
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import pytest
+from flwr.app import ConfigRecord
+from flwr.serverapp.strategy import FedAvg
+
+from common.apps import Crash, initial
+from flwr_gossip.clients.saved import rounds as saved_rounds
+from flwr_gossip.server_free.errors import CheckpointError, NoNodesLeft
+from flwr_gossip.server_free.peers.server.host import PeerHost
+from flwr_gossip.server_free.peers.server.store import Store
+from flwr_gossip.server_free.runs.reader import REMOVED
+from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
+from flwr_gossip.strategies.records.checkpoint import Checkpoint
+from stateful_sites import Killed, Sites, assert_same, deployed_sites, mortal, wait_until
+
+pytestmark = [pytest.mark.usefixtures("patient_probes"), pytest.mark.slow]
+
+NODES, ROUNDS = 4, 10
+COMMON: dict[str, Any] = {"private": ["b"], "evaluate_every": 2, "rounds_per_message": 5}
+
+
+class Chooser(FedAvg):
+    def configure_train(self, *arguments: Any) -> Any:
+        return super().configure_train(*arguments)
+
+
+MAKERS = {
+    "ring": lambda **options: Gossip("ring", **COMMON, **options),
+    "directed": lambda **options: Gossip("one-peer-exponential", **COMMON, **options),
+    "teleportation": lambda **options: Teleportation(2, "ring", momentum=0.9, **COMMON, **options),
+    "diffusion": lambda **options: Gossip("ring", algorithm="exact-diffusion", **COMMON, **options),
+    "choco": lambda **options: Gossip("ring", codec="choco:block-int8", **COMMON, **options),
+    "FedAvg": lambda **options: serverless(FedAvg(), **COMMON, **options),
+    "callback": lambda **options: serverless(Chooser(), private=["b"], **options),
+}
+ring = MAKERS["ring"]
+
+
+@cache
+def unbroken(name: str) -> GossipResult:
+    with deployed_sites(NODES) as sites:
+        return sites.start(MAKERS[name](), ROUNDS)
+
+
+def active_in(name: str, round: int) -> int:
+    return unbroken(name).plan.active(round)[0]
+
+
+def earliest_again(sites: Sites) -> int:
+    """Return the first round that a node has trained twice."""
+    return min((round for _, round in sites.twice()), default=ROUNDS + 1)
+
+
+@pytest.mark.parametrize("name", ["directed", "teleportation", "diffusion", "FedAvg", "callback"])
+def test_after_a_blackout_only_rounds_in_progress_are_trained_again(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(saved_rounds, "PAGE_BYTES", 1)
+    make, folder = MAKERS[name], tmp_path / "run"
+    with deployed_sites(NODES, stores=tmp_path) as sites:
+        sites.blackout(make(checkpoint=folder), ROUNDS, active_in(name, 9), 9)
+    finished = sites.trained
+    with deployed_sites(NODES, stores=tmp_path) as sites:
+        result = sites.start(make(resume=folder), ROUNDS)
+    assert_same(result, unbroken(name))
+    for node, round in finished & sites.trained:  # it died before it could publish that model
+        assert round == max(t for other, t in finished if other == node) > 6
+
+
+def test_a_resumed_run_may_die_in_the_same_order(tmp_path: Path) -> None:
+    with deployed_sites(NODES) as sites:
+        sites.blackout(ring(checkpoint=tmp_path), ROUNDS, 0, 3)
+        sites.blackout(ring(resume=tmp_path), ROUNDS, 2, 5)
+        sites.trained = Counter()
+        assert_same(sites.start(ring(resume=tmp_path), ROUNDS), unbroken("ring"))
+    assert min(round for _, round in sites.trained) >= 3
+    assert (2, 4) not in sites.trained
+
+
+def test_a_codec_whose_state_is_lost_goes_back_to_the_checkpoint(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", "flwr")
+    with deployed_sites(NODES) as sites:
+        sites.blackout(MAKERS["choco"](checkpoint=tmp_path), ROUNDS, 0, 8)
+        assert_same(sites.start(MAKERS["choco"](resume=tmp_path), ROUNDS), unbroken("choco"))
+    assert earliest_again(sites) == 6
+    assert "after round 5 are trained again, since the state of the codec" in caplog.text
+
+
+@pytest.mark.parametrize("name", ["ring", "callback"])
+def test_another_config_is_trained_from_the_state_before(name: str, tmp_path: Path) -> None:
+    make, mistaken = MAKERS[name], ConfigRecord({"rate": 5.0})
+    with deployed_sites(NODES) as sites:
+        with mortal(lambda step: step.startswith("before line segment")), pytest.raises(Killed):
+            sites.start(make(checkpoint=tmp_path), ROUNDS, train_config=mistaken)
+        assert_same(sites.start(make(resume=tmp_path), ROUNDS), unbroken(name))
+    assert earliest_again(sites) == 1
+
+
+def test_failed_trainings_are_not_adopted_once_the_app_is_corrected(tmp_path: Path) -> None:
+    with deployed_sites(NODES, before_train=lambda node, round: 1 / 0) as sites:
+        with pytest.raises(NoNodesLeft):
+            sites.start(ring(checkpoint=tmp_path), ROUNDS)
+        sites.before_train = lambda node, round: None
+        assert_same(sites.start(ring(resume=tmp_path), ROUNDS), unbroken("ring"))
+
+
+def test_a_node_that_the_others_have_left_behind_returns_with_its_state(tmp_path: Path) -> None:
+    def crash(node: int, round: int) -> None:
+        if (node, round) == (1, 2):
+            raise Crash("killed")
+
+    with deployed_sites(NODES, before_train=crash) as sites:
+        with mortal(lambda step: step.startswith("before line segment")), pytest.raises(Killed):
+            sites.start(ring(checkpoint=tmp_path), ROUNDS)
+        result = sites.start(ring(resume=tmp_path), ROUNDS)
+    assert sites.twice() == []
+    assert result.failures == {1: ["the others went on without it before the run was resumed"]}
+    assert {one.holder for one in result.missing_models} == {1}
+    later = sorted(round for node, round in sites.trained if node == 1)[1:]
+    assert [sites.steps[1, round] for round in later] == list(range(1, len(later) + 1))
+
+
+def test_adopted_rounds_count_in_the_privacy_budget(tmp_path: Path) -> None:
+    pytest.importorskip("opacus")
+    noise = {"dp-noise-multiplier": 1.0, "dp-sample-rate": 0.05, "dp-steps": 20}
+    with deployed_sites(3, more_metrics=noise) as sites:
+        expected = sites.start(ring(), 3).privacy
+        with mortal(lambda step: step.startswith("before line segment")), pytest.raises(Killed):
+            sites.start(ring(checkpoint=tmp_path), 3)
+        assert sites.start(ring(resume=tmp_path), 3).privacy == expected
+    assert [one.rounds for one in expected.values()] == [3, 3, 3]
+
+
+@pytest.mark.parametrize("name", ["ring", "choco"])
+def test_the_earlier_order_is_ended_and_waited_for(
+    name: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", "flwr")
+    make = MAKERS[name]
+
+    def work_on(node: int, round: int) -> None:
+        if round == 2:
+            is_dead.set()
+            wait_until(lambda: "end after round 3" in caplog.text)
+            time.sleep(0.2)  # longer than join_timeout
+
+    def is_free(node: int) -> bool:
+        trainings = sites.hosts[node].mailbox.trainings
+        return not any(map(trainings.is_at_work, trainings.states))
+
+    with deployed_sites(NODES, before_train=work_on) as sites, sites.grid() as earlier:
+        with mortal(lambda _: False) as is_dead, pytest.raises(Killed):
+            make(checkpoint=tmp_path).start(earlier, initial("float64"), ROUNDS, timeout=1000)
+        wait_until(lambda: all((node, 2) in sites.steps for node in range(NODES)))
+        freed: set[int] = set()
+        sites.is_connected = lambda node: node in freed or (is_free(node) and not freed.add(node))
+        result = sites.start(make(resume=tmp_path, join_timeout=0.1), ROUNDS)
+    assert "Adopting what the sites have finished of rounds 1 to 3." in caplog.text
+    assert_same(result, unbroken(name))
+    assert sites.twice() == []
+
+
+@pytest.mark.parametrize("name", ["FedAvg", "callback"])
+def test_it_refuses_if_the_peers_lack_most_of_the_weight(name: str, tmp_path: Path) -> None:
+    """One site of four has most examples. The refusal loses none of the finished rounds."""
+    make, folder = MAKERS[name], tmp_path / "run"
+    with deployed_sites(NODES, examples=lambda node: 88 if node == 2 else 4) as sites:
+        expected = sites.start(make(), ROUNDS)
+        sites.trained = Counter()
+        with mortal(lambda step: step == f"before line segment {ROUNDS}"), pytest.raises(Killed):
+            sites.start(make(checkpoint=folder), ROUNDS)
+        own = sites.hosts[2]
+        with PeerHost() as sites.hosts[2], pytest.raises(CheckpointError) as refusal:
+            sites.start(make(resume=folder), ROUNDS)
+        sites.hosts[2] = own
+        assert_same(sites.start(make(resume=folder), ROUNDS), expected)
+    assert "at node 2 (partition-id 2), with 88 % of the weight" in str(refusal.value)
+    assert "--store DIR" in str(refusal.value)
+    assert sites.twice() == []
+
+
+def test_it_refuses_or_waits_if_the_sites_with_most_of_the_weight_are_away(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def make(**options: Any) -> Gossip:
+        return ring(weighting="examples", join_timeout=0.2, **options)
+
+    with deployed_sites(NODES, examples=lambda node: 88 if node == 2 else 4) as sites:
+        with mortal(lambda step: step == "after line segment 5"), pytest.raises(Killed):
+            sites.start(ring(weighting="examples", checkpoint=tmp_path), ROUNDS)
+        before = (tmp_path / "run.jsonl").read_bytes()
+        sites.is_connected = lambda node: node != 2
+        with pytest.raises(CheckpointError, match=r"node 2 \(partition-id 2\).*did not answer"):
+            sites.start(make(resume=tmp_path), ROUNDS)
+        assert (tmp_path / "run.jsonl").read_bytes() == before
+
+        init, back_at = Checkpoint.__init__, time.monotonic() + 1.0
+        monkeypatch.setattr(Checkpoint, "__init__", lambda self, path, _: init(self, path, True))
+        sites.is_connected = lambda node: node != 2 or time.monotonic() > back_at
+        assert not sites.start(make(resume=tmp_path), ROUNDS).failures
+
+
+def test_a_small_site_that_has_lost_all_is_named_and_the_run_goes_on(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    with deployed_sites(NODES) as sites, ExitStack() as stack:
+        with mortal(lambda step: step == "after line segment 5"), pytest.raises(Killed):
+            sites.start(ring(checkpoint=tmp_path / "run"), ROUNDS)
+        sites.hosts[3] = stack.enter_context(PeerHost(store=Store(tmp_path / "empty")))
+        result = sites.start(ring(resume=tmp_path / "run"), ROUNDS)
+    assert {(one.holder, one.round) for one in result.missing_models} == {(3, 5)}
+    assert [sites.steps[node, 6] for node in range(NODES)] == [5, 5, 5, 0]
+    assert "node 3: the peer has lost what its client had saved" in caplog.text
+
+
+def test_a_removed_site_has_not_failed(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    def remove(node: int, round: int) -> None:
+        (tmp_path / REMOVED).write_text("partition-id 1\n")
+
+    with deployed_sites(NODES, before_train=remove) as sites:
+        with mortal(lambda step: step == "after line members"), pytest.raises(Killed):
+            sites.start(ring(folder=tmp_path, checkpoint=True), ROUNDS)
+        result = sites.start(ring(resume=tmp_path / "checkpoints"), ROUNDS)
+    assert not result.failures
+    assert "failed" not in " ".join(caplog.messages).replace(str(tmp_path), "")
