@@ -7,6 +7,7 @@ from collections import Counter
 from contextlib import ExitStack
 from functools import cache
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -20,6 +21,7 @@ from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.runs.reader import REMOVED
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
+from flwr_gossip.strategies.nodes import joining
 from flwr_gossip.strategies.records.checkpoint import Checkpoint
 from stateful_sites import Killed, Sites, assert_same, deployed_sites, mortal, wait_until
 
@@ -145,16 +147,22 @@ def test_adopted_rounds_count_in_the_privacy_budget(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", ["ring", "choco"])
 def test_the_earlier_order_is_ended_and_waited_for(
-    name: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    name: str, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     caplog.set_level("INFO", "flwr")
-    make = MAKERS[name]
+    make, late_looks = MAKERS[name], []
+
+    def clock() -> float:
+        """Let far more than join_timeout pass while the sites finish."""
+        if "end after round 3" not in caplog.text:
+            return time.monotonic()
+        late_looks.append(True)
+        return time.monotonic() + 10_000
 
     def work_on(node: int, round: int) -> None:
         if round == 2:
             is_dead.set()
-            wait_until(lambda: "end after round 3" in caplog.text)
-            time.sleep(0.2)  # longer than join_timeout
+            wait_until(lambda: len(late_looks) > 6)
 
     def is_free(node: int) -> bool:
         trainings = sites.hosts[node].mailbox.trainings
@@ -166,7 +174,8 @@ def test_the_earlier_order_is_ended_and_waited_for(
         wait_until(lambda: all((node, 2) in sites.steps for node in range(NODES)))
         freed: set[int] = set()
         sites.is_connected = lambda node: node in freed or (is_free(node) and not freed.add(node))
-        result = sites.start(make(resume=tmp_path, join_timeout=0.1), ROUNDS)
+        monkeypatch.setattr(joining, "time", SimpleNamespace(monotonic=clock))
+        result = sites.start(make(resume=tmp_path), ROUNDS)
     assert "Adopting what the sites have finished of rounds 1 to 3." in caplog.text
     assert_same(result, unbroken(name))
     assert sites.twice() == []
