@@ -406,7 +406,7 @@ def test_a_record_that_was_cut_off_costs_its_segment(tmp_path: Path) -> None:
         run(gossip(checkpoint=tmp_path), dies=6)
     journal = tmp_path / "run.jsonl"
     content = journal.read_bytes()
-    head, _, third, _ = content.splitlines(keepends=True)  # each segment begins with its order
+    head, *_, third, _ = content.splitlines(keepends=True)  # each segment begins with its order
     journal.write_bytes(content + third.replace(b'"last":3', b'"last":6')[:-30])
     check_same(run(gossip(resume=tmp_path)), run(gossip()))
     journal.write_bytes(head.replace(b'"ring', b'"king') + third)
