@@ -24,7 +24,6 @@ from ..records.checkpoint import Checkpoint
 from ..records.saved_run import SavedRun
 from ..records.weights import lacks_most, missing_text
 from ..run.order import SegmentOrder, UserRecords
-from ..run.outcome import Outcome
 from ..run.spec import new_key
 from .preparation import connect
 from .training_run import TrainingRun
@@ -84,8 +83,7 @@ class Adoption:
         log(INFO, "Adopting what the sites have finished of %s.", _rounds(first, work.last))
         for node in sorted(work.behind & run.roster.live):
             run.roster.mark_absent(node, "the others went on without it before the run was resumed")
-        if work.behind:  # they may have trained in these rounds, and report nothing
-            run.apply(Outcome(privacy=run.accounting.ledger.add(work.behind, {})))
+        run.accounting.ledger.add_silent(work.behind)
 
     def _go_back(self, saved: SavedRun, reason: str) -> None:
         """Let the sites go on from the checkpoint's round."""

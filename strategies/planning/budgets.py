@@ -81,6 +81,10 @@ class PrivacyLedger:
                 unbounded = [name for name, value in count.epsilon.items() if value == math.inf]
                 self._add_gap([node], "the checkpoint has none", unbounded)
 
+    def add_silent(self, nodes: Set[int]) -> None:
+        """Enter nodes that may have trained for the earlier run, and now report nothing on that."""
+        self.silent |= nodes
+
     def add(self, asked: Set[int], replies: Mapping[int, Reported]) -> Bounds:
         """Return the bounds after an order, in which the nodes ``asked`` were to train."""
         had_none = without_budget(self.bounds)

@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 import pytest
 from flwr import serverapp
-from flwr.app import Context, Message, MetricRecord, RecordDict
+from flwr.app import ConfigRecord, Context, Message, MetricRecord, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.clientapp.mod import LocalDpMod
 from flwr.clientapp.typing import ClientAppCallable, Mod
@@ -213,7 +213,9 @@ def test_a_resumed_run_warns_if_a_count_was_lost(
             strategy = Gossip("ring", checkpoint=tmp_path, **options)
             play(strategy, app, NODES, 12, grid=grid, evaluate_fn=die)
         hosts[1] = stack.enter_context(PeerHost())
-        result = play(Gossip("ring", resume=tmp_path, **options), app, NODES, 12, grid=grid)
+        # With another config no round is adopted, so node 1 takes part at once.
+        strategy, config = Gossip("ring", resume=tmp_path, **options), ConfigRecord({"lr": 0.1})
+        result = play(strategy, app, NODES, 12, grid=grid, train_config=config)
     assert [node for node, value in result.epsilon["Opacus"].items() if value == np.inf] == [1]
     lost = [line for line in caplog.messages if "has lost count of its privacy budget" in line]
     assert [line.split(":")[0] for line in lost] == ["node 1"]
