@@ -64,7 +64,7 @@ class Link:
         self.trainings: list[str] = []
         self.options: list[Sequence[str]] = []
         self.stopped: list[str] = []
-        self.lines = ["a line"]
+        self.lines = [f"INFO :      {PROGRESS}"]
         self.lock: FolderLock | None = None
 
     def command(self, script: list[Any], *options: str) -> Any:
@@ -187,7 +187,6 @@ def test_a_run_that_has_ended_unknown_to_the_superlink_is_not_repeated(link: Lin
 
 
 def test_it_gives_up_only_without_progress(link: Link) -> None:
-    link.lines = [f"INFO :      {PROGRESS}"]
     many = 2 * supervisor.MAX_DEATHS
     result = link.command([*many * [None, DEAD], link.lines.clear, DEAD, *4 * [None, DEAD]])
     assert (result.exit_code, len(link.trainings)) == (1, many + supervisor.MAX_DEATHS)
@@ -195,7 +194,7 @@ def test_it_gives_up_only_without_progress(link: Link) -> None:
 
 
 def test_it_waits_for_the_superlink_and_shows_each_line_once(link: Link, monkeypatch) -> None:
-    away = Unavailable("no answer")
+    away, link.lines = Unavailable("no answer"), ["a line"]
     result = link.command([away, None, away, away, lambda: link.lines.append("more"), COMPLETED])
     assert (result.exit_code, result.stdout) == (0, "a line\nmore\n")
     assert result.stderr.count("Waiting for the SuperLink: no answer") == 2
@@ -271,6 +270,13 @@ def test_a_run_that_dies_after_ctrl_c_keeps_its_checkpoint(link: Link) -> None:
     assert [path.name for path in trainings_folder().glob("*/[!.]*")] == [NOTE]
 
 
+def test_a_run_that_is_stopped_before_it_trains_stays_unfinished(link: Link) -> None:
+    link.lines = []
+    assert link.command([None, STOPPED]).exit_code == 130
+    link.command([None, COMPLETED])
+    assert link.trainings[0] == link.trainings[1]
+
+
 def test_a_stop_that_did_not_get_through_is_repeated(link: Link, monkeypatch) -> None:
     def press() -> Exception:
         send(signal.SIGINT)()
@@ -287,6 +293,7 @@ def test_bad_input_is_named(link: Link) -> None:
         (["@flwrlabs/app"], "flwr new @flwrlabs/app"),
         ([str(link.folder / "tiny")], "has no pyproject.toml"),
         ([str(link.folder), "-c", "name=text"], "--run-config: invalid format"),
+        ([str(link.folder), "-c", "round=1"], "has 'round', allowed are the keys"),
         ([str(link.folder), "-c", "none.toml"], "none.toml cannot be read"),
     ]:
         result = CliRunner().invoke(cli, ["run", *words])

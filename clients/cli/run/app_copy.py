@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import hashlib
 import tomllib
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 
 import tomlkit
 
 from ....server_free.errors import PlanError
-from ....server_free.flower_internals import app_files, build_bundle, files_in
+from ....server_free.flower_internals import app_files, build_bundle, files_in, flatten_dict
 
 PROJECT = "pyproject.toml"
 _MODULE = "flwr_gossip_run"
@@ -73,6 +74,16 @@ class App:
         return any(
             b"flwr_gossip" in code for name, code in self.files.items() if name[-3:] == ".py"
         )
+
+    def check_keys(self, keys: Iterable[str]) -> None:
+        """Raise ``PlanError`` for a key that the run config lacks. Flower does not name it."""
+        table = tomllib.loads(self.files[PROJECT].decode())["tool"]["flwr"]["app"]
+        known = flatten_dict(table.get("config", {}))
+        for key in sorted(set(keys) - known.keys()):
+            raise PlanError(
+                f"--run-config has {key!r}, allowed are the keys of [tool.flwr.app.config] in "
+                f"{PROJECT}: {', '.join(known) or 'it has none'}."
+            )
 
     def write_copy(self, folder: Path, training: str) -> str:
         """Write the copy for a training, and return the hash of its bundle.

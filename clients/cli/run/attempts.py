@@ -44,7 +44,7 @@ def look(folder: Path, run_id: str) -> Seen | None:
     return Seen(after.state, is_alive=False)
 
 
-def ending_of(run: FlowerRun | None, seen: Seen | None) -> RunEnd | None:
+def ending_of(run: FlowerRun | None, seen: Seen | None, has_progress: bool) -> RunEnd | None:
     """Return the end of a run, or None while it goes on; ``run`` is None if Flower forgot it."""
     if seen and seen.is_alive:
         return None  # whatever Flower says: it may be saving its model
@@ -54,7 +54,9 @@ def ending_of(run: FlowerRun | None, seen: Seen | None) -> RunEnd | None:
     if state == "completed" or state == "stopped":
         return RunEnd(state)
     if status == "stopped":
-        return RunEnd("stopped" if state in (None, "revoked") else "aborted")
+        # The log of another machine ends with the stop. Unless it has trained, keep the training.
+        has_model = state == "revoked" or (state is None and has_progress)
+        return RunEnd("stopped" if has_model else "aborted")
     if status == "completed" and state is None:
         return RunEnd("completed")
     has_raised = status == "failed" and _EXCEPTION in details and LOST_SUPERLINK not in details

@@ -88,6 +88,8 @@ def run_app(
         described: list[object] = [federation]
         for flag, texts in given.items():
             own, values = _fixed(flag, texts or (), temporary.path)
+            if flag == "--run-config":
+                files.check_keys(values)
             options += own
             described.append(values)
         digest = hashlib.sha256(json.dumps(described, sort_keys=True).encode()).hexdigest()
@@ -162,7 +164,7 @@ def _outcome(supervisor: Supervisor) -> tuple[str, int]:
         _say(f"Run {supervisor.run_id} has failed, and is not submitted again: {ending.reason}")
         return "failed", 1
     if ending.kind == "aborted":
-        _say(f"The training was stopped without a final model. {AGAIN}")
+        _say(f"The training was stopped before it could report a model. {AGAIN}")
         return "aborted", _SIGNALLED + signal.SIGINT
     where = " Look for its model in the run's folder." if ending.kind == "stopped" else ""
     _say(f"Run {supervisor.run_id} was {ending.kind}.{where}")

@@ -165,7 +165,7 @@ class Supervisor:
                 is_cut = log.stream.has_ended()
                 run = next((one for one in self._runs() if one.run_id == self.run_id), None)
                 asked_at = time.monotonic()
-                ending = ending_of(run, look(self._folder, self.run_id))
+                ending = ending_of(run, look(self._folder, self.run_id), log.has_progress)
                 if run and (self._has_waited or (is_cut and run.is_live)):
                     log.reopen()
                 if ending:
