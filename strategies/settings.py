@@ -260,7 +260,7 @@ class Settings:
     private : sequence of str (default: ())
         Arrays that stay at their node, by name or pattern: ``["head.*"]``. They are neither sent
         nor averaged, so each node has its own and evaluates with it. In ``result.arrays`` they have
-        their initial values, and in a resumed run they start from those again.
+        their initial values.
     unreturned : str, optional
         What becomes of arrays that the train function does not return. With ``"drop"`` they leave
         the model, as with FedAvg, so that a node's own layers are not overwritten. That is the

@@ -51,9 +51,10 @@ class Sites:
     """Node and round -> how often its training has ended."""
     steps: dict[tuple[int, int], int] = field(default_factory=dict)
     """Node and round -> the trainings that its state had seen before."""
+    evaluations: dict[tuple[int, int], int] = field(default_factory=dict)
+    """The same for its evaluations and queries."""
     is_off: bool = False
     """True while each ClientApp dies when it begins a training."""
-    padding: int = 0
     more_metrics: dict[str, float] = field(default_factory=dict)
 
     def app(self) -> CrashingApp:
@@ -109,6 +110,7 @@ class Sites:
         assert not any("bookmark" in key for key in state)
         counts = state.setdefault("counts", ConfigRecord({"steps": 0, "evaluations": 0}))
         self.steps[node, round] = counts["steps"]
+        self.evaluations[node, round] = counts["evaluations"]
         counts["steps"] += 1  # so a death leaves the state half changed
         self.before_train(node, round)
         if self.is_off:
@@ -117,7 +119,7 @@ class Sites:
         gradient = z - local_update(z, node, round) + 0.01 * counts["evaluations"]
         adam = from_record(state["adam"]) if "adam" in state else {"m": 0.0, "v": 0.0}
         m, v = 0.9 * adam["m"] + 0.1 * gradient, 0.99 * adam["v"] + 0.01 * gradient**2
-        state["adam"] = as_record({"m": m, "v": v, "padding": np.full(self.padding, round)})
+        state["adam"] = as_record({"m": m, "v": v})
         rate = config.get("rate", 0.1) / (1 - 0.9 ** counts["steps"])
         h = to_record(z - rate * m / (np.sqrt(v) + 0.1), "float64")
         self.trained.update([(node, round)])

@@ -1,17 +1,17 @@
-"""What a client saves in its own peer in a run with a checkpoint, to go on after any death.
+"""A client's own part of a checkpoint, which it saves in its peer to go on after any death.
 
 Flower stores ``Context.state`` only when its message ends, and a new run starts with an empty one.
 So the client saves that state itself, and with it the outcomes of the rounds of its order.
 
 - :mod:`.shelf` and :mod:`.snapshot` are the stored form.
-- :mod:`.keeper` decides which state is given back, and which ones are kept.
+- :mod:`.state_keeper` decides which state is given back, and which ones are kept.
 - :mod:`.bookmark` tells whether the state in Flower's context is the saved one.
-- :mod:`.rounds` saves the rounds of a segment, and replays them for a resumed run.
+- :mod:`.saved_rounds` saves the rounds of a segment, and replays them for a resumed run.
 - :mod:`.outside_rounds` does the same for the state around all other messages.
 """
 
 from .bookmark import Bookmark, put_bookmark, take_bookmark
 from .outside_rounds import restored, saving_changes
-from .rounds import SavedRounds
+from .saved_rounds import SavedRounds
 
 __all__ = ["Bookmark", "SavedRounds", "put_bookmark", "restored", "saving_changes", "take_bookmark"]

@@ -18,8 +18,8 @@ from ...server_free.peers.client.connect import connect
 from ...server_free.support.logs import log
 from ..session import context_of, own_peer
 from .bookmark import Bookmark, put_bookmark, this_process
-from .keeper import StateKeeper
 from .snapshot import Snapshot
+from .state_keeper import StateKeeper
 
 
 def restored(

@@ -1,4 +1,4 @@
-"""The stored form of what a client has saved: an index, some states, and pages of rounds.
+"""The stored form of a client's saves: an index, portions of states, and pages of rounds.
 
 Each is one message of ``Kind.STATE`` in the own peer, which serves it to nobody else. So it needs
 no folder that the ClientApp's user can write in, and it is deleted with the training. The peer
@@ -8,8 +8,9 @@ replaced.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
+from itertools import count
 from typing import Annotated
 
 import msgspec
@@ -23,12 +24,20 @@ from ...server_free.peers.inventory import from_inventory, inventory_id
 from ...server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId
 
 INDEX = 0
-STATES = range(1, 8)
-FIRST_PAGE = STATES.stop
-"""The slots of the three kinds of messages."""
+"""The slot of the index. Portions of states have the odd slots, and pages the other even ones."""
 
 NOWHERE = 0
-"""The place of a state that is empty, or for which there was no room."""
+"""The slot of a portion for which there was no room."""
+
+
+def page_slot(page: int) -> int:
+    """Return the slot of a page of rounds, counted from 0."""
+    return 2 + 2 * page
+
+
+def free_slot(taken: Collection[int]) -> int:
+    """Return the first slot for a portion that is not ``taken``."""
+    return next(slot for slot in count(1, 2) if slot not in taken)
 
 
 class Entry(msgspec.Struct, frozen=True):
@@ -39,10 +48,15 @@ class Entry(msgspec.Struct, frozen=True):
     round: int
     is_trained: bool
     """True if it is the state after the training of ``round``, and not after a later order."""
-    digest: str
-    place: Annotated[int, msgspec.Meta(ge=NOWHERE, lt=FIRST_PAGE)]
+    portions: tuple[tuple[str, Annotated[int, msgspec.Meta(ge=0)]], ...]
+    """The digest and the slot of each."""
     awaited: tuple[ModelId, ...] = ()
     """The messages of the round's model, while it is not certain that they were published."""
+
+    @property
+    def digest(self) -> str:
+        """That of its :class:`.Snapshot`."""
+        return "".join(digest for digest, _ in self.portions)
 
 
 class RoundLog(msgspec.Struct, frozen=True):

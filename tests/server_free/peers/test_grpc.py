@@ -32,7 +32,14 @@ from flwr_gossip.server_free.peers.client.connect import PeerClient, connect, de
 from flwr_gossip.server_free.peers.peer_pb2_grpc import LocalPeerStub
 from flwr_gossip.server_free.peers.server import network_service
 from flwr_gossip.server_free.peers.server.host import PeerHost
-from flwr_gossip.server_free.peers.types import FetchTimeouts, Missing, ModelId, RunContext
+from flwr_gossip.server_free.peers.types import (
+    OWN_KINDS,
+    FetchTimeouts,
+    Kind,
+    Missing,
+    ModelId,
+    RunContext,
+)
 from flwr_gossip.server_free.peers.wire import (
     fetch_methods,
     pack,
@@ -98,10 +105,11 @@ def missing(link: PeerClient, id: ModelId, timeouts: FetchTimeouts = HASTY) -> M
     return answer
 
 
-def test_only_the_node_itself_reads_its_account(
-    host: PeerHost, own: PeerHost, open_link: Callable[..., PeerClient]
+@pytest.mark.parametrize("kind", OWN_KINDS)
+def test_only_the_node_itself_reads_its_account_and_its_state(
+    kind: Kind, host: PeerHost, own: PeerHost, open_link: Callable[..., PeerClient]
 ) -> None:
-    account, link = ModelId.account(0), open_link(host, member(0, host.address))
+    account, link = ModelId(0, 0, 0, kind), open_link(host, member(0, host.address))
     link.publish(account, MODEL, readers=[])
     [answer] = link.fetch([account], PATIENT)
     assert not isinstance(answer, Missing)

@@ -15,7 +15,7 @@ from flwr.app import ConfigRecord
 from flwr.serverapp.strategy import FedAvg
 
 from common.apps import Crash, initial
-from flwr_gossip.clients.saved import rounds as saved_rounds
+from flwr_gossip.clients.saved import saved_rounds
 from flwr_gossip.server_free.errors import CheckpointError, NoNodesLeft
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.store import Store

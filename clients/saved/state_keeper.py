@@ -20,10 +20,10 @@ from ...server_free.peers.client.connect import PeerClient
 from ...server_free.peers.types import ModelId
 from ...server_free.support.logs import log
 from .bookmark import Bookmark, this_process
-from .shelf import INDEX, NOWHERE, STATES, Entry, Index, RoundLog, Shelf
-from .snapshot import EMPTY, Snapshot, read_state, replace_state
+from .shelf import INDEX, NOWHERE, Entry, Index, RoundLog, Shelf, free_slot
+from .snapshot import Snapshot, read_records, replace_state
 
-_NO_ENTRY = Entry(number=0, round=0, is_trained=False, digest=EMPTY, place=NOWHERE)
+_NO_ENTRY = Entry(number=0, round=0, is_trained=False, portions=())
 
 _BEGINS_ANEW = "so Context.state and the private layers do not go on from where they were"
 
@@ -132,11 +132,11 @@ class StateKeeper:
     def _restore(self, entry: Entry) -> None:
         saved = RecordDict()
         try:
-            if entry.digest != EMPTY:
-                data = self.shelf.read(entry.place, entry.digest) if entry.place else None
+            for digest, slot in entry.portions:
+                data = None if slot == NOWHERE else self.shelf.read(slot, digest)
                 if data is None:
-                    raise ValueError("its peer had no room for it")
-                saved = read_state(data)
+                    raise ValueError("it was not stored, or its peer has dropped it")
+                saved.update(read_records(data))
         except (msgspec.MsgspecError, ValueError, TypeError) as error:
             self.warn(f"its state after round {entry.round} is lost ({error}), {_BEGINS_ANEW}.")
             return
@@ -159,30 +159,29 @@ class StateKeeper:
     ) -> None:
         checkpoint = self._link.context.checkpoint
         before = _needed(self.index.entries, checkpoint)
-        place = self._stored(snapshot, before) if snapshot else NOWHERE
+        portions = self._stored(snapshot, before) if snapshot else (("unknown", NOWHERE),)
         if is_trained:  # a node that has missed a stop has trained rounds that do not count
             before = tuple(one for one in before if one.round <= round)
         # The numbers go on even if the peer has lost the index.
         number = max(self.index.num_entries, self._bookmark.entry if self._bookmark else 0) + 1
-        digest = snapshot.digest if snapshot else "unknown"
-        self._current = Entry(number, round, is_trained, digest, place, awaited)
+        self._current = Entry(number, round, is_trained, portions, awaited)
         self.index = replace(self.index, num_entries=number)
         self._write_index(_needed([*before, self._current], checkpoint), rounds)
 
-    def _stored(self, snapshot: Snapshot, needed: Sequence[Entry]) -> int:
-        """Return the place of a state; it is written unless one of the ``needed`` is the same."""
-        if snapshot.digest == EMPTY:
-            return NOWHERE
-        for one in needed:
-            if one.digest == snapshot.digest and one.place != NOWHERE:
-                return one.place
-        place = min(set(STATES) - {one.place for one in needed})
-        try:
-            self.shelf.write(place, snapshot.pieces, snapshot.digest)
-        except MailboxFull as error:
-            self._warn_of_room(error)
-            return NOWHERE
-        return place
+    def _stored(self, snapshot: Snapshot, needed: Sequence[Entry]) -> tuple[tuple[str, int], ...]:
+        """Write the portions that the ``needed`` entries lack; return ``Entry.portions``."""
+        slots = {digest: slot for one in needed for digest, slot in one.portions if slot != NOWHERE}
+        for portion in snapshot.portions:
+            if portion.digest in slots:
+                continue
+            slot = free_slot(slots.values())
+            try:
+                self.shelf.write(slot, portion.pieces, portion.digest)
+            except MailboxFull as error:
+                self._warn_of_room(error)
+                break
+            slots[portion.digest] = slot
+        return tuple((one.digest, slots.get(one.digest, NOWHERE)) for one in snapshot.portions)
 
     def _write_index(self, entries: tuple[Entry, ...], rounds: RoundLog) -> None:
         self.index = Index(self._link.context.run_no, self.index.num_entries, entries, rounds)

@@ -20,9 +20,9 @@ from ..exchange.model_parts import ModelParts
 from ..outcomes import RoundOutcome, Usage
 from ..session import Session
 from .bookmark import Bookmark
-from .keeper import StateKeeper
-from .shelf import FIRST_PAGE, RoundLog
+from .shelf import RoundLog, page_slot
 from .snapshot import as_builtin
+from .state_keeper import StateKeeper
 
 PAGE_BYTES = 32 << 10
 """The index is written in each round, so its rounds move to a page once they are this large."""
@@ -157,7 +157,7 @@ class SavedRounds:
         encoded: list[tuple[int, bytes]] = []
         try:
             for page in range(stored.num_pages):
-                data = self._keeper.shelf.read(FIRST_PAGE + page, stored.order)
+                data = self._keeper.shelf.read(page_slot(page), stored.order)
                 if data is None:
                     return None
                 encoded += msgspec.msgpack.decode(data, type=_Encoded)
@@ -199,7 +199,7 @@ class SavedRounds:
             return
         try:
             page = [msgspec.msgpack.encode(log.tail)]
-            self._keeper.shelf.write(FIRST_PAGE + log.num_pages, page, log.order)
+            self._keeper.shelf.write(page_slot(log.num_pages), page, log.order)
             self._log = replace(log, num_pages=log.num_pages + 1, tail=())
         except MailboxFull:
             self._log = replace(log, release="", tail=())
