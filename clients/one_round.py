@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from .exchange import HalfStep, Mixed, Published
 from .instructions import Instructions
+from .lease.pauses import check_wanted
 from .outcomes import Progress, RoundOutcome
 from .overlapping import own_start, train_while_mixing
 from .session import Session
@@ -34,6 +35,7 @@ def run_round(
     outcome so far and the slot before anything is published.
     """
     session = node.session
+    check_wanted(node.code.metadata)
     own = own_start(session, slot, round, before)
     if own is None:
         mixed = _mix(session, slot, round)

@@ -33,6 +33,7 @@ from ..server_free.plans import Plan
 from ..server_free.reachability import Probed
 from ..server_free.support.logs import log
 from .exchange import Exchange, Mixed, Notes, Ordered
+from .lease.pauses import pausing
 from .outcomes import Usage
 from .user.records import record_of, split
 
@@ -153,7 +154,8 @@ def open_session(request: WorkRequest, msg: Message, ctxt: Context) -> Iterator[
     is_remote = not (run.local or local.startswith("memory:"))
     overlaps = is_remote and bool(context.segment) and plan.algorithm.overlaps
     # Other nodes wait silence_s for a peer that restarts, so its own client waits as long.
-    with connect(local, context, return_s=run.options.silence_s, overlaps=overlaps) as link:
+    return_s, pauses = run.options.silence_s, pausing(run, msg.metadata)
+    with connect(local, context, return_s=return_s, overlaps=overlaps, pausing=pauses) as link:
         _check_unchanged(request, link.info)
         initial = record_of(msg.content, INITIAL_RECORD, ArrayRecord)
         if initial is not None:

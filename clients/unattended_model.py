@@ -37,7 +37,7 @@ def provide_for_final_model(
     if work.fault or not progress.completed or progress.awaits_shapes:
         return
     own = EvaluationRequest(
-        run=replace(request.run, layout=progress.layout),
+        run=replace(request.run, layout=progress.layout, voters=()),
         node=request.node,
         checkpoint=request.checkpoint,
         cut=request.cut,

@@ -30,6 +30,7 @@ from .files import to_json
 from .membership import Membership
 from .ordered_models import ModelOrder
 from .plans import Plan, PlanContent
+from .quorum import PauseState
 from .reachability import Probed, RelayAccess, Relayed
 from .site_progress import SiteProgress
 from .support.logs import brief
@@ -218,6 +219,8 @@ class RunSetup(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         The form in which the user's functions get a model, as far as the ServerApp knows it.
     ordered : ModelOrder, optional
         The model to train, evaluate or return, in place of the one that the plan would mix.
+    voters : tuple of int
+        The nodes that a client counts when its connections are lost. Without any, it never pauses.
     """
 
     training: str
@@ -242,6 +245,7 @@ class RunSetup(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     discarded: str = ""
     ordered: ModelOrder | None = None
     adopted: int = 0
+    voters: tuple[int, ...] = ()
 
     @cached_property
     def plan(self) -> Plan:
@@ -701,6 +705,8 @@ class Report(Payload, frozen=False, kw_only=True):  # type: ignore[misc]
     reached : int
         Only in an interim report, which is about the node's turns since the one before: the round
         of the latest turn. Its ``bytes_fetched`` are those of the whole segment so far.
+    pause, has_resumed : PauseState or None, bool
+        Only in an interim report without rounds: the node waits for its connections, or no longer.
     """
 
     KIND: ClassVar[str] = "report"
@@ -740,6 +746,8 @@ class Report(Payload, frozen=False, kw_only=True):  # type: ignore[misc]
     form: ReplyForm | None = None
     shapes: Signature = ()
     checksums: dict[str, Count] = {}
+    pause: PauseState | None = None
+    has_resumed: bool = False
     findings: dict[Finding, list[str]] = {}
     failed_writes: tuple[Count, Count] = (0, 0)
     about_saving: str = ""

@@ -139,6 +139,24 @@ def running_clock() -> Iterator[RunningClock]:
 
 
 @pytest.fixture
+def idle_clock(running_clock: RunningClock) -> Iterator[None]:
+    """Let time pass only while the event loop has nothing to do.
+
+    This one thread makes both ends of the TLS handshakes of all sites and the relay. On a busy
+    machine that takes seconds, in which the sites would count each other as silent.
+    """
+    from flwr_gossip.server_free.peers.event_loop import LoopThread
+
+    async def thread_id() -> int:
+        return threading.get_ident()
+
+    loop = LoopThread.acquire()
+    running_clock.stand_still_for(loop.run(thread_id()))
+    yield
+    loop.release()
+
+
+@pytest.fixture
 def patient_probes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give peers a minute to answer a probe, since ``running_clock`` does not affect this limit."""
     for name in ("node_peers.PROBE_S", "probe.DIAGNOSE_S"):

@@ -101,6 +101,12 @@ class Nat:
         """Swallow everything on the connections that exist now, also their ends."""
         self._known.clear()
 
+    def reset(self) -> None:
+        """End the connections that it has forgotten, so that nobody waits for their timeouts."""
+        for sock in [one for one in self._sockets if one not in self._known]:
+            with suppress(OSError):
+                sock.shutdown(socket.SHUT_RDWR)
+
     def close(self) -> None:
         """Close all sockets and wait for the threads to end."""
         for sock in [self._server, *self._sockets]:

@@ -71,6 +71,12 @@ def if_server_is_silent(metadata: Metadata, work: Callable[[], None]) -> None:
         _left_to_do[metadata.message_id] = work
 
 
+def is_hung_up(metadata: Metadata) -> bool:
+    """Return whether the connection of the lease was closed, as when the ServerApp has ended."""
+    found = _in_work.get(metadata.message_id)
+    return found is not None and found[0].is_hung_up
+
+
 def send_interim(metadata: Metadata, content: RecordDict) -> bool:
     """Send records to the ServerApp ahead of the reply to a message; return False without a lease.
 

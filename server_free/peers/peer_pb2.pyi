@@ -115,18 +115,22 @@ class ProbeRequest(_message.Message):
     def __init__(self, protocol: _Optional[int] = ..., training: _Optional[str] = ..., requester: _Optional[int] = ..., holder: _Optional[int] = ..., run: _Optional[bytes] = ..., nonce: _Optional[bytes] = ..., token: _Optional[bytes] = ..., address: _Optional[str] = ..., members_version: _Optional[int] = ...) -> None: ...
 
 class ProbeReply(_message.Message):
-    __slots__ = ("version", "protocol", "known", "kind", "reason")
+    __slots__ = ("version", "protocol", "known", "kind", "reason", "has_same_order", "has_gone_on")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     KNOWN_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
+    HAS_SAME_ORDER_FIELD_NUMBER: _ClassVar[int]
+    HAS_GONE_ON_FIELD_NUMBER: _ClassVar[int]
     version: str
     protocol: int
     known: bool
     kind: str
     reason: str
-    def __init__(self, version: _Optional[str] = ..., protocol: _Optional[int] = ..., known: bool = ..., kind: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
+    has_same_order: bool
+    has_gone_on: bool
+    def __init__(self, version: _Optional[str] = ..., protocol: _Optional[int] = ..., known: bool = ..., kind: _Optional[str] = ..., reason: _Optional[str] = ..., has_same_order: bool = ..., has_gone_on: bool = ...) -> None: ...
 
 class StopRequest(_message.Message):
     __slots__ = ("training", "segment", "node", "hold_s", "last", "signature")
@@ -207,18 +211,20 @@ class LeaveReply(_message.Message):
     def __init__(self) -> None: ...
 
 class State(_message.Message):
-    __slots__ = ("started", "round", "waiting", "working_s", "busy")
+    __slots__ = ("started", "round", "waiting", "working_s", "busy", "paused")
     STARTED_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     WAITING_FIELD_NUMBER: _ClassVar[int]
     WORKING_S_FIELD_NUMBER: _ClassVar[int]
     BUSY_FIELD_NUMBER: _ClassVar[int]
+    PAUSED_FIELD_NUMBER: _ClassVar[int]
     started: bool
     round: int
     waiting: bool
     working_s: float
     busy: bool
-    def __init__(self, started: bool = ..., round: _Optional[int] = ..., waiting: bool = ..., working_s: _Optional[float] = ..., busy: bool = ...) -> None: ...
+    paused: bool
+    def __init__(self, started: bool = ..., round: _Optional[int] = ..., waiting: bool = ..., working_s: _Optional[float] = ..., busy: bool = ..., paused: bool = ...) -> None: ...
 
 class Absent(_message.Message):
     __slots__ = ("kind", "reason")
@@ -413,12 +419,14 @@ class DetachReply(_message.Message):
     def __init__(self) -> None: ...
 
 class WaitRequest(_message.Message):
-    __slots__ = ("attachment", "waiting")
+    __slots__ = ("attachment", "waiting", "paused")
     ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
     WAITING_FIELD_NUMBER: _ClassVar[int]
+    PAUSED_FIELD_NUMBER: _ClassVar[int]
     attachment: int
     waiting: bool
-    def __init__(self, attachment: _Optional[int] = ..., waiting: bool = ...) -> None: ...
+    paused: bool
+    def __init__(self, attachment: _Optional[int] = ..., waiting: bool = ..., paused: bool = ...) -> None: ...
 
 class WaitReply(_message.Message):
     __slots__ = ()

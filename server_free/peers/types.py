@@ -398,6 +398,8 @@ class NotReady:
         hangs shows in this value, since its peer goes on sending heartbeats.
     busy : bool (default: False)
         Whether the holder's client has not started because its SuperNode works for another run.
+    paused : bool (default: False)
+        Whether the holder's client waits for its connections to come back.
     """
 
     started: bool
@@ -406,6 +408,7 @@ class NotReady:
     waiting: bool = False
     working_s: float = field(default=0.0, compare=False)
     busy: bool = False
+    paused: bool = False
 
     def at_work(self, within_s: float) -> bool:
         """Return whether the client waits for others or made progress in the last ``within_s``."""
@@ -437,6 +440,13 @@ class Unregistered(PeerError):
 
 class SegmentEnded(Exception):
     """The ServerApp has ended the segment before the round that a client is about to train."""
+
+
+class LeftBehind(PeerError):
+    """The run has gone on without this node, which must not train from what it still has."""
+
+    def __init__(self, why: str) -> None:
+        super().__init__(f"it was left behind: {why}. It joins again, with the others' model")
 
 
 class StaleRun(PeerError):

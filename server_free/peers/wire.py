@@ -192,7 +192,9 @@ def _from_state(state: pb.State, known_missing: Mapping[int, str]) -> NotReady:
         raise WireError(f"it claims round {state.round} and {state.working_s} s of work")
     first = islice(known_missing.items(), MAX_NAMED)
     named = {node: brief(reason, MAX_REASON) for node, reason in first}
-    return NotReady(state.started, state.round, named, state.waiting, state.working_s, state.busy)
+    return NotReady(
+        state.started, state.round, named, state.waiting, state.working_s, state.busy, state.paused
+    )
 
 
 def _to_state(state: NotReady) -> tuple[pb.State, dict[int, str]]:
@@ -203,6 +205,7 @@ def _to_state(state: NotReady) -> tuple[pb.State, dict[int, str]]:
         waiting=state.waiting,
         working_s=state.working_s,
         busy=state.busy,
+        paused=state.paused,
     )
     return message, dict(islice(state.known_missing.items(), MAX_NAMED))
 

@@ -100,7 +100,7 @@ class MessageCarrier:
         further: dict[int, dict[str, Any]],
     ) -> list[WorkRequest]:
         spec = briefing.spec
-        run = self._setup(briefing, order.first, order.model, records)
+        run = self._setup(briefing, order.first, order.model, records, nodes)
         segment = order.segment_in(spec.run_no) or secrets.token_hex(4)
         final_key = b""
         if order.signs_final_model:
@@ -136,7 +136,7 @@ class MessageCarrier:
         briefing: Briefing,
         further: dict[int, dict[str, Any]],
     ) -> list[WorkRequest]:
-        run = self._setup(briefing, order.round, order.model, records)
+        run = self._setup(briefing, order.round, order.model, records, nodes)
         signature = b""
         if order.is_signed:  # for the nodes that come back after the end
             text = signed_text(order.save_as, order.round, order.digest)
@@ -157,7 +157,12 @@ class MessageCarrier:
         ]
 
     def _setup(
-        self, briefing: Briefing, round: int, ordered: ModelOrder | None, records: UserRecords
+        self,
+        briefing: Briefing,
+        round: int,
+        ordered: ModelOrder | None,
+        records: UserRecords,
+        nodes: Collection[int],
     ) -> RunSetup:
         """Return the part of the requests about ``round`` that is the same for all nodes."""
         spec, settings = briefing.spec, briefing.spec.settings
@@ -188,6 +193,8 @@ class MessageCarrier:
         if ordered and ordered.averagers:  # the next holder of a slot averages its part
             plan = with_turn(plan, ordered.model.round + 1, ordered.averagers)
         arrays_key, config_key = _keys(records, spec)
+        # Nodes that are new or have just returned lack the model, so they cannot outvote the rest.
+        voters = (self.roster.live & self._started or nodes) if self.runtime.all_live else ()
         return RunSetup(
             training=spec.training,
             discarded=spec.discarded,
@@ -209,6 +216,7 @@ class MessageCarrier:
             as_sent=spec.as_sent,
             layout=layout,
             ordered=ordered,
+            voters=tuple(sorted(voters)),
             measures=peers.measures,
             measures_peer=settings.rehearsal,
         )

@@ -12,7 +12,9 @@ from flwr.app import Message
 
 from ...server_free.arrays.models import Signature, signature_bytes
 from ...server_free.plans import Plan
+from ...server_free.runs.events import Event
 from ...server_free.support.logs import counted, log, size_text
+from ..nodes.arbiter import Arbiter
 from ..nodes.interims import EndedRounds
 from ..nodes.messenger import Answers, Underway
 from ..nodes.replies import ByRound
@@ -105,6 +107,7 @@ class TrainingRun:
         ``add_rounds`` gets the rounds that the nodes report before they answer.
         """
         has_asked_to_end = False
+        arbiter = Arbiter(self.roster, self.runtime.leases) if self.runtime.leases else None
 
         def end_early(underway: Underway) -> int | None:
             nonlocal has_asked_to_end
@@ -122,6 +125,10 @@ class TrainingRun:
                 end_early(underway)
                 raise
             is_outdated = self._is_outdated(underway)
+            if arbiter:
+                self._add_events(arbiter.look(underway))
+                # The one order to end early would be spent in vain on nodes that are cut off.
+                is_outdated = is_outdated and arbiter.is_calm
             return end_early(underway) if is_outdated or is_stop_requested() else None
 
         self.answers = Answers()  # the models in the earlier ones would stay in memory meanwhile
@@ -131,6 +138,7 @@ class TrainingRun:
         send = partial(self.carrier.carry_out, briefing=briefing, meanwhile=meanwhile)
         answers = self.runtime.carry_out(self.state.plan, order, records, send)
         self._record_outages()
+        self._add_events(arbiter.close() if arbiter else ())
         self.answers = answers
         self.collected = self.collected.after(order, answers)
         outcome = self.accounting.outcome(self.spec, self.state, order, answers)
@@ -170,9 +178,11 @@ class TrainingRun:
 
     def _record_outages(self) -> None:
         leases, round = self.runtime.leases, max(self.state.last, self.state.reached.round) + 1
-        events = leases.contact.take_events(round) if leases else ()
+        self._add_events(leases.contact.take_events(round) if leases else ())
+
+    def _add_events(self, events: Sequence[Event]) -> None:
         if events:
-            self.apply(Outcome(events=events))
+            self.apply(Outcome(events=tuple(events)))
 
     def _is_outdated(self, underway: Underway) -> bool:
         """Look for new nodes, and return whether the rest of a segment needs another order.

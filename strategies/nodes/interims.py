@@ -15,9 +15,11 @@ from typing import Any, TypeVar
 from flwr.app import Message
 from numpy.typing import NDArray
 
+from ...server_free import outages
 from ...server_free.errors import PlanError
 from ...server_free.messages import Report, WorkRequest
 from ...server_free.plans import Plan
+from ...server_free.quorum import PauseState
 from .replies import Asked, ByRound, Reported, asked_in, read_reply, records_by_round
 
 T = TypeVar("T")
@@ -59,6 +61,8 @@ class Interims:
         self._newest = rounds.start - 1  # the latest round that any node has reported
         self._began_at = time.monotonic()
         self._news_at = self._began_at
+        self._pauses: dict[int, PauseState] = {}
+        self._paused_at = math.inf  # of the first pause since the latest round
         self._late_from = math.inf  # the time from which a report of a late node is believed
         # Node -> its latest round, for the nodes whose later rounds may still count.
         self._reached = dict.fromkeys(requests, self._ended)
@@ -84,6 +88,11 @@ class Interims:
         """
         return time.monotonic() >= self._late_from
 
+    @property
+    def pauses(self) -> Mapping[int, PauseState]:
+        """Node -> its pause, for the nodes that wait for their connections."""
+        return dict(self._pauses)
+
     def add(self, node: int, reply: Message) -> Report | None:
         """Take an interim reply, and return its report unless it is ignored.
 
@@ -92,7 +101,12 @@ class Interims:
         if node not in self._reached or node in self._distrusted:
             return None
         self._distrusted.add(node)
+        self._end_pause(node)
         reported = self._read(node, reply)
+        if _is_about_pause(reported.report):
+            self._add_pause(node, reported.report.pause)
+            self._distrusted.remove(node)
+            return None
         trained = records_by_round(reported, reply.content, evaluating=False)
         evaluated = records_by_round(reported, reply.content, evaluating=True)
         self._distrusted.remove(node)
@@ -115,6 +129,7 @@ class Interims:
 
     def add_reply(self, node: int, report: Report | None) -> None:
         """Take note of a node's reply; ``report`` is None if that is an error."""
+        self._end_pause(node)
         told = [*report.rounds, *(t + 1 for t in report.evaluated)] if report else []
         if max(told, default=0) <= self._reached.get(node, 0):
             self._reached.pop(node, None)  # else later rounds lack its part until the end
@@ -142,12 +157,28 @@ class Interims:
         """Return the time until which to wait for the ``silent`` nodes, on the monotonic clock.
 
         Each round may take ``timeout_s``. Without a lease, nothing is heard of a node until it has
-        trained all its rounds.
+        trained all its rounds. A pause does not count, as long as a client would keep it up.
         """
         num_rounds = max(1, last - self._newest)
         if num_rounds > 1 and all(map(self._has_lease, silent)):
             num_rounds = 1
-        return self._news_at + num_rounds * timeout_s
+        is_paused = not self._pauses.keys().isdisjoint(silent)
+        began_at = self._paused_at + outages.OUTAGE_S if is_paused else self._news_at
+        return began_at + num_rounds * timeout_s
+
+    def _add_pause(self, node: int, pause: PauseState | None) -> None:
+        if pause is None:
+            return
+        named = pause.awaited | pause.heard | pause.down
+        is_known = all(0 <= one < self._plan.num_nodes for one in named)
+        if not (is_known and pause.awaited and node in pause.heard and pause.round >= 0):
+            raise PlanError(f"node {node} reports an impossible pause: {pause!r:.100}")
+        self._pauses[node] = pause
+        self._paused_at = min(self._paused_at, time.monotonic())
+
+    def _end_pause(self, node: int) -> None:
+        if self._pauses.pop(node, None):  # the round gets its whole time again
+            self._news_at = min(time.monotonic(), self._paused_at + outages.OUTAGE_S)
 
     def _read(self, node: int, reply: Message) -> Reported:
         request, before = self._requests[node], self._reached[node]
@@ -155,6 +186,8 @@ class Interims:
             self._asked[node] = asked_in(request)
         reported = read_reply(request, reply.content, self._asked[node])
         report = reported.report
+        if _is_about_pause(report):
+            return reported
         turns = range(before + 1, min(report.reached + 1, request.last))
         if report.reached not in turns or not all(round in turns for round in report.rounds):
             raise PlanError(
@@ -170,6 +203,11 @@ class Interims:
     def _note_progress(self, round: int) -> None:
         self._newest = max(self._newest, round)
         self._news_at = time.monotonic()
+        self._paused_at = self._news_at if self._pauses else math.inf
+
+
+def _is_about_pause(report: Report) -> bool:
+    return report.pause is not None or report.has_resumed
 
 
 def _popped(by_round: dict[int, dict[int, T]], rounds: range) -> dict[int, dict[int, T]]:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from logging import WARNING
 
@@ -25,6 +25,7 @@ from ...server_free.messages import (
     SegmentRequest,
     WorkRequest,
 )
+from ...server_free.quorum import PauseState
 from ...server_free.support.logs import WaitLog, brief, log, node_list
 from ..live.contact import Stopwatch
 from .client_errors import lacks_evaluate, reason_of
@@ -56,6 +57,9 @@ class Underway:
     has_begun: bool
     """True if a node has reported a round."""
     has_late_node: bool
+    pauses: Mapping[int, PauseState]
+    awaited: Set[int]
+    """The nodes that have not replied."""
 
 
 Meanwhile = Callable[[Underway], int | None]
@@ -261,7 +265,10 @@ class _Inbox:
         interims = self.interims
         ended = None if self._holds_back else interims.take(self.last)
         requests = list(self.requests.values())
-        return Underway(requests, ended, interims.has_begun, interims.has_late_node)
+        awaited = self.requests.keys() - self.replies.keys()
+        return Underway(
+            requests, ended, interims.has_begun, interims.has_late_node, interims.pauses, awaited
+        )
 
     def add_interim(self, interim: Message) -> None:
         """Validate a report that has come ahead of its node's reply."""

@@ -23,6 +23,7 @@ from common.apps import (
     initial,
     local_update,
     over_grpc,
+    play,
     quadratic_app,
     to_vector,
 )
@@ -49,6 +50,7 @@ from flwr_gossip.strategies.nodes.relays import Relays, open_relays
 from flwr_gossip.strategies.nodes.roster import Roster
 from proxies import Nat, free_port
 from running_clock import RunningClock
+from superlink import wait_until
 
 pytestmark = pytest.mark.usefixtures("patient_probes", "idle_clock")
 Start = Callable[..., PeerHost]
@@ -97,23 +99,6 @@ def running(folder: Path) -> Iterator[TappedRelay]:
     finally:
         tapped.stop()
         loop.release()
-
-
-@pytest.fixture
-def idle_clock(running_clock: RunningClock) -> Iterator[None]:
-    """Let time pass only while the event loop has nothing to do.
-
-    This one thread makes both ends of the TLS handshakes of all sites and the relay. On a busy
-    machine that takes seconds, in which the sites would count each other as silent.
-    """
-
-    async def thread_id() -> int:
-        return threading.get_ident()
-
-    loop = LoopThread.acquire()
-    running_clock.stand_still_for(loop.run(thread_id()))
-    yield
-    loop.release()
 
 
 @pytest.fixture
@@ -195,6 +180,36 @@ def test_a_restart_of_the_relay_costs_no_model(
 
     strategy = Gossip("ring", relay=relay.address, peer_timeout=3.0, rounds_per_message=ROUNDS)
     assert_is_reference(deployed(strategy, sites(start, 0), None, ROUNDS, before_train=restart))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("num_open", "overlap"), [(0, False), (1, False), (0, True)])
+def test_the_sites_pause_while_the_only_relay_is_away(
+    relay: TappedRelay, start: Start, num_open: int, overlap: bool, monkeypatch: Any, caplog: Any
+) -> None:
+    monkeypatch.setattr("flwr_gossip.server_free.peers.client.node_peers.RECONNECT_S", 0.0)
+    monkeypatch.setattr("flwr_gossip.server_free.peers.pauses.fetches.SHORTEST_COUNT_S", 2.0)
+
+    def start_when_all_pause() -> None:
+        try:
+            wait_until(lambda: caplog.text.count("again: no model of round") >= 3)
+        finally:
+            relay.start()
+
+    def stop(node: int, round: int) -> None:
+        if (node, round) == (0, 3):
+            relay.stop()
+            starter.start()
+
+    starter = threading.Thread(target=start_when_all_pause)
+    options = {"rounds_per_message": ROUNDS, "overlap": overlap}
+    strategy = Gossip("complete", relay=relay.address, peer_timeout=2.0, **options)
+    result = deployed(strategy, sites(start, num_open, 3), None, ROUNDS, before_train=stop)
+    starter.join()
+    assert (result.missing_models, result.failures) == ([], {})
+    assert caplog.text.count("no relay leads to it, and its side has no majority") >= 3
+    unbroken = play(Gossip("complete", **options), quadratic_app(), 3, ROUNDS, initial("float64"))
+    np.testing.assert_allclose(to_vector(result.arrays), to_vector(unbroken.arrays), atol=1e-12)
 
 
 @pytest.mark.slow

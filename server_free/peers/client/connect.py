@@ -13,6 +13,7 @@ from collections.abc import Collection
 from ...errors import PeerUnreachable
 from ...support.platforms import check_peers_can_run
 from ..types import PeerInfo, RunContext
+from .interface import Pausing as Pausing
 from .interface import PeerClient as PeerClient
 from .spares import current_spares
 
@@ -24,6 +25,7 @@ def connect(
     timeout_s: float = 10.0,
     return_s: float = 10.0,
     overlaps: bool = False,
+    pausing: Pausing | None = None,
 ) -> PeerClient:
     """Connect to the own peer at ``local`` and return the client.
 
@@ -43,6 +45,8 @@ def connect(
         How long the own peer may be unavailable later, while it restarts.
     overlaps : bool (default: False)
         Whether models travel during a training, which may fork; see :mod:`.subprocess`.
+    pausing : Pausing, optional
+        Without it, the model of a silent holder is always missing.
 
     Raises
     ------
@@ -58,7 +62,10 @@ def connect(
     from .subprocess import PeerClientProcess
 
     kind = PeerClientProcess if overlaps else GrpcPeerClient
-    return kind(local, context, timeout_s=timeout_s, return_s=return_s, spares=current_spares.get())
+    spares = current_spares.get()
+    return kind(
+        local, context, timeout_s=timeout_s, return_s=return_s, spares=spares, pausing=pausing
+    )
 
 
 def describe(local: str, *, timeout_s: float = 10.0) -> PeerInfo:

@@ -77,6 +77,7 @@ class FetchDeadline:
     _is_away: bool = False
     _waited_s: float = 0.0  # for how long the holder has waited for others, up to the last answer
     _waiting_since: float | None = None
+    _paused_since: float = math.inf
 
     def __post_init__(self) -> None:
         self.last_heard = self.began
@@ -104,6 +105,7 @@ class FetchDeadline:
         if self._waiting_since is not None:
             self._waited_s += now - self._waiting_since
         self._waiting_since = now if answer.waiting else None
+        self._paused_since = min(self._paused_since, now) if answer.paused else math.inf
 
     def give_up_at(self, answer: NotReady) -> float:
         """Return the time at which the fetch ends if the peer keeps sending this answer."""
@@ -137,6 +139,10 @@ class FetchDeadline:
 
     def overdue(self, answer: NotReady, now: float) -> Missing | None:
         """Return why the fetch gives up on a live peer, or None to go on waiting."""
+        # As after any silence, the reader then finds out whether it has to pause too. The
+        # time is that in which the holder notices that its connections are back.
+        if now >= self._paused_since + 2 * self.timeouts.silence_s:
+            return self.missing("silent", "has paused, since it reaches too few other nodes")
         if now < self.give_up_at(answer):
             return None
         if answer.started or answer.busy or now < self._last_at_work + self._away_s:

@@ -12,6 +12,7 @@ import asyncio
 import sys
 import time
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 from math import inf
@@ -71,6 +72,7 @@ class Wanted:
     oldest: int  # the oldest round whose model will do instead; 0 for none
     window: ReceiveWindow  # limits the models of that call that are received at a time
     position: int  # among these models
+    on_heard: Callable[[], None] = lambda: None  # for each answer that shows the model on its way
 
 
 class TrafficMeter:
@@ -320,6 +322,8 @@ class Fetch:
                 state = answer.state if isinstance(answer, ModelHeader) else answer
                 deadline.update(state, now)
                 shared.missing.hear(deadline, state)
+                if isinstance(answer, ModelHeader) or not state.paused:
+                    wanted.on_heard()
                 if isinstance(answer, ModelHeader):
                     if not self._ready_at:
                         self._ready_at = now

@@ -2,13 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence, Set
 from types import TracebackType
-from typing import Protocol, Self
+from typing import NamedTuple, Protocol, Self
 
 from ...arrays.models import Model
+from ...quorum import PauseState
 from ...reachability import Unreachable
 from ..types import FetchTimeouts, Missing, ModelId, PeerInfo, RunContext, Traffic
+
+
+class Pausing(NamedTuple):
+    """Lets a client pause when its connections are lost; see :mod:`...quorum`."""
+
+    voters: frozenset[int]
+    on_pause: Callable[[PauseState | None], Set[int]]
+    """Called in the fetching thread about once a second during a pause, and with None at its end.
+
+    It returns the nodes without which the client is to go on. An exception ends the fetch.
+    """
 
 
 class PeerClient(Protocol):
@@ -24,7 +36,8 @@ class PeerClient(Protocol):
         """Fetch all ``wants`` concurrently and return the answers in the same order.
 
         Models of the own node, and ``INITIAL``, come from the own peer. A remote fault is returned
-        as :class:`Missing`, never raised. Do not change the arrays in place: they may be shared.
+        as :class:`Missing`, never raised; with :class:`Pausing`, the client may be ``LeftBehind``.
+        Do not change the arrays in place: they may be shared.
         """
         return list(self.fetch_each(wants, timeouts))
 

@@ -5,6 +5,7 @@ hands each call to the part that does the work there:
 
 - :class:`.OwnPeer` stays attached to the own peer, also when that restarts.
 - :class:`.NodePeers` fetches models and probes nodes.
+- :class:`..pauses.fetches.PausingFetches` repeats a fetch while the connections are lost.
 - :class:`..event_loop.ForkSafeLoop` disconnects both before a fork, and reconnects after it.
 """
 
@@ -23,6 +24,7 @@ from ...arrays.models import Model
 from ...errors import PeerError
 from ...reachability import Unreachable
 from ..event_loop import ForkSafeLoop, LoopThread, suspend_during_forks
+from ..pauses.fetches import PausingFetches
 from ..types import (
     FetchTimeouts,
     Kind,
@@ -35,7 +37,7 @@ from ..types import (
 )
 from .channels import open_channel
 from .fetch import FetchState, Wanted
-from .interface import PeerClient
+from .interface import Pausing, PeerClient
 from .local_peer import CLOSE_S, LocalPeerClient
 from .missing import MissingNodes
 from .node_peers import NodeConnections, NodePeers
@@ -121,6 +123,7 @@ class GrpcPeerClient(PeerClient):
         timeout_s: float,
         return_s: float,
         spares: Spares | None = None,
+        pausing: Pausing | None = None,
     ) -> None:
         self.context = context
         self._spares = spares
@@ -131,6 +134,9 @@ class GrpcPeerClient(PeerClient):
         self._missing = MissingNodes(context, self._pass_on)
         self._fetches = FetchState(context, self._missing)
         self._peers = NodePeers(context, self._own, self._fetches)
+        self._pausing = None
+        if pausing:
+            self._pausing = PausingFetches(pausing, self._own, self._peers, self._fetches)
         self._loop = ForkSafeLoop(self._disconnect, self._own.notify, 3 * CLOSE_S)
         idle = spares.take(_IdleConnections) if spares else None
         try:
@@ -192,6 +198,8 @@ class GrpcPeerClient(PeerClient):
                     # If the wait is interrupted, the fetch is cancelled below.
                     while not wait([fetches[0]], LONG_WAIT_S).done:
                         self._check_needed(wants[position])
+                        self._follow_pause()
+                    self._follow_pause()
                     yield fetches.popleft().result()
                     if window.release(position):
                         loop.call_soon_threadsafe(window.notify)
@@ -203,7 +211,12 @@ class GrpcPeerClient(PeerClient):
         # Shorter waits are part of every round and not worth a call.
         after_s = min(LONG_WAIT_S, max(SHORT_WAIT_S, timeouts.ceiling_s / 5))
         with self._own.waiting(after_s):
-            return await self._peers.fetch(wanted, timeouts)
+            return await (self._pausing or self._peers).fetch(wanted, timeouts)
+
+    def _follow_pause(self) -> None:
+        """Tell the caller of a pause, and stop waiting for the nodes that it names."""
+        if self._pausing and (given_up := self._pausing.tell_caller()):
+            self.report_missing(dict.fromkeys(given_up, "the ServerApp goes on without it"))
 
     def begin(self, round: int) -> None:
         """Announce a round to the own peer; round 0 only asks for the end of the segment."""

@@ -173,6 +173,12 @@ class LocalPeerClient:
             request = pb.WaitRequest(attachment=self._attachment, waiting=waiting)
             await self._answer(self._stub.Wait(request, timeout=self._timeout_s))
 
+    async def set_paused(self, paused: bool) -> None:
+        """Tell the peer that this client waits for its connections, or no longer does."""
+        if self._attachment is not None:
+            request = pb.WaitRequest(attachment=self._attachment, paused=paused)
+            await self._answer(self._stub.Wait(request, timeout=self._timeout_s))
+
     async def begin(self, context: RunContext, round: int) -> int:
         """Announce a round; return the last one if the ServerApp has named one, or else 0."""
         request = pb.BeginRequest(

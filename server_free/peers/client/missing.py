@@ -65,6 +65,7 @@ class MissingNodes:
         # Node -> the timers of fetches of its models. They expire soon after it is missing.
         self.waiting: defaultdict[int, set[asyncio.Timeout]] = defaultdict(set)
         self._in_vain: dict[int, float] = {}  # node -> seconds of waiting that brought no model
+        self._excused_until = 0.0
 
     def reason(self, id: ModelId) -> str | None:
         """Return why the holder of ``id`` is missing, None if it is not; the own peer never is."""
@@ -149,6 +150,17 @@ class MissingNodes:
     def waited_in_vain(self, id: ModelId, seconds: float) -> None:
         """Record that a model did not arrive after so many seconds."""
         self._in_vain[id.node] = self._in_vain.get(id.node, 0.0) + seconds
+
+    def excuse(self, node: int, since: float) -> None:
+        """Count the time from ``since`` toward no limit: the network was down, not ``node``."""
+        now = time.monotonic()
+        round, round_began = self._round
+        seconds = now - max(since, round_began, self._excused_until)
+        self._excused_until = now
+        self._in_vain.pop(node, None)
+        self._began += seconds
+        self._counted_from += seconds
+        self._round = (round, round_began + seconds)
 
     def skip(self, node: int, seconds: float) -> None:
         """Do not ask for models of ``node`` for a while, since its peer did not even answer.

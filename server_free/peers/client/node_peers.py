@@ -51,13 +51,13 @@ class NodePeers:
         self._own = own
         self._fetches = fetches
         self._missing = fetches.missing
-        self._routes = Routes(context, own, self._probe_peer)
+        self.routes = Routes(context, own, self._probe_peer)
         self._channels: dict[Target, RedialingChannel] = {}
 
     @property
     def indirect(self) -> frozenset[int]:
         """The nodes to which no direct way is known to work; may be read in any thread."""
-        return self._routes.indirect
+        return self.routes.indirect
 
     async def fetch(self, wanted: Wanted, timeouts: FetchTimeouts) -> Model | Missing:
         """Fetch a model from its holder's peer, and again if a better route has come up."""
@@ -69,13 +69,13 @@ class NodePeers:
             deadline = self._missing.deadline_of(wanted.id, label, timeouts)
             return deadline.already_missing(self._context.cut[node])
         while True:
-            target = await self._routes.target(node)
+            target = await self.routes.target(node)
             if target.gateway:
                 answer = await self._fetch_by_tunnel(target, wanted, timeouts)
-                again = isinstance(answer, Missing) and self._routes.has_changed(target, node)
+                again = isinstance(answer, Missing) and self.routes.has_changed(target, node)
             else:
                 answer = await self._fetch_from(target, wanted, timeouts)
-                again = _is_silence(answer) and await self._routes.fall_back(node)
+                again = is_silence(answer) and await self.routes.fall_back(node)
             if not again:
                 return answer
 
@@ -85,7 +85,7 @@ class NodePeers:
         """Fetch a model with time for a relay's restart, and ask the relays about a silence."""
         patient = replace(timeouts, silence_s=timeouts.silence_s + RECONNECT_S)
         answer = await self._fetch_from(tunnel, wanted, patient)
-        if isinstance(answer, Missing) and _is_silence(answer):
+        if isinstance(answer, Missing) and is_silence(answer):
             reason = await self._own.diagnose(wanted.id.node, DIRECT_S)
             if reason:
                 return replace(answer, reason=f"{answer.reason}; {reason}")
@@ -102,7 +102,7 @@ class NodePeers:
         if holder is not None and relay is not None:  # another member's peer fetches it for us
             called = target_of(self._context, relay)
         try:
-            channel = self._own.channel if called is None else self._channel(called)
+            channel = self._own.channel if called is None else self.channel(called)
         except PeerError as error:
             return deadline.missing("refused", f"is not asked: {error}")
         try:
@@ -118,7 +118,7 @@ class NodePeers:
     async def probe(self, nodes: Collection[int], silence_s: float) -> list[Unreachable]:
         """Return the ``nodes`` that cannot be reached; later fetches do not wait for them."""
         await self._own.connect()  # it provides the TLS files
-        probes = (self._routes.probe(node, silence_s) for node in nodes)
+        probes = (self.routes.probe(node, silence_s) for node in nodes)
         found = [with_proxy_note(one) for one in await asyncio.gather(*probes) if one is not None]
         reasons = {one.holder: f"not reached from here, {one.why}" for one in found}
         self._missing.add(reasons, only_here=True)
@@ -128,7 +128,7 @@ class NodePeers:
         try:
             prober = Prober(self._context, self._own.registration.info.tls_files, PROBE_S, target)
             for _ in range(2):  # once more if the connection was dead, and another one works
-                with self._channel(target).use(PROBE_S) as line:
+                with self.channel(target).use(PROBE_S) as line:
                     failed = await prober.probe(line.channel, node)
                     if failed is None:
                         line.hear()
@@ -138,7 +138,8 @@ class NodePeers:
         except Exception as error:  # nothing that another node says may end this client's work
             return Unreachable(self._context.node, node, target.address, "failed", one_line(error))
 
-    def _channel(self, target: Target) -> RedialingChannel:
+    def channel(self, target: Target) -> RedialingChannel:
+        """Return the channel to a peer; raises ``PeerError`` if the TLS files are unusable."""
         if target not in self._channels:
             dial = partial(open_node_channel, target, self._own.registration.info.tls_files)
             self._channels[target] = RedialingChannel(dial)
@@ -157,15 +158,15 @@ class NodePeers:
                 await channel.close()
         if is_same:
             proven = earlier.direct & self._channels.keys()
-            self._routes.trust(frozenset(direct[target] for target in proven))
+            self.routes.trust(frozenset(direct[target] for target in proven))
             self._fetches.challenges.update(earlier.challenges)
             self._fetches.small.update(earlier.small)
 
     async def hand_over(self) -> NodeConnections:
         """Give up the connections without closing them. No request may be under way."""
-        await self._routes.cancel_tests()
+        await self.routes.cancel_tests()
         channels, self._channels = self._channels, {}
-        direct = frozenset(target_of(self._context, node) for node in self._routes.direct)
+        direct = frozenset(target_of(self._context, node) for node in self.routes.direct)
         fetches = self._fetches
         return NodeConnections(
             self._owner(), channels, direct, fetches.challenges, frozenset(fetches.small)
@@ -180,11 +181,12 @@ class NodePeers:
 
     async def disconnect(self) -> None:
         """Drop all that belongs to gRPC; a later request connects again."""
-        await self._routes.cancel_tests()
+        await self.routes.cancel_tests()
         for channel in self._channels.values():
             await channel.close()
         self._channels.clear()
 
 
-def _is_silence(answer: Model | Missing) -> bool:
+def is_silence(answer: Model | Missing) -> bool:
+    """Return whether nothing has come from the holder, so that the network may be at fault."""
     return isinstance(answer, Missing) and answer.kind in ("silent", "unreachable")

@@ -269,7 +269,7 @@ class Prober:
         )
 
     async def _ask(self, channel: Any, node: int, wait_for_ready: bool = False) -> pb.ProbeReply:
-        request = _request(self.context, node)
+        request = probe_request(self.context, node)
         reply: pb.ProbeReply = await PeerStub(channel).Probe(
             request, timeout=self.timeout_s, wait_for_ready=wait_for_ready
         )
@@ -307,7 +307,8 @@ def with_proxy_note(failed: Unreachable) -> Unreachable:
     return replace(failed, reason=f"{failed.reason}; {note}")
 
 
-def _request(context: RunContext, node: int) -> pb.ProbeRequest:
+def probe_request(context: RunContext, node: int) -> pb.ProbeRequest:
+    """Return a probe for the peer of ``node``."""
     nonce = make_nonce()
     # No model can be fetched with this token, since peers accept none without a challenge.
     token = make_token(context.key, context.training, ModelId(0, 0, node), context.node, nonce, b"")

@@ -75,6 +75,11 @@ class Routes:
         self._is_direct[node] = False
         return True
 
+    def test_again(self, node: int) -> None:
+        """Forget that the direct way to ``node`` has failed, perhaps only in an outage."""
+        if self._is_direct.get(node) is False:
+            del self._is_direct[node]
+
     def has_changed(self, target: Target, node: int) -> bool:
         """Return whether there is a newer way to ``node`` than the tunnel ``target``."""
         return self._is_direct.get(node, False) or target.gateway != self.own.registration.gateway

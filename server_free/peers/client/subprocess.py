@@ -16,6 +16,7 @@ import sys
 import threading
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
+from contextvars import ContextVar
 from dataclasses import replace
 from itertools import takewhile
 from typing import Any
@@ -33,17 +34,18 @@ from ...errors import (
     WireError,
     one_line,
 )
+from ...quorum import PauseState
 from ...reachability import Unreachable
 from ...support.platforms import process_bytes
 from ..types import FetchTimeouts, Missing, ModelId, PeerInfo, RunContext, SegmentEnded, Traffic
-from .interface import PeerClient
+from .interface import Pausing, PeerClient
 from .link import GrpcPeerClient
 from .spares import Spares
 
 POLL_S = 0.2
 
 _ARGUMENTS: Mapping[str, Any] = {
-    "connect": tuple[str, RunContext, float, float],
+    "connect": tuple[str, RunContext, float, float, frozenset[int] | None],
     "publish": tuple[ModelId, list[int], bool],
     "fetch_each": tuple[list[ModelId], FetchTimeouts, int],
     "begin": tuple[int],
@@ -62,6 +64,8 @@ class _Reply(msgspec.Struct):
     peak_bytes: int = 0
     result: Missing | list[Unreachable] | None = None
     error: tuple[int, str] | None = None
+    pause: tuple[PauseState | None] | None = None
+    """If it is set, this is no result, but a call of ``on_pause`` that the parent answers."""
 
 
 class _ChildProcess:
@@ -114,15 +118,18 @@ class PeerClientProcess(PeerClient):
         timeout_s: float,
         return_s: float,
         spares: Spares | None = None,
+        pausing: Pausing | None = None,
     ) -> None:
         self.context = context
         self._spares = spares
+        self._pausing = pausing
         self._lock = threading.Lock()  # guards the next two
         self._num_unanswered = 0  # also calls that were given up, on which the child may still work
         self._is_closed = False
         self._child = _spare_child(spares) or _ChildProcess()
         try:
-            self._call("connect", local, context, timeout_s, return_s)
+            voters = pausing.voters if pausing else None
+            self._call("connect", local, context, timeout_s, return_s, voters)
         except BaseException:
             self._child.close()
             raise
@@ -197,12 +204,19 @@ class PeerClientProcess(PeerClient):
                     socket.send_fds(self._child.control, [b"."], [theirs.fileno()])
                 _send(mine, (name, arguments), model)
                 for _ in range(count):
-                    yield self._result(*_receive(mine, _Reply))
+                    yield self._result(*self._next_reply(mine))
         except (OSError, EOFError) as error:
             raise PeerError(
                 f"the process that exchanges this node's models has ended ({one_line(error)}). If "
                 "it was killed, check the machine's memory, or leave overlap out."
             ) from None
+
+    def _next_reply(self, line: socket.socket) -> tuple[_Reply, Model | None]:
+        reply, model = _receive(line, _Reply)
+        while reply.pause and self._pausing:
+            _send(line, sorted(self._pausing.on_pause(*reply.pause)))
+            reply, model = _receive(line, _Reply)
+        return reply, model
 
     def _result(self, reply: _Reply, model: Model | None) -> Any:
         with self._lock:
@@ -272,8 +286,10 @@ class _Child:
 
     def __init__(self) -> None:
         self._spares = Spares()
+        self._line: ContextVar[socket.socket] = ContextVar("line")  # of each thread's call
 
     def answer(self, line: socket.socket) -> None:
+        self._line.set(line)
         with line, suppress(OSError, EOFError):  # the parent no longer wants the answer
             try:
                 for result in self._results(line):
@@ -289,6 +305,10 @@ class _Child:
                 kind = next((i for i, one in enumerate(_ERRORS) if isinstance(error, one)), -1)
                 _send(line, _Reply(error=(kind, one_line(error) if kind < 0 else str(error))))
 
+    def _on_pause(self, pause: PauseState | None) -> frozenset[int]:
+        _send(self._line.get(), _Reply(pause=(pause,)))
+        return frozenset(_receive(self._line.get(), list[int])[0])
+
     def _results(self, line: socket.socket) -> Iterator[Any]:
         (name, encoded), model = _receive(line, tuple[str, msgspec.Raw])
         arguments = msgspec.msgpack.decode(encoded, type=_ARGUMENTS[name])
@@ -298,9 +318,15 @@ class _Child:
             # Closing breaks the transfers under way, for which their holders are not to blame.
             yield from takewhile(lambda _: not self.is_closed, self.link.fetch_each(*arguments))
         elif name == "connect":
-            local, context, timeout_s, return_s = arguments
+            local, context, timeout_s, return_s, voters = arguments
+            pausing = None if voters is None else Pausing(voters, self._on_pause)
             self.link = GrpcPeerClient(
-                local, context, timeout_s=timeout_s, return_s=return_s, spares=self._spares
+                local,
+                context,
+                timeout_s=timeout_s,
+                return_s=return_s,
+                spares=self._spares,
+                pausing=pausing,
             )
             self.is_closed = False
             yield None

@@ -196,7 +196,10 @@ class LocalService(LocalPeerServicer):
         """Record that a client waits for other nodes' models, or has stopped waiting."""
         if request.attachment in self._attachments:
             attachment, _ = self._attachments[request.attachment]
-            self._mailbox.wait(attachment, request.waiting)
+            if request.HasField("paused"):
+                self._mailbox.wait(attachment, request.paused, for_network=True)
+            else:
+                self._mailbox.wait(attachment, request.waiting)
         return pb.WaitReply()
 
     async def Begin(

@@ -197,15 +197,16 @@ class Mailbox:
                 state.detach(attachment.node, attachment.number, failure)
                 self._changed(attachment.training, attachment.node)
 
-    def wait(self, attachment: Attachment, waiting: bool) -> None:
+    def wait(self, attachment: Attachment, waiting: bool, for_network: bool = False) -> None:
         """Record that a client waits for other nodes' models, or has stopped waiting.
 
-        Its own readers are told, since a node that only waits is not to blame for the delay.
+        Its own readers are told, since a node that only waits is not to blame for the delay. A wait
+        ``for_network`` is a pause, which begins and ends by itself.
         """
         with self._lock:
             state = self._states.get(attachment.training)
             if state is not None:
-                state.wait(attachment.node, attachment.number, waiting)
+                state.wait(attachment.node, attachment.number, waiting, for_network)
                 self._changed(attachment.training, attachment.node)
 
     def report_missing(
@@ -227,6 +228,7 @@ class Mailbox:
             state.missing.found(found)
             if missing:
                 state.missing.report(segment, missing)
+                state.passed_over.update(dict.fromkeys(missing, state.members.version))
                 self._disk.remove(training, state.drop_read())
                 self._changed(training)
 

@@ -109,7 +109,14 @@ def answer_probe(
         if request.holder < 0 or not token_is_good(request.token, key, *signed, request.nonce, b""):
             reply.kind, reply.reason = "token", "the token is not valid for this run"
             return reply
-    is_behind = request.members_version > mailbox.trainings.members(request.training).version
+    version = mailbox.trainings.members(request.training).version
+    if reply.known:  # each order has a member list of its own
+        reply.has_same_order = request.members_version == version
+        missed_in = mailbox.trainings.passed_over(request.training, request.requester)
+        reply.has_gone_on = (
+            request.members_version < version or request.members_version == missed_in
+        )
+    is_behind = request.members_version > version
     address = _address_of(mailbox, request, reply.known and not is_behind)
     if names is not None and not _covered(names, address):
         reply.kind = "certificate"

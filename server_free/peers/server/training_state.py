@@ -6,6 +6,7 @@ disk are the mailbox's task.
 
 from __future__ import annotations
 
+import math
 import sys
 import time
 from collections import defaultdict
@@ -38,6 +39,8 @@ RETRY_ROUNDS = 64
 RETRY_BYTES = 64 << 20
 """Limits for delivered models that are kept only because a reader may ask for them again.
 In a directed graph, a holder gets many rounds ahead of a reader that has to redial."""
+AFTER_PAUSE_S = 120.0
+"""Seconds for which they stay after a pause here, since not all connections come back at once."""
 
 
 @dataclass(slots=True)
@@ -69,6 +72,7 @@ class _Node:
     newest: int = 0  # newest round it has published
     gone: FailedClient | None = None
     waiting: set[int] = field(default_factory=set)  # attachments whose clients wait for models
+    paused: set[int] = field(default_factory=set)  # and those that wait for their connections
     last_heard: float = 0.0  # monotonic time of the last call by one of its clients
 
     def state(self, known_missing: Mapping[int, str]) -> NotReady:
@@ -76,7 +80,8 @@ class _Node:
         started = bool(self.attachments)
         waiting = started and self.waiting >= self.attachments.keys()
         working_s = time.monotonic() - self.last_heard if started and not waiting else 0.0
-        return NotReady(started, self.newest, known_missing, waiting, working_s)
+        paused = bool(self.paused)
+        return NotReady(started, self.newest, known_missing, waiting, working_s, paused=paused)
 
 
 class MissingReports:
@@ -150,12 +155,15 @@ class TrainingState:
     recent: list[str] = field(default_factory=list)
     used_at: float = field(default_factory=time.monotonic)  # when something last changed
     missing: MissingReports = field(default_factory=MissingReports)
+    passed_over: dict[int, int] = field(default_factory=dict)
+    """Node -> the version of the member list under which it last counted as missing."""
     _rounds: dict[int, dict[ModelId, _Held]] = field(default_factory=dict)
     _pinned: dict[ModelId, _Held] = field(default_factory=dict)
     _nodes: defaultdict[int, _Node] = field(default_factory=lambda: defaultdict(_Node))
     _asked: dict[int, int] = field(default_factory=dict)  # reader -> newest round requested
     _in_parts: dict[int, int] = field(default_factory=dict)  # node -> round of its latest part here
     _only_reading: set[int] = field(default_factory=set)  # attachments outside a segment
+    _retries_until: float = 0.0  # monotonic time; before it, no reader's time for a retry ends
 
     def rekey(self, key: bytes, resumed: int, run_no: int, adopted: int = 0) -> list[ModelId]:
         """Continue as run ``run_no`` after round ``resumed``; return the ids of the dropped models.
@@ -187,10 +195,13 @@ class TrainingState:
             node.gone, node.first, node.newest = None, 0, 0
             node.attachments.clear()
             node.waiting.clear()
+            node.paused.clear()
         self._asked.clear()
         self._in_parts.clear()
         self._only_reading.clear()
         self.missing = MissingReports()
+        self.passed_over.clear()
+        self._retries_until = 0.0
         return dropped
 
     @property
@@ -245,16 +256,28 @@ class TrainingState:
         state = self._nodes[node]
         last = state.attachments.pop(attachment, None)
         state.waiting.discard(attachment)
+        self.wait(node, attachment, False, for_network=True)
         if last is not None and failure is not None and not state.attachments:
             state.gone = FailedClient(last or sys.maxsize, failure)  # last is 0 outside a segment
 
-    def wait(self, node: int, attachment: int, waiting: bool) -> None:
-        """Record that a client waits for other nodes' models, or has stopped waiting."""
+    def wait(self, node: int, attachment: int, waiting: bool, for_network: bool = False) -> None:
+        """Record that a client waits for other nodes' models, or has stopped waiting.
+
+        A wait ``for_network`` is a pause. Models that were sent into the silence are kept during
+        it, since their readers will ask again.
+        """
         state = self._nodes[node]
-        state.last_heard = time.monotonic()
-        state.waiting.discard(attachment)
-        if waiting and attachment in state.attachments:
-            state.waiting.add(attachment)
+        if not for_network:
+            state.last_heard = time.monotonic()
+            state.waiting.discard(attachment)
+            if waiting and attachment in state.attachments:
+                state.waiting.add(attachment)
+        elif waiting:
+            state.paused.add(attachment)
+            self._retries_until = math.inf
+        elif attachment in state.paused:
+            state.paused.remove(attachment)
+            self._retries_until = time.monotonic() + AFTER_PAUSE_S
 
     # ----- the models
 
@@ -385,6 +408,8 @@ class TrainingState:
         early = {round for round in self._rounds if round <= finished}.difference(rounds)
         oldest = max(self._rounds, default=0) - RETRY_ROUNDS
         budget, now, dropped = 0 if low_memory else RETRY_BYTES, time.monotonic(), []
+        # With a checkpoint, a reader may die and need the model again much later.
+        waits_on = self.checkpointed or now < self._retries_until
         # Newest first: they are the likeliest to be asked for.
         for round in sorted({*rounds, *early}, reverse=True):
             if round in (0, self.checkpoint):
@@ -396,9 +421,8 @@ class TrainingState:
                 readers = (r for r in held.readers if self._asked.get(r, 0) <= round)
                 if any(map(self.missing.may_still_read, readers)):
                     continue
-                # With a checkpoint, a reader may die and need the model again much later.
                 may_retry = any(
-                    (until > now or self.checkpointed) and self._asked.get(reader, 0) <= round
+                    (until > now or waits_on) and self._asked.get(reader, 0) <= round
                     for reader, until in held.retry_until.items()
                     if reader != id.node  # its own client is on this machine, and has gone on
                 )

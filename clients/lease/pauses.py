@@ -1,0 +1,95 @@
+"""Tells the log and the ServerApp of a client's pauses, and brings the ServerApp's decision."""
+
+from __future__ import annotations
+
+import math
+import time
+from logging import INFO, WARNING
+
+import msgspec
+from flwr.app import ConfigRecord, Metadata, RecordDict
+
+from ...server_free.errors import PeerError
+from ...server_free.messages import RECORD, Report, RunSetup
+from ...server_free.peers.client.connect import Pausing
+from ...server_free.peers.types import LeftBehind
+from ...server_free.quorum import PauseState
+from ...server_free.support.logs import duration_text, log, node_list
+from .serving import has_lease, is_dismissed, is_hung_up, send_interim, told
+
+REMINDER_S = 300.0
+"""Seconds between two log lines about one pause."""
+
+ABANDONED_S = 60.0
+"""Seconds for which a pause outlasts its ServerApp. The next run needs the SuperNode."""
+
+REJOIN_S = 120.0
+"""Seconds for which a pause outlasts the ServerApp's decision to go on without the node. If it
+joined again before it reaches the others, it would only hold them up."""
+
+
+def pausing(run: RunSetup, metadata: Metadata) -> Pausing | None:
+    """Return how the client pauses during a message; without a lease it never does.
+
+    Nobody could tell it to go on then, and its time would count toward the ServerApp's timeout.
+    """
+    if not (run.voters and has_lease(metadata)):
+        return None
+    return Pausing(frozenset(run.voters), _PauseReporter(metadata).on_pause)
+
+
+def check_wanted(metadata: Metadata) -> None:
+    """Raise ``LeftBehind`` if the ServerApp no longer waits for the message being handled."""
+    if is_dismissed(metadata):
+        raise LeftBehind("the ServerApp went on without it")
+
+
+class _PauseReporter:
+    def __init__(self, metadata: Metadata) -> None:
+        self._metadata = metadata
+        self._sent: PauseState | None = None
+        self._began_at: float | None = None
+        self._logged_at = -math.inf
+        self._abandoned_at = math.inf
+        self._dismissed_at = math.inf
+
+    def on_pause(self, pause: PauseState | None) -> frozenset[int]:
+        self._check_dismissal(pause)
+        if pause != self._sent:
+            report = Report(pause=pause, has_resumed=pause is None)
+            if send_interim(self._metadata, RecordDict({RECORD: ConfigRecord(report.to_values())})):
+                self._sent = pause
+        self._log(pause)
+        self._check_server(pause)
+        notes = (msgspec.json.decode(one, type=frozenset[int]) for one in told(self._metadata))
+        return frozenset().union(*notes)
+
+    def _log(self, pause: PauseState | None) -> None:
+        now = time.monotonic()
+        if self._began_at is None:
+            self._began_at = now
+        if pause is None:
+            log(INFO, "gossip: going on after a pause of %s.", duration_text(now - self._began_at))
+            self._began_at = None
+            self._logged_at = -math.inf
+        elif now >= self._logged_at + REMINDER_S:
+            self._logged_at = now
+            text = "gossip: pausing and dialling again: no model of round %d from %s, and %s."
+            log(WARNING, text, pause.round, node_list(pause.awaited), pause.cause)
+
+    def _check_dismissal(self, pause: PauseState | None) -> None:
+        now = time.monotonic()
+        if is_dismissed(self._metadata):
+            self._dismissed_at = min(self._dismissed_at, now)
+        if pause is None or now > self._dismissed_at + REJOIN_S:
+            check_wanted(self._metadata)
+
+    def _check_server(self, pause: PauseState | None) -> None:
+        # A relay that dies closes the ServerApp's connection too.
+        if pause is None or pause.lacks_relay or not is_hung_up(self._metadata):
+            self._abandoned_at = math.inf
+            return
+        now = time.monotonic()
+        self._abandoned_at = min(self._abandoned_at, now)
+        if now > self._abandoned_at + ABANDONED_S:
+            raise PeerError(f"its ServerApp has ended while it was pausing: {pause.cause}")

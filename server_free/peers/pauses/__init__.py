@@ -1,0 +1,1 @@
+"""A client that has lost its connections pauses, by the rules of :mod:`...quorum`."""

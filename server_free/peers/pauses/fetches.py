@@ -1,0 +1,177 @@
+"""Fetches that end in silence only if the client may go on without the model.
+
+Any other one is repeated. That is the pause: each attempt dials the holder again, and is followed
+by a headcount.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from dataclasses import replace
+from functools import partial
+
+from ... import outages
+from ...arrays.models import Model
+from ...errors import PeerError
+from ...quorum import Headcount, PauseState, is_left_behind, may_go_on
+from ...support.logs import duration_text, node_list
+from ..client.fetch import FetchState, Wanted
+from ..client.interface import Pausing
+from ..client.node_peers import NodePeers, is_silence
+from ..client.own_peer import OwnPeer
+from ..types import FetchTimeouts, LeftBehind, Missing, ModelId
+from .headcount import HeadCounter
+
+SHORTEST_COUNT_S, LONGEST_COUNT_S = 1.0, 5.0
+"""A headcount waits for half of the time that a fetch allows for silence, within these bounds."""
+
+RETURN_S = 60.0
+"""Seconds for which a silent holder is still waited for when a majority is back after a pause.
+Routers, relays and TCP itself bring the connections back at different times."""
+
+
+class PausingFetches:
+    """The fetches of one client. All but :meth:`tell_caller` belongs to the event loop."""
+
+    def __init__(
+        self, pausing: Pausing, own: OwnPeer, peers: NodePeers, shared: FetchState
+    ) -> None:
+        self._pause: PauseState | None = None
+        self._on_pause = pausing.on_pause
+        self._is_told = False
+        self._given_up: frozenset[int] = frozenset()  # only tell_caller replaces it
+        # Those that were given up still count: they may be part of a majority that trains on.
+        self._voters = pausing.voters
+        self._own = own
+        self._peers = peers
+        self._context = shared.context
+        self._missing = shared.missing
+        self._counter = HeadCounter(shared.context, own, peers)
+        self._counting = asyncio.Lock()
+        self._count = Headcount(frozenset())  # the latest one after a silence
+        self._counted_at = 0.0  # when it ended
+        self._was_prompt = False
+        self._asked_in_vain: frozenset[int] = frozenset()  # its nodes, unless it was cut short
+        self._stalled: set[ModelId] = set()
+        self._paused_at = 0.0  # the beginning of the latest pause
+        self._stalled_at = -math.inf  # of the latest headcount that found no majority
+
+    async def fetch(self, wanted: Wanted, timeouts: FetchTimeouts) -> Model | Missing:
+        """Return a model, or why the client may do without it.
+
+        Raises ``LeftBehind``, or ``PeerError`` if the pause has lasted for too long.
+        """
+        id = wanted.id
+        if self._context.is_own(id):
+            return await self._peers.fetch(wanted, timeouts)
+        limit_s = min(LONGEST_COUNT_S, max(SHORTEST_COUNT_S, timeouts.silence_s / 2))
+        wanted = replace(wanted, on_heard=partial(self._resume, id))
+        may_be_back = True
+        try:
+            while True:
+                began = time.monotonic()
+                answer = await self._peers.fetch(wanted, timeouts)
+                if not isinstance(answer, Missing):
+                    return answer
+                if not is_silence(answer):
+                    if answer.kind == "dropped":
+                        await self._check_in_step(id, limit_s)
+                    return answer
+                count = await self._count_heads(id.node, limit_s)
+                if id.node in self._given_up:
+                    return answer
+                if not may_go_on(self._voters, count, id.node):
+                    self._missing.excuse(id.node, began)
+                    self._stall(id, answer)
+                    continue
+                self._resume(id)
+                if id.node in count.down:
+                    return answer
+                if time.monotonic() < self._stalled_at + RETURN_S:
+                    self._missing.excuse(id.node, began)
+                elif may_be_back and (id.node in count.heard or not self._was_prompt):
+                    may_be_back = False  # a break has ended just now, or so it seems
+                else:
+                    return answer
+        finally:
+            self._resume(id)
+
+    def tell_caller(self) -> frozenset[int]:
+        """Do :attr:`.Pausing.on_pause` if that is due; return the nodes that it has newly named."""
+        pause = self._pause
+        if pause is None and not self._is_told:
+            return frozenset()
+        self._is_told = pause is not None
+        new = frozenset(self._on_pause(pause)) - self._given_up
+        self._given_up |= new
+        return new
+
+    async def _count_heads(self, holder: int, limit_s: float) -> Headcount:
+        """Return a headcount that has ended after this moment; waiting fetches share one."""
+        asked_at = time.monotonic()
+        async with self._counting:
+            voters, count = self._voters, self._count
+            is_conclusive = may_go_on(voters, count, holder) or holder in self._asked_in_vain
+            if self._counted_at > asked_at and is_conclusive:
+                return count
+            began = time.monotonic()
+            is_enough = partial(may_go_on, voters, holder=holder)
+            self._count = await self._counter.count(voters | {holder}, limit_s, is_enough)
+            self._asked_in_vain = frozenset() if is_enough(self._count) else voters | {holder}
+            self._counted_at = time.monotonic()
+            self._was_prompt = self._counted_at - began < limit_s / 2
+            return self._count
+
+    async def _check_in_step(self, id: ModelId, limit_s: float) -> None:
+        """Raise ``LeftBehind`` if a model was dropped because the others have gone on."""
+        voters = self._voters | {id.node}
+        has_paused = self._stalled_at > -math.inf
+
+        def is_enough(count: Headcount) -> bool:
+            unheard = voters - count.heard - count.down
+            at_best = replace(count, in_step=count.in_step | unheard)
+            at_worst = replace(count, gone_on=count.gone_on | unheard)
+            return is_left_behind(at_best, has_paused) == is_left_behind(at_worst, has_paused)
+
+        count = await self._counter.count(voters, limit_s, is_enough)
+        if is_left_behind(count, has_paused):
+            raise LeftBehind(f"{node_list(count.gone_on)} went on without it")
+
+    def _stall(self, id: ModelId, answer: Missing) -> None:
+        now = self._stalled_at = time.monotonic()
+        if not self._stalled:
+            self._paused_at = now
+        if now - self._paused_at > outages.OUTAGE_S:
+            waited = duration_text(now - self._paused_at)
+            raise PeerError(
+                f"it has reached no majority of the nodes for {waited}: {answer.reason}. Restore "
+                "the network or the relay. If the run has ended by then, continue it with resume=."
+            )
+        self._peers.routes.test_again(id.node)
+        self._stalled.add(id)
+        self._update()
+        # Each time, since the peer forgets it in a restart.
+        self._own.notify(lambda peer: peer.set_paused(self._pause is not None))
+
+    def _resume(self, id: ModelId) -> None:
+        """Take note that a fetch no longer waits for a connection."""
+        if id not in self._stalled:
+            return
+        self._stalled.remove(id)
+        self._update()
+        if self._pause is None:
+            self._own.notify(lambda peer: peer.set_paused(self._pause is not None))
+
+    def _update(self) -> None:
+        if not self._stalled:
+            self._pause = None
+            return
+        self._pause = PauseState(
+            round=min(id.round for id in self._stalled),
+            awaited=frozenset(id.node for id in self._stalled),
+            heard=self._count.heard,
+            down=self._count.down,
+            lacks_relay=self._count.lacks_relay,
+        )

@@ -1,0 +1,127 @@
+"""Finds out which peers a client reaches, on the routes that its fetches take."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+import grpc
+
+from ...errors import PeerError
+from ...quorum import Headcount
+from .. import peer_pb2 as pb
+from ..client.channels import Target
+from ..client.node_peers import NodePeers
+from ..client.own_peer import OwnPeer
+from ..client.probe import NOT_INTRODUCED, diagnose, probe_request
+from ..event_loop import in_thread
+from ..peer_pb2_grpc import PeerStub
+from ..tunnel.connection import cancel
+from ..types import RunContext
+
+_REFUSALS = ("refused", "certificate", "plain-text")
+"""The diagnoses of a machine that answers, but serves no model."""
+_MOST_DIAGNOSES = 16
+"""Diagnoses at a time; each takes a thread."""
+_RETRY_S = 0.25
+
+
+@dataclass(frozen=True, slots=True)
+class HeadCounter:
+    """Takes the headcounts of one client, in its event loop."""
+
+    context: RunContext
+    own: OwnPeer
+    peers: NodePeers
+
+    async def count(
+        self, nodes: Collection[int], limit_s: float, is_enough: Callable[[Headcount], bool]
+    ) -> Headcount:
+        """Return the answers of ``nodes`` after ``limit_s``, or as soon as they are enough."""
+        me, relays = self.context.node, self.context.relays
+        # Others cannot read a closed site without a relay, even if it can read them.
+        is_closed = relays is not None and me in relays.closed
+        alone = Headcount(frozenset({me}), lacks_relay=relays is not None)
+        diagnoses = asyncio.Semaphore(_MOST_DIAGNOSES)
+        asking = [self._ask(node, limit_s, diagnoses) for node in nodes if node != me]
+        if relays is not None:
+            asking.append(self._ask_relays(limit_s))
+
+        def counted(count: Headcount) -> Headcount:
+            return replace(count, heard=alone.heard) if is_closed and count.lacks_relay else count
+
+        tasks = [asyncio.create_task(one) for one in asking]
+        count = alone
+        try:
+            with suppress(TimeoutError):
+                for answer in asyncio.as_completed(tasks, timeout=limit_s):
+                    count = _joined(count, await answer)
+                    if is_enough(counted(count)):
+                        break
+        finally:
+            await cancel(tasks)
+        return counted(count)
+
+    async def _ask_relays(self, limit_s: float) -> Headcount:
+        reason = await self.own.diagnose(self.context.node, limit_s)
+        return Headcount(frozenset(), lacks_relay=bool(reason))
+
+    async def _ask(self, node: int, limit_s: float, diagnoses: asyncio.Semaphore) -> Headcount:
+        """Return the answer of one node; try until cancelled."""
+        only = frozenset({node})
+        nobody = Headcount(frozenset(), lacks_relay=True)
+        while True:
+            target = await self.peers.routes.target(node)
+            try:
+                reply = await self._probe(target, node, limit_s)
+            except (TimeoutError, PeerError):
+                pass
+            except grpc.aio.AioRpcError:
+                async with diagnoses:
+                    kind = await self._diagnose(target, limit_s)
+                if kind == NOT_INTRODUCED:
+                    return replace(nobody, heard=only)
+                # In a tunnel, it may be the relay that refuses or hangs up.
+                if kind in _REFUSALS and not target.gateway:
+                    return replace(nobody, down=only)
+            else:
+                gone_on = only if reply.has_gone_on else frozenset()
+                in_step = only - gone_on if reply.has_same_order else frozenset()
+                return replace(nobody, heard=only, gone_on=gone_on, in_step=in_step)
+            await asyncio.sleep(_RETRY_S)
+
+    async def _probe(self, target: Target, node: int, limit_s: float) -> pb.ProbeReply:
+        """Probe a peer; raises ``TimeoutError`` if another connection has taken over."""
+
+        def interrupt() -> None:
+            if not timer.expired():
+                timer.reschedule(0)
+
+        async with asyncio.timeout(None) as timer:
+            with self.peers.channel(target).use(limit_s, interrupt) as line:
+                request = probe_request(self.context, node)
+                reply: pb.ProbeReply = await PeerStub(line.channel).Probe(request)
+                line.hear()
+                return reply
+
+    async def _diagnose(self, target: Target, limit_s: float) -> str:
+        tls = self.own.registration.info.tls_files
+        with suppress(OSError):  # the own TLS files are being replaced
+            found = await in_thread(
+                lambda: diagnose(target.address, tls, limit_s, target.pin, target)
+            )
+            return found[0]
+        return "failed"
+
+
+def _joined(one: Headcount, other: Headcount) -> Headcount:
+    """Return the answers of both; the relay is lacking until one of them has found it."""
+    return Headcount(
+        heard=one.heard | other.heard,
+        down=one.down | other.down,
+        gone_on=one.gone_on | other.gone_on,
+        in_step=one.in_step | other.in_step,
+        lacks_relay=one.lacks_relay and other.lacks_relay,
+    )

@@ -1,0 +1,348 @@
+"""Whole runs in which the network falls apart: nodes pause, go on as one side, and rejoin."""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Callable, Collection, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from threading import Barrier, Event
+from typing import Any
+
+import numpy as np
+import pytest
+from flwr.serverapp.strategy import FedAvg
+
+from common.apps import (
+    Calls,
+    by_flower,
+    initial,
+    local_update,
+    over_grpc,
+    peers,
+    quadratic_app,
+    to_vector,
+)
+from common.reference import dense
+from flwr_gossip.server_free import outages, quorum
+from flwr_gossip.server_free.arrays import parts
+from flwr_gossip.server_free.errors import NoNodesLeft
+from flwr_gossip.server_free.runs import read_run
+from flwr_gossip.server_free.simulation import InProcessGrid
+from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
+from flwr_gossip.strategies.live import terms
+from flwr_gossip.strategies.nodes import arrivals
+from flwr_gossip.strategies.runtimes.deployment import Deployment
+from split_network import SERVER, SplitNetwork, split_network
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("patient_probes", "idle_clock")]
+
+ROUNDS, CUT = 10, 3
+"""The network falls apart while round ``CUT`` is trained."""
+PATIENCE_S = 100.0
+X0 = initial("float64")
+QUICK: Any = {"peer_timeout": 1.0, "fraction_evaluate": 0.0, "rounds_per_message": ROUNDS}
+
+
+class Ordering(FedAvg):
+    """A strategy of the project, so each round is an order of its own."""
+
+    def aggregate_train(self, *arguments: Any) -> Any:
+        return super().aggregate_train(*arguments)
+
+
+def ordered(**options: Any) -> Any:
+    return serverless(
+        Ordering(fraction_evaluate=0.0, min_train_nodes=1, min_available_nodes=1),
+        peer_timeout=1.0,
+        **options,
+    )
+
+
+def wait_until(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + PATIENCE_S
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.1)
+
+
+@dataclass
+class Trial:
+    """A run in another thread. No node trains a round of ``holds`` before its event is set."""
+
+    network: SplitNetwork
+    holds: dict[int, Event]
+    held: set[tuple[int, int]] = field(default_factory=set)  # node and round
+    calls: Calls = field(default_factory=Calls)
+    run: Future[GossipResult] = field(default_factory=Future)
+
+    def rounds_of(self, node: int) -> list[int]:
+        return [round for one, round in self.calls.trained if one == node]
+
+    def result(self) -> GossipResult:
+        for hold in self.holds.values():
+            hold.set()
+        return self.run.result(PATIENCE_S)
+
+
+@contextmanager
+def falling_apart(
+    strategy: Any,
+    num_nodes: int,
+    *sides: Collection[int],
+    holds: Collection[int] = (),
+    timeout: float = 1000.0,
+    num_active: int = 0,
+) -> Iterator[Trial]:
+    """Start a run whose network splits into ``sides`` while all active nodes train ``CUT``."""
+
+    def before_train(node: int, round: int) -> None:
+        if round == CUT and not is_split.is_set():
+            all_there.wait(PATIENCE_S)
+        elif round in trial.holds:
+            trial.held.add((node, round))
+            assert trial.holds[round].wait(PATIENCE_S)
+
+    def split() -> None:
+        network.split(*sides)
+        is_split.set()
+
+    is_split, all_there = Event(), Barrier(num_active or num_nodes, split)
+    random.seed(0)
+    with peers(num_nodes) as hosts, split_network(hosts) as network:
+        trial = Trial(network, {round: Event() for round in holds})
+        app = quadratic_app(trial.calls, before_train=before_train)
+        with (
+            InProcessGrid(app, num_nodes, **over_grpc(hosts)) as grid,
+            ThreadPoolExecutor(1) as pool,
+        ):
+            trial.run = pool.submit(strategy.start, grid, X0, ROUNDS, timeout=timeout)
+            try:
+                assert is_split.wait(PATIENCE_S)
+                yield trial
+            finally:
+                network.heal()
+                for hold in trial.holds.values():
+                    hold.set()
+
+
+def alone_with_server(num_nodes: int) -> list[set[int]]:
+    return [{node, SERVER} for node in range(num_nodes)]
+
+
+def paused(folder: Path) -> set[int]:
+    """Return the nodes that the run folder shows as pausing now."""
+    events = read_run(folder).events
+    return {n for one in events if one.kind == "pause" and one.ended is None for n in one.nodes}
+
+
+def unbroken(strategy: Any, num_nodes: int) -> GossipResult:
+    random.seed(0)
+    with InProcessGrid(quadratic_app(), num_nodes) as grid:
+        return strategy.start(grid, X0, ROUNDS)
+
+
+def assert_is_reference(trial: Trial, result: GossipResult) -> None:
+    """Check each model that was trained against the reference without ``missing_models``."""
+    given = {}
+
+    def train(z: Any, node: int, round: int) -> Any:
+        given[node, round] = z.copy()
+        return local_update(z, node, round)
+
+    missing = {(one.reader_slot, one.round, one.slot) for one in result.missing_models}
+    models = dense(result.plan, to_vector(X0), train, ROUNDS, missing)
+    for key, z in trial.calls.given.items():
+        np.testing.assert_allclose(z, given[key], atol=1e-12, err_msg=str(key))
+    expected = models[list(result.served_slots)].mean(axis=0)
+    np.testing.assert_allclose(to_vector(result.arrays), expected, atol=1e-12)
+
+
+def assert_is_fedavg(trial: Trial, result: GossipResult, lacking: Collection[int]) -> None:
+    """Check each model against FedAvg of those who trained, without ``lacking`` in ``CUT``."""
+    z = to_vector(X0)
+    for round in range(1, ROUNDS + 1):
+        nodes = [node for node, one in trial.calls.trained if one == round]
+        for node in nodes:
+            np.testing.assert_allclose(trial.calls.given[node, round], z, atol=1e-12)
+        nodes = [node for node in nodes if round != CUT or node not in lacking]
+        models = [local_update(z, node, round) for node in nodes]
+        z = np.average(models, axis=0, weights=[node + 1 for node in nodes])
+    np.testing.assert_allclose(to_vector(result.arrays), z, atol=1e-12)
+
+
+@pytest.fixture
+def in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let groups average even the small model in parts."""
+    monkeypatch.setattr(parts, "MIN_PART_BYTES", 1)
+
+
+@pytest.fixture
+def shortened(monkeypatch: pytest.MonkeyPatch) -> Event:
+    """Set once the ServerApp has ended a segment early."""
+    event, shorten = Event(), Deployment.shorten
+
+    def shorten_and_tell(*arguments: Any) -> int | None:
+        try:
+            return shorten(*arguments)
+        finally:
+            event.set()
+
+    monkeypatch.setattr(Deployment, "shorten", shorten_and_tell)
+    return event
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda **options: Gossip("complete", **QUICK, **options),
+        lambda **options: Gossip("one-peer-exponential", **QUICK, **options),
+        ordered,
+    ],
+    ids=["complete", "sparse", "ordered"],
+)
+@pytest.mark.usefixtures("in_parts")
+def test_a_time_without_links_changes_nothing(
+    make: Any, tmp_path: Path, running_clock: Any, caplog: Any
+) -> None:
+    caplog.set_level("INFO", "flwr")
+    with falling_apart(make(folder=tmp_path), 3, *alone_with_server(3), timeout=6.0) as trial:
+        wait_until(lambda: paused(tmp_path))
+        running_clock.sleep(7.0)
+        assert max(round for _, round in trial.calls.trained) == CUT
+        trial.network.heal()
+        result = trial.result()
+    assert (result.missing_models, result.failures) == ([], {})
+    expected = to_vector(unbroken(make(), 3).arrays)
+    np.testing.assert_allclose(to_vector(result.arrays), expected, atol=1e-12)
+    assert len(trial.calls.trained) == 3 * ROUNDS
+    assert not paused(tmp_path)
+    assert f"pausing and dialling again: no model of round {CUT}" in caplog.text
+    assert "The pause has ended" in caplog.text
+
+
+def test_idle_nodes_wait_through_a_pause(tmp_path: Path) -> None:
+    options = {"num_active": 2, "topology": "complete", "seed": 1, **QUICK}
+    strategy = Teleportation(folder=tmp_path, **options)
+    with falling_apart(strategy, 5, *alone_with_server(5), num_active=2) as trial:
+        wait_until(lambda: len(paused(tmp_path)) >= 3)
+        trial.network.heal()
+        result = trial.result()
+    assert (result.missing_models, result.failures) == ([], {})
+    assert_is_reference(trial, result)
+
+
+@pytest.mark.parametrize(
+    ("topology", "own_side"), [("complete", {3}), ("complete", {3, SERVER}), ("ring", {3})]
+)
+def test_a_site_that_was_cut_off_rejoins_within_two_rounds(
+    topology: str, own_side: set[int], shortened: Event
+) -> None:
+    strategy = Gossip(topology, **QUICK)
+    with falling_apart(strategy, 4, {0, 1, 2, SERVER}, own_side, holds=[7]) as trial:
+        wait_until(lambda: trial.held >= {(0, 7), (1, 7), (2, 7)})
+        trial.network.heal()
+        assert shortened.wait(PATIENCE_S)
+        result = trial.result()
+    assert trial.rounds_of(3) == [1, 2, 3, 9, 10]
+    missing = {(one.holder, one.round) for one in result.missing_models}
+    assert missing == {(3, round) for round in range(CUT, 9)}
+    assert list(result.failures) == [3]
+    assert_is_reference(trial, result)
+
+
+@pytest.mark.usefixtures("in_parts")
+def test_a_site_that_was_cut_off_rejoins_ordered_rounds(monkeypatch: Any) -> None:
+    has_replied, read_reply = Event(), arrivals.read_join_reply
+
+    def wait_for_its_reply(self: Any, plan: Any, first: int | None) -> Any:
+        def has_arrived() -> bool:
+            self.has_changes()
+            return has_replied.is_set()
+
+        if first == 7:
+            wait_until(has_arrived)
+        return poll(self, plan, first)
+
+    poll = arrivals.Arrivals.poll
+    monkeypatch.setattr(arrivals.Arrivals, "poll", wait_for_its_reply)
+    monkeypatch.setattr(arrivals, "read_join_reply", lambda r: has_replied.set() or read_reply(r))
+    with falling_apart(ordered(), 3, {0, 1, SERVER}, holds=[6]) as trial:
+        wait_until(lambda: trial.held)
+        trial.network.heal()
+        result = trial.result()
+    assert trial.rounds_of(2) in ([1, 2, 3, 7, 8, 9, 10], [1, 2, 3, 8, 9, 10])
+    assert_is_fedavg(trial, result, lacking=[2])
+
+
+@pytest.mark.parametrize(
+    ("topology", "first_half", "losers"),
+    [("complete", {0, 1, SERVER}, [2, 3]), ("ring", {0, 1}, [0, 1])],
+    ids=["both reach the ServerApp", "one does, on a ring"],
+)
+def test_one_half_goes_on_and_the_other_rejoins(
+    topology: str, first_half: set[int], losers: list[int], shortened: Event
+) -> None:
+    strategy = Gossip(topology, **QUICK)
+    with falling_apart(strategy, 4, first_half, {2, 3, SERVER}, holds=[7]) as trial:
+        wait_until(lambda: len(trial.held) == 2)
+        trial.network.heal()
+        assert shortened.wait(PATIENCE_S)
+        result = trial.result()
+    for node in losers:
+        assert trial.rounds_of(node)[:3] == [1, 2, 3]
+        assert trial.rounds_of(node)[3] >= 9
+    assert sorted(result.failures) == losers
+    assert_is_reference(trial, result)
+
+
+@pytest.mark.parametrize("is_ordered", [False, True])
+def test_one_of_two_goes_on_when_the_other_falls_silent(is_ordered: bool, monkeypatch: Any) -> None:
+    strategy = ordered() if is_ordered else Gossip("complete", **QUICK)
+    monkeypatch.setattr(terms.Terms, "silence_s", 3.0)  # the grid waits for the other's lease
+    with falling_apart(strategy, 2, {1, SERVER}) as trial:
+        result = trial.result()
+    assert trial.rounds_of(0) == [1, 2, 3]
+    assert trial.rounds_of(1) == list(range(1, ROUNDS + 1))
+    if is_ordered:
+        assert_is_fedavg(trial, result, lacking=[0])
+    else:
+        assert_is_reference(trial, result)
+
+
+def test_a_broken_pair_pauses_nobody(caplog: Any) -> None:
+    with falling_apart(Gossip("complete", **QUICK), 3, {0, 1, SERVER}, {1, 2, SERVER}) as trial:
+        result = trial.result()
+    assert {(one.reader, one.holder) for one in result.missing_models} == {(0, 2), (2, 0)}
+    assert result.failures == {}
+    assert "ausing" not in caplog.text
+    assert_is_reference(trial, result)
+
+
+def test_without_any_majority_one_side_goes_on_in_the_end(monkeypatch: Any) -> None:
+    monkeypatch.setattr(quorum, "NO_MAJORITY_S", 0.0)
+    sides = [{0, SERVER}, {1, SERVER}, {2, SERVER}]
+    with falling_apart(Gossip("complete", **QUICK), 3, *sides) as trial:
+        result = trial.result()
+    assert [len(trial.rounds_of(node)) for node in range(3)] == [ROUNDS, CUT, CUT]
+    assert_is_reference(trial, result)
+
+
+def test_a_pause_ends_with_the_remedy(monkeypatch: Any) -> None:
+    monkeypatch.setattr(outages, "OUTAGE_S", 1.0)
+    with (
+        falling_apart(Gossip("complete", **QUICK), 3, *alone_with_server(3)) as trial,
+        pytest.raises(NoNodesLeft, match=r"no majority of the nodes for .* resume="),
+    ):
+        trial.result()
+    assert len(trial.calls.trained) == 3 * CUT
+
+
+def test_without_leases_nobody_pauses(caplog: Any) -> None:
+    with by_flower(), falling_apart(Gossip("complete", **QUICK), 3, {0, 1}) as trial:
+        trial.result()
+    assert trial.rounds_of(2) == list(range(1, ROUNDS + 1))
+    assert "ausing" not in caplog.text
