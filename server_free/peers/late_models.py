@@ -10,7 +10,9 @@ the others:
 3. A thread of the peer, :class:`LateModels`, asks for the models that are still awaited when no
    client is at work on their run any more.
 
-The ServerApp signs the final model, so no other node can replace it.
+The ServerApp signs the final model, so no other node can replace it. Peers keep it in memory until
+they need the room for other runs, and over a restart only with a store. A site that cannot fetch it
+in the run saves the mixed model of its slot, until it gets the final one in this way.
 """
 
 from __future__ import annotations

@@ -1,4 +1,20 @@
-"""Compare runs on a simulated network by the time and the traffic that they need for a target."""
+"""Compare runs on a simulated network by the time and the traffic that they need for a target.
+
+The answer compares the fastest run with a server and the fastest without one, by the simulated time
+of the first evaluation that reaches the target. A metric whose name suggests a loss has to fall to
+it, and any other has to rise. The default target is 95 % of the way from the first to the best
+value of the weakest run, rounded. If the first run to get there stays over 5 % short of another's
+best value, the answer says that too. Runs without a simulated network are left out, with a warning.
+
+- "Faster": the other run needs over 5 % longer, even if it got there in the round after its
+  previous evaluation.
+- "As fast": the times differ by at most 5 %.
+- "Too close to call": the evaluations are too far apart. Lower ``evaluate_every``.
+- "Not clear yet": one run has not reached the target, but it ended before the other did.
+- "These runs cannot tell": the networks or the numbers of devices differ.
+
+The traffic to the target is that between clients and through the server together.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,12 @@
-"""Runs as a report sees them: each evaluation with what the run had cost by then."""
+"""Runs as a report sees them: each evaluation with what the run had cost by then.
+
+Runs are named by what differs between them, such as ``learning-rate=0.3``. Seconds count from the
+start of the training, also across resumes. Runs in one process have no chart over time without a
+simulated network, since their time says nothing about real machines.
+
+Flower's result only has metrics weighted by examples. With such a result in a comparison, those of
+all runs are weighted so, and may differ from the ones in their logs.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""The simulated devices in a report: the network's assumptions, and the shapes of the timeline."""
+"""The simulated devices in a report: the network's assumptions, and the shapes of the timeline.
+
+Up to 16 devices have a row: of more, 12 typical ones and the 4 that spent longest on training and
+transfers in a round. A device that trains while it sends counts as training, and one that is not
+chosen as waiting. The states are sampled at 512 to 1,024 moments, for up to 10,000 devices, so
+single rounds blur in long runs. Simulated absences and lost models are not listed as failures.
+"""
 
 from __future__ import annotations
 

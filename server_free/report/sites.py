@@ -1,4 +1,17 @@
-"""Compares the common model of a run with those that the sites have trained alone."""
+"""Compares the common model of a run with those that the sites have trained alone.
+
+The intervals are Wilson's 95 % intervals of an accuracy; for other metrics up to 1, such as an AUC,
+they are rough. A site gained if Newcombe's interval of the difference lies above 0. In the mean of
+the sites each counts alike, and it can show a gain that is too small for a single one. If a site
+evaluated only one of the models, the page also gives the mean without it.
+
+With ``compare="cross-site"``, the table also has the best of the others' models, and each site's
+own model on the data of all. That takes n (n - 1) evaluations.
+
+In Teleportation, each node trains alone for as many rounds as the average node did. What the app
+keeps in its Flower context is still there in the second run. A run that was stopped is not
+compared.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The story of a run: what has happened to its coordinator and its sites, and when."""
+"""The story of a run: what has happened to its coordinator and its sites, and when.
+
+Times are those of the ServerApp's machine. Of more than 24 nodes, those with the most episodes get
+a lane. A folder of an earlier release has no events; its plan shows absences and joins, but a
+removed node looks absent. Runs on a simulated network have the timeline of their devices instead.
+"""
 
 from __future__ import annotations
 

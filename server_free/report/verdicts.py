@@ -1,4 +1,17 @@
-"""Judgements about runs: the best one, odd nodes, and failures."""
+"""Judgements about runs: the best one, odd nodes, and failures.
+
+There is no clear winner if the best accuracies differ only by chance. The page also says if a
+cheaper run was better at the same cost.
+
+The nodes *agree* if their models were at most 10 % apart after the last round: their root mean
+square distance from the mean model, divided by its norm. With fewer than two models that is not
+known, and if the verdict counts missing models, a small distance is not judged. If they do not
+agree, try more rounds, a smaller learning rate or a better connected topology.
+
+*Odd nodes* failed, were unreachable, took over twice the median time (in deployments), had most of
+their models clipped, or are *below the others*: their accuracy is lower than chance explains with
+their ``num-examples``. If all nodes evaluated the same model, such a node only has *other data*.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,12 @@
-"""Progress of a run: a live display in a terminal, or lines of text."""
+"""Progress of a run: a live display in a terminal, or lines of text.
+
+In a deployment, each round appears as it ends. Bytes, missing models and the consensus distance
+follow after each segment. If a node has no lease, the metrics wait for that too, and ``flwr-gossip
+watch`` estimates the round meanwhile, without a terminal every 30 seconds. Runs in one process show
+the display themselves, unless they have ``--quiet`` or ``progress=False``.
+
+Control characters that a site has sent are printed as escapes, here as in all logs and errors.
+"""
 
 from __future__ import annotations
 

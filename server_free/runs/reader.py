@@ -2,7 +2,11 @@
 
 A run folder has three files. ``config.json`` describes the run and its status. ``metrics.jsonl``
 has a row per line, in chronological order; see :mod:`.rows`. ``model.safetensors`` is the final
-model.
+model. ``pending.json`` exists only during a long segment whose rounds are not reported as they end.
+
+No run overwrites another, and a full disk does not end a training. The function ``simulate`` writes
+the same files with ``folder=DIR``, or later with ``result.save(DIR)``; such a folder has the times
+of a simulated network, but neither its devices nor its assumptions.
 """
 
 from __future__ import annotations

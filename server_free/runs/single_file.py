@@ -1,6 +1,9 @@
 """A run in a single JSONL file, by which results of other programs take part in a report.
 
 An optional first row of kind "config" describes the run. The others are those of :mod:`.rows`.
+``num_slots`` is the number of nodes that train in a round, by default all. The traffic follows from
+it: two models for each local update. Name a metric ``accuracy-weighted`` if it is weighted by
+examples. Rows of kind "server-evaluation" have the metrics of the server's model.
 """
 
 from __future__ import annotations

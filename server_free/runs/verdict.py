@@ -1,4 +1,16 @@
-"""The verdict on a run's final model, which the log, the result and the report all show."""
+"""The verdict on a run's final model, which the log, the result and the report all show.
+
+A round lacks a model if any node did not get it, or if it was planned without a node that had
+failed. That is mentioned from four rounds on, or if they are most of the run. The count covers
+resumes and simulated networks.
+
+A node is not left out if any of its rounds is in the final model, however early. Nor is one that
+Teleportation never drew, or one without examples under ``weighting="examples"``.
+
+If no model is exchanged, the run warns after its first segment, and no site saves a model.
+Rehearsals give no verdict on the final model. The vectorized simulation has no ``older_round``, no
+``without_final_model`` and no shares.
+"""
 
 from __future__ import annotations
 

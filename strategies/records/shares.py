@@ -10,6 +10,9 @@ trainings, divided by the sum of all. Its intended share is what an exact mean o
 have given it if no node had failed and no model had been missing.
 
 Algorithms with a state, such as momentum, spread an update over later rounds too. That is ignored.
+If a project's strategy decides on each round, the last mean that it asks for in a round counts, and
+its weights are the intended ones. Nodes that were removed, had not joined yet, were not drawn or
+had spent their privacy budget were not meant to train.
 """
 
 from __future__ import annotations
