@@ -27,12 +27,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ...server_free.messages import FOR_ALL_NODES, SITS_OUT, MissingModel
-from ...server_free.plans import VACANT, BoundedCache, Plan
+from ...server_free.plans import VACANT, Plan
 from ..results import GossipResult
 from ..run.outcome import Contributions
 
 Floats = NDArray[np.float64]
 Ints = NDArray[np.int64]
+
+_MOST_PHASES = 32
 
 _EARLIER = re.compile(r"(slot \d+|this node's model) of round (\d{1,18})\b")
 """A ``MissingModel.used`` that names the model of an earlier round."""
@@ -203,7 +205,7 @@ class _Trace:
         self._replacing: defaultdict[int, defaultdict[int, float]] = defaultdict(
             lambda: defaultdict(float)
         )
-        self._matrices: BoundedCache[NDArray[np.void]] = BoundedCache()
+        self._matrices: dict[object, NDArray[np.void]] = {}  # reader, slot, weight
 
     def step(self, turn: Turn, missing: Sequence[MissingModel]) -> Floats:
         """Return the weight of each slot's update of this round in the final model."""
@@ -271,13 +273,18 @@ class _Trace:
             weights[list(unread)] = 0.0
             return mixed.sum() * _normalized(weights)
         topology, own_round = plan.topology_in(turn.round)
+        is_even = (turn.nodes != VACANT).all() and (mixed == mixed[0]).all()
+        if is_even and topology.symmetric and not self._is_weighted:  # its columns sum to 1 too
+            return mixed
         state = turn.examples if self._is_weighted else turn.nodes == VACANT
         key = (id(topology), topology.phase(own_round), state.tobytes())
         entries = self._matrices.get(key)
         if entries is None:
             rows = ((slot, self._row(turn, slot, ())) for slot in range(size))
             listed = [(slot, *term) for slot, row in rows for term in row.items()]
-            entries = self._matrices.keep(key, np.array(listed, "i8, i8, f8"))
+            if len(self._matrices) >= _MOST_PHASES:
+                self._matrices.clear()
+            entries = self._matrices[key] = np.array(listed, "i4, i4, f8")
         return np.bincount(entries["f1"], mixed[entries["f0"]] * entries["f2"], size).astype(float)
 
     def _row(self, turn: Turn, slot: int, missing: Collection[int]) -> dict[int, float]:
