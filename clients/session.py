@@ -27,7 +27,7 @@ from ..server_free.messages import (
 )
 from ..server_free.peers.client.auto import AUTO, NO_PEER, ensure_peer
 from ..server_free.peers.client.connect import PeerClient, connect, describe
-from ..server_free.peers.sites import this_site
+from ..server_free.peers.site_folders import this_site
 from ..server_free.peers.types import INITIAL, PeerInfo, RunContext, SegmentEnded
 from ..server_free.plans import Plan
 from ..server_free.reachability import Probed

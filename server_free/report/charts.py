@@ -12,7 +12,7 @@ import numpy as np
 
 from ..support.pictures import color_of, new_figure
 from .reading import Evaluation, Reading, is_loss, plain
-from .timeline import LABELS, Episode
+from .story import LABELS, Episode
 from .verdicts import axes_of
 
 if TYPE_CHECKING:
@@ -111,14 +111,14 @@ def _mark(axes: Axes, marks: Sequence[tuple[float, str, str]], room: float) -> N
     Each gets its label if there is room for that.
     """
     free = -math.inf  # the inches up to which there are labels
-    for place, label, color in sorted({(round(x, 2), *rest) for x, *rest in marks}):
+    for place, label, color in sorted({(round(x, 2), label, color) for x, label, color in marks}):
         axes.plot([place] * 2, [0, 1], ":", color=color, linewidth=1.2, transform=axes.transAxes)
         length = 0.85 * _LETTER * len(label) + 0.05  # these are not bold
         start = max(0.0, min(place * room - length / 2, room - length))
         if start >= free:
             free = start + length
-            where = {"ha": "center", "va": "bottom", "transform": axes.transAxes}
-            axes.text((start + length / 2) / room, 1.02, label, color=color, size=11, **where)
+            x = (start + length / 2) / room
+            axes.text(x, 1.03, label, color=color, size=11, ha="center", transform=axes.transAxes)
 
 
 def as_svg(figure: Figure, salt: str) -> str:

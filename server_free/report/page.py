@@ -18,7 +18,7 @@ from .faults import link_text
 from .race import Race, race_of
 from .reading import Reading, common_metrics, is_finite, is_loss, plain
 from .sites import baseline, overall, sites
-from .timeline import MAX_LISTED, Episode, Timeline, timeline_of
+from .story import MAX_LISTED, Episode, Story, story_of
 
 MAX_NODES = 50  # in the table of a run
 
@@ -40,7 +40,7 @@ def write_pngs(readings: Sequence[Reading], folder: Path, target: str | None = N
     written = []
     race = race_of(readings, target)
     metrics, axes, shown = _charted(readings, race)
-    marked = _marked([timeline_of(reading) for reading in shown])
+    marked = _marked([story_of(reading) for reading in shown])
     for place, metric in enumerate(metrics):
         for axis in axes:
             written.append(folder / f"metric{place}-{axis}.png")
@@ -60,7 +60,7 @@ def page(readings: Sequence[Reading], target: str | None = None) -> str:
 
     race = race_of(readings, target)
     metrics, axes, charted = _charted(readings, race)
-    timelines = [timeline_of(reading) for reading in charted]
+    timelines = [story_of(reading) for reading in charted]
     marked = _marked(timelines)
 
     def chart(metric: str, axis: str, width: float) -> Markup:
@@ -117,7 +117,7 @@ def _line(race: Race | None, metric: str) -> float | None:
     return race.target if race and race.metric == metric else None
 
 
-def _marked(timelines: Sequence[Timeline | None]) -> list[list[Episode]]:
+def _marked(timelines: Sequence[Story | None]) -> list[list[Episode]]:
     return [one.told if one else [] for one in timelines]
 
 

@@ -32,7 +32,7 @@ from ..runs.single_file import read_single_file
 from ..runs.verdict import MissingTally, Verdict
 from ..schedules import Teleport
 from ..topologies.live import num_parts
-from .clock import Clock
+from .wall_clock import WallClock
 
 MAX_SETTINGS = 100
 _LOSS = re.compile("loss|error|perplexity|ms[el]|mae|nll|entropy", re.IGNORECASE)
@@ -315,7 +315,7 @@ def _seconds_before(run: Run) -> float:
     """Return the wall time from the start of the training to that of the run which resumed it."""
     if run.earlier is None or run.config.network is not None:
         return 0.0
-    clock = Clock.of(run)
+    clock = WallClock.of(run)
     return clock.opened - clock.times[0]
 
 
@@ -325,7 +325,7 @@ def _earlier_evaluations(
     """Yield those before a resume, unless the run has them again; their times are interpolated."""
     if run.earlier is None:
         return
-    clock = Clock.of(run)
+    clock = WallClock.of(run)
     is_timed = run.config.network is None and clock.rounds[0] == 0
     for by_round, own, suffix in (
         (run.earlier.evaluations, run.evaluations, ""),

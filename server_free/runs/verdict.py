@@ -115,7 +115,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         uneven = [node for node in self.uneven_nodes if node in pairs]  # it may come from a file
         below = [node for node in uneven if pairs[node][0] < pairs[node][1]]
         nodes = below or uneven
-        texts = []
+        texts: list[str] = []
         for node in nodes[:_MOST_SHARES]:
             real, intended = map(share_text, pairs[node])
             whole = "" if texts else " of the training"
@@ -144,7 +144,7 @@ def with_shares(
     if not (real.any() and intended.any()):
         return verdict
     real, intended = real / real.sum(), intended / intended.sum()
-    gaps = np.abs(real - intended)
+    gaps = np.abs(real - intended).round(9)
     # As with missing models, a few trainings are not worth a word. Rounding must not decide that.
     allowed = intended * np.maximum(SHARE_TOLERANCE, FEW_ROUNDS / np.maximum(turns, 1.0))
     uneven = np.flatnonzero(gaps > allowed + 1e-9).tolist()
@@ -152,7 +152,7 @@ def with_shares(
         verdict,
         shares=tuple(real.round(9).tolist()),
         intended_shares=tuple(intended.round(9).tolist()),
-        uneven_nodes=tuple(sorted(uneven, key=lambda node: -round(gaps[node], 9))),
+        uneven_nodes=tuple(sorted(uneven, key=lambda node: -float(gaps[node]))),
     )
 
 

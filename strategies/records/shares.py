@@ -40,7 +40,7 @@ _EARLIER = re.compile(r"(slot \d+|this node's model) of round (\d{1,18})\b")
 """A ``MissingModel.used`` that names the model of an earlier round."""
 
 
-class Turn(NamedTuple):
+class Lineup(NamedTuple):
     """The slots of one round. All arrays have the shape (k,)."""
 
     round: int
@@ -75,7 +75,7 @@ class History:
             history.weights.update(part.weights)
         return history
 
-    def turns(self, plan: Plan, last: int) -> Iterator[Turn]:
+    def turns(self, plan: Plan, last: int) -> Iterator[Lineup]:
         """Yield the rounds from ``last`` back to the first; each is valid until the next one.
 
         A node's first known size holds for its earlier rounds too. A node without any has the mean.
@@ -92,7 +92,7 @@ class History:
             has_trained = nodes != VACANT
             if round in self.skipped:
                 has_trained &= ~np.isin(nodes, list(self.skipped[round]))
-            yield Turn(round, nodes, has_trained, sizes)
+            yield Lineup(round, nodes, has_trained, sizes)
             for node, size in before.get(round, {}).items():
                 sizes[node] = size
 
@@ -156,7 +156,7 @@ def absent_in(plan: Plan, round: int, failed: Collection[int]) -> set[int]:
 
 
 def _add_intended(
-    shares: Shares, plan: Plan, turn: Turn, planned: Floats, absent: Collection[int]
+    shares: Shares, plan: Plan, turn: Lineup, planned: Floats, absent: Collection[int]
 ) -> None:
     """Divide a round among its slots as ``planned``, after the absent nodes have had their part."""
     if not planned.any():
@@ -173,7 +173,7 @@ def _add_intended(
 
 
 def _by_strategy(
-    turn: Turn, weights: Mapping[int, float], missing: Iterable[MissingModel], planned: Floats
+    turn: Lineup, weights: Mapping[int, float], missing: Iterable[MissingModel], planned: Floats
 ) -> tuple[Floats, Floats]:
     """Return the real and the intended weights of the slots in a mean that a strategy has ordered.
 
@@ -207,7 +207,7 @@ class _Trace:
         )
         self._matrices: dict[object, NDArray[np.void]] = {}  # reader, slot, weight
 
-    def step(self, turn: Turn, missing: Sequence[MissingModel]) -> Floats:
+    def step(self, turn: Lineup, missing: Sequence[MissingModel]) -> Floats:
         """Return the weight of each slot's update of this round in the final model."""
         plan, round = self._plan, turn.round
         lacking = self._by_reader(round, missing)
@@ -248,7 +248,7 @@ class _Trace:
         return found
 
     def _final_weights(
-        self, turn: Turn, lacking: Mapping[int, list[MissingModel]], unread: Collection[int]
+        self, turn: Lineup, lacking: Mapping[int, list[MissingModel]], unread: Collection[int]
     ) -> Floats:
         """Return a: a mixed model counts by the examples of its slot's own last model."""
         if not self._is_weighted:
@@ -264,14 +264,14 @@ class _Trace:
             if slot is not None:
                 self._replacing[earlier][slot] += weight
 
-    def _as_planned(self, turn: Turn, mixed: Floats, unread: Collection[int]) -> Floats:
+    def _as_planned(self, turn: Lineup, mixed: Floats, unread: Collection[int]) -> Floats:
         """Return ``mixed @ W`` for readers that have got all models but the ``unread`` ones."""
         plan, size = self._plan, self._plan.num_slots
         if plan.is_complete and (turn.examples.any() or not self._is_weighted):
             # All rows are the same, and with thousands of slots W would not fit into memory.
             weights = turn.examples if self._is_weighted else 1.0 * (turn.nodes != VACANT)
             weights[list(unread)] = 0.0
-            return mixed.sum() * _normalized(weights)
+            return float(mixed.sum()) * _normalized(weights)
         topology, own_round = plan.topology_in(turn.round)
         is_even = (turn.nodes != VACANT).all() and (mixed == mixed[0]).all()
         if is_even and topology.symmetric and not self._is_weighted:  # its columns sum to 1 too
@@ -287,7 +287,7 @@ class _Trace:
             entries = self._matrices[key] = np.array(listed, "i4, i4, f8")
         return np.bincount(entries["f1"], mixed[entries["f0"]] * entries["f2"], size).astype(float)
 
-    def _row(self, turn: Turn, slot: int, missing: Collection[int]) -> dict[int, float]:
+    def _row(self, turn: Lineup, slot: int, missing: Collection[int]) -> dict[int, float]:
         """Return the weights that a slot has mixed with; see :mod:`.mixing`, :mod:`.weighting`."""
         sources = self._plan.row(slot, turn.round)
         row = {one.slot: one.weight for one in sources if one.slot not in missing}

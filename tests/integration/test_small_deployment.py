@@ -8,7 +8,7 @@ from contextlib import ExitStack
 import pytest
 
 from flwr_gossip.server_free.peers.client.auto import LOG, is_running
-from flwr_gossip.server_free.peers.sites import SITE
+from flwr_gossip.server_free.peers.site_folders import SITE
 from flwr_gossip.server_free.runs.saved_models import list_models
 from harness.local_flower import superlink, supernode, supernodes
 from harness.local_processes import wait_until

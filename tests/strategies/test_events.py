@@ -8,7 +8,7 @@ import pytest
 
 from common.apps import Crash, play, quadratic_app
 from flwr_gossip.server_free.report import read_all
-from flwr_gossip.server_free.report.timeline import timeline_of
+from flwr_gossip.server_free.report.story import story_of
 from flwr_gossip.server_free.report.verdicts import odd_nodes
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.runs.events import Event, settled, still_absent
@@ -82,5 +82,5 @@ def test_the_report_of_a_resumed_run_tells_the_whole_training(tmp_path):
     assert [(one.round, one.updates) for one in reading.evaluations] == [
         (round, 3 * round) for round in (2, 4, 6, 8, 10)
     ]
-    assert [one.kind for one in timeline_of(reading).told] == ["absence", "resume"]
+    assert [one.kind for one in story_of(reading).told] == ["absence", "resume"]
     assert odd_nodes(reading, "first") == {1: "failed"}

@@ -1,9 +1,9 @@
 """Starts the peer of a SuperNode whose node-config has ``gossip-peer="auto"``.
 
 Flower runs each message in a new process, so the peer is detached from the one that starts it. They
-meet in the folder of their site; see :mod:`..sites`. The peer locks it while it runs, and serves as
-long as the file ``READY`` exists. Clients and the peer change that file only under the lock of the
-folder ``GATE``.
+meet in the folder of their site; see :mod:`..site_folders`. The peer locks it while it runs, and
+serves as long as the file ``READY`` exists. Clients and the peer change that file only under the
+lock of the folder ``GATE``.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from ...files import POLL_S, FolderInUse, FolderLock, flower_home, private_folde
 from ...support.logs import brief
 from ...support.platforms import check_peers_can_run
 from ...support.versions import plugin_version
-from ..sites import Site, claim_folder
+from ..site_folders import SiteClaim, claim_folder
 from ..types import WIRE_VERSION
 
 AUTO = "auto"
@@ -64,7 +64,7 @@ def is_running(folder: Path) -> bool:
     return False
 
 
-def ensure_peer(site: Site) -> str:
+def ensure_peer(site: SiteClaim) -> str:
     """Return the local address of the site's peer.
 
     Starts the peer if none runs, and replaces one with another :func:`stamp`. Raises ``PeerError``,

@@ -23,13 +23,13 @@ from flwr_gossip.server_free.peers.client.auto import GATE, LOG, READY, ensure_p
 from flwr_gossip.server_free.peers.client.connect import connect, describe
 from flwr_gossip.server_free.peers.server.auto_process import IDLE_IN_RUN_S, IDLE_S, end_if_idle
 from flwr_gossip.server_free.peers.server.mailbox import Mailbox
-from flwr_gossip.server_free.peers.sites import Site
+from flwr_gossip.server_free.peers.site_folders import SiteClaim
 from flwr_gossip.server_free.peers.types import INITIAL, FetchTimeouts, Membership, RunContext
 
 KEY = b"k" * 32
 MODEL = {"w": np.arange(300_000.0)}
 ENSURE = f"import sys; sys.path[:0] = sys.argv[1:]; import {auto.__name__} as a; "
-ENSURE += "print(a.ensure_peer(a.Site(1)), a.__file__)"
+ENSURE += "print(a.ensure_peer(a.SiteClaim(1)), a.__file__)"
 
 
 @pytest.fixture
@@ -70,12 +70,12 @@ def test_racing_processes_get_one_peer_that_outlives_them_and_their_packages(
     local, source = said.split()
     assert source.startswith(str(packages))
     shutil.rmtree(packages)
-    assert ensure_peer(Site(1)) == local
+    assert ensure_peer(SiteClaim(1)) == local
     context = context_of(local)
     with connect(local, context) as link:
         link.publish(INITIAL, MODEL, ())
     assert holds_model(local, context)
-    one, other = describe(local), describe(ensure_peer(Site(2)))
+    one, other = describe(local), describe(ensure_peer(SiteClaim(2)))
     assert one.closed
     assert one.address.startswith("127.0.0.1:")
     assert one.certificate != other.certificate
@@ -91,7 +91,7 @@ def test_a_successor_has_the_key_the_port_and_the_models(
     (rebooted / READY).touch()  # its peer was started long ago, and used until the power failed
     os.utime(abandoned, (0, 0))
     os.utime(rebooted, (0, 0))
-    context = context_of(local := ensure_peer(Site(1)))
+    context = context_of(local := ensure_peer(SiteClaim(1)))
     assert not abandoned.exists()
     assert rebooted.exists()
     with connect(local, context) as link:
@@ -103,12 +103,12 @@ def test_a_successor_has_the_key_the_port_and_the_models(
 
     for change in (
         kill,
-        lambda: (folder / READY).write_text(f"0.0.1/1/0 {ensure_peer(Site(1))}"),
+        lambda: (folder / READY).write_text(f"0.0.1/1/0 {ensure_peer(SiteClaim(1))}"),
         lambda: monkeypatch.setenv("no_proxy", "changed.invalid"),
     ):
         before = pid_of(folder)
         change()
-        local = ensure_peer(Site(1))
+        local = ensure_peer(SiteClaim(1))
         assert pid_of(folder) != before
         assert context_of(local) == context
         assert holds_model(local, context)
@@ -118,25 +118,26 @@ def test_a_successor_has_the_key_the_port_and_the_models(
 
 @pytest.mark.slow
 def test_a_site_with_a_new_node_id_keeps_its_peer_and_only_that(peers: Path) -> None:
-    spare = ensure_peer(Site(1))
-    local = ensure_peer(Site(2, "site"))
+    spare = ensure_peer(SiteClaim(1))
+    local = ensure_peer(SiteClaim(2, "site"))
     context = context_of(local)
     with connect(local, context) as link:
         link.publish(INITIAL, MODEL, ())
-    assert ensure_peer(Site(1, "site")) == spare  # now the site has two folders, and ends one peer
+    # Now the site has two folders, and ends one peer.
+    assert ensure_peer(SiteClaim(1, "site")) == spare
     FolderLock(peers / "2", 60.0).release()
     shutil.rmtree(peers / "1")  # which ends the other one, as a reboot does
-    local = ensure_peer(Site(3, "site"))
+    local = ensure_peer(SiteClaim(3, "site"))
     assert context_of(local) == context
     assert holds_model(local, context)
-    assert ensure_peer(Site(4, "site")) == local
+    assert ensure_peer(SiteClaim(4, "site")) == local
     assert [folder.name for folder in peers.iterdir()] == ["2"]
 
 
 def test_a_failure_to_start_names_the_log(peers: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(auto, "_MAIN", "raise SystemExit('no room')")
     with pytest.raises(PeerError, match=f"its log is {peers / '1' / LOG}.*exit code 1: no room"):
-        ensure_peer(Site(1))
+        ensure_peer(SiteClaim(1))
 
 
 @pytest.mark.parametrize(

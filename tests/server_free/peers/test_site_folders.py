@@ -13,8 +13,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from flwr_gossip.server_free.peers import sites
-from flwr_gossip.server_free.peers.sites import SITE, Site, claim_folder, this_site
+from flwr_gossip.server_free.peers import site_folders
+from flwr_gossip.server_free.peers.site_folders import SITE, SiteClaim, claim_folder, this_site
 
 LINK = ("--superlink", "a:8000", "--auth-supernode-private-key", "site.key")
 
@@ -27,7 +27,7 @@ def parent(tmp_path: Path) -> Path:
 @contextmanager
 def supernode(
     folder: Path, node_id: int, options: tuple[str, ...] = LINK, partition: int = 0
-) -> Iterator[Site]:
+) -> Iterator[SiteClaim]:
     """Run a script of a SuperNode's name with a child, and yield what a grandchild observes."""
     script = folder / "flower-supernode"
     script.write_text("sh -c 'echo $$; read line'; true\n")
@@ -36,13 +36,13 @@ def supernode(
         child = int(process.stdout.readline())
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(os, "getppid", lambda: child)
-            patch.setattr(sites, "_supernode", sites._supernode.__wrapped__)
+            patch.setattr(site_folders, "_supernode", site_folders._supernode.__wrapped__)
             site = this_site(node_id, {"partition-id": partition})
         assert site.pid == process.pid
         yield site
 
 
-def name_of(parent: Path, site: Site) -> str:
+def name_of(parent: Path, site: SiteClaim) -> str:
     return claim_folder(parent, site)[0].name
 
 
@@ -53,7 +53,7 @@ def test_a_site_keeps_its_folder_under_a_new_node_id(
     if not has_proc:
         if not shutil.which("ps"):
             pytest.skip("needs ps")
-        monkeypatch.setattr(sites, "_PROC", parent / "none")
+        monkeypatch.setattr(site_folders, "_PROC", parent / "none")
     with supernode(parent.parent, 11) as first:
         assert first.is_alive
         assert name_of(parent, first) == "11"
@@ -101,12 +101,12 @@ def test_the_folder_of_an_earlier_release_is_found_by_its_node_id(parent: Path) 
     for node_id in (1, 2):
         (parent / str(node_id)).mkdir(mode=0o700, parents=True)
     parent.chmod(0o700)
-    assert [name_of(parent, Site(node_id, "site")) for node_id in (1, 3)] == ["1", "1"]
+    assert [name_of(parent, SiteClaim(node_id, "site")) for node_id in (1, 3)] == ["1", "1"]
 
 
 def test_an_operator_can_give_a_folder_to_a_site_by_its_name(parent: Path) -> None:
-    claim_folder(parent, Site(1, "before"))[0].rename(parent / "2")
-    assert [name_of(parent, Site(node_id, "moved")) for node_id in (2, 3)] == ["2", "2"]
+    claim_folder(parent, SiteClaim(1, "before"))[0].rename(parent / "2")
+    assert [name_of(parent, SiteClaim(node_id, "moved")) for node_id in (2, 3)] == ["2", "2"]
 
 
 @pytest.mark.parametrize(
@@ -115,7 +115,7 @@ def test_an_operator_can_give_a_folder_to_a_site_by_its_name(parent: Path) -> No
 def test_a_damaged_claim_leaves_the_folder_to_its_node_id(
     parent: Path, content: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
-    (claim_folder(parent, Site(1, "site"))[0] / SITE).write_bytes(content)
-    assert name_of(parent, Site(1, "site")) == "1"
+    (claim_folder(parent, SiteClaim(1, "site"))[0] / SITE).write_bytes(content)
+    assert name_of(parent, SiteClaim(1, "site")) == "1"
     assert f"{parent / '1' / SITE} is ignored" in caplog.text
-    assert name_of(parent, Site(2, "site")) == "1"
+    assert name_of(parent, SiteClaim(2, "site")) == "1"

@@ -17,7 +17,7 @@ from ..runs.reader import Run
 
 
 @dataclass(frozen=True, slots=True)
-class Clock:
+class WallClock:
     """Tells when rounds have ended, in seconds since 1970.
 
     Between the ``rounds`` whose ``times`` are known, it interpolates. Of the runs before a resume,
@@ -31,7 +31,7 @@ class Clock:
     zone: tzinfo
 
     @staticmethod
-    def of(run: Run) -> Clock:
+    def of(run: Run) -> WallClock:
         """Return the clock of a run."""
         opened, zone = 0.0, None
         with suppress(ValueError, OverflowError, OSError):
@@ -49,7 +49,7 @@ class Clock:
         valid = sorted((at, round) for at, round in known if at is not None and math.isfinite(at))
         times, rounds = zip(*valid, strict=True)
         rising = np.maximum.accumulate(np.array(rounds, float))  # some rounds were trained twice
-        return Clock(tuple(rising.tolist()), times, opened, zone or UTC)
+        return WallClock(tuple(rising.tolist()), times, opened, zone or UTC)
 
     def start_of(self, round: int) -> float:
         """Return the last time at which the round before was the latest one."""
@@ -74,7 +74,7 @@ class Clock:
         return float(np.interp(round, self.rounds[pair], self.times[pair]))
 
 
-def events_of(run: Run, plan: Plan | None, clock: Clock) -> list[Event]:
+def events_of(run: Run, plan: Plan | None, clock: WallClock) -> list[Event]:
     """Return the events of a run; for a folder of an earlier release, those that its plan shows."""
     if run.events:
         return list(run.events)

@@ -15,9 +15,9 @@ from typing import NamedTuple
 
 from ..runs.events import Event
 from ..support.logs import counted, duration_text, listed, node_list
-from .clock import Clock, events_of
 from .faults import Failure, failures, link_ends, link_text, rounds_text
 from .reading import Reading, plain
+from .wall_clock import WallClock, events_of
 
 MAX_LANES = 24
 MAX_LISTED = 100
@@ -89,11 +89,11 @@ class Shape(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Timeline:
+class Story:
     """The episodes of a run, in the order of their beginnings."""
 
     reading: Reading
-    clock: Clock
+    clock: WallClock
     episodes: Sequence[Episode]
     began: float
     ended: float
@@ -172,12 +172,12 @@ class Timeline:
         return "".join(f"M{left} 0h{length}" for left, length in sorted(lines))
 
 
-def timeline_of(reading: Reading) -> Timeline | None:
+def story_of(reading: Reading) -> Story | None:
     """Return the timeline of a run; None if nothing has happened, or if its time is simulated."""
     run = reading.run
     if reading.is_simulated or run.simulated:
         return None
-    clock = Clock.of(run)
+    clock = WallClock.of(run)
     events = events_of(run, reading.plan, clock)
     times = [*clock.times, *(at for one in events for at in (one.began, one.ended) if at)]
     episodes = list(_of_events(events, clock, max(times), run.last_round))
@@ -185,10 +185,12 @@ def timeline_of(reading: Reading) -> Timeline | None:
     if not episodes:
         return None
     episodes.sort(key=lambda one: one.began)
-    return Timeline(reading, clock, episodes, min(times), max(times))
+    return Story(reading, clock, episodes, min(times), max(times))
 
 
-def _of_events(events: Sequence[Event], clock: Clock, end: float, last: int) -> Iterator[Episode]:
+def _of_events(
+    events: Sequence[Event], clock: WallClock, end: float, last: int
+) -> Iterator[Episode]:
     """Yield the episodes of events, in a run that has got to round ``last`` by ``end``."""
     absent: dict[int, Event] = {}
     for place, event in enumerate(events):
@@ -208,7 +210,9 @@ def _of_events(events: Sequence[Event], clock: Clock, end: float, last: int) -> 
     yield from _absences(absent, clock, end, last)
 
 
-def _absences(absent: dict[int, Event], clock: Clock, end: float, last: int) -> Iterator[Episode]:
+def _absences(
+    absent: dict[int, Event], clock: WallClock, end: float, last: int
+) -> Iterator[Episode]:
     """Yield the absences of nodes, each since its event, up to the time ``end``."""
     together: defaultdict[int, list[int]] = defaultdict(list)
     for node, event in absent.items():
@@ -221,7 +225,7 @@ def _absences(absent: dict[int, Event], clock: Clock, end: float, last: int) -> 
         yield Episode("absence", tuple(nodes), began, end, event.round, last, cause)
 
 
-def _of_failures(found: Sequence[Failure], clock: Clock) -> Iterator[Episode]:
+def _of_failures(found: Sequence[Failure], clock: WallClock) -> Iterator[Episode]:
     """Yield an episode for each stretch of rounds in which a node failed, or links did."""
     links: defaultdict[int, list[Failure]] = defaultdict(list)
     for failure in found:

@@ -9,7 +9,7 @@ import pytest
 from flwr_gossip.server_free.messages import MissingModel
 from flwr_gossip.server_free.report import page, read_all
 from flwr_gossip.server_free.report.charts import draw
-from flwr_gossip.server_free.report.timeline import MAX_LANES, timeline_of
+from flwr_gossip.server_free.report.story import MAX_LANES, story_of
 from flwr_gossip.server_free.report.verdicts import odd_nodes, problems
 from flwr_gossip.server_free.runs.events import Event
 from flwr_gossip.server_free.runs.rows import EndRow, EventRow, MissingModelRow, SegmentRow
@@ -53,7 +53,7 @@ def test_the_first_screen_mentions_the_events_and_the_list_has_their_times(event
 
 
 def test_each_lane_has_its_own_episodes_at_their_times(eventful):
-    timeline = timeline_of(eventful)
+    timeline = story_of(eventful)
     lanes = {timeline.name(node): dict(timeline.lane(node)) for node in (None, *timeline.nodes())}
     whole = {"present": "M0 0h1000"}  # 1,465 s
     assert lanes == {
@@ -71,7 +71,7 @@ def test_the_curve_has_the_rounds_before_the_resume_and_marks_the_events(eventfu
     seconds = {one.round: one.seconds for one in eventful.evaluations}
     assert [seconds[round] for round in (20, 40, 45)] == [200, 700, 850]
     assert eventful.seconds == 1465
-    told = timeline_of(eventful).told
+    told = story_of(eventful).told
     (axes,) = draw([eventful], "accuracy", "round", 12.0, episodes=[told]).axes
     marks = [round(100 * line.get_xdata()[0]) for line in axes.lines if line.get_linestyle() == ":"]
     assert marks == [one.first - 1 for one in told]
@@ -111,22 +111,22 @@ def test_an_outage_in_which_the_run_died_lasts_until_the_resume(tmp_path):
         Event(kind="outage", round=2, began=110.0),
         Event(kind="resume", round=2, began=150.0, ended=160.0),
     ]
-    timeline = timeline_of(reading_of(tmp_path / "run", map(EventRow, events)))
+    timeline = story_of(reading_of(tmp_path / "run", map(EventRow, events)))
     assert timeline.summary == "The run had 1 outage (40 s) and 1 resume (10 s)."
 
 
 def test_a_folder_without_events_shows_those_of_its_plan(tmp_path):
     (reading,) = read_all([write_sample(tmp_path / "run")])
-    assert timeline_of(reading).summary == "Node 7 was absent in rounds 7 to 12."
+    assert story_of(reading).summary == "Node 7 was absent in rounds 7 to 12."
     config = replace(reading.run.config, resumed_after=3)
     resumed = replace(reading, run=replace(reading.run, config=config))
-    assert timeline_of(resumed).summary.startswith("The run had 1 resume. Node 7")
+    assert story_of(resumed).summary.startswith("The run had 1 resume. Node 7")
 
 
 def test_a_run_without_a_story_or_without_real_times_has_no_timeline(tmp_path):
     quiet = write_sample(tmp_path / "quiet", sample_config(rounds=6))
     others = [write_fedavg(tmp_path / "fedavg", 0.8), write_on_network(tmp_path / "net", "Gossip")]
-    assert [timeline_of(reading) for reading in read_all([quiet, *others])] == [None] * 3
+    assert [story_of(reading) for reading in read_all([quiet, *others])] == [None] * 3
 
 
 def test_thousands_of_nodes_and_events_make_a_short_page(tmp_path):
@@ -135,7 +135,7 @@ def test_thousands_of_nodes_and_events_make_a_short_page(tmp_path):
         events.append(Event(kind="absence", round=1, nodes=(number,), began=number))
         events.append(Event(kind="return", round=2, nodes=(number,), began=number + 0.5))
     reading = reading_of(tmp_path / "run", map(EventRow, events), nodes=3000)
-    timeline = timeline_of(reading)
+    timeline = story_of(reading)
     assert timeline.summary == "Nodes 0 to 2999 were absent 3,000 times in all."
     assert len(timeline.nodes()) == MAX_LANES
     assert len(page([reading])) < 60_000

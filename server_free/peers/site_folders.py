@@ -36,7 +36,7 @@ _PROC = Path("/proc")
 _WAIT_S = 60.0
 
 
-class Site(msgspec.Struct, frozen=True):
+class SiteClaim(msgspec.Struct, frozen=True):
     """A SuperNode, as its ClientApp observes it; also the content of the file ``SITE``.
 
     Attributes
@@ -63,24 +63,24 @@ class Site(msgspec.Struct, frozen=True):
         return process is not None and process.started == self.started
 
 
-def this_site(node_id: int, node_config: Mapping[str, object]) -> Site:
+def this_site(node_id: int, node_config: Mapping[str, object]) -> SiteClaim:
     """Return the SuperNode that has started this process."""
     supernode = _supernode()
     if supernode is None:
-        return Site(node_id)
+        return SiteClaim(node_id)
     parser = ArgumentParser(add_help=False, exit_on_error=False)
     parser.add_argument("--superlink")
     parser.add_argument("--auth-supernode-private-key", dest="key")
     try:
         options, _ = parser.parse_known_args(supernode.command[1:])
     except ArgumentError:
-        return Site(node_id)
+        return SiteClaim(node_id)
     identity = node_config.get("peer-name") or node_config.get("partition-id")
     name = hashlib.sha256(to_json([options.superlink, options.key, identity])).hexdigest()
-    return Site(node_id, name[:32], supernode.pid, supernode.started)
+    return SiteClaim(node_id, name[:32], supernode.pid, supernode.started)
 
 
-def claim_folder(parent: Path, site: Site) -> tuple[Path, list[Path]]:
+def claim_folder(parent: Path, site: SiteClaim) -> tuple[Path, list[Path]]:
     """Return the site's folder in ``parent``, and the other ones that it has left behind.
 
     Raises ``OSError`` or ``ValueError`` if ``parent`` cannot be used.
@@ -101,7 +101,7 @@ def claim_folder(parent: Path, site: Site) -> tuple[Path, list[Path]]:
         lock.release()
 
 
-def _may_take(site: Site, folder: Path, owner: Site | None) -> bool:
+def _may_take(site: SiteClaim, folder: Path, owner: SiteClaim | None) -> bool:
     """Return whether a folder is the site's, and no other SuperNode uses it."""
     # Earlier releases wrote no file. An operator can also give a folder to a site by its name.
     is_named = folder.name == str(site.node_id)
@@ -126,12 +126,12 @@ def _new_folder(parent: Path, node_id: int) -> Path:
     return next(parent / name for name in names if not (parent / name).exists())
 
 
-def _owner(folder: Path) -> Site | None:
+def _owner(folder: Path) -> SiteClaim | None:
     """Return the SuperNode that had a folder last, or None if that is unknown."""
     path = folder / SITE
     try:
         fields = msgspec.json.decode(path.read_bytes(), type=dict)
-        return msgspec.convert(SITE_CLAIM.upgrade(fields, fields.get("format"), "it"), Site)
+        return msgspec.convert(SITE_CLAIM.upgrade(fields, fields.get("format"), "it"), SiteClaim)
     except FileNotFoundError:
         return None
     except (OSError, PeerError, msgspec.MsgspecError, RecursionError) as error:
@@ -140,7 +140,7 @@ def _owner(folder: Path) -> Site | None:
         return None
 
 
-def _write_claim(folder: Path, site: Site, before: Site | None) -> None:
+def _write_claim(folder: Path, site: SiteClaim, before: SiteClaim | None) -> None:
     if before and before.node_id != site.node_id:
         text = "gossip: this site was Flower node %d before, and keeps its peer in %s."
         log(INFO, text, before.node_id, folder)
