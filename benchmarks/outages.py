@@ -51,8 +51,8 @@ UNBROKEN = "unbroken"
 NAMES = (UNBROKEN, *(event.name for event in EVENTS))
 CALM_S = (60.0, 180.0)
 """The range of the time between two events of a soak."""
-RETURN_S = 100.0
-"""Training that a run has left for a site's return or for its resume, so that it does not end."""
+RETURN_S, RESTART_S = 20.0, 90.0
+"""The training that a run has left after a fault of the network, and of a program."""
 PERIODS = 6
 
 console = Console(width=None if sys.stdout.isatty() else 160, highlight=False, markup=False)
@@ -67,6 +67,16 @@ def step_of(
     return Step(event, event.quick_s if options.quick else event.seconds, site, trains_on, calm_s)
 
 
+def training_s(step: Step, strategy: str) -> float:
+    """Return for how long some sites may train until all is well again after an event."""
+    event = step.event
+    if event.name == "site-reboots" or (event.ends_run and strategy == "gossip"):
+        return step.seconds + RESTART_S
+    if event.loses != "nobody" or step.trains_on:
+        return step.seconds + RETURN_S
+    return 0.0
+
+
 def single_trials(events: Sequence[Event], options: argparse.Namespace) -> Iterator[Trial]:
     """Yield a run for each event and strategy, in the order of ``--only``."""
     by_name = {event.name: event for event in events}
@@ -78,12 +88,7 @@ def single_trials(events: Sequence[Event], options: argparse.Namespace) -> Itera
                 event = by_name[name]
                 site = random.Random(f"{options.seed} {name} {strategy}").choice(SITES)
                 step = step_of(event, strategy, site, options)
-                training_s = 0.0
-                if event.loses != "nobody" or step.trains_on:
-                    training_s = step.seconds + RETURN_S
-                elif strategy == "gossip":  # the sites go on with their order
-                    training_s = RETURN_S
-                rounds = 4 * CALM_ROUNDS + int(training_s / options.train_seconds)
+                rounds = 3 * CALM_ROUNDS + int(training_s(step, strategy) / options.train_seconds)
                 yield Trial(name, strategy, rounds, options.train_seconds, [step])
 
 
@@ -97,7 +102,7 @@ def soak_trial(strategy: str, events: Sequence[Event], options: argparse.Namespa
         for event in draws.sample(chosen, len(chosen)):
             calm_s = draws.uniform(*CALM_S)
             steps.append(step_of(event, strategy, draws.choice(SITES), options, calm_s))
-    rounds = int((seconds + RETURN_S) / options.train_seconds)
+    rounds = int((seconds + RESTART_S) / options.train_seconds)
     return Trial("soak", strategy, rounds, options.train_seconds, steps, least_s=seconds)
 
 
