@@ -49,7 +49,7 @@ from outage_lab.trials import CALM_ROUNDS, Report, Step, Trial, carry_out
 STRATEGIES = ("serverless", "gossip")
 UNBROKEN = "unbroken"
 NAMES = (UNBROKEN, *(event.name for event in EVENTS))
-CALM_S = (60.0, 180.0)
+CALM_S, QUICK_CALM_S = (60.0, 180.0), (10.0, 30.0)
 """The range of the time between two events of a soak."""
 RETURN_S, RESTART_S = 20.0, 90.0
 """The training that a run has left after a fault of the network, and of a program."""
@@ -97,10 +97,11 @@ def soak_trial(strategy: str, events: Sequence[Event], options: argparse.Namespa
     draws = random.Random(f"{options.seed} {strategy}")
     chosen = [event for event in events if event.name in options.only]
     seconds = 60 * options.soak
+    least_s, most_s = QUICK_CALM_S if options.quick else CALM_S
     steps: list[Step] = []
-    while chosen and len(steps) < seconds / CALM_S[0]:
+    while chosen and len(steps) < seconds / least_s:
         for event in draws.sample(chosen, len(chosen)):
-            calm_s = draws.uniform(*CALM_S)
+            calm_s = draws.uniform(least_s, most_s)
             steps.append(step_of(event, strategy, draws.choice(SITES), options, calm_s))
     rounds = int((seconds + RESTART_S) / options.train_seconds)
     return Trial("soak", strategy, rounds, options.train_seconds, steps, least_s=seconds)
@@ -175,7 +176,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--only", default=",".join(NAMES), help="default: %(default)s")
     parser.add_argument("--strategy", choices=STRATEGIES, help="default: both in turn")
     parser.add_argument("--ports", choices=("closed", "open"), default="closed")
-    parser.add_argument("--quick", action="store_true", help="shorter outages")
+    parser.add_argument("--quick", action="store_true", help="shorter outages, and pauses between them")
     parser.add_argument("--soak", type=float, metavar="MINUTES")
     parser.add_argument("--seed", type=int, default=0, help="of the sites and the soak's events")
     parser.add_argument("--train-seconds", type=float, default=0.5)
