@@ -17,7 +17,8 @@ Each event gets a run of its own, which is then recomputed in numpy. It passes i
   its network is back, or 20 s (two Flower messages) after its SuperNode has connected;
 - with open ports, Gossip trains for at least half of the time without its coordinator.
 
-``--soak`` has one long run for each strategy instead, with a random event every few minutes.
+``--soak`` has one long run for each strategy instead, with a random event every few minutes. The
+time that the run needs to recover comes on top. Memory, disk and processes must then stay flat.
 
 The exit code is 1 if a run does not pass. A machine without power loses its processes, connections
 and temporary files, but not what it has written without fsync. Needs root, iproute2, nftables,
@@ -77,6 +78,12 @@ def training_s(step: Step, strategy: str) -> float:
     return 0.0
 
 
+def num_rounds(steps: Sequence[Step], strategy: str, options: argparse.Namespace) -> int:
+    """Return enough rounds for a run not to end before its events."""
+    seconds = sum(step.calm_s + training_s(step, strategy) for step in steps)
+    return (len(steps) + 2) * CALM_ROUNDS + int(seconds / options.train_seconds)
+
+
 def single_trials(events: Sequence[Event], options: argparse.Namespace) -> Iterator[Trial]:
     """Yield a run for each event and strategy, in the order of ``--only``."""
     by_name = {event.name: event for event in events}
@@ -88,23 +95,27 @@ def single_trials(events: Sequence[Event], options: argparse.Namespace) -> Itera
                 event = by_name[name]
                 site = random.Random(f"{options.seed} {name} {strategy}").choice(SITES)
                 step = step_of(event, strategy, site, options)
-                rounds = 3 * CALM_ROUNDS + int(training_s(step, strategy) / options.train_seconds)
+                rounds = num_rounds([step], strategy, options)
                 yield Trial(name, strategy, rounds, options.train_seconds, [step])
 
 
 def soak_trial(strategy: str, events: Sequence[Event], options: argparse.Namespace) -> Trial:
     """Return a long run. It has all events in a random order before any comes again."""
     draws = random.Random(f"{options.seed} {strategy}")
-    chosen = [event for event in events if event.name in options.only]
-    seconds = 60 * options.soak
-    least_s, most_s = QUICK_CALM_S if options.quick else CALM_S
     steps: list[Step] = []
-    while chosen and len(steps) < seconds / least_s:
-        for event in draws.sample(chosen, len(chosen)):
-            calm_s = draws.uniform(least_s, most_s)
-            steps.append(step_of(event, strategy, draws.choice(SITES), options, calm_s))
-    rounds = int((seconds + RESTART_S) / options.train_seconds)
-    return Trial("soak", strategy, rounds, options.train_seconds, steps, least_s=seconds)
+    waiting: list[Event] = []
+    while sum(step.calm_s + step.seconds for step in steps) < 60 * options.soak:
+        waiting = waiting or draws.sample(events, len(events))
+        calm_s = draws.uniform(*(QUICK_CALM_S if options.quick else CALM_S))
+        steps.append(step_of(waiting.pop(), strategy, draws.choice(SITES), options, calm_s))
+    return Trial(
+        "soak",
+        strategy,
+        num_rounds(steps, strategy, options),
+        options.train_seconds,
+        steps,
+        is_soak=True,
+    )
 
 
 def run_all(trials: Sequence[Trial], options: argparse.Namespace) -> Iterator[Report]:
@@ -134,7 +145,7 @@ def show(report: Report) -> None:
     lines += [f"miss: {miss}" for miss in report.misses]
     lines += [f"its result says: {problem}" for problem in report.problems]
     console.print("\n  ".join(lines), soft_wrap=True)
-    if trial.least_s and report.samples:
+    if trial.is_soak and report.samples:
         table = Table("until, s", *usage.COLUMNS)
         for when, values in usage.medians(report.samples, PERIODS):
             table.add_row(*(f"{value:.0f}" for value in (when, *values)))
@@ -176,7 +187,9 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--only", default=",".join(NAMES), help="default: %(default)s")
     parser.add_argument("--strategy", choices=STRATEGIES, help="default: both in turn")
     parser.add_argument("--ports", choices=("closed", "open"), default="closed")
-    parser.add_argument("--quick", action="store_true", help="shorter outages, and pauses between them")
+    parser.add_argument(
+        "--quick", action="store_true", help="shorter outages, and pauses between them"
+    )
     parser.add_argument("--soak", type=float, metavar="MINUTES")
     parser.add_argument("--seed", type=int, default=0, help="of the sites and the soak's events")
     parser.add_argument("--train-seconds", type=float, default=0.5)
@@ -197,7 +210,8 @@ def main() -> bool:
     """Run the trials, and print their table; return True if all have passed."""
     options = parse()
     events = [event for event in EVENTS if event.needs in ("any", options.ports)]
-    if options.soak:
+    events = [event for event in events if event.name in options.only]
+    if options.soak and events:
         trials = [soak_trial(strategy, events, options) for strategy in options.strategies]
     else:
         trials = list(single_trials(events, options))

@@ -42,14 +42,14 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """A run and its events. After these and ``least_s`` seconds, trainings no longer sleep."""
+    """A run and its events. After these, trainings no longer sleep."""
 
     name: str
     strategy: str
     num_rounds: int
     train_s: float
     steps: Sequence[Step] = ()
-    least_s: float = 0.0
+    is_soak: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,8 +116,10 @@ class _Progress:
         self._settle("the start")
         with recorded(self._deployment) as samples:
             incidents = self._take_steps()
-        hurried, load = time.time(), os.getloadavg()[1]
+        load = os.getloadavg()[1]
+        hurried = math.inf
         if trial.steps:
+            hurried = time.time()
             (self._folder / HURRY).touch()
         self._wait_for_end()
 
@@ -129,24 +131,19 @@ class _Progress:
         misses = list(judgement.misses)
         if self._run.exit_code != 0:
             misses.append(f"the command has ended with code {self._run.exit_code}")
-        if trial.steps and not incidents:
-            misses.append("the run has ended before its event")
-        if trial.least_s:
+        if len(incidents) < len(trial.steps):
+            misses.append(f"the run has ended after {len(incidents)} of {len(trial.steps)} events")
+        if trial.is_soak:
             misses += grown(samples)
-        share = share_in_training(trainings, incidents, hurried)
+        share = share_in_training(trainings, incidents, min(hurried, trainings[-1].ended))
         return Report(trial, misses, load, judgement, share, result.problems, samples)
 
     def _take_steps(self) -> list[Incident]:
-        trial = self._trial
-        deadline = time.time() + trial.least_s
         incidents = []
-        for step in trial.steps:
-            if trial.least_s and time.time() + step.calm_s > deadline:
-                break
+        for step in self._trial.steps:
             if wait_until(self._has_ended, step.calm_s):
                 break
             incidents.append(self._let_happen(step))
-        wait_until(self._has_ended, deadline - time.time())
         return incidents
 
     def _let_happen(self, step: Step) -> Incident:
