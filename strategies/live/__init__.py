@@ -10,8 +10,9 @@ function with its mods and its ``Context``. A lease ends
   get their turn, and Flower saves ``Context.state``. New leases cost one Flower message.
 - on all nodes, when ``start`` returns or raises; or if the ten minutes are over, and the server's
   code has let a minute pass without a round or an evaluation.
-- on one node, if it has not heard from the ServerApp for 20 s, as after ``flwr stop``; or if its
-  own peer is gone for ``peer_timeout``.
+- on one node, 20 s after the ServerApp has closed its connection, as it does when it is killed;
+  after two minutes of mere silence; or if its own peer is gone for ``peer_timeout``. After an
+  outage, a new lease follows.
 
 A node always finishes the message that it is working on. The app's ``lifespan`` is entered once for
 each lease. If the process crashes, the message gets Flower's error reply, and the node a new lease.
@@ -20,6 +21,7 @@ says so.
 
 If the ServerApp does not reach a node's peer within 10 s, directly or through a relay, the log
 names the site once. Flower's messages then carry its orders, with the same result, and the others
-wait for it. The ServerApp tries again after ten minutes. A ``peer_timeout`` above 10 s raises this
-limit and that of 20 s in proportion.
+wait for it. The ServerApp tries again after ten minutes. A node that it has reached before gets
+a second attempt first, and during an outage further ones for ten minutes. A ``peer_timeout`` above
+10 s raises this limit and that of 20 s in proportion.
 """

@@ -4,6 +4,15 @@ Both look alike for a single node: its line falls silent, and later Flower has i
 ServerApp counts. While it hears at least half of the live nodes, a silent one is *lost*, and the
 run goes on without it. Otherwise there is an *outage*: no node is lost, and deadlines stand still.
 A node that is known to have *ended* is lost at once, and is not counted.
+
+- A node is heard while its client's line is; a line is silent after 10 s, or ``peer_timeout`` if
+  that is more. Without a line, a node is heard while Flower has it online.
+- It has ended if its port refuses connections, if it is offline after its client has crashed, or if
+  it goes offline too soon after its last word for a timeout. Behind a relay, a machine whose
+  SuperNode and peer are killed together cannot be told from one that is cut off.
+- Exactly half are an outage too while no relay answers, for ten minutes.
+- An outage is over when all nodes are back, or at most three minutes after half of them are.
+- A lost site keeps its lease. If it was only cut off, it returns over that, without Flower.
 """
 
 from __future__ import annotations

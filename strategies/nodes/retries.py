@@ -1,4 +1,25 @@
-"""Decides when nodes whose training has failed try again, and when failures end a run."""
+"""Decides when nodes whose training has failed try again, and when failures end a run.
+
+A failed training leaves the node's ``private`` layers as they were. With gradient tracking and
+exact diffusion, the node passes its model on untrained instead of having none.
+
+- If a round fails at a node and at all its neighbours, the node keeps the model with which it began
+  the round, as with FedAvg.
+- A node that fails or crashes five times in a row is retried at growing intervals: after rounds 3
+  to 7, in rounds 10, 15, 22, 33 and so on. The log names the next attempt, unless that comes before
+  the node's next reply. If all active nodes average exactly, as with "complete", it is asked in
+  every round, as FedAvg does, and pauses only if it crashes, since others may then wait for it.
+- If all nodes fail before any has trained, the run ends at once with ``NoNodesLeft``. In
+  Teleportation, eight are enough. The checkpoint of a resumed run then stays as it was.
+- If all fail later, none pauses: the run goes on, and warns that the models stay as they are. Only
+  five invalid models in a row from all nodes end it, since the training has diverged.
+
+Outside an exact average, a failed attempt shifts the weights of the others by a few per cent, which
+later rounds make up for. During a pause they count alike; over some directed graphs, nodes with
+many readers count a little more. The node passes their models on untrained until the next order,
+which plans without it. It still evaluates and saves the final model. A checkpoint has the pauses,
+and the nodes that were lost in its last segment, so these return no earlier in a resumed run.
+"""
 
 from __future__ import annotations
 

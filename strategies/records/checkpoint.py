@@ -8,6 +8,21 @@ The training itself continues from the nodes' own models. In a deployment their 
 A resume writes nothing until its settings and nodes are accepted. It then records its number. The
 checkpoint's round and its models stay until the first new segment is saved. The rounds that the
 sites have finished since are adopted; see :mod:`..loop.adoption`.
+
+- They are trained again if the new run orders another config, model or set of nodes, if most of
+  those trainings had failed, if a needed model is gone, or if ClientApps with a ``choco:`` codec
+  died in the middle of a segment. The log gives the reason. A simulation always trains them again.
+- Sites that still train for the earlier run stop within two rounds. ``join_timeout`` counts only
+  from then on.
+- A resume need not wait until Flower has noticed that the old run is dead. Peers refuse its clients
+  once the new run has reached them. ``Gossip()`` without a topology takes that of the checkpoint.
+- While the checkpoint cannot be written, the run goes on with a warning, and the checkpoint stays
+  at its last round. A full disk at a site does not hold it back: that site's models are then only
+  in its peer's memory.
+- Only the newest copy of a checkpoint can be resumed. Peers refuse an older one, unless it lacks
+  just the last segment, which they cannot tell from a crash.
+- Once a finished run is extended, a site that was away no longer gets its former final model. In
+  Teleportation the metrics then differ at first, since idle nodes have that final model.
 """
 
 from __future__ import annotations

@@ -6,6 +6,14 @@ A holder is late only if it has *worked* for longer than ``ceiling_s``. Time in 
 other nodes does not count. Otherwise one node that hangs would make a whole chain of nodes late:
 those that wait for it, those that wait for these, and so on. This way only the direct readers of
 the hanging node give up, and then the others get their models.
+
+A node that keeps others waiting in vain gets this time only once in a segment. With leases, that
+segment ends two rounds later, and the node takes part again as soon as it has answered. Without
+them, the ServerApp hears nothing within a segment, and waits ``timeout`` for each of its rounds.
+
+A peer that turns requests away gets the time of a client that has not started, unless its client
+was seen at work. A transfer must bring 2 MiB instead of 256 KiB in each ``peer_timeout`` if the
+line was faster than 4 MB/s just before.
 """
 
 from __future__ import annotations

@@ -5,6 +5,16 @@ caller that looks the same as a dead peer, a slow line or a busy machine. So sil
 ends a connection here. It opens a second one beside the first, which takes over only if the peer
 answers on it while the first is still silent. A dead peer answers on neither, and its caller gives
 up no later than it would have otherwise.
+
+Peers ping a quiet connection every 20 s, so that it is kept. The second one is opened after 3 s of
+silence, or a third of ``peer_timeout`` if that is less. In the middle of a model the line may be
+merely slow, so the reader waits ``peer_timeout``, and 8 s more through a relay, before the model is
+sent again. It counts as missing if that happens a third time, or if its holder has dropped it: one
+that is more than a round ahead keeps at most 64 MiB and 64 rounds of models that it has sent.
+
+A peer with ``--store`` that is restarted on the same address serves its models again, and the run
+notices that only after ``peer_timeout``. With another address or key, its site joins again. A peer
+of ``gossip-peer="auto"`` is replaced at its node's next message.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""The memory of a peer: its limit, and which trainings are loaded into it or evicted from it."""
+"""The memory of a peer: its limit, and which trainings are loaded into it or evicted from it.
+
+A run gives way to another once it has finished or been idle for 15 minutes. That can hit one that
+only waits for its turn. With a checkpoint and a store, its models stay on disk. Trainings that
+version 0.1.0 stored count as having a checkpoint. The whole folder of an automatic peer can be
+deleted a week after it has ended, checkpoint or not.
+"""
 
 from __future__ import annotations
 
