@@ -201,7 +201,7 @@ def wait_until(condition: Callable[[], object]) -> None:
 
 def assert_same(result: GossipResult, unbroken: GossipResult) -> None:
     """Check the model, and the metrics that also show the private layers."""
-    np.testing.assert_allclose(to_vector(result.arrays), to_vector(unbroken.arrays), atol=1e-12)
+    np.testing.assert_allclose(to_vector(result.arrays), to_vector(unbroken.arrays), 0, 1e-12)
     for name in ("train_metrics_clientapp", "evaluate_metrics_clientapp"):
         got, expected = getattr(result, name), getattr(unbroken, name)
         assert list(got) == list(expected), name

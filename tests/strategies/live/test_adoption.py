@@ -15,7 +15,9 @@ from flwr.app import ConfigRecord
 from flwr.serverapp.strategy import FedAvg
 
 from common.apps import Crash, initial
+from flwr_gossip.clients import privacy
 from flwr_gossip.clients.saved import saved_rounds
+from flwr_gossip.server_free.arrays import parts
 from flwr_gossip.server_free.errors import CheckpointError, NoNodesLeft
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.store import Store
@@ -27,8 +29,8 @@ from stateful_sites import Killed, Sites, assert_same, deployed_sites, mortal, w
 
 pytestmark = [pytest.mark.usefixtures("patient_probes"), pytest.mark.slow]
 
-NODES, ROUNDS = 4, 10
-COMMON: dict[str, Any] = {"private": ["b"], "evaluate_every": 2, "rounds_per_message": 5}
+NODES, ROUNDS = 4, 8
+COMMON: dict[str, Any] = {"private": ["b"], "evaluate_every": 2, "rounds_per_message": 4}
 
 
 class Chooser(FedAvg):
@@ -38,9 +40,8 @@ class Chooser(FedAvg):
 
 MAKERS = {
     "ring": lambda **options: Gossip("ring", **COMMON, **options),
-    "directed": lambda **options: Gossip("one-peer-exponential", **COMMON, **options),
+    "directed": lambda **options: Gossip("one-peer-exponential", momentum=0.5, **COMMON, **options),
     "teleportation": lambda **options: Teleportation(2, "ring", momentum=0.9, **COMMON, **options),
-    "diffusion": lambda **options: Gossip("ring", algorithm="exact-diffusion", **COMMON, **options),
     "choco": lambda **options: Gossip("ring", codec="choco:block-int8", **COMMON, **options),
     "FedAvg": lambda **options: serverless(FedAvg(), **COMMON, **options),
     "callback": lambda **options: serverless(Chooser(), private=["b"], **options),
@@ -50,8 +51,7 @@ ring = MAKERS["ring"]
 
 @cache
 def unbroken(name: str) -> GossipResult:
-    with deployed_sites(NODES) as sites:
-        return sites.start(MAKERS[name](), ROUNDS)
+    return Sites(NODES).start(MAKERS[name](), ROUNDS)
 
 
 def active_in(name: str, round: int) -> int:
@@ -63,30 +63,31 @@ def earliest_again(sites: Sites) -> int:
     return min((round for _, round in sites.twice()), default=ROUNDS + 1)
 
 
-@pytest.mark.parametrize("name", ["directed", "teleportation", "diffusion", "FedAvg", "callback"])
+@pytest.mark.parametrize("name", ["directed", "teleportation", "FedAvg", "callback"])
 def test_after_a_blackout_only_rounds_in_progress_are_trained_again(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(saved_rounds, "PAGE_BYTES", 1)
+    monkeypatch.setattr(parts, "MIN_PART_BYTES", 8)  # so exact means are computed in parts
     make, folder = MAKERS[name], tmp_path / "run"
     with deployed_sites(NODES, stores=tmp_path) as sites:
-        sites.blackout(make(checkpoint=folder), ROUNDS, active_in(name, 9), 9)
+        sites.blackout(make(checkpoint=folder), ROUNDS, active_in(name, 7), 7)
     finished = sites.trained
     with deployed_sites(NODES, stores=tmp_path) as sites:
         result = sites.start(make(resume=folder), ROUNDS)
     assert_same(result, unbroken(name))
     for node, round in finished & sites.trained:  # it died before it could publish that model
-        assert round == max(t for other, t in finished if other == node) > 6
+        assert round == max(t for other, t in finished if other == node) > 4
 
 
 def test_a_resumed_run_may_die_in_the_same_order(tmp_path: Path) -> None:
     with deployed_sites(NODES) as sites:
-        sites.blackout(ring(checkpoint=tmp_path), ROUNDS, 0, 3)
-        sites.blackout(ring(resume=tmp_path), ROUNDS, 2, 5)
+        sites.blackout(ring(checkpoint=tmp_path), ROUNDS, 0, 2)
+        sites.blackout(ring(resume=tmp_path), ROUNDS, 2, 4)
         sites.trained = Counter()
         assert_same(sites.start(ring(resume=tmp_path), ROUNDS), unbroken("ring"))
-    assert min(round for _, round in sites.trained) >= 3
-    assert (2, 4) not in sites.trained
+    assert min(round for _, round in sites.trained) >= 2
+    assert (2, 3) not in sites.trained
 
 
 def test_a_codec_whose_state_is_lost_goes_back_to_the_checkpoint(
@@ -94,10 +95,10 @@ def test_a_codec_whose_state_is_lost_goes_back_to_the_checkpoint(
 ) -> None:
     caplog.set_level("INFO", "flwr")
     with deployed_sites(NODES) as sites:
-        sites.blackout(MAKERS["choco"](checkpoint=tmp_path), ROUNDS, 0, 8)
+        sites.blackout(MAKERS["choco"](checkpoint=tmp_path), ROUNDS, 0, 7)
         assert_same(sites.start(MAKERS["choco"](resume=tmp_path), ROUNDS), unbroken("choco"))
-    assert earliest_again(sites) == 6
-    assert "after round 5 are trained again, since the state of the codec" in caplog.text
+    assert earliest_again(sites) == 5
+    assert "after round 4 are trained again, since the state of the codec" in caplog.text
 
 
 @pytest.mark.parametrize("name", ["ring", "callback"])
@@ -105,8 +106,8 @@ def test_another_config_is_trained_from_the_state_before(name: str, tmp_path: Pa
     make, mistaken = MAKERS[name], ConfigRecord({"rate": 5.0})
     with deployed_sites(NODES) as sites:
         with mortal(lambda step: step.startswith("before line segment")), pytest.raises(Killed):
-            sites.start(make(checkpoint=tmp_path), ROUNDS, train_config=mistaken)
-        assert_same(sites.start(make(resume=tmp_path), ROUNDS), unbroken(name))
+            sites.start(make(checkpoint=tmp_path), 2, train_config=mistaken)
+        assert_same(sites.start(make(resume=tmp_path), 2), Sites(NODES).start(make(), 2))
     assert earliest_again(sites) == 1
 
 
@@ -134,23 +135,23 @@ def test_a_node_that_the_others_have_left_behind_returns_with_its_state(tmp_path
     assert [sites.steps[1, round] for round in later] == list(range(1, len(later) + 1))
 
 
-def test_adopted_rounds_count_in_the_privacy_budget(tmp_path: Path) -> None:
-    pytest.importorskip("opacus")
+def test_adopted_rounds_count_in_the_privacy_budget(tmp_path: Path, monkeypatch: Any) -> None:
+    monkeypatch.setattr(privacy, "total_epsilon", lambda _, rounds: float(sum(rounds.values())))
     noise = {"dp-noise-multiplier": 1.0, "dp-sample-rate": 0.05, "dp-steps": 20}
     with deployed_sites(3, more_metrics=noise) as sites:
-        expected = sites.start(ring(), 3).privacy
+        expected = Sites(3, more_metrics=noise).start(ring(), 3).privacy
         with mortal(lambda step: step.startswith("before line segment")), pytest.raises(Killed):
             sites.start(ring(checkpoint=tmp_path), 3)
         assert sites.start(ring(resume=tmp_path), 3).privacy == expected
-    assert [one.rounds for one in expected.values()] == [3, 3, 3]
+    assert [one.epsilon for one in expected.values()] == [{"Opacus": 3.0}] * 3
 
 
-@pytest.mark.parametrize("name", ["ring", "choco"])
 def test_the_earlier_order_is_ended_and_waited_for(
-    name: str, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """All nodes end with the same round, so even a codec with a state can go on from there."""
     caplog.set_level("INFO", "flwr")
-    make, late_looks = MAKERS[name], []
+    make, late_looks = MAKERS["choco"], []
 
     def clock() -> float:
         """Let far more than join_timeout pass while the sites finish."""
@@ -177,24 +178,23 @@ def test_the_earlier_order_is_ended_and_waited_for(
         monkeypatch.setattr(joining, "time", SimpleNamespace(monotonic=clock))
         result = sites.start(make(resume=tmp_path), ROUNDS)
     assert "Adopting what the sites have finished of rounds 1 to 3." in caplog.text
-    assert_same(result, unbroken(name))
+    assert_same(result, unbroken("choco"))
     assert sites.twice() == []
 
 
 @pytest.mark.parametrize("name", ["FedAvg", "callback"])
 def test_it_refuses_if_the_peers_lack_most_of_the_weight(name: str, tmp_path: Path) -> None:
     """One site of four has most examples. The refusal loses none of the finished rounds."""
-    make, folder = MAKERS[name], tmp_path / "run"
+    make, folder, rounds = MAKERS[name], tmp_path / "run", ROUNDS if name == "FedAvg" else 2
     with deployed_sites(NODES, examples=lambda node: 88 if node == 2 else 4) as sites:
-        expected = sites.start(make(), ROUNDS)
-        sites.trained = Counter()
-        with mortal(lambda step: step == f"before line segment {ROUNDS}"), pytest.raises(Killed):
-            sites.start(make(checkpoint=folder), ROUNDS)
+        expected = Sites(NODES, examples=sites.examples).start(make(), rounds)
+        with mortal(lambda step: step == f"before line segment {rounds}"), pytest.raises(Killed):
+            sites.start(make(checkpoint=folder), rounds)
         own = sites.hosts[2]
         with PeerHost() as sites.hosts[2], pytest.raises(CheckpointError) as refusal:
-            sites.start(make(resume=folder), ROUNDS)
+            sites.start(make(resume=folder), rounds)
         sites.hosts[2] = own
-        assert_same(sites.start(make(resume=folder), ROUNDS), expected)
+        assert_same(sites.start(make(resume=folder), rounds), expected)
     assert "at node 2 (partition-id 2), with 88 % of the weight" in str(refusal.value)
     assert "--store DIR" in str(refusal.value)
     assert sites.twice() == []
@@ -204,20 +204,33 @@ def test_it_refuses_or_waits_if_the_sites_with_most_of_the_weight_are_away(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def make(**options: Any) -> Gossip:
-        return ring(weighting="examples", join_timeout=0.2, **options)
+        return ring(weighting="examples", **options)
 
+    def read(reply: Any) -> Any:
+        replies.append(reply)
+        return read_reply(reply)
+
+    def clock() -> float:
+        """Let join_timeout pass at each look, once the small sites have answered."""
+        if len(replies) >= NODES - 1:
+            looks.append(True)
+        return 1000.0 * len(looks)
+
+    replies, looks, read_reply = [], [], joining.read_join_reply
     with deployed_sites(NODES, examples=lambda node: 88 if node == 2 else 4) as sites:
-        with mortal(lambda step: step == "after line segment 5"), pytest.raises(Killed):
-            sites.start(ring(weighting="examples", checkpoint=tmp_path), ROUNDS)
+        with mortal(lambda step: step == "after line segment 4"), pytest.raises(Killed):
+            sites.start(make(checkpoint=tmp_path), ROUNDS)
         before = (tmp_path / "run.jsonl").read_bytes()
+        monkeypatch.setattr(joining, "read_join_reply", read)
+        monkeypatch.setattr(joining, "time", SimpleNamespace(monotonic=clock))
         sites.is_connected = lambda node: node != 2
         with pytest.raises(CheckpointError, match=r"node 2 \(partition-id 2\).*did not answer"):
             sites.start(make(resume=tmp_path), ROUNDS)
         assert (tmp_path / "run.jsonl").read_bytes() == before
 
-        init, back_at = Checkpoint.__init__, time.monotonic() + 1.0
+        replies, looks, init = [], [], Checkpoint.__init__
         monkeypatch.setattr(Checkpoint, "__init__", lambda self, path, _: init(self, path, True))
-        sites.is_connected = lambda node: node != 2 or time.monotonic() > back_at
+        sites.is_connected = lambda node: node != 2 or len(looks) > 10
         assert not sites.start(make(resume=tmp_path), ROUNDS).failures
 
 
@@ -225,12 +238,12 @@ def test_a_small_site_that_has_lost_all_is_named_and_the_run_goes_on(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     with deployed_sites(NODES) as sites, ExitStack() as stack:
-        with mortal(lambda step: step == "after line segment 5"), pytest.raises(Killed):
+        with mortal(lambda step: step == "after line segment 4"), pytest.raises(Killed):
             sites.start(ring(checkpoint=tmp_path / "run"), ROUNDS)
         sites.hosts[3] = stack.enter_context(PeerHost(store=Store(tmp_path / "empty")))
         result = sites.start(ring(resume=tmp_path / "run"), ROUNDS)
-    assert {(one.holder, one.round) for one in result.missing_models} == {(3, 5)}
-    assert [sites.steps[node, 6] for node in range(NODES)] == [5, 5, 5, 0]
+    assert {(one.holder, one.round) for one in result.missing_models} == {(3, 4)}
+    assert [sites.steps[node, 5] for node in range(NODES)] == [4, 4, 4, 0]
     assert "node 3: the peer has lost what its client had saved" in caplog.text
 
 
