@@ -197,7 +197,7 @@ def test_sites_with_issued_certificates_stop_too(
 def test_the_segment_goes_on_if_a_peer_takes_no_order(
     stopped: StoppedRun, start: Any, monkeypatch, caplog
 ) -> None:
-    hosts, tell = [start() for _ in range(3)], SegmentStop._tell
+    hosts, tell = [start() for _ in range(3)], SegmentStop.tell
     why = "node 1 did not take the order"
 
     async def fail_to_hold(self, node, caller, within_s, hold_s, last):
@@ -205,7 +205,7 @@ def test_the_segment_goes_on_if_a_peer_takes_no_order(
             return why
         return await tell(self, node, caller, within_s, hold_s, last)
 
-    monkeypatch.setattr(SegmentStop, "_tell", fail_to_hold)
+    monkeypatch.setattr(SegmentStop, "tell", fail_to_hold)
     assert_is_reference(stopped.play(Gossip, hosts, topology="ring"), ROUNDS)
     assert caplog.text.count("stops only at the end of the segment, after round 24") == 1
     assert why in caplog.text

@@ -164,8 +164,10 @@ class Recall:
         is_stopped = self.stop.last <= self.stop.first + 1
         while True:
             answers = await asyncio.gather(*(self._ask(*one) for one in callers.items()))
-            heard = {node for node, answer in zip(callers, answers, strict=True) if answer}
-            if not is_stopped and self.at_work:
+            begun = {n: one for n, one in zip(callers, answers, strict=True) if one is not None}
+            heard = begun.keys()
+            # After a restart, a peer's only client may be the one that asks for a final model.
+            if not is_stopped and any(begun[node] for node in heard & self.at_work):
                 with suppress(PeerUnreachable):  # the next pass leaves that peer out
                     last = await self.stop.agree({n: callers[n] for n in heard & self.ordered})
                     is_stopped = True
@@ -173,13 +175,13 @@ class Recall:
                     log(INFO, text, last)
             await asyncio.sleep(_RETRY_S)
 
-    async def _ask(self, node: int, caller: _Caller) -> bool:
-        """Note whether a node is at work, and return whether its peer has answered."""
+    async def _ask(self, node: int, caller: _Caller) -> int | None:
+        """Note whether a node is at work; return the round that it has begun, if its peer says."""
         answer = await self.stop.tell(node, caller, self.silence_s, 0.0, 0)
         has_answered = not isinstance(answer, str)
         others = self.at_work - {node}
         self.at_work = others | {node} if has_answered and caller.is_at_work else others
-        return has_answered
+        return None if isinstance(answer, str) else answer
 
 
 def _check(answers: Sequence[int | str]) -> list[int]:
