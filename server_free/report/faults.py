@@ -23,8 +23,8 @@ _OF_THE_WAY = frozenset({"unreachable", "silent"})
 _NO_CONTACT = re.compile("has lost its connection to it|the node is offline|does not answer")
 """The ServerApp's own words for a node of which it hears nothing."""
 _SOURCE = re.compile(
-    r"^(node \d+'s peer at \S+ |is known to be missing: |says about [^:]+: |round \d+: "
-    "|RuntimeError: )+"
+    r"^(node \d+'s peer at (the relay \(node \d+\)|\S+) |is known to be missing: "
+    r"|says about [^:]+: |round \d+: |RuntimeError: )+"
 )
 _SIMULATED = re.compile("^simulated: |(the node is offline|was lost)$")
 

@@ -12,6 +12,7 @@ import pytest
 from flwr_gossip.server_free import files
 from flwr_gossip.server_free.errors import CheckpointError, NoNodesLeft
 from flwr_gossip.server_free.peers.server import store
+from flwr_gossip.server_free.support import repeats
 from stored_data import SAVED, Death, about_result, recorded, train, unpack
 
 pytestmark = pytest.mark.usefixtures("patient_probes")
@@ -102,6 +103,7 @@ def test_files_of_the_user_stay_in_a_checkpoint_folder(tmp_path):
 def test_the_checkpoint_stays_at_its_round_while_a_part_cannot_be_written(
     no_room_for, tmp_path, monkeypatch, caplog
 ):
+    monkeypatch.setattr(repeats, "SHOWN", 99)  # the warning about the last segment is a repeat
     append = files.Journal.append
 
     def fail(*arguments, **options):

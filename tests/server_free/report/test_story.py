@@ -89,11 +89,12 @@ def test_a_site_that_gets_nothing_does_not_accuse_the_others(eventful):
 
 def test_a_node_that_fails_later_is_not_blamed_for_an_earlier_lost_link(tmp_path):
     working = dict.fromkeys(range(4), 1.0)
+    relayed = "node 3's peer at the relay (node 3) is known to be missing: no route"
     rows = [
         MissingModelRow(MissingModel(1, 2, 2, 0, 0, "silent", "no heartbeat", "own model")),
         SegmentRow(1, 3, 1.0, 4, missing={2: "no heartbeat"}, node_seconds=working),
         MissingModelRow(MissingModel(5, 2, 2, 0, 0, "gone", "no data", "own model")),
-        MissingModelRow(MissingModel(5, 3, 3, 0, 0, "unreachable", "no route", "own model")),
+        MissingModelRow(MissingModel(5, 3, 3, 0, 0, "unreachable", relayed, "own model")),
         SegmentRow(4, 6, 2.0, 2, missing={2: "no data", 3: "no route"}, node_seconds={0: 1.0}),
     ]
     reading = reading_of(tmp_path / "run", rows)
