@@ -27,13 +27,13 @@ from common.apps import (
     to_vector,
 )
 from common.reference import dense
+from flwr_gossip.clients.lease import serving
 from flwr_gossip.server_free import outages, quorum
 from flwr_gossip.server_free.arrays import parts
 from flwr_gossip.server_free.errors import NoNodesLeft
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
-from flwr_gossip.strategies.live import terms
 from flwr_gossip.strategies.nodes import arrivals
 from flwr_gossip.strategies.runtimes.deployment import Deployment
 from split_network import SERVER, SplitNetwork, split_network
@@ -302,9 +302,10 @@ def test_one_half_goes_on_and_the_other_rejoins(
 @pytest.mark.parametrize("is_ordered", [False, True])
 def test_one_of_two_goes_on_when_the_other_falls_silent(is_ordered: bool, monkeypatch: Any) -> None:
     strategy = ordered() if is_ordered else Gossip("complete", **QUICK)
-    monkeypatch.setattr(terms.Terms, "silence_s", 3.0)  # the grid waits for the other's lease
     with falling_apart(strategy, 2, {1, SERVER}) as trial:
         result = trial.result()
+        # The grid waits for the other's lease, which has not heard of the end.
+        monkeypatch.setattr(serving._Lease, "_patience_s", lambda _: 0.0)
     assert trial.rounds_of(0) == [1, 2, 3]
     assert trial.rounds_of(1) == list(range(1, ROUNDS + 1))
     if is_ordered:

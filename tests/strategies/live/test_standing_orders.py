@@ -32,6 +32,7 @@ from common.reference import dense
 from flwr_gossip.clients.lease import reporter
 from flwr_gossip.server_free.errors import NoNodesLeft
 from flwr_gossip.server_free.messages import RECORD, MissingModel, Report
+from flwr_gossip.server_free.quorum import PauseState
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.runs.display import RunProgress
 from flwr_gossip.server_free.runs.reader import METRICS, REMOVED, Tail
@@ -195,6 +196,9 @@ def test_quick_rounds_are_reported_together(monkeypatch: pytest.MonkeyPatch) -> 
         Report(reached=1, rounds=[1, 2]),
         Report(reached=1, evaluated=[1]),
         Report(reached=1, rounds=[1], odd_metrics={"loss": {2: 1.0}}),
+        Report(
+            pause=PauseState(round=1, awaited=frozenset({NODES}), heard=frozenset(range(NODES)))
+        ),
         None,
     ],
 )
