@@ -40,6 +40,7 @@ class Arbiter:
     _hearing: Mapping[int, Nodes] = field(default_factory=dict)
     _changed_at: float = 0.0
     _paused_at: float = math.inf
+    _decided_at: float = -math.inf
 
     @property
     def is_calm(self) -> bool:
@@ -110,7 +111,7 @@ class Arbiter:
             pauses={node: pause for node, pause in pauses.items() if node in reached},
             is_standing=isinstance(request, SegmentRequest) and request.last > request.first,
             is_settled=now - self._changed_at >= SETTLE * request.run.options.silence_s,
-            paused_s=now - self._paused_at,
+            paused_s=now - max(self._paused_at, self._decided_at),
         )
 
     def _leave_out(self, nodes: Nodes, side: Nodes) -> None:
@@ -119,7 +120,7 @@ class Arbiter:
         text = "The nodes do not all reach each other. The run goes on with %s, and without %s."
         log(WARNING, text, node_list(side), node_list(nodes))
         # The pause of the others now counts anew, or a further split would end it at once.
-        self._paused_at = time.monotonic()
+        self._decided_at = time.monotonic()
         for node in sorted(nodes):
             self._left_out[node] = f"it has lost its connection to {node_list(side)}"
             self.leases.contact.dismiss(self.roster.members[node].node_id, self._left_out[node])
