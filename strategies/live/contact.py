@@ -60,6 +60,7 @@ class _Node:
     word_at: float = -math.inf  # of its client, over a line or in a reply
     silent_at: float = -math.inf  # the latest time at which its line was silent
     offline_at: float | None = None
+    online_at: float = -math.inf  # the time at which Flower last had it back
     has_said_goodbye: bool = False
     has_crashed: bool = False
     is_unreached: bool = False  # its line has failed, and no other one has taken its place yet
@@ -71,6 +72,7 @@ class _Node:
             self.is_unreached = line.is_silent
             self.silent_at = now if line.is_silent else self.silent_at
         if is_online:
+            self.online_at = self.online_at if self.offline_at is None else now
             self.offline_at = None
         elif self.offline_at is None:
             self.offline_at = now
@@ -216,6 +218,10 @@ class Contact:
         """Return whether the run does not wait for a node."""
         return node_id in self._lost
 
+    def is_counted(self, node_id: int) -> bool:
+        """Return whether a node is live, and not lost."""
+        return node_id in self._members and node_id not in self._lost
+
     def unheard(self) -> set[int]:
         """Return the live nodes of which nothing is heard now."""
         with self._lock:
@@ -240,6 +246,16 @@ class Contact:
             nodes = self._nodes.items()
             with_line = {node_id for node_id, node in nodes if node.line and not node.has_ended}
             return with_line | (self._members - self._lost)
+
+    def has_supernode(self, node_id: int) -> bool:
+        """Return whether Flower has heard a node's SuperNode since its client's last word."""
+        with self._lock:
+            node, now = self._nodes[node_id], time.monotonic()
+            # After an outage, it first delivers the reply that it has kept.
+            settled_at = now - _MARGIN_S if self._outage else now
+            is_back = node.word_at < node.online_at <= settled_at
+            is_overdue = max(node.word_at, node.online_at) < now - LATEST_S - _MARGIN_S
+            return node.offline_at is None and (is_back or is_overdue)
 
     def may_go_offline(self) -> set[int]:
         """Return the nodes that Flower is about to miss, if their SuperNodes are cut off too."""

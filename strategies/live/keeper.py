@@ -84,8 +84,8 @@ class Keeper:
         while not self._is_stopped:
             leases.changed.clear()
             self._add_replies(self._pending.pull())
-            online = set(self._flower.online())
-            self._pending.push(self._roll_call.questions(leases.watch(online), online))
+            doubtful = leases.watch(set(self._flower.online()))
+            self._pending.push(self._roll_call.questions(doubtful))
             self._push(*leases.for_flower())
             with self._stepped:
                 self._stepped.notify_all()
@@ -117,6 +117,9 @@ class Keeper:
             else:  # its sender knows the message by another id than Flower
                 self._leases.box.put(Message(reply.content, reply_to=asked))
         # Afterwards, since the reply of a lease may have come together with the later one.
-        for lost in filter(None, map(self._roll_call.conclusion, replies)):
-            self._pending.messages.pop(lost.metadata.reply_to_message_id, None)
-            self._leases.add_reply(lost)
+        for reply in replies:
+            lost = self._roll_call.conclusion(reply)
+            if lost is not None:
+                self._leases.box.put_join_reply(reply)
+                self._pending.messages.pop(lost.metadata.reply_to_message_id, None)
+                self._leases.add_reply(lost)

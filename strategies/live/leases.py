@@ -204,7 +204,9 @@ class Leases:
             elif now >= max(self._due_at, self._used_at + self.terms.unused_s):
                 log(DEBUG, "The leases end, since the run has no order for its nodes.")
                 self._expire_all()
-            doubtful = {id: one for id, one in leases.items() if _may_be_lost(one, self.contact)}
+            doubtful = {
+                id: one for id, one in leases.items() if _may_be_lost(id, one, self.contact)
+            }
             return {node_id: one.request for node_id, one in doubtful.items() if one.request}
 
     def for_flower(self) -> tuple[list[Message], list[PackedMessage]]:
@@ -257,9 +259,9 @@ class Leases:
             if reply.has_error() and _is_only_lost(reply.error, self.contact.is_lost(node_id)):
                 if lease.is_silent:  # its machine may have restarted
                     self.fallbacks.add_crash(node_id)
-                lost = LeaseReply(ending="cut", reason=reply.error.reason or "", taken=MAX_COUNT)
-                _settle_running(self.box, lease, lost)
-                is_wanted = not self.contact.is_lost(node_id)
+                if lease.running:  # the node may have taken it, and none must run twice
+                    self.box.put_error(lease.running.bare, reply.error)
+                is_wanted = self.contact.is_counted(node_id)
                 self._remove(node_id, lease.next_one() if is_wanted else None)
                 return
             if reply.has_error():
@@ -386,9 +388,10 @@ def _give_up(box: ReplyBox, lease: Lease, reason: str) -> bool:
     return True
 
 
-def _may_be_lost(lease: Lease, contact: Contact) -> bool:
+def _may_be_lost(node_id: int, lease: Lease, contact: Contact) -> bool:
     """Return whether a reboot or an outage may have swallowed a lease's message, or its reply."""
-    return lease.is_silent or (lease.is_changing and contact.had_outage(since=lease.changed_at))
+    has_met_outage = lease.is_changing and contact.had_outage(since=lease.changed_at)
+    return (lease.is_silent or has_met_outage) and contact.has_supernode(node_id)
 
 
 def _is_only_lost(error: Error, is_node_lost: bool) -> bool:

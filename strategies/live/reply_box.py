@@ -49,6 +49,7 @@ class ReplyBox:
         self._replies: dict[str, Message] = {}
         self._interim: dict[str, _Unread] = {}
         self._flooded: set[str] = set()  # all their further interim replies are dropped
+        self._join_replies: list[Message] = []
         self._failure: BaseException | None = None
         self._prefix = f"lease-{uuid4().hex}-"
         self._numbers = count(1)
@@ -109,6 +110,17 @@ class ReplyBox:
     def put_error(self, asked: Message, error: Error) -> None:
         """Keep an error as the reply to ``asked``."""
         self.put(Message(error, reply_to=asked))
+
+    def put_join_reply(self, reply: Message) -> None:
+        """Keep a node's answer to the roll call, which saves it another message for its return."""
+        with self._changed:
+            self._join_replies.append(reply)
+
+    def take_join_replies(self) -> list[Message]:
+        """Return those of :meth:`put_join_reply` since the last call."""
+        with self._changed:
+            replies, self._join_replies = self._join_replies, []
+        return replies
 
     def fail(self, error: BaseException) -> None:
         """Raise ``error`` in all who wait for replies, since none will come any more."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from flwr.app import Error, Message
@@ -33,13 +33,12 @@ class RollCall:
     """Node -> each question, with the message of the lease that it follows."""
     _asked_at: dict[int, float] = field(default_factory=dict)
 
-    def questions(self, leases: Mapping[int, Message], online: Collection[int]) -> list[Message]:
+    def questions(self, leases: Mapping[int, Message]) -> list[Message]:
         """Return the messages to send; ``leases`` is node -> the message of a doubtful lease."""
         now, questions = time.monotonic(), []
-        # A SuperNode that is back is asked at once: its dead connection may have got the last.
-        self._asked_at = {id: at for id, at in self._asked_at.items() if id in online}
+        self._asked_at = {id: at for id, at in self._asked_at.items() if id in leases}
         for node_id, lease in leases.items():
-            if node_id in online and now >= self._asked_at.get(node_id, -math.inf) + REPEAT_S:
+            if now >= self._asked_at.get(node_id, -math.inf) + REPEAT_S:
                 self._asked_at[node_id] = now
                 question = join_request(node_id, ttl_s=2 * REPEAT_S)
                 self._open.setdefault(node_id, []).append((question, lease))

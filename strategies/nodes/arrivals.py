@@ -17,6 +17,7 @@ from ...server_free.errors import GossipError, RosterError
 from ...server_free.plans import Plan
 from ...server_free.runs.reader import REMOVED
 from ...server_free.support.logs import WaitLog, brief, log, node_list, warn_once
+from ..live.reply_box import reply_box_of
 from .joining import (
     Member,
     check_keys,
@@ -95,7 +96,7 @@ class Arrivals:
         self._next_look = time.monotonic() + _WATCH_S
         roster = self.roster
         self._add_replies(self.requests.pull())
-        self._ask(self._refused | self._arrived.keys())
+        self._ask(self._refused)
         known = {member.identity for member in roster.members}
         settled = {roster.members[node].node_id for node in roster.live | roster.removed}
         new = self._arrived.keys() - self._refused - settled
@@ -123,7 +124,7 @@ class Arrivals:
         if not awaited:
             return False
         self._waited_for.update(absent.values())
-        self._ask(self._arrived.keys())
+        self._ask()
         waiting = WaitLog()
         for replies in self.requests.poll(timeout_s):
             self._add_replies(replies)
@@ -179,6 +180,7 @@ class Arrivals:
 
     def _replies(self, ask: bool) -> list[Member]:
         """Return the nodes that have sent a valid reply, in an order that does not vary."""
+        self._add_roll_call()
         if ask and self.admits:
             send_join_requests(self.requests, self._seen | self._arrived.keys())
         new = self.requests.node_ids - self._seen
@@ -200,6 +202,11 @@ class Arrivals:
             except GossipError as error:
                 self._refused.add(node_id)
                 self._warn(str(error))
+
+    def _add_roll_call(self) -> None:
+        """Take the replies of nodes that the leases have asked already."""
+        box = reply_box_of(self.roster.grid)
+        self._add_replies(box.take_join_replies() if box else ())
 
     def _may_return(self, node: int, member: Member) -> bool:
         """Return False if ``member`` is ``node`` already; raise ``RosterError`` if it cannot be."""
@@ -253,9 +260,10 @@ class Arrivals:
         Flower hands out a message once. After an outage, it may go to a connection that the
         SuperNode has given up, and the node would then stay absent for the rest of the run.
         """
+        self._add_roll_call()
         roster, now = self.roster, time.monotonic()
         settled = (roster.members[node].node_id for node in roster.live | roster.removed)
-        send_join_requests(self.requests, self._ignored.union(settled, skipped))
+        send_join_requests(self.requests, self._ignored.union(settled, skipped, self._arrived))
         sent = Counter(one.metadata.dst_node_id for one in self.requests.messages.values())
         self._asked_at = {node_id: self._asked_at.get(node_id, now) for node_id in sent}
         for node_id, count in sent.items():

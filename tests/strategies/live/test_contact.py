@@ -131,6 +131,15 @@ def test_flower_is_not_asked_while_it_may_miss_a_node_at_any_moment(run: Run) ->
         assert run.contact.may_go_offline() == spared
 
 
+def test_only_a_supernode_that_flower_has_heard_again_is_called(run: Run) -> None:
+    """A question to any other one could go to a dead connection."""
+    run.cut, run.offline = {1: 5.0, 2: 5.0}, {1: 50.0}
+    for end, called in [(45.0, []), (55.0, []), (56.0, [1]), (71.0, [1, 2])]:
+        run.offline = {} if end > 55.0 else run.offline
+        run.until(end)
+        assert [node for node in (1, 2) if run.contact.has_supernode(node)] == called
+
+
 def test_the_log_repeats_itself_ever_less_often_until_the_run_gives_up(run: Run, caplog) -> None:
     caplog.set_level("INFO", "flwr")
     run.cut = dict.fromkeys(NODES, 10.0)

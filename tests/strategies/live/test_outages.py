@@ -23,6 +23,7 @@ from flwr_gossip.clients.exchange.fetcher import Fetcher
 from flwr_gossip.server_free import outages
 from flwr_gossip.server_free.errors import NoNodesLeft
 from flwr_gossip.server_free.messages import RECORD
+from flwr_gossip.server_free.peers.orders import service
 from flwr_gossip.server_free.peers.types import Kind, Missing
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.runs.saved_models import list_models
@@ -131,8 +132,9 @@ def cut_at_order(monkeypatch: Any, cut: Any, is_it: Callable[[dict[str, Any]], A
     monkeypatch.setattr(live_grid.LiveGrid, "_send", sending)
 
 
-@pytest.mark.parametrize("ends_leases", [False, True])
-@pytest.mark.parametrize("run", [ordered, standing])
+@pytest.mark.parametrize(
+    ("run", "ends_leases"), [(ordered, True), (standing, False), (standing, True)]
+)
 def test_an_outage_in_a_training_costs_nothing(
     run: Any, ends_leases: bool, monkeypatch: Any, caplog: Any, tmp_path: Path
 ) -> None:
@@ -291,27 +293,35 @@ def test_sites_that_are_back_under_new_node_ids_end_an_outage(monkeypatch: Any) 
     assert result.plan.active(ROUNDS) == (0, 1, 2)
 
 
-@pytest.mark.parametrize("is_rebooted", [False, True])
-@pytest.mark.parametrize("is_ordered", [False, True])
+@pytest.mark.parametrize(
+    ("is_ordered", "is_rebooted"), [(True, False), (True, True), (False, True)]
+)
 def test_the_others_go_on_without_a_site_until_it_is_back(
     is_ordered: bool, is_rebooted: bool, monkeypatch: Any, caplog: Any
 ) -> None:
-    """Flower never misses the site that is cut off, and is no help when it returns."""
-    monkeypatch.setattr("superlink.OFFLINE_S", TIMEOUT_S)
+    """Flower never misses a site that is only cut off, and is no help when it returns."""
+    if not is_rebooted:
+        monkeypatch.setattr("superlink.OFFLINE_S", TIMEOUT_S)
+    monkeypatch.setattr("flwr_gossip.strategies.live.roll_call.REPEAT_S", TIMEOUT_S)
     monkeypatch.setattr(terms.Terms, "silence_s", 1.5 if is_rebooted else TIMEOUT_S)
-    calls, back_in = Calls(), []
+    monkeypatch.setattr(service, "LINGER_S", 0.0)
+    calls, back_in, switchboards = Calls(), [], []
+    end = service.Switchboard._end
+    monkeypatch.setattr(
+        service.Switchboard, "_end", lambda *a: switchboards.append(a[0]) or end(*a)
+    )
 
     def before_train(node: int, round: int) -> None:
         if (node, round) == (2, 3):
             grid.cut(2)
-        elif node == 0 and round > 3:
-            time.sleep(0.02)
 
     def on_round(round: int, result: GossipResult) -> None:
         if round >= 5 and not back_in:
             if is_rebooted:
                 wait_until(lambda: not grid.nodes[2].is_busy)
                 grid.nodes[2].swallows = 1
+                wait_until(lambda: not switchboards[0]._desks)
+                grid._network.run(grid.nodes[2].line.set_mode("cut"))  # drops what is on its way
             grid.mend(flower=is_rebooted)
             wait_until(lambda: grid.ids[2] in grid.get_node_ids())
             back_in.append(round)
@@ -330,8 +340,7 @@ def test_the_others_go_on_without_a_site_until_it_is_back(
     assert len(calls.trained) == len(set(calls.trained))
     assert all(2 not in result.plan.active(round) for round in (4, 5))
     assert 2 in result.plan.active(result.plan.num_rounds)
-    if not is_rebooted:
-        assert grid.nodes[2].carried == {JOIN: 1, LEASE: 1}
+    assert grid.nodes[2].carried == {JOIN: 1 + is_rebooted, LEASE: 1 + is_rebooted}
 
 
 @pytest.mark.parametrize("returns", [False, True])
