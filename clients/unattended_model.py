@@ -13,7 +13,6 @@ from pathlib import Path
 from flwr.app import RecordDict
 from msgspec.structs import replace
 
-from ..server_free.arrays.models import content_digest
 from ..server_free.errors import one_line
 from ..server_free.flower_internals import message_with
 from ..server_free.messages import EvaluationRequest, SegmentRequest
@@ -65,5 +64,5 @@ def _save_mean(request: EvaluationRequest, code: UserCode) -> None:
         log(WARNING, "gossip: no final model without the ServerApp: %s", one_line(error))
         return
     if mean is not None:  # else the log has the reason
-        digest = content_digest(layout.arranged(mean))
-        save_final_model(folder, mean, {}, replace(request, digest=digest), code)
+        # Without a digest, the own peer goes on asking for the model that the ServerApp signs.
+        save_final_model(folder, mean, {}, request, code)

@@ -158,7 +158,7 @@ class SuperLink(InProcessGrid):
             node.is_busy = False
             with self._changed:
                 self._changed.wait_for(lambda: self._is_closing or not node.cut_at)
-                if id in self._open and not _swallows(node):
+                if not _swallows(node) and id in self._open:
                     self._replies[id] = reply
 
 

@@ -6,7 +6,6 @@ from .serving import (
     is_dismissed,
     send_interim,
     serve_lease,
-    server_silent_s,
     told,
 )
 
@@ -16,6 +15,5 @@ __all__ = [
     "is_dismissed",
     "send_interim",
     "serve_lease",
-    "server_silent_s",
     "told",
 ]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from logging import ERROR, WARNING
@@ -57,12 +56,6 @@ def told(metadata: Metadata) -> list[bytes]:
     """Return the ServerApp's notes on the message that is being handled, oldest first."""
     found = _in_work.get(metadata.message_id)
     return [] if found is None else found[0].notes(found[1])
-
-
-def server_silent_s(metadata: Metadata) -> float:
-    """Return the seconds since the ServerApp was last heard; infinity without a lease."""
-    found = _in_work.get(metadata.message_id)
-    return math.inf if found is None else found[0].silent_s
 
 
 def if_server_is_silent(metadata: Metadata, work: Callable[[], None]) -> None:

@@ -12,6 +12,8 @@ A node that is known to have *ended* is lost at once, and is not counted.
   SuperNode and peer are killed together cannot be told from one that is cut off.
 - Exactly half are an outage too while no relay answers, for ten minutes.
 - An outage is over when all nodes are back, or at most three minutes after half of them are.
+- After six hours, the run goes on with the nodes that are heard, or else ends. So it does after
+  30 s if the user stops it, and after ten minutes if no node has ever had a line.
 - A lost site keeps its lease. If it was only cut off, it returns over that, without Flower.
 """
 
@@ -27,7 +29,7 @@ from typing import NamedTuple
 from flwr.serverapp import Grid
 
 from ...server_free.runs.events import Event
-from .outage import Outage
+from .outage import Outage, StopRequests
 
 ATTRIBUTE = "_flwr_gossip_contact"
 """The attribute of a grid whose messages go over leases."""
@@ -124,7 +126,9 @@ class Contact:
     """
 
     def __init__(self, silence_s: float) -> None:
+        self.stop_requests = StopRequests()
         self._silence_s = silence_s
+        self._has_had_lines = False
         self._lock = threading.Lock()
         self._nodes: dict[int, _Node] = {}
         self._members: set[int] = set()
@@ -184,6 +188,7 @@ class Contact:
         """
         with self._lock:
             now, nodes = time.monotonic(), self._nodes
+            self._has_had_lines |= bool(lines)
             for node_id, node in nodes.items():
                 node.see(now, node_id in online, lines.get(node_id))
             silent = {node_id for node_id, node in nodes.items() if node.is_silent}
@@ -193,7 +198,12 @@ class Contact:
             self._lost |= {id for id in silent if nodes[id].has_ended or id not in self._members}
             counted = [nodes[node_id] for node_id in sorted(self._members - self._lost)]
             self._heard_at = _by_half([one.line_at for one in counted])
+            was_in_outage = self.is_in_outage
             self._follow_outage(now, counted, lacks_relay)
+            if was_in_outage and not self.is_in_outage:  # the others have had their time
+                self._lost |= silent
+                for node in counted:
+                    node.is_unreached = False
             if self._outage is None:
                 # The lines of an outage do not all fall silent in the same second.
                 sure_at = _by_half([one.surely_heard_at(now) for one in counted])
@@ -284,8 +294,9 @@ class Contact:
 
     def _follow_outage(self, now: float, counted: Sequence[_Node], lacks_relay: bool) -> None:
         unheard = {node.name: node.reason for node in counted if not node.is_heard}
-        has_half = 2 * len(unheard) <= len(counted)
-        if lacks_relay and unheard and 2 * len(unheard) == len(counted):
+        num_heard = len(counted) - len(unheard)
+        has_half = len(unheard) <= num_heard
+        if lacks_relay and unheard and len(unheard) == num_heard:
             # The other half is probably well. With its relay back, no round is lost.
             has_half = self._outage is not None and self._outage.seconds >= RELAY_S
         if self._outage is None and not has_half:
@@ -294,9 +305,11 @@ class Contact:
             quiet_at = now - self._silence_s / 2
             named = [one for one in counted if not one.is_heard or one.line_at < quiet_at]
             reasons = {one.name: unheard.get(one.name, "") for one in named}
-            self._outage = Outage.begin(began, reasons, len(counted))
+            self._outage = Outage.begin(began, reasons, len(counted), self._has_had_lines)
             self._news.append(self._outage)
-        elif self._outage and self._outage.is_over(unheard, has_half):
+        elif self._outage and self._outage.is_over(
+            unheard, num_heard, has_half, bool(self.stop_requests)
+        ):
             self._stood_s += self._outage.seconds
             self._news.append(self._outage)
             self._outage = None

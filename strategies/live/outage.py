@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from logging import INFO, WARNING
 
@@ -22,6 +23,31 @@ START_S = 30.0
 REMINDER_S = 60.0
 """The log repeats what the run waits for after this time, and whenever that has doubled."""
 
+STOP_S = 30.0
+"""A run that the user stops waits only until its outage has lasted so long."""
+
+WITHOUT_LINES_S = 600.0
+"""The limit if no node has ever had a line. SuperNodes that were shut down look the same then."""
+
+
+@dataclass(slots=True)
+class StopRequests:
+    """The user's requests to end the runs on one grid. Any thread may ask."""
+
+    _sources: list[Callable[[], bool]] = field(default_factory=list)
+
+    @contextmanager
+    def following(self, is_stop_requested: Callable[[], bool]) -> Iterator[None]:
+        """Ask this function during the block."""
+        self._sources.append(is_stop_requested)
+        try:
+            yield
+        finally:
+            self._sources.remove(is_stop_requested)
+
+    def __bool__(self) -> bool:
+        return any(is_requested() for is_requested in list(self._sources))
+
 
 @dataclass(slots=True)
 class Outage:
@@ -29,6 +55,7 @@ class Outage:
 
     began: float
     cause: str
+    has_lines: bool
     ended: float | None = None
     _until: str = ""
     _event: Event | None = None
@@ -36,9 +63,11 @@ class Outage:
     _remind_after_s: float = field(default_factory=lambda: REMINDER_S)
 
     @classmethod
-    def begin(cls, began: float, unheard: Mapping[str, str], num_nodes: int) -> Outage:
+    def begin(
+        cls, began: float, unheard: Mapping[str, str], num_nodes: int, has_lines: bool
+    ) -> Outage:
         """Log a new outage; ``unheard`` is the name of a node -> what is known to be wrong."""
-        left_s = began + outages.OUTAGE_S - time.monotonic()
+        left_s = began + _longest_s(has_lines) - time.monotonic()
         until = time.strftime("%H:%M on %Y-%m-%d", time.localtime(time.time() + left_s))
         cause = f"the ServerApp hears {num_nodes - len(unheard)} of {num_nodes} nodes"
         name, reason = next(one for one in unheard.items() if one[1])
@@ -47,7 +76,7 @@ class Outage:
             "run waits for %s until %s. For %s, %s."
         )
         log(WARNING, text, cause, listed(list(unheard)), until, name, reason)
-        return cls(began, cause, _until=until)
+        return cls(began, cause, has_lines, _until=until)
 
     @property
     def seconds(self) -> float:
@@ -61,10 +90,13 @@ class Outage:
             self._event = Event.now("outage", round, cause=self.cause, since_s=now - self.began)
         return self._event if self.ended is None else self._event.over(since_s=now - self.ended)
 
-    def is_over(self, unheard: Mapping[str, str], has_half: bool) -> bool:
+    def is_over(
+        self, unheard: Mapping[str, str], num_heard: int, has_half: bool, is_stopped: bool
+    ) -> bool:
         """Return whether all nodes are back, or half are and the others have had their time.
 
-        Raises ``NoNodesLeft`` if that takes too long.
+        If that takes too long, or the run ``is_stopped``, it goes on with the nodes that are heard.
+        Raises ``NoNodesLeft`` if there are none.
         """
         now, seconds = time.monotonic(), self.seconds
         if not has_half:
@@ -72,12 +104,16 @@ class Outage:
         elif self._recovery_ends is None:
             self._recovery_ends = now + min(RECOVERY_S, seconds + START_S)
         names = listed(list(unheard))
-        if self._recovery_ends is not None and (not unheard or now >= self._recovery_ends):
+        has_recovered = self._recovery_ends is not None and (
+            not unheard or now >= self._recovery_ends
+        )
+        is_too_long = seconds >= (STOP_S if is_stopped else _longest_s(self.has_lines))
+        if has_recovered or (is_too_long and num_heard):
             self.ended = now
             without = f", without {names}" if unheard else ""
             log(INFO, "The outage is over after %s%s.", duration_text(seconds), without)
             return True
-        if not has_half and seconds >= outages.OUTAGE_S:
+        if is_too_long:
             raise NoNodesLeft(
                 f"the ServerApp has not heard {names} for {duration_text(seconds)}. Check its "
                 "network, the relay and these sites."
@@ -87,3 +123,7 @@ class Outage:
             text = "Outage: still waiting for %s after %s, at most until %s."
             log(INFO, text, names, duration_text(seconds), self._until)
         return False
+
+
+def _longest_s(has_lines: bool) -> float:
+    return outages.OUTAGE_S if has_lines else min(outages.OUTAGE_S, WITHOUT_LINES_S)

@@ -30,6 +30,9 @@ _ANSWER_S = 8.0
 _SHORTEN_S = 15.0
 """Seconds in which a run without leases tells the peers to end their segment."""
 
+_LONGEST_S = 7200.0
+"""Seconds in which any other run must end: two rounds with the default ``timeout``."""
+
 _AFTERWARDS_S = 120.0
 """Seconds that the app's code after ``start`` gets, for example to save the model."""
 
@@ -116,8 +119,7 @@ class FlowerStop:
         if not self.is_requested:
             self.is_requested = True
             log(WARNING, "Flower has stopped the run. It ends after the rounds in progress.")
-            if not can_end():
-                self.give_way_after(_SHORTEN_S)
+            self.give_way_after(_LONGEST_S if can_end() else _SHORTEN_S)
         return instead
 
     def _find_cause(self) -> None:

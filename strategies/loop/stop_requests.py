@@ -51,8 +51,14 @@ def stop_requests(runtime: Runtime, folders: Sequence[Path]) -> Iterator[Callabl
     if in_process and is_main and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
         signal.signal(signal.SIGINT, on_ctrl_c)
     try:
-        with _from_outside(runtime) as is_requested:
-            yield lambda: is_pressed or (file is not None and file.exists()) or is_requested()
+        with _from_outside(runtime) as is_requested, ExitStack() as stack:
+
+            def is_stopped() -> bool:
+                return is_pressed or (file is not None and file.exists()) or is_requested()
+
+            if runtime.leases:  # a stop ends an outage, whatever the run is waiting for
+                stack.enter_context(runtime.leases.contact.stop_requests.following(is_stopped))
+            yield is_stopped
     finally:
         if signal.getsignal(signal.SIGINT) is on_ctrl_c:
             signal.signal(signal.SIGINT, signal.default_int_handler)

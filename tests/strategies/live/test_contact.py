@@ -140,6 +140,18 @@ def test_only_a_supernode_that_flower_has_heard_again_is_called(run: Run) -> Non
         assert [node for node in (1, 2) if run.contact.has_supernode(node)] == called
 
 
+@pytest.mark.parametrize(
+    ("leased", "is_stopped", "lost_at"),
+    [(NODES, False, 21630.0), (NODES, True, 60.0), ([], False, 660.0)],
+)
+def test_the_run_goes_on_with_a_minority_in_the_end(run: Run, leased, is_stopped, lost_at) -> None:
+    run.leased, run.cut = leased, dict.fromkeys([0, 1, 2], 10.0)
+    run.offline = dict.fromkeys(run.cut, 60.0)
+    with run.contact.stop_requests.following(lambda: is_stopped):
+        run.until(22000.0, step_s=30.0)
+    assert (run.lost_at, run.contact.is_in_outage) == (dict.fromkeys(run.cut, lost_at), False)
+
+
 def test_the_log_repeats_itself_ever_less_often_until_the_run_gives_up(run: Run, caplog) -> None:
     caplog.set_level("INFO", "flwr")
     run.cut = dict.fromkeys(NODES, 10.0)

@@ -255,6 +255,24 @@ def test_an_outage_without_an_end_names_the_way_to_resume(monkeypatch: Any, tmp_
     )
 
 
+def test_a_stop_ends_an_outage_with_the_model_of_those_who_are_heard(
+    monkeypatch: Any, tmp_path: Path
+) -> None:
+    monkeypatch.setattr("flwr_gossip.strategies.live.outage.STOP_S", 0.0)
+    monkeypatch.setattr(live_grid, "_END_S", 0.1)
+
+    def stop() -> None:
+        wait_until(lambda: is_in_outage(grid))
+        (tmp_path / "stop").touch()
+
+    app = quadratic_app(before_train=lambda node, round: (node, round) == (0, 2) and stop())
+    with superlink(app, 3) as grid:
+        cut_at_order(monkeypatch, lambda: grid.cut(1, 2), lambda order: order.get("first") == 2)
+        strategy = Gossip("alone", folder=tmp_path, rounds_per_message=1, fraction_evaluate=0.0)
+        result = strategy.start(grid, X0, ROUNDS, TIMEOUT_S)
+    assert (result.plan.num_rounds, result.served_round, result.failures.keys()) == (2, 2, {1, 2})
+
+
 @pytest.mark.parametrize("how", ["refused", "goodbye"])
 def test_nodes_that_have_ended_are_not_waited_for(how: str, monkeypatch: Any, caplog: Any) -> None:
     monkeypatch.setattr(live_grid, "_END_S", 0.1)
@@ -372,7 +390,7 @@ def test_sites_that_get_to_the_end_alone_save_the_final_model(
         vector = np.concatenate([saved[name].ravel() for name in X0])
         np.testing.assert_allclose(vector, to_vector(plain.arrays), rtol=1e-12)
         assert (info.strategy, info.round, bool(info.metrics)) == ("Gossip", ROUNDS, returns)
-    assert not list(tmp_path.glob("*.awaited"))
+    assert len(list(tmp_path.glob("*.awaited"))) == (0 if returns else 3)
     if returns:
         assert {info.digest for _, info in saved_alone} == {result.digest}
 
