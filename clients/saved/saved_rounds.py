@@ -60,7 +60,6 @@ class SavedRounds:
         self._earlier: list[_SavedRound] = []
         self._num_missing = 0  # those of this client that earlier rounds have
         self._unpublished: RoundOutcome | None = None
-        self._has_saved = False
         stored = keeper.index.log
         if request.order and request.order == stored.order:
             self._earlier = self._read(stored) or []
@@ -95,9 +94,8 @@ class SavedRounds:
             return
         self._log = self._with(outcome)
         self._num_missing = len(self._session.exchange.missing)
-        self._has_saved = True
         has_evaluated = outcome.evaluation is not before.evaluation
-        self._keeper.confirm(self._log, writes=False)
+        self._keeper.confirm(self._log)
         if has_evaluated:
             self._keeper.save_round(outcome.round, (), self._log)
 
@@ -105,12 +103,9 @@ class SavedRounds:
         """Save what is left, and return the bookmark; a failed session has no link any more."""
         keeper, request = self._keeper, self._request
         last = self._session.link.context.last or request.last
-        if not has_failed:
+        if self._trains and not (request.order or has_failed):
             with suppress(GossipError):  # the work is done, and the next order meets this error
-                if self._has_saved:
-                    keeper.confirm(self._log, writes=True)
-                elif self._trains and not request.order:
-                    keeper.save(last, is_trained=True)
+                keeper.save(last, is_trained=True)
         if self._unpublished is not None:
             return None  # the next order goes back to the state of the last published model
         bookmark = keeper.bookmark(self._session.peer, last)

@@ -52,8 +52,9 @@ class StateKeeper:
         self.has_index = stored is not None
         self.index = stored or Index()
         valid = self._valid_entries()
-        if valid != self.index.entries:
+        if len(valid) < len(self.index.entries):
             self._write_index(valid, self.index.log)
+        self.index = replace(self.index, entries=valid)
         self._current = self.newest()  # the entry from which the state descends
 
     def newest(self, last: int | None = None, *, is_trained: bool = False) -> Entry:
@@ -80,12 +81,10 @@ class StateKeeper:
         """Save the state after a training, whose model is about to be published as ``awaited``."""
         self._add(self._snapshot(), round, True, tuple(awaited), rounds)
 
-    def confirm(self, rounds: RoundLog, *, writes: bool) -> None:
-        """Take note that the model is published. Unless this ``writes``, the next entry does."""
+    def confirm(self, rounds: RoundLog) -> None:
+        """Take note that the model is published. The next entry writes that, to save time now."""
         entries = tuple(replace(one, awaited=()) for one in self.index.entries)
         self.index = replace(self.index, entries=entries, log=rounds)
-        if writes:
-            self._write_index(_needed(entries, self._link.context.checkpoint), rounds)
 
     def bookmark(self, peer: str, round: int) -> Bookmark:
         """Return the bookmark after an order up to ``round``, for the own ``peer``."""
@@ -109,10 +108,8 @@ class StateKeeper:
 
     def _valid_entries(self) -> tuple[Entry, ...]:
         """Return the entries without those of rounds that were not finished, or are repeated."""
-        context, entries = self._link.context, self.index.entries
-        if any(one.awaited for one in entries):
-            held = self.shelf.inventory()
-            entries = tuple(replace(e, awaited=()) for e in entries if held.issuperset(e.awaited))
+        context = self._link.context
+        entries = tuple(replace(e, awaited=()) for e in self.index.entries if self._is_published(e))
         if self.index.run_no == context.run_no:
             return entries
         # A resumed run repeats all orders after its checkpoint but the adopted training.
@@ -121,6 +118,14 @@ class StateKeeper:
             for one in entries
             if one.round <= context.resumed or (one.is_trained and one.round <= context.adopted)
         )
+
+    def _is_published(self, entry: Entry) -> bool:
+        if not entry.awaited or (self._bookmark and self._bookmark.entry == entry.number):
+            return True
+        # Later models may have pushed it out. A client removes an entry without a model before it
+        # publishes any other.
+        held = self.shelf.inventory()
+        return held.issuperset(entry.awaited) or any(id.round > entry.round for id in held)
 
     def _is_ahead(self) -> bool:
         """Return whether the context is newer than all in the peer, which may have restarted."""

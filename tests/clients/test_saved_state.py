@@ -16,6 +16,7 @@ from flwr_gossip.clients.saved import snapshot
 from flwr_gossip.clients.saved.shelf import INDEX, RoundLog, Shelf
 from flwr_gossip.clients.saved.state_keeper import StateKeeper
 from flwr_gossip.server_free.errors import PeerError
+from flwr_gossip.server_free.files import Journal
 from flwr_gossip.server_free.messages import BUDGET_RECORD
 from flwr_gossip.server_free.migrations.formats import SAVED_STATE, Format
 from flwr_gossip.server_free.peers.client.connect import connect
@@ -77,11 +78,20 @@ def test_a_state_counts_only_with_its_model(publishes: bool, peer: InProcessPeer
     assert given_back(link_to(peer))[0]["counts"]["round"] == 1 + publishes
 
 
+def test_a_state_still_counts_when_later_models_have_pushed_its_own_out(peer: Any) -> None:
+    link = link_to(peer)
+    train(link, RecordDict(), 1)
+    for round in (2, 3):
+        link.publish(ModelId(round, 7, 0, Kind.ORDERED), MODEL, ())
+    assert ModelId(1, 0, 0) not in peer.mailbox.held("t")
+    assert given_back(link)[0]["counts"]["round"] == 1
+
+
 def test_a_resumed_run_gets_the_adopted_state_or_that_of_its_checkpoint(peer: Any) -> None:
     state = RecordDict()
     for round in range(1, 7):
         keeper = train(link_to(peer, checkpoint=2), state, round)
-        keeper.confirm(RoundLog(), writes=False)
+        keeper.confirm(RoundLog())
         state["counts"]["is_evaluated"] = True
         keeper.save(round)
     assert len([id for id in peer.mailbox.held("t") if id.kind == Kind.STATE]) <= 5
@@ -144,6 +154,14 @@ def test_a_resumed_simulation_has_its_states_and_private_layers(make: Any, tmp_p
     with mortal(lambda step: step == "before line segment 3"), pytest.raises(Killed):
         sites.start(make(checkpoint=tmp_path, **options), 4)
     assert_same(sites.start(make(resume=tmp_path, **options), 4), unbroken)
+
+
+def test_an_earlier_release_has_not_saved_the_private_layers(tmp_path: Path, caplog: Any) -> None:
+    Sites().start(Gossip(private=["b"], checkpoint=tmp_path), 1)
+    journal = Journal(tmp_path / "run.jsonl")
+    journal.replace([journal.records[0] | {"format": 6}, *journal.records[1:]])
+    Sites().start(Gossip(private=["b"], resume=tmp_path), 2)
+    assert "did not save the private layers" in caplog.text
 
 
 @pytest.mark.slow
