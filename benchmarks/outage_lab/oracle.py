@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
@@ -78,14 +79,20 @@ def as_reported(strategy: str, num_rounds: int, result: Result) -> Mixing:
     """Return the means of a run, without the models that its result names."""
     rounds = range(1, num_rounds + 1)
     missing = np.zeros((num_rounds, len(SITES), len(SITES)), bool)
-    for reader, round, holder in result.missing:
+    for reader, round, holder, _ in result.missing:
         missing[round - 1, reader, holder] = True
     if strategy == "serverless":
         lost = [set(np.flatnonzero(pairs.any(axis=0))) for pairs in missing]
         return fedavg([set(result.counted.get(round, ())) - lost[round - 1] for round in rounds])
     plan = Plan.from_json(result.plan)
-    matrices = [weights(plan, round, result.missing) for round in rounds]
-    return Mixing(np.array(matrices), missing, result.served_slots)
+    lost = [entry[:3] for entry in result.missing]
+    matrices = np.array([weights(plan, round, lost) for round in rounds])
+    for reader, round, _, used in result.missing:
+        # A site without any model of its row may take another one of that round, but no older one.
+        other = re.match(rf"slot (\d+) of round {round} ", used)
+        if other and not matrices[round - 1, reader].any():
+            matrices[round - 1, reader, int(other[1])] = 1.0
+    return Mixing(matrices, missing, result.served_slots)
 
 
 def recompute(mixing: Mixing, trainings: Sequence[Training] = ()) -> Reference:
