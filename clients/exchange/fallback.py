@@ -1,13 +1,16 @@
 """Models that do not arrive: who is told of them, and what replaces a whole row of them.
 
 If all models of a sum are missing, these are tried in turn: the model with which a failed training
-began, the slot's latest model that can still be fetched, the node's own last model, and the initial
-arrays.
+began, in Gossip the model of a node further away, the slot's latest model that can still be
+fetched, the node's own last model, and the initial arrays.
 """
 
 from __future__ import annotations
 
+from collections import deque
+from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import islice
 
 from ...server_free.arrays.models import Model
 from ...server_free.errors import PeerError
@@ -20,7 +23,8 @@ from ...server_free.messages import (
 )
 from ...server_free.peers.client.connect import PeerClient
 from ...server_free.peers.types import FAILED, FetchTimeouts, Missing, ModelId
-from ...server_free.plans import Plan, Source
+from ...server_free.plans import VACANT, Plan, Source
+from ...server_free.schedules import AllActive
 from .averaging import Mixed
 from .fetcher import Fetcher, initial_arrays, without_waiting
 from .notes import NOTHING_HEARD, Heard
@@ -31,6 +35,9 @@ _SLOT_REACH = 4
 
 _OWN_REACH = 64
 """Rounds to search backwards for the node's own last model."""
+
+_NUM_OTHERS = 16
+"""Nodes beyond the neighbours that are asked for their model; a dead one may cost a timeout."""
 
 _NODE_IS_DOWN = frozenset({"unreachable", "silent", "not-started", "late", "gone"})
 """Values of ``Missing.kind`` that concern the whole node, and not just a single model."""
@@ -100,7 +107,7 @@ class Fallback:
                 missing = [(one, why) for one, why in missing if one.slot != failed] or missing
                 break
         else:
-            model, used, found = self._earlier(reader_slot if self.arrived else slot, round)
+            model, used, found = self._other_model(reader_slot if self.arrived else slot, round)
         return Mixed(
             dict(model),
             next_round=round + 1,
@@ -109,9 +116,17 @@ class Fallback:
             heard=heard | found,
         )
 
-    def _earlier(self, slot: int, round: int) -> tuple[Model, str, Heard]:
-        """Return a model of an earlier round, its description, and the notes read on the way."""
+    def _other_model(self, slot: int, round: int) -> tuple[Model, str, Heard]:
+        """Return a model from outside the row, its description, and the notes read on the way."""
         heard, node = NOTHING_HEARD, self.link.context.node
+        # Neighbours that return together have only old models, while the run has gone on.
+        for other in islice(self._further_away(slot, round), _NUM_OTHERS):
+            id = ModelId(round, other, other)
+            answer = self.fetcher.fetch(id, without_waiting(self.timeouts))
+            heard |= heard_in(answer)
+            if isinstance(answer, Received):
+                used = EARLIER_MODEL.format(slot=other, round=round, node=other)
+                return answer.model, used, heard
         holders = self.plan.holders_before(slot, round, _SLOT_REACH)
         if self.arrived:
             if self.arrived.fallback is None:
@@ -137,6 +152,27 @@ class Fallback:
                 "start from. Check that its peer can reach those of the other nodes."
             )
         return initial_arrays(self.link, self.timeouts), FROM_SCRATCH, heard
+
+    def _further_away(self, slot: int, round: int) -> Iterator[int]:
+        """Yield the live nodes of Gossip outside the row of ``slot``, the nearest first.
+
+        Only nodes whose models reach the slot in the course of the run: others train another model.
+        """
+        plan, topology = self.plan, self.plan.topology
+        if self.arrived or not isinstance(plan.schedule, AllActive):
+            return
+        asked = {source.slot for source in plan.row(slot, round)}
+        active = plan.active(round)
+        phases = range(1, min(topology.period, _NUM_OTHERS) + 1)
+        seen, queue = {slot}, deque([slot])
+        while queue:
+            reader = queue.popleft()
+            sources = {other for phase in phases for other in topology.weights(reader, phase)}
+            for other in sorted(sources - seen):
+                seen.add(other)
+                queue.append(other)
+                if other not in asked and active[other] != VACANT:
+                    yield other
 
     def _own_last_model(self, round: int) -> Received | Missing | None:
         """Ask the own peer for this node's last model; if that is gone, so are the older ones."""

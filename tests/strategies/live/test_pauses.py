@@ -299,6 +299,20 @@ def test_one_half_goes_on_and_the_other_rejoins(
     assert_is_reference(trial, result)
 
 
+def test_a_node_whose_neighbours_all_rejoin_starts_from_the_other_half(shortened: Event) -> None:
+    strategy = Gossip("chain", **QUICK)
+    with falling_apart(strategy, 4, {0, 1, SERVER}, {2, 3, SERVER}, holds=[7]) as trial:
+        wait_until(lambda: len(trial.held) == 2)
+        trial.network.heal()
+        assert shortened.wait(PATIENCE_S)
+        result = trial.result()
+    back = next(round for round in trial.rounds_of(3) if round > 7)
+    nearest = local_update(trial.calls.given[1, back - 1], 1, back - 1)
+    np.testing.assert_allclose(trial.calls.given[3, back], nearest, atol=1e-12)
+    used = {one.used for one in result.missing_models if one.reader == 3}
+    assert used == {f"slot 1 of round {back - 1} from node 1"}
+
+
 @pytest.mark.parametrize("is_ordered", [False, True])
 def test_one_of_two_goes_on_when_the_other_falls_silent(is_ordered: bool, monkeypatch: Any) -> None:
     strategy = ordered() if is_ordered else Gossip("complete", **QUICK)
