@@ -83,7 +83,7 @@ class PeerOptions:
         typer.Option(
             metavar="DIR",
             help="Save the final model of each run in this folder, by default in "
-            '~/.flwr/gossip/models. "" saves none. flwr-gossip models lists them.',
+            '~/.flwr/gossip/models. flwr-gossip models lists them.',
         ),
     ] = None
     metrics: Annotated[
@@ -121,7 +121,7 @@ class PeerOptions:
 
     def _models_folder(self) -> str | None:
         if self.save_models is not None or self.group is not None:  # a group cannot write there
-            return self.save_models or None
+            return self.save_models
         own = default_folder(self.listen, self.advertise, self.local, self.store)
         return default_models_folder(own.name)
 

@@ -290,7 +290,7 @@ def test_with_default_options_each_site_saves_it_where_the_command_looks(
     monkeypatch.chdir(tmp_path)
     caplog.set_level(logging.INFO, "flwr")
     parent = tmp_path / "gossip" / "peers"
-    options = [PeerOptions("127.0.0.1:0"), PeerOptions("127.0.0.1:0", save_models="")]
+    options = [PeerOptions("127.0.0.1:0"), PeerOptions("127.0.0.1:0", save_models="own")]
     with ExitStack() as stack:
         stack.callback(shutil.rmtree, parent, ignore_errors=True)  # this ends the automatic peer
         peers = ["auto", *(stack.enter_context(one.host()).local_address for one in options)]
@@ -298,6 +298,7 @@ def test_with_default_options_each_site_saves_it_where_the_command_looks(
         result = play(Gossip("ring"), quadratic_app(), 3, 2, grid=grid)
     found = list_models(tmp_path / "gossip" / "models")
     assert sorted(path.stem[-6:] for path in found) == ["node-0", "node-1"]
+    assert [path.stem[-6:] for path in list_models(tmp_path / "own")] == ["node-2"]
     shown = CliRunner().invoke(cli, ["models"]).output
     for path, info in found.items():
         assert info.digest == result.digest
