@@ -281,6 +281,12 @@ class Decentralized(SegmentStrategy):
         if not is_over and not (stop and stop(state.last, state.result)):
             return None
         log(INFO, "The run in %s was completed after round %d.", saved.folder, state.last)
+        if arguments.checkpoint and arguments.checkpoint.is_unattended:
+            text = (
+                "The clients do not get back the Context.state with which that training ended. If "
+                "later code of the app needs it, run the app again from its start."
+            )
+            log(WARNING, text)
         if self.settings.compare != "none":
             text = "To compare it, train with Gossip('alone'), and name both runs for the report."
             log(WARNING, "%s", text)

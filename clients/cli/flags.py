@@ -83,7 +83,7 @@ class PeerOptions:
         typer.Option(
             metavar="DIR",
             help="Save the final model of each run in this folder, by default in "
-            '~/.flwr/gossip/models. flwr-gossip models lists them.',
+            "~/.flwr/gossip/models. flwr-gossip models lists them.",
         ),
     ] = None
     metrics: Annotated[

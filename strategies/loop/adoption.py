@@ -49,6 +49,7 @@ class Adoption:
         survey = self._survey = connect(run)
         if saved is None:
             return
+        self._count_unreported(saved, survey)
         order = saved.adoptable if run.spec.adopted else None
         found: FinishedWork | str = ""
         if order:
@@ -77,6 +78,16 @@ class Adoption:
         self.checkpoint.note_caller(run.spec, run.roster.members)
         id = work.order.id if work else secrets.token_hex(8)
         return structs.replace(order, id=id, contents=contents, live=live), work is not None
+
+    def _count_unreported(self, saved: SavedRun, survey: Survey) -> None:
+        """Tell the privacy ledger who may have published in the unfinished order, uncounted."""
+        order, ledger = saved.unfinished, self.run.accounting.ledger
+        if order is None or not order.id:
+            return
+        ledger.add_silent(order.tasks.keys() - survey.keys())
+        if any(one.last >= order.first for one in survey.values()):
+            asked = order.tasks.keys() & survey.keys()
+            ledger.add_uncounted(node for node in asked if not survey[node].has_saved)
 
     def _adopt(self, work: FinishedWork) -> None:
         run, first = self.run, work.order.first

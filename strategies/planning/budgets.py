@@ -37,6 +37,7 @@ than 4/3 of an equal weight.
 
 _MECHANISMS: tuple[Mechanism, ...] = (LOCAL_DP, OPACUS)
 _NOTHING = PrivacySpent({}, {})
+_LOST_COUNT = "a peer has lost count of its privacy budget. Start it with --store DIR"
 
 
 Bounds = dict[int, PrivacySpent]
@@ -85,6 +86,10 @@ class PrivacyLedger:
         """Enter nodes that may have trained for the earlier run, and now report nothing on that."""
         self.silent |= nodes
 
+    def add_uncounted(self, nodes: Iterable[int]) -> None:
+        """Enter nodes whose peers may have lost a count that the checkpoint does not have."""
+        self._add_gap(nodes, _LOST_COUNT)
+
     def add(self, asked: Set[int], replies: Mapping[int, Reported]) -> Bounds:
         """Return the bounds after an order, in which the nodes ``asked`` were to train."""
         had_none = without_budget(self.bounds)
@@ -104,8 +109,7 @@ class PrivacyLedger:
             if report.privacy is None:
                 continue
             if count.rounds < self.counts.get(node, _NOTHING).rounds + published:
-                reason = "a peer has lost count of its privacy budget. Start it with --store DIR"
-                self._add_gap([node], reason)
+                self._add_gap([node], _LOST_COUNT)
             for warning in count.warnings:
                 self._warn(f"node {node}", brief(warning, MAX_TEXT))
             self.counts[node] = count

@@ -175,7 +175,7 @@ class PeerMemory:
 
     def _make_room(self, training: str, nbytes: int, round: int) -> None:
         """Drop unneeded models, and then those of other trainings, until ``nbytes`` more fit."""
-        if self._fits(nbytes):
+        if self._fits(nbytes) or nbytes > self.max_bytes:  # no other run must give way in vain
             return
         for name, state in self._states.items():
             incoming = round if name == training else 0

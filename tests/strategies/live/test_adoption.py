@@ -18,11 +18,12 @@ from common.apps import Crash, initial
 from flwr_gossip.clients import privacy
 from flwr_gossip.clients.saved import saved_rounds
 from flwr_gossip.server_free.arrays import parts
-from flwr_gossip.server_free.errors import CheckpointError, NoNodesLeft
+from flwr_gossip.server_free.errors import CheckpointError, NoNodesLeft, PeerError
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.runs.reader import REMOVED
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
+from flwr_gossip.strategies.loop import preparation
 from flwr_gossip.strategies.nodes import joining
 from flwr_gossip.strategies.records.checkpoint import Checkpoint
 from stateful_sites import Killed, Sites, assert_same, deployed_sites, mortal, wait_until
@@ -144,6 +145,48 @@ def test_adopted_rounds_count_in_the_privacy_budget(tmp_path: Path, monkeypatch:
             sites.start(ring(checkpoint=tmp_path), 3)
         assert sites.start(ring(resume=tmp_path), 3).privacy == expected
     assert [one.epsilon for one in expected.values()] == [{"Opacus": 3.0}] * 3
+
+
+@pytest.mark.parametrize("fate", ["is away", "has lost its peer"])
+def test_a_site_that_cannot_report_on_the_first_order_has_no_finite_epsilon(
+    fate: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(privacy, "total_epsilon", lambda _, rounds: float(sum(rounds.values())))
+    noise = {"dp-noise-multiplier": 1.0, "dp-sample-rate": 0.05, "dp-steps": 20}
+    with deployed_sites(3, more_metrics=noise) as sites, ExitStack() as stack:
+        with mortal(lambda step: step.startswith("before line segment")), pytest.raises(Killed):
+            sites.start(ring(checkpoint=tmp_path), 1)
+        if fate == "is away":
+            gather = joining._gather
+            monkeypatch.setattr(
+                joining,
+                "_gather",
+                lambda *all: ([m for m in gather(*all)[0] if m.join_reply.partition != 1], []),
+            )
+        else:
+            sites.hosts[1] = stack.enter_context(PeerHost())
+        result = sites.start(ring(resume=tmp_path), 1)
+    assert result.epsilon["Opacus"] == {0: 1.0, 1: float("inf"), 2: 1.0}
+
+
+def test_an_unattended_resume_asks_a_site_again(tmp_path: Path, monkeypatch: Any) -> None:
+    errors, progress = [PeerError("it is restarting")], saved_rounds.SavedRounds.progress
+
+    def fail_once(saved: Any) -> Any:
+        if saved._request.node == 0 and errors:
+            raise errors.pop()
+        return progress(saved)
+
+    with deployed_sites(2) as sites:
+        with mortal(lambda step: step.startswith("before line segment")), pytest.raises(Killed):
+            sites.start(ring(checkpoint=tmp_path), 1)
+        init = Checkpoint.__init__
+        monkeypatch.setattr(Checkpoint, "__init__", lambda self, path, _: init(self, path, True))
+        monkeypatch.setattr(saved_rounds.SavedRounds, "progress", fail_once)
+        monkeypatch.setattr(preparation, "time", SimpleNamespace(sleep=lambda _: None))
+        result = sites.start(ring(resume=tmp_path), 1)
+    assert (errors, sites.twice(), result.missing_models) == ([], [], [])
+    assert result.digest == Sites(2).start(ring(), 1).digest
 
 
 def test_the_earlier_order_is_ended_and_waited_for(
