@@ -163,7 +163,7 @@ class Fallback:
             return
         asked = {source.slot for source in plan.row(slot, round)}
         active = plan.active(round)
-        phases = range(1, min(topology.period, _NUM_OTHERS) + 1)
+        phases = range(1, min(topology.period or _NUM_OTHERS, _NUM_OTHERS) + 1)
         seen, queue = {slot}, deque([slot])
         while queue:
             reader = queue.popleft()
