@@ -29,8 +29,8 @@ class Result(msgspec.Struct, frozen=True):
     plan: str
     weights: list[float]
     served_slots: list[int]
-    missing: list[tuple[int, int, int, str]]
-    """The models that did not arrive, as (reader, round, holder, what was used instead)."""
+    missing: list[tuple[int, int, int]]
+    """The models that did not arrive, as (reader, round, holder)."""
     counted: dict[int, list[int]]
     """Round -> the sites whose metrics it has."""
     evaluated: dict[int, list[float]]

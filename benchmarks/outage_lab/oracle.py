@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
@@ -10,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from common.reference import Vector, weights
-from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.plans import VACANT, Plan
 
 from .app.stateful_sites import EXAMPLES, Local, digest, initial, step
 from .ledger import SITES, Result, Training
@@ -79,19 +78,20 @@ def as_reported(strategy: str, num_rounds: int, result: Result) -> Mixing:
     """Return the means of a run, without the models that its result names."""
     rounds = range(1, num_rounds + 1)
     missing = np.zeros((num_rounds, len(SITES), len(SITES)), bool)
-    for reader, round, holder, _ in result.missing:
+    for reader, round, holder in result.missing:
         missing[round - 1, reader, holder] = True
     if strategy == "serverless":
         lost = [set(np.flatnonzero(pairs.any(axis=0))) for pairs in missing]
         return fedavg([set(result.counted.get(round, ())) - lost[round - 1] for round in rounds])
     plan = Plan.from_json(result.plan)
-    lost = [entry[:3] for entry in result.missing]
-    matrices = np.array([weights(plan, round, lost) for round in rounds])
-    for reader, round, _, used in result.missing:
-        # A site without any model of its row may take another one of that round, but no older one.
-        other = re.match(rf"slot (\d+) of round {round} ", used)
-        if other and not matrices[round - 1, reader].any():
-            matrices[round - 1, reader, int(other[1])] = 1.0
+    matrices = np.array([weights(plan, round, result.missing) for round in rounds])
+    # A site that returns together with its whole row starts from its first other neighbour.
+    topology = plan.topology
+    neighbours = sum(topology.matrix(round) for round in range(1, topology.period + 1)) > 0
+    for round, matrix in zip(rounds, matrices, strict=True):
+        has_trained = (np.array(plan.active(round)) != VACANT) & ~missing[round - 1].any(axis=0)
+        for site in np.flatnonzero(~matrix.any(axis=1)):
+            matrix[site, np.flatnonzero(neighbours[site] & has_trained)[:1]] = 1.0
     return Mixing(matrices, missing, result.served_slots)
 
 

@@ -137,7 +137,7 @@ def _described(result: Any) -> dict[str, object]:
         "plan": result.plan.to_json(),
         "weights": result.arrays["weights"].numpy().tolist(),
         "served_slots": result.served_slots,
-        "missing": [(one.reader, one.round, one.holder, one.used) for one in result.missing_models],
+        "missing": [(one.reader, one.round, one.holder) for one in result.missing_models],
         "counted": {
             round: np.flatnonzero(metrics["sites"]).tolist() for round, metrics in trained.items()
         },
