@@ -481,6 +481,21 @@ def test_a_slot_whose_whole_row_is_lost_goes_on_from_its_latest_holder() -> None
     np.testing.assert_allclose(to_vector(result.arrays), final[0], rtol=1e-12, atol=1e-12)
 
 
+@pytest.mark.parametrize("topology", ["chain", "one-peer-exponential"])
+def test_neighbours_that_return_together_start_from_a_node_further_away(topology: str) -> None:
+    def crash(node: int, round: int) -> None:
+        if node >= 2 and round == 3:
+            raise Crash("the power is off")
+
+    calls = Calls()
+    strategy = Gossip(topology, peer_timeout=2.0, fraction_evaluate=0.0)
+    play(strategy, quadratic_app(calls, before_train=crash), 4, 8, initial("float64"))
+    for node in (2, 3):
+        back = min(round for one, round in calls.given if one == node and round > 3)
+        theirs = [local_update(calls.given[one, back - 1], one, back - 1) for one in (0, 1)]
+        assert any(np.allclose(calls.given[node, back], model, atol=1e-12) for model in theirs)
+
+
 def test_failing_in_the_first_round_there_are_the_initial_arrays() -> None:
     (victim,) = Teleportation(1, seed=3).plan(5, 4).active(1)
     app = quadratic_app(before_train=failing(victim, 1, error=Crash))
