@@ -40,6 +40,7 @@ from flwr_gossip.server_free.plans import Plan, PlanContent
 from flwr_gossip.server_free.quorum import PauseState
 from flwr_gossip.server_free.reachability import Probed, RelayAccess, Relayed, Unreachable
 from flwr_gossip.server_free.schedules import Teleport
+from flwr_gossip.server_free.site_progress import SiteProgress
 from flwr_gossip.server_free.support.versions import plugin_version
 from flwr_gossip.server_free.topologies import ring
 
@@ -74,6 +75,7 @@ NESTED: dict[str, Any] = {
     "OddMetrics": {"loss": {1: math.inf, 2: [1, 2]}},
     "Probed": Probed((1,), (Unreachable(0, 2, "a:1", "refused", "why"),)),
     "Measured": Measured(rounds_s=[0.5], links={1: (2, 0.5)}),
+    "SiteProgress | None": SiteProgress(has_saved=True, first=1, last=3, trained=[1, 2]),
     "PauseState | None": PauseState(round=3, awaited=frozenset({1}), heard=frozenset({0})),
     "PrivacySpent | None": PrivacySpent({"Opacus": 1.0}, {"Opacus": 1e-5}, 3),
     "Arrived | None": Arrived(3, {1: "lost"}, {2: 1}, (2, 0)),
