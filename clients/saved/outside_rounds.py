@@ -33,7 +33,7 @@ def restored(
         return replace(bookmark, round=request.round, context=context, peer=peer)
     with connect(peer, context, return_s=request.run.options.silence_s) as link:
         keeper = StateKeeper(link, ctxt.state, bookmark)
-        keeper.go_on_from(keeper.newest(request.round), request.round)
+        keeper.go_on_from(keeper.after(request.round), request.round)
         return keeper.bookmark(peer, request.round)
 
 

@@ -66,7 +66,8 @@ class SavedRounds:
         if self._earlier:
             last = self._earlier[-1].outcome.round
             self._log = replace(stored, tail=tuple(one for one in stored.tail if one[0] <= last))
-        keeper.go_on_from(keeper.newest(None if self._trains else request.last), request.first - 1)
+        entry = keeper.newest() if self._trains else keeper.after(request.last)
+        keeper.go_on_from(entry, request.first - 1)
 
     @property
     def replayed(self) -> list[RoundOutcome]:

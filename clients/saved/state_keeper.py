@@ -62,6 +62,15 @@ class StateKeeper:
         entries = [one for one in self.index.entries if last is None or one.round <= last]
         return _newest(one for one in entries if one.is_trained or not is_trained)
 
+    def after(self, round: int) -> Entry:
+        """Return the state for an order after ``round`` that has no rounds of its own.
+
+        Rounds that a resumed run has yet to adopt do not count. Those that a node has trained
+        because it has missed a stop do, as they would without a checkpoint.
+        """
+        context = self._link.context
+        return self.newest(round if round <= context.resumed < context.adopted else None)
+
     def go_on_from(self, entry: Entry, round: int) -> None:
         """Give the state of ``entry`` back after ``round``, unless the context has it already."""
         bookmark = self._bookmark

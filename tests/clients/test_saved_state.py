@@ -101,6 +101,14 @@ def test_a_resumed_run_gets_the_adopted_state_or_that_of_its_checkpoint(peer: An
     assert dict(earlier["counts"]) == {"round": 2, "is_evaluated": True}
 
 
+def test_only_rounds_that_are_yet_to_be_adopted_are_hidden(peer: InProcessPeer) -> None:
+    for round in (1, 2, 3):
+        train(link_to(peer, checkpoint=1), RecordDict(), round)
+    assert StateKeeper(link_to(peer, checkpoint=1), RecordDict(), None).after(2).round == 3
+    resumed = link_to(peer, 1, checkpoint=1, adopted=3)
+    assert StateKeeper(resumed, RecordDict(), None).after(1).round == 1
+
+
 def test_the_privacy_count_never_goes_back(peer: InProcessPeer) -> None:
     state = RecordDict({BUDGET_RECORD: ConfigRecord({"rounds": 1})})
     train(link_to(peer), state, 1)
