@@ -192,6 +192,31 @@ def test_a_workflow_runs_only_with_a_context_of_its_own(tmp_path, context):
     assert bool(plan_conversion(tmp_path).obstacles) == bool(context)
 
 
+SIMULATION = {"old/main.py": "import flwr as fl\nfl.simulation.start_simulation(num_clients=3)"}
+
+
+def test_scripts_may_replace_an_app_that_needs_a_server(tmp_path):
+    write(make_app(tmp_path, "strategy = Krum()"), SIMULATION)
+    assert "give --server old/main.py." in str(plan_conversion(tmp_path).obstacles)
+    conversion = plan_conversion(tmp_path, "old/main.py")
+    assert (conversion.obstacles, conversion.num_nodes) == ({}, 3)
+    assert 'serverapp = "serverless_app:server_app"' in conversion.text("pyproject.toml")
+    assert "replace sums_server:app and sums_client:app" in str(conversion.notes)
+    with pytest.raises(PlanError, match="has an app"):
+        plan_conversion(make_app(tmp_path), "old/main.py")
+
+
+def test_scripts_beside_the_apps_are_offered(tmp_path):
+    write(tmp_path, SIMULATION)
+    make_app(tmp_path / "tutorial")
+    assert "give --server old/main.py." in str(plan_conversion(tmp_path).notes)
+    make_app(tmp_path / "demo")
+    with pytest.raises(PlanError, match=r"has 2 apps.*give --server old/main\.py"):
+        plan_conversion(tmp_path)
+    conversion = plan_conversion(tmp_path, "old/main.py")
+    assert (conversion.folder, conversion.obstacles, conversion.num_nodes) == (tmp_path, {}, 3)
+
+
 def test_a_default_of_the_command_line_names_its_flag(tmp_path):
     code = "p.add_argument('--how', default='krum')\ns = FedAvg() if args.how == 'avg' else Krum()"
     write(tmp_path, {"main.py": f"{FLOWER}{code}\nfl.simulation.start_simulation(strategy=s)"})

@@ -65,6 +65,11 @@ _STILL_A_SERVER = (
     "start_server and start_simulation do not use the converted app, so this script still sends "
     "all models to a server. To convert it, name it with --server SCRIPT."
 )
+_BESIDE = "Scripts that belong to no app also start a server. To convert those instead, give {}."
+_INSTEAD = (
+    "The project also has scripts that start a server. To convert those instead, give {}. They "
+    "then replace the components in [tool.flwr.app]."
+)
 _HIDDEN = "The source does not show the argument {0}. Write {0}=... in this call."
 
 
@@ -76,14 +81,42 @@ def plan_conversion(
     if _components(file) is None:
         files = [f for f in project_files(folder, file.name) if b"flwr" in f.read_bytes()]
         apps = [one for one in files if _components(one) is not None]
-        if len(apps) > 1:
-            names = ", ".join(shlex.quote(str(app.parent)) for app in apps)
-            raise PlanError(f"{folder} has {len(apps)} apps; give the folder of one: {names}")
         if not apps:
             is_script = server or clients or _only_scripts_start(folder)
             loose = None if is_script else _plan_loose_apps(folder)
             return loose or plan_scripts(folder, server, clients)
-        (file,) = apps
+        return _plan_below(folder, apps, server, clients)
+    return _plan_stated(file, server, clients)
+
+
+def _plan_below(
+    folder: Path, apps: Sequence[Path], server: str | None, clients: Sequence[str]
+) -> Conversion:
+    """Return the changes for the only app below ``folder``, or for scripts beside the apps."""
+    scripts = _server_scripts(folder)
+    beside = [one for one in scripts if not any(one.is_relative_to(app.parent) for app in apps)]
+    if beside and (server or clients):
+        return plan_scripts(folder, server, clients)
+    offer = _offer(_BESIDE, beside, folder)
+    if len(apps) > 1:
+        names = ", ".join(shlex.quote(str(app.parent)) for app in apps)
+        text = f"{folder} has {len(apps)} apps; give the folder of one: {names}"
+        raise PlanError(f"{text}. {offer}" if offer else text)
+    conversion = _plan_stated(apps[0], server, clients)
+    if offer:
+        advice = conversion.obstacles or conversion.notes  # an obstacle hides the notes
+        advice[offer].append(str(folder))
+    return conversion
+
+
+def _offer(text: str, scripts: Sequence[Path], folder: Path) -> str:
+    """Return a text with the flags that choose these scripts; "" if there are none."""
+    names = [shlex.quote(path.relative_to(folder).as_posix()) for path in scripts]
+    return text.format(" or ".join(f"--server {name}" for name in names)) if names else ""
+
+
+def _plan_stated(file: Path, server: str | None, clients: Sequence[str]) -> Conversion:
+    """Return the changes for the project whose pyproject.toml has an app."""
     components = _components(file) or {}
     if components.get("serverapp") == f"{APP}:server_app":
         if server or clients:
@@ -91,9 +124,7 @@ def plan_conversion(
         num_nodes = stored_num_nodes(file.parent, _run_config(file))
         return replace(plan_repair(file.parent), num_nodes=num_nodes)
     if not is_stale(file.parent, components.get("serverapp")):
-        if server or clients:
-            raise PlanError(f"--server and --client are for scripts, but {file} has an app.")
-        return _plan_app(file, components)
+        return _plan_app_or_scripts(file, components, server, clients)
     stale = f"`flwr run` cannot start this app: {why_stale(file.parent, components, 'serverapp')}"
     if server or clients or _only_scripts_start(file.parent):
         conversion = plan_scripts(file.parent, server, clients)
@@ -109,6 +140,24 @@ def plan_conversion(
     if loose:
         loose.notes[stale].append(file.name)
     return loose or _plan_app(file, components)
+
+
+def _plan_app_or_scripts(
+    file: Path, components: dict[str, Any], server: str | None, clients: Sequence[str]
+) -> Conversion:
+    """Return the changes for an app. If it is refused, a flag may put scripts in its place."""
+    conversion = _plan_app(file, components)
+    if server or clients:
+        if not conversion.obstacles:
+            raise PlanError(f"--server and --client are for scripts, but {file} has an app.")
+        conversion = plan_scripts(file.parent, server, clients)
+        former = " and ".join(map(str, components.values()))
+        conversion.notes[f"The scripts replace {former} as the app."].append(file.name)
+    elif conversion.obstacles:
+        offer = _offer(_INSTEAD, _server_scripts(file.parent), file.parent)
+        if offer:
+            conversion.obstacles[offer].append(file.name)
+    return conversion
 
 
 def _plan_app(file: Path, stated: dict[str, Any]) -> Conversion:
