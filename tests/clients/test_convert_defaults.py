@@ -155,6 +155,21 @@ def test_the_default_strategy_decides(tmp_path, body):
     assert "will refuse this choice" in str(conversion.notes)
 
 
+@pytest.mark.parametrize(
+    "value", ["3", "field(default=3)", "field(default_factory=lambda: env_int('SITES', 3))"]
+)
+def test_a_field_of_a_dataclass_may_state_the_number_of_nodes(tmp_path, value):
+    body = f"""\
+import os
+from dataclasses import field
+def env_int(name, default): return int(os.environ.get(name, default))
+class Config:
+    min_train_nodes: int = {value}
+def build(given): return FedAvg(min_train_nodes=given.min_train_nodes)
+strategy = build(Config())"""
+    assert plan_conversion(make_app(tmp_path, body)).num_nodes == 3
+
+
 def test_a_switch_in_the_run_config_decides(tmp_path):
     body = "strategy = Krum() if config['careful'] else FedAvg()"
     (advice,) = plan_conversion(make_app(tmp_path, body, "careful = true")).obstacles

@@ -67,6 +67,11 @@ def minimum(code: ConfiguredCode, conversion: Conversion) -> Count | None:
         for node in code.live
         if isinstance(node, ast.keyword) and _MINIMUM.fullmatch(node.arg or "")
     ]
+    # The fields of a configuration's class count only if no value reaches the strategy.
+    for node in [] if any(counts) else code.live:
+        match node:
+            case ast.AnnAssign(ast.Name(name), _, ast.expr() as value) if _MINIMUM.fullmatch(name):
+                counts.append(_count(code, conversion, value, name))
     for table in (node for node in code.live if isinstance(node, ast.Dict)):
         for key, value in zip(table.keys, table.values, strict=True):
             if isinstance(key, ast.Constant) and _MINIMUM.fullmatch(str(key.value)):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import operator
+import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -225,6 +226,12 @@ class ConfiguredCode(Code):
                 return self.known(inner)
             case ast.Call(ast.Attribute(text, name), arguments) if name in _TEXT_METHODS:
                 return _applied(getattr(str, name), map(self.known, [text, *arguments]))
+            case ast.Call(function) if self.module[node].full_name(function) == "dataclasses.field":
+                return self.known(_field_default(node))
+            case ast.Call(ast.Name() as function, [ast.Constant(str(key)), default]) if (
+                _reads_environment(self.function(function)) and not self._setting([key])
+            ):
+                return self.known(default)
             case ast.Call(ast.Name() as function):
                 return self._returned(function) or self._looked_up(node)
             case ast.Name() | ast.Attribute():
@@ -398,6 +405,26 @@ def _alternatives(node: ast.AST) -> list[Any]:
         case ast.Match(_, cases):
             return cases
     return []
+
+
+def _field_default(call: ast.Call) -> ast.expr | None:
+    """Return the expression that gives a field of a dataclass its default."""
+    for item in call.keywords:
+        match item:
+            case ast.keyword("default", value) | ast.keyword(
+                "default_factory", ast.Lambda(body=value)
+            ):
+                return value
+    return None
+
+
+def _reads_environment(function: ast.FunctionDef | None) -> bool:
+    """Return True for a function such as ``env_int(name, default)``."""
+    if function is None or len(function.args.args) != 2:
+        return False
+    name, default = (one.arg for one in function.args.args)
+    reading = rf"\b(getenv|environ\.get)\({name}\b"
+    return "default" in default and bool(re.search(reading, ast.unparse(function)))
 
 
 def _key(name: str) -> str:
