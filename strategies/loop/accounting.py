@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from ...server_free.arrays.layouts import Names
 from ...server_free.messages import MissingModel, Report
 from ...server_free.plans import Plan
+from ..nodes.large_records import warn_of_large_records
 from ..nodes.messenger import Answers
 from ..nodes.roster import Roster
 from ..planning.budgets import PrivacyLedger
@@ -40,6 +41,7 @@ class Accounting:
             return Outcome(traffic=traffic, failures=failures)
         trains = isinstance(order, SegmentOrder) and order.has_rounds
         reports = {node: one.report for node, one in answers.reports.items()}
+        warn_of_large_records(answers, spec.model_bytes, self.warned)
         return Outcome(
             last=answers.last if trains else None,
             traffic=traffic,

@@ -388,3 +388,15 @@ def test_the_start_of_a_subclass_may_have_other_names():
 
     right = final(FedAvg(**QUIET), shrinking, LAYERS, 5)
     assert_same(final(serverless(Renamed(**QUIET)), shrinking, LAYERS, 5), right)
+
+
+@pytest.mark.parametrize(
+    ("in_model", "in_metrics", "num_warnings"), [(3, 5000, 1), (3, 100, 0), (20_000, 5000, 0)]
+)
+def test_metrics_that_could_hold_the_model_cause_one_warning(
+    in_model, in_metrics, num_warnings, caplog
+):
+    app = app_of(lambda model, *_: model, lambda node, round: {"shares": [0.5] * in_metrics})
+    with grid_of(app) as grid:
+        serverless(FedAvg(**QUIET)).start(grid, to_record({"w": np.ones(in_model)}), 2)
+    assert caplog.text.count("of metrics and other records") == num_warnings
