@@ -10,6 +10,7 @@ from ...server_free.arrays.layouts import Names
 from ...server_free.messages import MissingModel, Report
 from ...server_free.plans import Plan
 from ..nodes.disks import DiskLog
+from ..nodes.large_records import warn_of_large_records
 from ..nodes.messenger import Answers
 from ..nodes.roster import Roster
 from ..planning.budgets import PrivacyLedger
@@ -45,6 +46,7 @@ class Accounting:
         trains = isinstance(order, SegmentOrder) and order.has_rounds
         reports = {node: one.report for node, one in answers.reports.items()}
         self._disks.read(reports, self.roster.members)
+        warn_of_large_records(answers, spec.model_bytes, self.warned)
         return Outcome(
             last=answers.last if trains else None,
             traffic=traffic,
