@@ -76,7 +76,9 @@ class PausingFetches:
                 if not isinstance(answer, Missing):
                     return answer
                 if not is_silence(answer):
-                    if answer.kind == "dropped":
+                    # After a pause, a neighbour may have been the first to learn that it is left.
+                    has_paused = self._stalled_at > -math.inf
+                    if answer.kind == "dropped" or (answer.kind == "gone" and has_paused):
                         await self._check_in_step(id, limit_s)
                     return answer
                 count = await self._count_heads(id.node, limit_s)
@@ -125,7 +127,7 @@ class PausingFetches:
             return self._count
 
     async def _check_in_step(self, id: ModelId, limit_s: float) -> None:
-        """Raise ``LeftBehind`` if a model was dropped because the others have gone on."""
+        """Raise ``LeftBehind`` if a model is missing because the others have gone on."""
         voters = self._voters | {id.node}
         has_paused = self._stalled_at > -math.inf
 
