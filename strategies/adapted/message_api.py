@@ -74,7 +74,8 @@ class MessageApiStrategy(Facade):
             )
             log(WARNING, text, traits.name)
             start["evaluate_fn"] = None
-        if isinstance(strategy, FedProx):  # for a rehearsal and for training alone
+        trains_without_strategy = is_rehearsal or driven.strategy.settings.compare != "none"
+        if isinstance(strategy, FedProx) and trains_without_strategy:
             mu = {"proximal-mu": strategy.proximal_mu}
             # Not a copy: the checkpoint has what the strategy changes in it.
             config = given.get("train_config")

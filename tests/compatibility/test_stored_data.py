@@ -142,7 +142,7 @@ def test_old_ids_get_the_kinds_that_this_version_writes(store, num_slots, kinds,
             held[version] = {id for id in box.held(name) if id.round in (0, last)}
         (tmp_path / store).rename(tmp_path / version)
     old, new = held.values()
-    assert old == new
+    assert old == {id for id in new if id.kind is not Kind.STATE}  # that release saved no states
     assert kinds <= {id.kind for id in old}
 
 

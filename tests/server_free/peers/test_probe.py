@@ -184,7 +184,7 @@ def _tokens_of(key: bytes) -> Any:
 
 def test_another_version(stack: ExitStack, monkeypatch: pytest.MonkeyPatch) -> None:
     address = peer(stack, None)
-    request = probing._request
+    request = probing.probe_request
     changed = [99]
 
     def from_the_future(*args: Any) -> Any:
@@ -192,7 +192,7 @@ def test_another_version(stack: ExitStack, monkeypatch: pytest.MonkeyPatch) -> N
         made.protocol = changed[0]
         return made
 
-    monkeypatch.setattr(probing, "_request", from_the_future)
+    monkeypatch.setattr(probing, "probe_request", from_the_future)
     monkeypatch.setattr(probing, "WIRE_VERSION", 99)
     answer = network.answer_probe
     monkeypatch.setattr(
