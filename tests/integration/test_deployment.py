@@ -139,6 +139,7 @@ def test_only_the_first_and_the_final_models_go_through_the_server(whole: Played
         for term in outcome.plan.row(slot, t)
     )
     reads += outcome.plan.num_slots - 1  # by the node that computes the final mean
+    reads += NODES - 1  # the others save it
     assert outcome.raw["traffic"]["bytes_between_clients"] == pytest.approx(reads * model, rel=1e-3)
 
 

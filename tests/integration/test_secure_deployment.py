@@ -220,9 +220,10 @@ def test_a_second_run_continues_after_the_last_checkpoint(runs: Runs) -> None:
     assert not runs.killed.outcomes
     done, given = runs.resumed_after, runs.outcome.given
     assert SEGMENT <= done < ROUNDS
-    always = {(node, t) for node in range(3) if node != LOST for t in range(done + 1, ROUNDS + 1)}
+    # The app's list of trainings is restored, so it has each round once.
+    always = {(node, t) for node in range(3) if node != LOST for t in range(1, ROUNDS + 1)}
     assert always <= given.keys()
-    assert min(t for _, t in given) == done + 1
+    assert {(LOST, t) for t in range(1, done + 1)} <= given.keys()
 
 
 def test_resumed_and_surviving_nodes_have_the_numbers_of_the_reference(runs: Runs) -> None:
