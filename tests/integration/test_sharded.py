@@ -145,10 +145,14 @@ def test_a_shard_that_dies_is_started_again() -> None:
     assert result.plan is not None and len(result.plan.live[-1][1]) == NODES  # all are back
     back = result.plan.live[-1][0]
 
+    nearest = {5: 3, 6: 3, 7: 0}  # none of their neighbours was live
+    trained: dict[tuple[int, int], Vector] = {}
+
     def train(z: Vector, node: int, round: int) -> Vector:
-        # These have lost their own models with the shard, and none of their neighbours was live.
-        from_scratch = round == back and node in (5, 6, 7)
-        return local_update(to_vector(initial("float64")) if from_scratch else z, node, round)
+        if round == back and node in nearest:
+            z = trained[nearest[node], round - 1]
+        trained[node, round] = local_update(z, node, round)
+        return trained[node, round]
 
     check_reference(result, 12, train)
 
