@@ -6,7 +6,6 @@ replies contain an identity, and the nodes are numbered 0..n-1 in the order of t
 
 from __future__ import annotations
 
-import math
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -208,8 +207,8 @@ def _gather(
     is_local = hasattr(grid, "num_nodes") or is_simulation(grid)
     # SuperNodes that another run has leased answer when that lease ends.
     longest_s = timeout_s if is_local else timeout_s + min(2 * timeout_s, LEASE_S)
-    began = looked = time.monotonic()
-    for replies in pending.poll(math.inf):
+    began, limit_s = time.monotonic(), timeout_s
+    for replies in pending.poll_until(lambda: began + limit_s):
         for member in filter(None, map(read_join_reply, replies)):
             members[member.node_id] = member
         # In a simulation all nodes run the same app. Ask one first, so that a mistake in the app
@@ -223,10 +222,7 @@ def _gather(
         silent = sorted(pending.node_ids)
         if is_patient(members.values()):
             began = time.monotonic()
-        # By the time before these replies were pulled, in case this process was suspended.
-        if looked - began >= (longest_s if 0 < missing <= len(silent) else timeout_s):
-            break
-        looked = time.monotonic()
+        limit_s = longest_s if 0 < missing <= len(silent) else timeout_s
         names = f"; no reply yet from Flower node(s) {silent[:8]}" if silent else ""
         required = len(members) + max(missing, len(silent))
         waiting.update(f"{len(members)} of {required} nodes are ready{names}: still waiting")
