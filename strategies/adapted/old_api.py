@@ -163,7 +163,7 @@ class _Answered:
 
 
 class _Failure(GossipError):
-    """The failure of a client, whose message had this ``place``."""
+    """The failure of the client that has this ``place`` among those that were asked."""
 
     def __init__(self, reason: str, place: int = 0) -> None:
         super().__init__(reason)
@@ -186,12 +186,12 @@ class _Sent:
 
 
 def _as_sent(results: list[tuple[_Answered, Any]]) -> list[tuple[Any, Any]]:
-    """Return the results with the strategy's proxies, in its order and not that of the threads."""
+    """Return the results with the strategy's proxies, in the order of the nodes."""
     return [(one.proxy, result) for one, result in sorted(results, key=lambda pair: pair[0].place)]
 
 
 def _in_order(failures: list[Any]) -> list[Any]:
-    """Return the failures in the strategy's order, with the class that Flower's proxies raise."""
+    """Return the failures in the order of the nodes, with the class that Flower's proxies raise."""
     failures = sorted(failures, key=lambda one: getattr(one, "place", 0))
     return [ValueError(*one.args) if isinstance(one, _Failure) else one for one in failures]
 
@@ -266,8 +266,14 @@ class _Run:
             replies = driven.rounds.evaluate(sent, self.timeout_s) if sent else []
         else:
             replies = driven.train(round, sent, self.timeout_s)
-        pairs = enumerate(zip(proxies, replies, strict=True))
-        asked = [_Answered(proxy, place, _result(one)) for place, (proxy, one) in pairs if one]
+        # Flower's order is that of its threads. That of the nodes is the same in each run.
+        nodes = [driven.run.roster.node_of(one.node_id) for one in sent]
+        turn = sorted(zip(nodes, proxies, replies, strict=True), key=lambda one: one[0])
+        asked = [
+            _Answered(proxy, place, _result(reply))
+            for place, (_, proxy, reply) in enumerate(turn)
+            if reply
+        ]
         if not (asked or evaluating):  # the server does not aggregate such a round
             self.server.parameters = self._next_model(None) or self.server.parameters
         return [(client, _Sent()) for client in asked]

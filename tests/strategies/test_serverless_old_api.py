@@ -335,3 +335,14 @@ def test_other_strategies_and_other_servers_are_refused():
     server = Server(client_manager=SimpleClientManager(), strategy=serverless(FedAvg()))
     with pytest.raises(PlanError, match="flwr-gossip convert"):
         server.fit(1, None)
+
+
+def test_results_come_in_the_order_of_the_nodes_whatever_the_draw():
+    orders = []
+
+    def note_order(metrics):
+        orders.append([one["site"] for _, one in metrics])
+        return {}
+
+    Project().serve(serverless(FedAvg(fit_metrics_aggregation_fn=note_order)))
+    assert orders == [[f"site {node}" for node in range(4)]] * 5
