@@ -208,7 +208,11 @@ def _gather(
     # SuperNodes that another run has leased answer when that lease ends.
     longest_s = timeout_s if is_local else timeout_s + min(2 * timeout_s, LEASE_S)
     began, limit_s = time.monotonic(), timeout_s
-    for replies in pending.poll_until(lambda: began + limit_s):
+
+    def deadline() -> float:
+        return began + limit_s
+
+    for replies in pending.poll_until(deadline):
         for member in filter(None, map(read_join_reply, replies)):
             members[member.node_id] = member
         # In a simulation all nodes run the same app. Ask one first, so that a mistake in the app
