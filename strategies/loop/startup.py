@@ -156,7 +156,7 @@ def open_run(
                 with strategy._working_on(run):
                     yield run
             except NoNodesLeft as error:
-                if runtime.deployed:
+                if runtime.deployed and (checkpoint or run.planner.retries.has_trained):
                     error.args = (f"{error}\n{way_to_resume(checkpoint)}",)
                 raise
             finally:
