@@ -171,7 +171,12 @@ def test_without_noise_there_is_none(tmp_path: Path) -> None:
 
 @flower
 @pytest.mark.slow
-def test_a_round_that_is_trained_again_after_a_death_counts_again(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("config", "trainings"), [({}, 12), ({"rate": 2}, 15)], ids=["adopted", "another order"]
+)
+def test_a_round_counts_as_often_as_it_is_trained_around_a_death(
+    config: dict[str, Any], trainings: int, tmp_path: Path
+) -> None:
     calls = Calls()
 
     def die(round: int, _: Any) -> None:
@@ -189,11 +194,10 @@ def test_a_round_that_is_trained_again_after_a_death_counts_again(tmp_path: Path
         with pytest.raises(KeyboardInterrupt):
             strategy = Gossip("ring", checkpoint=tmp_path / "saved", **options)
             play(strategy, app, NODES, 12, grid=grid, evaluate_fn=die)
-        result = play(
-            Gossip("ring", resume=tmp_path / "saved", **options), app, NODES, 12, grid=grid
-        )
-    assert num_trained(calls) == dict.fromkeys(range(NODES), 15)
-    unbroken = play(Gossip("ring"), noisy(local_dp()), NODES, 15)
+        strategy = Gossip("ring", resume=tmp_path / "saved", **options)
+        result = play(strategy, app, NODES, 12, grid=grid, train_config=ConfigRecord(config))
+    assert num_trained(calls) == dict.fromkeys(range(NODES), trainings)
+    unbroken = play(Gossip("ring"), noisy(local_dp()), NODES, trainings)
     assert result.epsilon == unbroken.epsilon
 
 
