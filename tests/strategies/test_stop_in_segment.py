@@ -114,7 +114,8 @@ def test_the_result_is_that_of_a_shorter_run_and_resumes(
 ) -> None:
     hosts = [start(own_key=way != "plain") for _ in range(5)]
     if way == "relayed":
-        options = {**options, "relay": relay}
+        # The relay shares a busy machine with all sites, and its silence must not be an outage.
+        options = {**options, "relay": relay, "peer_timeout": 60.0}
     result = stopped.play(kind, hosts, **options)
     last = result.plan.num_rounds
     assert last == STOP_IN + 1

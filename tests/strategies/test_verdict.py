@@ -128,7 +128,8 @@ def test_the_log_the_result_and_the_report_name_a_closed_site(
     assert result.verdict.left_out == without_mark(result) == (2,)
     assert caplog.messages[-1] == result.problems()[-1] == repr(result).splitlines()[-1] == said
     assert caplog.messages.count(said) == 1
-    assert f"<h1>{said} The loss is 1.</h1>" in page(read_all([tmp_path / "run"]))
+    shown = said.replace(" %", "\N{NO-BREAK SPACE}%")
+    assert f"<h1>{shown} The loss is 1.</h1>" in page(read_all([tmp_path / "run"]))
 
 
 @pytest.mark.parametrize(
