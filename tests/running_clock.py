@@ -7,6 +7,7 @@ By this clock no time has passed, so a test can keep its limits short.
 
 from __future__ import annotations
 
+import gc
 import sys
 import threading
 import time
@@ -49,7 +50,14 @@ class RunningClock:
     def _is_loop_at_work(self) -> bool:
         if self._loop_thread is None:
             return False
-        frame = sys._current_frames().get(self._loop_thread)
+        # A collection inside this call can deadlock CPython 3.11 (python/cpython#106883).
+        was_enabled = gc.isenabled()
+        gc.disable()
+        try:
+            frame = sys._current_frames().get(self._loop_thread)
+        finally:
+            if was_enabled:
+                gc.enable()
         return frame is not None and frame.f_code.co_name != "select"
 
     def stand_still_for(self, loop_thread: int) -> None:
