@@ -301,10 +301,13 @@ def test_one_half_goes_on_and_the_other_rejoins(
 
 def test_a_node_whose_neighbours_all_rejoin_starts_from_the_other_half(shortened: Event) -> None:
     strategy = Gossip("chain", **QUICK)
-    with falling_apart(strategy, 4, {0, 1, SERVER}, {2, 3, SERVER}, holds=[7]) as trial:
+    with falling_apart(strategy, 4, {0, 1, SERVER}, {2, 3, SERVER}, holds=[7, 9]) as trial:
         wait_until(lambda: len(trial.held) == 2)
         trial.network.heal()
         assert shortened.wait(PATIENCE_S)
+        trial.holds[7].set()
+        # Node 1 keeps a model only for its neighbours, so it must not run ahead of node 3.
+        wait_until(lambda: (3, 9) in trial.held)
         result = trial.result()
     back = next(round for round in trial.rounds_of(3) if round > 7)
     nearest = local_update(trial.calls.given[1, back - 1], 1, back - 1)
