@@ -299,12 +299,22 @@ def test_one_half_goes_on_and_the_other_rejoins(
     assert_is_reference(trial, result)
 
 
-def test_a_node_whose_neighbours_all_rejoin_starts_from_the_other_half(shortened: Event) -> None:
+def test_a_node_whose_neighbours_all_rejoin_starts_from_the_other_half(
+    shortened: Event, monkeypatch: Any
+) -> None:
+    replied, read_reply = set(), arrivals.read_join_reply
+
+    def note_and_read(reply: Any) -> Any:
+        replied.add(reply.metadata.src_node_id)
+        return read_reply(reply)
+
+    monkeypatch.setattr(arrivals, "read_join_reply", note_and_read)
     strategy = Gossip("chain", **QUICK)
     with falling_apart(strategy, 4, {0, 1, SERVER}, {2, 3, SERVER}, holds=[7, 9]) as trial:
         wait_until(lambda: len(trial.held) == 2)
         trial.network.heal()
         assert shortened.wait(PATIENCE_S)
+        wait_until(lambda: len(replied) == 2)  # so that both return in the same round
         trial.holds[7].set()
         # Node 1 keeps a model only for its neighbours, so it must not run ahead of node 3.
         wait_until(lambda: (3, 9) in trial.held)
