@@ -11,7 +11,7 @@ from typing import Literal, NamedTuple
 
 from ..messages import SITS_OUT, MissingModel
 from ..runs.reader import Run
-from ..support.logs import node_list
+from ..support.logs import node_list, rounds_text
 from .reading import Reading, plain
 
 Blame = Literal["failed", "unreachable", "link"]
@@ -179,8 +179,3 @@ def failure_texts(found: Sequence[Failure]) -> Iterator[str]:
             times = sum(len(one.rounds) for one in group)
             often = f"{times:,} times" if times > 1 else "once"
             yield f"{nodes} failed {often}, in {when}: {cause}"
-
-
-def rounds_text(first: int, last: int) -> str:
-    """Return "round 3" or "rounds 3 to 7"."""
-    return f"rounds {first} to {last}" if last > first else f"round {first}"

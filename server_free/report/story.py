@@ -14,8 +14,8 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from ..runs.events import Event
-from ..support.logs import counted, duration_text, listed, node_list
-from .faults import Failure, failures, link_ends, link_text, rounds_text
+from ..support.logs import counted, duration_text, listed, node_list, rounds_text
+from .faults import Failure, failures, link_ends, link_text
 from .reading import Reading, plain
 from .wall_clock import WallClock, events_of
 

@@ -61,6 +61,11 @@ def listed(names: Sequence[str], most: int = 5) -> str:
     return " and ".join([", ".join(shown[:-1]), shown[-1]] if len(shown) > 1 else shown)
 
 
+def rounds_text(first: int, last: int) -> str:
+    """Return "round 3" or "rounds 3 to 7"."""
+    return f"rounds {first} to {last}" if last > first else f"round {first}"
+
+
 def node_list(nodes: Iterable[int]) -> str:
     """Return node indices as text: "node 3", "nodes 0 to 7", "nodes 0, 2 and 5 to 9"."""
     indices = sorted(set(nodes))

@@ -16,8 +16,8 @@ function with its mods and its ``Context``. A lease ends
 
 A node always finishes the message that it is working on. The app's ``lifespan`` is entered once for
 each lease. If the process crashes, the message gets Flower's error reply, and the node a new lease.
-``Context.state`` and private layers are then as they were when the crashed lease began, and the log
-says so.
+Without a checkpoint, ``Context.state`` and private layers are then as they were when the crashed
+lease began, and the log says so.
 
 If the ServerApp does not reach a node's peer within 10 s, directly or through a relay, the log
 names the site once. Flower's messages then carry its orders, with the same result, and the others

@@ -18,7 +18,7 @@ from logging import INFO, WARNING
 from msgspec import structs
 
 from ...server_free.errors import CheckpointError
-from ...server_free.support.logs import log, node_list
+from ...server_free.support.logs import log, node_list, rounds_text
 from ..planning.unfinished import FinishedWork, Survey, contents_of, finished_work, saved_weights
 from ..records.checkpoint import Checkpoint
 from ..records.saved_run import SavedRun
@@ -91,7 +91,7 @@ class Adoption:
 
     def _adopt(self, work: FinishedWork) -> None:
         run, first = self.run, work.order.first
-        log(INFO, "Adopting what the sites have finished of %s.", _rounds(first, work.last))
+        log(INFO, "Adopting what the sites have finished of %s.", rounds_text(first, work.last))
         for node in sorted(work.behind & run.roster.live):
             run.roster.mark_absent(node, "the others went on without it before the run was resumed")
         run.accounting.ledger.add_silent(work.behind)
@@ -138,7 +138,3 @@ class Adoption:
                 "layers begin anew. A peer keeps them over a restart only with --store DIR."
             )
             log(WARNING, text, node_list(lost))
-
-
-def _rounds(first: int, last: int) -> str:
-    return f"round {first}" if first == last else f"rounds {first} to {last}"
