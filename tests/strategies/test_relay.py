@@ -8,6 +8,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -19,6 +20,7 @@ from msgspec import structs
 
 from common.apps import (
     Calls,
+    by_flower,
     deployed,
     initial,
     local_update,
@@ -44,7 +46,6 @@ from flwr_gossip.server_free.peers.types import RunContext
 from flwr_gossip.server_free.report import page, read_all
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
-from flwr_gossip.strategies.live import terms
 from flwr_gossip.strategies.nodes.joining import Member, assemble
 from flwr_gossip.strategies.nodes.relays import Relays, open_relays
 from flwr_gossip.strategies.nodes.roster import Roster
@@ -412,12 +413,7 @@ def test_pairs_are_named_and_secrets_are_not(
     assert named in str(rehearsal.forecast)
 
 
-@pytest.mark.slow
-def test_a_relay_that_is_down_is_named(
-    relay: TappedRelay, start: Start, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("flwr_gossip.strategies.runtimes.deployment.START_S", 0.1)
-    monkeypatch.setattr(routes, "RECONNECT_S", 0.0)
+def stop_after_its_check(relay: TappedRelay, monkeypatch: pytest.MonkeyPatch) -> None:
     check = Relays.check
 
     def stop_afterwards(self: Relays) -> None:
@@ -425,10 +421,38 @@ def test_a_relay_that_is_down_is_named(
         relay.stop()
 
     monkeypatch.setattr(Relays, "check", stop_afterwards)
-    monkeypatch.setattr(terms, "CALL_S", 1.0)  # the leases end with the relay
+
+
+@pytest.mark.slow
+def test_a_relay_that_is_down_is_named(
+    relay: TappedRelay, start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With leases, this is an outage, and the probes wait for its end."""
+    monkeypatch.setattr("flwr_gossip.strategies.runtimes.deployment.START_S", 0.1)
+    monkeypatch.setattr(routes, "RECONNECT_S", 0.0)
+    stop_after_its_check(relay, monkeypatch)
     strategy = Gossip(relay=relay.address, unreachable="refuse", peer_timeout=0.5)
-    with pytest.raises(PeerUnreachable, match=f"no-relay .*the relay {relay.address}: .*refused"):
+    named = f"no-relay .*the relay {relay.address}: .*refused"
+    with by_flower(), pytest.raises(PeerUnreachable, match=named):
         deployed(strategy, sites(start, 0, 2), None, ROUNDS)
+
+
+@pytest.mark.slow
+def test_a_relay_that_goes_down_before_round_1_is_waited_for(
+    relay: TappedRelay, start: Start, monkeypatch: pytest.MonkeyPatch, caplog: Any
+) -> None:
+    def start_in_the_outage() -> None:
+        try:
+            wait_until(lambda: "Outage: the ServerApp hears" in caplog.text)
+        finally:
+            relay.start()
+
+    stop_after_its_check(relay, monkeypatch)
+    strategy = Gossip(relay=relay.address, unreachable="refuse")
+    with ThreadPoolExecutor(1) as pool:
+        starting = pool.submit(start_in_the_outage)
+        assert_is_reference(deployed(strategy, sites(start, 0, 2), None, ROUNDS))
+    starting.result()
 
 
 @pytest.mark.parametrize("wrong", ["port", "secret", "pin"])
