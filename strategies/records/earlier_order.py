@@ -9,16 +9,20 @@ import asyncio
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from logging import WARNING
 
 from ...server_free.peers.tunnel.tickets import find_token
 from ...server_free.peers.types import MAX_HOLD_S
-from ...server_free.support.logs import WaitLog, node_list
+from ...server_free.support.logs import WaitLog, log, node_list
 from ..run.order import SegmentOrder
 from ..settings import Settings
 from .journal import Caller
 
 _LAST_ROUNDS = 2
 """The rounds that a site trains after a stop, each of which may take the ``timeout``."""
+
+_CLOSE_S = 30.0
+"""Seconds for which the resumed run waits for these calls to end; it needs nothing from them."""
 
 
 @contextmanager
@@ -64,6 +68,11 @@ def ending_order(
             yield is_at_work
         finally:
             loop.loop.call_soon_threadsafe(recall.end)
-            running.result()
+            try:
+                running.result(_CLOSE_S)
+            except TimeoutError:
+                running.cancel()
+                text = "The calls to the sites for the earlier run did not end in %g s. Going on."
+                log(WARNING, text, _CLOSE_S)
     finally:
         loop.release()

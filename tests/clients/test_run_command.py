@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import itertools
 import json
 import os
 import signal
@@ -201,6 +202,25 @@ def test_it_waits_for_the_superlink_and_shows_each_line_once(link: Link, monkeyp
     monkeypatch.setattr(outages, "OUTAGE_S", 0.0)
     assert "Giving up: the SuperLink has been away" in link.command([away]).stderr
     assert link.command([FlwrError("no such connection")]).exit_code == 2
+
+
+def test_a_server_app_that_outlives_its_run_is_not_waited_for_forever(
+    link: Link, monkeypatch
+) -> None:
+    def hang() -> Any:
+        link.server_app("training", is_alive=True)
+        return DEAD
+
+    hours = (3600.0 * hour for hour in itertools.count())
+    clock = SimpleNamespace(monotonic=lambda: next(hours), sleep=lambda _: None)
+    with monkeypatch.context() as patch:
+        patch.setattr(supervisor, "time", clock)
+        result = link.command([None, hang])
+    assert (result.exit_code, result.stderr.count("Still waiting for the ServerApp")) == (1, 3)
+    assert "Giving up: the ServerApp of run 1 is still there 6 hours after" in result.stderr
+    link.server_app("training")
+    assert link.command([None, None, COMPLETED]).exit_code == 0
+    assert link.trainings == 2 * link.trainings[:1]
 
 
 def test_after_sigterm_the_same_command_follows_the_same_run(link: Link) -> None:

@@ -26,6 +26,8 @@ _ASK_S = 60.0
 """Seconds between two questions to the SuperLink while the log flows; each starts a process."""
 _RETRY_S = 3.0
 _LAST_LINES_S = 10.0
+_REMINDER_S = 30.0
+"""A wait is mentioned again after this time, and whenever that has doubled."""
 
 AGAIN = "The same command continues the training."
 
@@ -183,10 +185,23 @@ class Supervisor:
             f"Flower has ended run {self.run_id} and its log. Waiting for its ServerApp, which may "
             "be saving the model."
         )
+        began, remind_after_s = time.monotonic(), _REMINDER_S
         while True:
             seen = look(self._folder, self.run_id)
             if seen is None or not seen.is_alive:
                 return
+            waited_s = time.monotonic() - began
+            if waited_s >= outages.OUTAGE_S:
+                raise GaveUp(
+                    f"the ServerApp of run {self.run_id} is still there {duration_text(waited_s)} "
+                    f"after Flower has ended the run. End its process. {AGAIN}"
+                )
+            if waited_s >= remind_after_s:
+                remind_after_s = 2 * waited_s
+                self._terminal.say(
+                    f"Still waiting for the ServerApp after {duration_text(waited_s)}, at most for "
+                    f"{duration_text(outages.OUTAGE_S)}."
+                )
             self._pass_on_interrupts()
             time.sleep(_LOOK_S)
 
@@ -249,7 +264,7 @@ class Supervisor:
                     text = f"the SuperLink has been away for {duration_text(waited_s)}. Start it."
                     raise GaveUp(f"{text} {AGAIN}") from None
                 if waited_s >= said_at:
-                    said_at = max(30.0, 2 * waited_s)
+                    said_at = max(_REMINDER_S, 2 * waited_s)
                     since = f" since {duration_text(waited_s)}" if self._has_waited else ""
                     self._terminal.say(f"Waiting for the SuperLink{since}: {error}")
                 self._has_waited = True

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
+from collections.abc import Callable
 from contextlib import ExitStack
 from functools import cache
 from pathlib import Path
@@ -19,16 +20,19 @@ from flwr_gossip.clients import privacy
 from flwr_gossip.clients.saved import saved_rounds
 from flwr_gossip.server_free.arrays import parts
 from flwr_gossip.server_free.errors import CheckpointError, NoNodesLeft, PeerError
+from flwr_gossip.server_free.peers.client.stop import Recall
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.runs.reader import REMOVED
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
+from flwr_gossip.strategies.live.contact import Stopwatch
 from flwr_gossip.strategies.loop import preparation
 from flwr_gossip.strategies.nodes import joining
+from flwr_gossip.strategies.records import earlier_order
 from flwr_gossip.strategies.records.checkpoint import Checkpoint
 from stateful_sites import Killed, Sites, assert_same, deployed_sites, mortal, wait_until
 
-pytestmark = [pytest.mark.usefixtures("patient_probes"), pytest.mark.slow]
+pytestmark = [pytest.mark.usefixtures("patient_probes", "running_clock"), pytest.mark.slow]
 
 NODES, ROUNDS = 4, 8
 COMMON: dict[str, Any] = {"private": ["b"], "evaluate_every": 2, "rounds_per_message": 4}
@@ -62,6 +66,19 @@ def active_in(name: str, round: int) -> int:
 def earliest_again(sites: Sites) -> int:
     """Return the first round that a node has trained twice."""
     return min((round for _, round in sites.twice()), default=ROUNDS + 1)
+
+
+def join_by(clock: Callable[[], float], monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let ``clock`` both set the deadline for the nodes to join, and tell when it has passed."""
+    gather = joining._gather
+
+    def gather_by_clock(*arguments: Any) -> Any:
+        with monkeypatch.context() as patch:
+            patch.setattr(joining, "time", SimpleNamespace(monotonic=clock))
+            patch.setattr(Stopwatch, "now", lambda _: clock())
+            return gather(*arguments)
+
+    monkeypatch.setattr(joining, "_gather", gather_by_clock)
 
 
 @pytest.mark.parametrize("name", ["directed", "teleportation", "FedAvg", "callback"])
@@ -218,11 +235,23 @@ def test_the_earlier_order_is_ended_and_waited_for(
         wait_until(lambda: all((node, 2) in sites.steps for node in range(NODES)))
         freed: set[int] = set()
         sites.is_connected = lambda node: node in freed or (is_free(node) and not freed.add(node))
-        monkeypatch.setattr(joining, "time", SimpleNamespace(monotonic=clock))
+        join_by(clock, monkeypatch)
         result = sites.start(make(resume=tmp_path), ROUNDS)
     assert "Adopting what the sites have finished of rounds 1 to 3." in caplog.text
     assert_same(result, unbroken("choco"))
     assert sites.twice() == []
+
+
+def test_a_call_for_the_earlier_order_that_hangs_does_not_hold_up_the_run(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Recall, "end", lambda _: None)
+    monkeypatch.setattr(earlier_order, "_CLOSE_S", 0.01)
+    with deployed_sites(2) as sites:
+        with mortal(lambda step: step.startswith("before line segment")), pytest.raises(Killed):
+            sites.start(ring(checkpoint=tmp_path), 1)
+        assert_same(sites.start(ring(resume=tmp_path), 1), Sites(2).start(ring(), 1))
+    assert "for the earlier run did not end in 0.01 s" in caplog.text
 
 
 @pytest.mark.parametrize("name", ["FedAvg", "callback"])
@@ -265,7 +294,7 @@ def test_it_refuses_or_waits_if_the_sites_with_most_of_the_weight_are_away(
             sites.start(make(checkpoint=tmp_path), ROUNDS)
         before = (tmp_path / "run.jsonl").read_bytes()
         monkeypatch.setattr(joining, "read_join_reply", read)
-        monkeypatch.setattr(joining, "time", SimpleNamespace(monotonic=clock))
+        join_by(clock, monkeypatch)
         sites.is_connected = lambda node: node != 2
         with pytest.raises(CheckpointError, match=r"node 2 \(partition-id 2\).*did not answer"):
             sites.start(make(resume=tmp_path), ROUNDS)

@@ -13,7 +13,7 @@ from flwr.serverapp.strategy import FedAvg
 from flwr_gossip.strategies import Gossip, serverless
 from stateful_sites import Killed, assert_same, deployed_sites, mortal
 
-pytestmark = pytest.mark.usefixtures("patient_probes")
+pytestmark = pytest.mark.usefixtures("patient_probes", "running_clock")
 
 
 class Decaying(FedAvg):
