@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 from collections.abc import Callable, Mapping
 from inspect import isfunction, signature, unwrap
@@ -110,7 +111,14 @@ def running_server() -> tuple[Any, Any, Grid] | None:
 
 def is_serving(thread_id: int) -> bool:
     """Return whether a ``Server`` is still at work in a thread."""
-    frame = sys._current_frames().get(thread_id)
+    # A collection inside this call can deadlock CPython 3.11 (python/cpython#106883).
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        frame = sys._current_frames().get(thread_id)
+    finally:
+        if was_enabled:
+            gc.enable()
     start = unwrap(old.start_grid).__code__
     return frame is not None and any(one.f_code is start for one, _ in walk_stack(frame))
 
