@@ -60,6 +60,9 @@ BUDGET_RECORD = "flwr-gossip.budget"
 BOOKMARK_RECORD = "flwr-gossip.bookmark"
 """Name of the note in a node's Flower context that says which saved state it has."""
 
+STAMP_RECORD = "flwr-gossip.stamp"
+"""Key of the :class:`Stamp` in a message of the project."""
+
 EVALUATION_RECORD = "flwr-gossip.evaluation"
 """Key of the user's evaluate config in a segment's message, and of the metrics in its reply."""
 
@@ -390,6 +393,30 @@ class EvaluationRequest(Request, frozen=True, kw_only=True):
 
 
 WorkRequest = SegmentRequest | EvaluationRequest
+
+
+class Stamp(Payload, frozen=True, kw_only=True):
+    """Tells a client at which point of a run with a checkpoint the project has sent a message.
+
+    ``round`` is the last one so far, and ``address`` that of the node's peer. The other fields are
+    as in a :class:`Request` and its :class:`RunSetup`.
+    """
+
+    KIND: ClassVar[str] = "stamp"
+
+    training: str
+    key: bytes
+    node: Count
+    address: str
+    local: str
+    resumed: Count
+    adopted: Count
+    run_no: Count
+    checkpoint: Count
+    round: Count
+
+    def _fields(self) -> dict[str, Any]:
+        return {"fields": _encoded(self)}
 
 
 class JoinReply(Payload, frozen=True, kw_only=True):
