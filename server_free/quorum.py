@@ -69,6 +69,14 @@ def may_go_on(voters: Set[int], count: Headcount, holder: int) -> bool:
     return holder in count.down or has_majority(voters, count.heard, count.down)
 
 
+def is_cut_off(voters: Set[int], count: Headcount, unreached: Set[int]) -> bool:
+    """Return whether a client without a vote must wait for the voters that its probes have missed.
+
+    Hearing one voter is enough, since the client then belongs to that one's side.
+    """
+    return voters.isdisjoint(count.heard) and not unreached <= count.down
+
+
 def is_left_behind(count: Headcount, has_paused: bool) -> bool:
     """Return whether a client whose neighbour has dropped a model must end its order.
 
@@ -94,6 +102,8 @@ class Standstill:
     """True if the pauses have not changed for long enough to be more than a short break."""
     paused_s: float
     """The age of the oldest pause."""
+    finished: Nodes = frozenset()
+    """The voters that have replied. Those without a part count only once no voter is awaited."""
 
 
 def side_to_go_on(state: Standstill) -> Nodes | None:
@@ -111,8 +121,12 @@ def side_to_go_on(state: Standstill) -> Nodes | None:
     largest = max(sides, key=rank)
     if has_majority(voters, largest):
         return largest
-    # A node that has not paused may belong to a majority. A relay says nothing about its sites.
-    is_clear = working <= largest and not any(one.lacks_relay for one in state.pauses.values())
+    # A relay says nothing about its sites.
+    lacks_relay = any(one.lacks_relay for one in state.pauses.values())
+    if not lacks_relay and has_majority(voters, state.finished & working):
+        return working
+    # A node that has not paused may belong to a majority.
+    is_clear = working <= largest and not lacks_relay
     if is_clear and 2 * len(largest & voters) == len(voters):
         return largest
     if state.paused_s < NO_MAJORITY_S:

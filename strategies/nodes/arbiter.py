@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from dataclasses import dataclass, field
 from logging import INFO, WARNING
 from typing import TYPE_CHECKING
@@ -27,6 +27,10 @@ if TYPE_CHECKING:
 SETTLE = 3.0
 """The pauses must stay the same for so many ``peer_timeout`` before a side is chosen."""
 
+RESUME_S = 600.0
+"""Seconds for which a node may go on pausing after its side was chosen. Its client hangs then, and
+no timeout would end the wait, since pauses do not count."""
+
 
 @dataclass(slots=True)
 class Arbiter:
@@ -37,6 +41,7 @@ class Arbiter:
     _events: dict[int, Event] = field(default_factory=dict)  # of the nodes that pause now
     _told: dict[int, Nodes] = field(default_factory=dict)
     _left_out: dict[int, str] = field(default_factory=dict)  # with the reasons
+    _chosen_at: dict[int, float] = field(default_factory=dict)  # of those that still pause
     _hearing: Mapping[int, Nodes] = field(default_factory=dict)
     _changed_at: float = 0.0
     _paused_at: float = math.inf
@@ -56,11 +61,14 @@ class Arbiter:
         pauses = {node: pause for node, pause in underway.pauses.items() if node in live}
         events = self._follow(pauses, request)
         voters = live.intersection(request.run.voters)
-        side = side_to_go_on(self._standstill(request, voters, pauses))
+        side = side_to_go_on(self._standstill(underway, voters, pauses))
         if side is not None:
             # Nobody calls on a node without a vote, so it belongs to the side that it hears.
             apart = {node for node, pause in pauses.items() if side.isdisjoint(pause.heard)}
             self._leave_out((voters | apart) - side, side)
+        for node in self._not_resuming(pauses.keys() & (side or ())):
+            waited = duration_text(RESUME_S)
+            self._dismiss(node, f"it still pauses {waited} after it was told to go on")
         # One that is awaited becomes absent by the error that takes the place of its reply.
         for node in sorted((self._left_out.keys() & roster.live) - underway.awaited):
             roster.mark_absent(node, self._left_out[node])
@@ -97,9 +105,10 @@ class Arbiter:
         return events
 
     def _standstill(
-        self, request: WorkRequest, voters: Nodes, pauses: Mapping[int, PauseState]
+        self, underway: Underway, voters: Nodes, pauses: Mapping[int, PauseState]
     ) -> Standstill:
-        now = time.monotonic()
+        now, request = time.monotonic(), underway.requests[0]
+        replied = {one.node for one in underway.requests} - underway.awaited
         reached = voters.union(pauses) - self._unheard()
         hearing = {node: pauses[node].heard if node in pauses else reached for node in reached}
         if hearing != self._hearing:
@@ -112,7 +121,14 @@ class Arbiter:
             is_standing=isinstance(request, SegmentRequest) and request.last > request.first,
             is_settled=now - self._changed_at >= SETTLE * request.run.options.silence_s,
             paused_s=now - max(self._paused_at, self._decided_at),
+            finished=voters if voters.isdisjoint(underway.awaited) else voters & replied,
         )
+
+    def _not_resuming(self, chosen: Set[int]) -> list[int]:
+        """Return those of the paused nodes of the chosen side that have taken too long."""
+        now = time.monotonic()
+        self._chosen_at = {node: self._chosen_at.get(node, now) for node in chosen}
+        return [node for node in sorted(chosen) if now - self._chosen_at[node] >= RESUME_S]
 
     def _leave_out(self, nodes: Nodes, side: Nodes) -> None:
         if not nodes:
@@ -122,8 +138,11 @@ class Arbiter:
         # The pause of the others now counts anew, or a further split would end it at once.
         self._decided_at = time.monotonic()
         for node in sorted(nodes):
-            self._left_out[node] = f"it has lost its connection to {node_list(side)}"
-            self.leases.contact.dismiss(self.roster.members[node].node_id, self._left_out[node])
+            self._dismiss(node, f"it has lost its connection to {node_list(side)}")
+
+    def _dismiss(self, node: int, reason: str) -> None:
+        self._left_out[node] = reason
+        self.leases.contact.dismiss(self.roster.members[node].node_id, reason)
 
     def _tell(self, node: int, without: Nodes) -> None:
         told = self._told.get(node, frozenset())

@@ -15,6 +15,7 @@ from flwr_gossip.server_free.quorum import (
     PauseState,
     Standstill,
     has_majority,
+    is_cut_off,
     is_left_behind,
     may_go_on,
     side_to_go_on,
@@ -84,6 +85,17 @@ def test_no_single_node_leaves_another_behind(
     assert is_left_behind(count, has_paused) == expected
 
 
+@pytest.mark.parametrize(
+    ("heard", "down", "expected"),
+    [("3", "", True), ("34", "", True), ("23", "", False), ("3", "0", True), ("3", "01", False)],
+)
+def test_a_client_without_a_vote_needs_to_hear_one_voter(
+    heard: str, down: str, expected: bool
+) -> None:
+    count = Headcount(nodes(heard), nodes(down))
+    assert is_cut_off(nodes("012"), count, unreached=nodes("01")) == expected
+
+
 LATER: Any = {"paused_s": NO_MAJORITY_S}
 
 
@@ -99,6 +111,10 @@ LATER: Any = {"paused_s": NO_MAJORITY_S}
         (standstill("0123", "01", **LATER), "23"),
         (standstill("012", "0"), None),
         (standstill("012", "0", **LATER), "12"),
+        (standstill("012", "0", finished=nodes("12")), "12"),
+        (standstill("012", "0", finished=nodes("1")), None),
+        (standstill("01", "23", reached=nodes("0123")), None),  # those two have no vote
+        (standstill("01", "23", reached=nodes("0123"), finished=nodes("01")), "01"),
         (standstill("012", "0", "1", "2"), None),
         (standstill("01234", "0", "12", "34", **LATER), "12"),
         (standstill("01234", "01", unheard="234", **LATER), None),

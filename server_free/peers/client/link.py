@@ -246,8 +246,23 @@ class GrpcPeerClient(PeerClient):
         self._loop.run(report)
 
     def probe(self, nodes: Collection[int]) -> list[Unreachable]:
-        """Probe all ``nodes`` concurrently."""
-        return self._loop.run(partial(self._peers.probe, nodes, self._return_s))
+        """Probe all ``nodes`` concurrently; later fetches do not wait for those that fail."""
+
+        async def probe() -> list[Unreachable]:
+            found = await (self._pausing or self._peers).probe(nodes, self._return_s)
+            reasons = {one.holder: f"not reached from here, {one.why}" for one in found}
+            self._missing.add(reasons, only_here=True)
+            return found
+
+        with self._loop.in_use() as thread:
+            probing = asyncio.run_coroutine_threadsafe(probe(), thread.loop)
+            try:
+                while not wait([probing], LONG_WAIT_S).done:
+                    self._follow_pause()
+                self._follow_pause()
+                return probing.result()
+            finally:
+                probing.cancel()
 
     @property
     def known_missing(self) -> Mapping[int, str]:

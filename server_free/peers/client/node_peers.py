@@ -116,13 +116,10 @@ class NodePeers:
         return answer
 
     async def probe(self, nodes: Collection[int], silence_s: float) -> list[Unreachable]:
-        """Return the ``nodes`` that cannot be reached; later fetches do not wait for them."""
+        """Return the ``nodes`` that cannot be reached."""
         await self._own.connect()  # it provides the TLS files
         probes = (self.routes.probe(node, silence_s) for node in nodes)
-        found = [with_proxy_note(one) for one in await asyncio.gather(*probes) if one is not None]
-        reasons = {one.holder: f"not reached from here, {one.why}" for one in found}
-        self._missing.add(reasons, only_here=True)
-        return found
+        return [with_proxy_note(one) for one in await asyncio.gather(*probes) if one is not None]
 
     async def _probe_peer(self, target: Target, node: int) -> Unreachable | None:
         try:

@@ -1,7 +1,7 @@
 """Fetches that end in silence only if the client may go on without the model.
 
 Any other one is repeated. That is the pause: each attempt dials the holder again, and is followed
-by a headcount.
+by a headcount. The probes of a client that enters a run pause in the same way.
 """
 
 from __future__ import annotations
@@ -9,13 +9,15 @@ from __future__ import annotations
 import asyncio
 import math
 import time
+from collections.abc import Collection, Set
 from dataclasses import replace
 from functools import partial
 
 from ... import outages
 from ...arrays.models import Model
 from ...errors import PeerError
-from ...quorum import Headcount, PauseState, is_left_behind, may_go_on
+from ...quorum import Headcount, PauseState, is_cut_off, is_left_behind, may_go_on
+from ...reachability import Unreachable
 from ...support.logs import duration_text, node_list
 from ..client.fetch import FetchState, Wanted
 from ..client.interface import Pausing
@@ -66,7 +68,7 @@ class PausingFetches:
         id = wanted.id
         if self._context.is_own(id):
             return await self._peers.fetch(wanted, timeouts)
-        limit_s = min(LONGEST_COUNT_S, max(SHORTEST_COUNT_S, timeouts.silence_s / 2))
+        limit_s = _count_s(timeouts.silence_s)
         wanted = replace(wanted, on_heard=partial(self._resume, id))
         may_be_back = True
         try:
@@ -86,7 +88,7 @@ class PausingFetches:
                     return answer
                 if not may_go_on(self._voters, count, id.node):
                     self._missing.excuse(id.node, began)
-                    self._stall(id, answer)
+                    self._stall(id, answer.reason)
                     continue
                 self._resume(id)
                 if id.node in count.down:
@@ -99,6 +101,44 @@ class PausingFetches:
                     return answer
         finally:
             self._resume(id)
+
+    async def probe(self, nodes: Collection[int], silence_s: float) -> list[Unreachable]:
+        """Return the ``nodes`` that cannot be reached, once the client has found the run.
+
+        No fetch waits for a node whose probe has failed. So a client that returns while it is
+        still cut off would never pause, and would train apart.
+        """
+        round = max(0, self._context.first - 1)
+        stalled: set[ModelId] = set()
+        try:
+            while True:
+                began = time.monotonic()
+                found = await self._peers.probe(nodes, silence_s)
+                failed = {one.holder: one for one in found if one.holder in self._voters}
+                if self._context.node in self._voters or not failed:
+                    return found
+                if await self._is_cut_off(nodes, failed.keys(), _count_s(silence_s)):
+                    for node, one in failed.items():
+                        stalled.add(id := ModelId(round, node, node))
+                        self._stall(id, str(one))
+                elif time.monotonic() >= self._stalled_at + RETURN_S:
+                    return found
+                for node in failed:
+                    self._missing.excuse(node, began)
+                await asyncio.sleep(SHORTEST_COUNT_S)  # a probe may fail at once
+        finally:
+            for id in stalled:
+                self._resume(id)
+
+    async def _is_cut_off(self, probed: Collection[int], failed: Set[int], limit_s: float) -> bool:
+        """Return whether no voter answers, given those of the ``probed`` ones that have not."""
+        if self._voters.intersection(probed) - failed:
+            return False
+        async with self._counting:
+            self._count = await self._counter.count(
+                self._voters, limit_s, lambda count: not is_cut_off(self._voters, count, failed)
+            )
+            return is_cut_off(self._voters, self._count, failed)
 
     def tell_caller(self) -> frozenset[int]:
         """Do :attr:`.Pausing.on_pause` if that is due; return the nodes that it has newly named."""
@@ -141,14 +181,14 @@ class PausingFetches:
         if is_left_behind(count, has_paused):
             raise LeftBehind(f"{node_list(count.gone_on)} went on without it")
 
-    def _stall(self, id: ModelId, answer: Missing) -> None:
+    def _stall(self, id: ModelId, reason: str) -> None:
         now = self._stalled_at = time.monotonic()
         if not self._stalled:
             self._paused_at = now
         if now - self._paused_at > outages.OUTAGE_S:
             waited = duration_text(now - self._paused_at)
             raise PeerError(
-                f"it has reached no majority of the nodes for {waited}: {answer.reason}. Restore "
+                f"it has reached no majority of the nodes for {waited}: {reason}. Restore "
                 "the network or the relay. If the run has ended by then, continue it with resume=."
             )
         self._peers.routes.test_again(id.node)
@@ -177,3 +217,7 @@ class PausingFetches:
             down=self._count.down,
             lacks_relay=self._count.lacks_relay,
         )
+
+
+def _count_s(silence_s: float) -> float:
+    return min(LONGEST_COUNT_S, max(SHORTEST_COUNT_S, silence_s / 2))

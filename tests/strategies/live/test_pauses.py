@@ -27,10 +27,12 @@ from common.apps import (
     to_vector,
 )
 from common.reference import dense
-from flwr_gossip.clients.lease import serving
+from flwr_gossip.clients.lease import pauses, serving
 from flwr_gossip.server_free import outages, quorum
 from flwr_gossip.server_free.arrays import parts
 from flwr_gossip.server_free.errors import NoNodesLeft
+from flwr_gossip.server_free.peers.client.node_peers import NodePeers
+from flwr_gossip.server_free.reachability import Unreachable
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
@@ -195,6 +197,19 @@ def shortened(monkeypatch: pytest.MonkeyPatch) -> Event:
     return event
 
 
+@pytest.fixture
+def rejoining(monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """The Flower node id of each reply of a returning node that the ServerApp has read."""
+    node_ids, read_reply = [], arrivals.read_join_reply
+
+    def note_and_read(reply: Any) -> Any:
+        node_ids.append(reply.metadata.src_node_id)
+        return read_reply(reply)
+
+    monkeypatch.setattr(arrivals, "read_join_reply", note_and_read)
+    return node_ids
+
+
 @pytest.mark.parametrize(
     "make",
     [
@@ -284,13 +299,14 @@ def test_a_site_that_was_cut_off_rejoins_ordered_rounds(monkeypatch: Any) -> Non
     ids=["both reach the ServerApp", "one does, on a ring"],
 )
 def test_one_half_goes_on_and_the_other_rejoins(
-    topology: str, first_half: set[int], losers: list[int], shortened: Event
+    topology: str, first_half: set[int], losers: list[int], shortened: Event, rejoining: list[int]
 ) -> None:
     strategy = Gossip(topology, **QUICK)
     with falling_apart(strategy, 4, first_half, {2, 3, SERVER}, holds=[7]) as trial:
         wait_until(lambda: len(trial.held) == 2)
         trial.network.heal()
         assert shortened.wait(PATIENCE_S)
+        wait_until(lambda: len(set(rejoining)) == 2)  # no later segment would take the second
         result = trial.result()
     for node in losers:
         assert trial.rounds_of(node)[:3] == [1, 2, 3]
@@ -299,22 +315,49 @@ def test_one_half_goes_on_and_the_other_rejoins(
     assert_is_reference(trial, result)
 
 
-def test_a_node_whose_neighbours_all_rejoin_starts_from_the_other_half(
-    shortened: Event, monkeypatch: Any
+@pytest.mark.parametrize("heals", [False, True])
+def test_a_half_that_rejoins_while_the_split_lasts_does_not_train_apart(
+    heals: bool, shortened: Event, rejoining: list[int], tmp_path: Path, monkeypatch: Any
 ) -> None:
-    replied, read_reply = set(), arrivals.read_join_reply
+    async def drops_packets(self: NodePeers, target: Any, node: int) -> Unreachable | None:
+        """Fail at once where a probe would run into the long limit that healthy peers need."""
+        if trial.network.ways[self._context.node, node].is_down:
+            probing.add(self._context.node)
+            return Unreachable(self._context.node, node, target.address, "timed-out", "dropped")
+        return await probe_peer(self, target, node)
 
-    def note_and_read(reply: Any) -> Any:
-        replied.add(reply.metadata.src_node_id)
-        return read_reply(reply)
+    def trains_apart() -> bool:
+        return max(trial.rounds_of(2) + trial.rounds_of(3)) > CUT
 
-    monkeypatch.setattr(arrivals, "read_join_reply", note_and_read)
+    probing, probe_peer = set(), NodePeers._probe_peer
+    strategy = Gossip("complete", folder=tmp_path, **QUICK)
+    with falling_apart(strategy, 4, {0, 1, SERVER}, {2, 3, SERVER}, holds=[4, 7]) as trial:
+        wait_until(lambda: len(trial.held) == 2)
+        monkeypatch.setattr(NodePeers, "_probe_peer", drops_packets)
+        monkeypatch.setattr(pauses, "REJOIN_S", 0.0)
+        assert shortened.wait(PATIENCE_S)
+        wait_until(lambda: len(set(rejoining)) == 2)
+        trial.holds[4].set()
+        wait_until(lambda: probing == {2, 3} and (paused(tmp_path) == {2, 3} or trains_apart()))
+        assert not trains_apart()
+        if heals:
+            trial.network.heal()
+            wait_until(lambda: not paused(tmp_path))
+        result = trial.result()
+    assert heals or not trains_apart()
+    assert result.unreachable == []
+    assert_is_reference(trial, result)
+
+
+def test_a_node_whose_neighbours_all_rejoin_starts_from_the_other_half(
+    shortened: Event, rejoining: list[int]
+) -> None:
     strategy = Gossip("chain", **QUICK)
     with falling_apart(strategy, 4, {0, 1, SERVER}, {2, 3, SERVER}, holds=[7, 9]) as trial:
         wait_until(lambda: len(trial.held) == 2)
         trial.network.heal()
         assert shortened.wait(PATIENCE_S)
-        wait_until(lambda: len(replied) == 2)  # so that both return in the same round
+        wait_until(lambda: len(set(rejoining)) == 2)  # so that both return in the same round
         trial.holds[7].set()
         # Node 1 keeps a model only for its neighbours, so it must not run ahead of node 3.
         wait_until(lambda: (3, 9) in trial.held)
