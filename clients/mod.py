@@ -29,11 +29,13 @@ from ..server_free.messages import (
     MAX_SECONDS,
     RECORD,
     SERVER,
+    STAMP_RECORD,
     EvaluationRequest,
     JoinReply,
     JoinRequest,
     Payload,
     Report,
+    Stamp,
     read,
     read_request,
 )
@@ -45,7 +47,7 @@ from ..server_free.support.repeats import without_repeats
 from ..server_free.support.versions import mixed_versions
 from .evaluation import run_evaluation
 from .lease import serve_lease
-from .saved import put_bookmark, restored, saving_changes, take_bookmark
+from .saved import put_bookmark, restored, restored_for_project, saving_changes, take_bookmark
 from .segment import run_segment
 from .session import configured_peer
 from .user.adapters import adapter_for
@@ -103,8 +105,9 @@ def gossip_mod(msg: Message, ctxt: Context, call_next: ClientAppCallable) -> Mes
     earlier = take_calls(ctxt.state)  # before any code of the user could see them
     bookmark = take_bookmark(ctxt.state)
     if record is None:
+        stamp = _take_stamp(msg)
         _log_if_other_strategy(msg)
-        with saving_changes(ctxt.state, bookmark):
+        with saving_changes(ctxt.state, restored_for_project(stamp, ctxt, bookmark)):
             return call_next(msg, ctxt)
     values = dict(record.items())
     placement = find_placement()
@@ -134,6 +137,15 @@ def gossip_mod(msg: Message, ctxt: Context, call_next: ClientAppCallable) -> Mes
     except GossipError as error:
         log(ERROR, "gossip_mod: %s", error)
         return _reply(msg, Report(failure=str(error)))
+
+
+def _take_stamp(msg: Message) -> Stamp | None:
+    """Remove the stamp from a message of the project, whose function must not see it."""
+    record = record_of(msg.content, STAMP_RECORD, ConfigRecord) if msg.has_content() else None
+    if record is None:
+        return None
+    del msg.content[STAMP_RECORD]
+    return read(Stamp, dict(record.items()), SERVER)
 
 
 def _lease(

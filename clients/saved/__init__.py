@@ -11,7 +11,15 @@ So the client saves that state itself, and with it the outcomes of the rounds of
 """
 
 from .bookmark import Bookmark, put_bookmark, take_bookmark
-from .outside_rounds import restored, saving_changes
+from .outside_rounds import restored, restored_for_project, saving_changes
 from .saved_rounds import SavedRounds
 
-__all__ = ["Bookmark", "SavedRounds", "put_bookmark", "restored", "saving_changes", "take_bookmark"]
+__all__ = [
+    "Bookmark",
+    "SavedRounds",
+    "put_bookmark",
+    "restored",
+    "restored_for_project",
+    "saving_changes",
+    "take_bookmark",
+]

@@ -31,6 +31,8 @@ class Bookmark(msgspec.Struct, frozen=True):
     peer: str
     """The local address of the own peer; "" if nothing more is to be saved."""
     process: str
+    warning: str = ""
+    """A problem with the saved states that the next report on a segment is to name."""
 
     def is_of(self, context: RunContext) -> bool:
         """Return whether it was made in the same run, for the same node."""

@@ -107,12 +107,15 @@ class SavedRounds:
         if self._trains and not (request.order or has_failed):
             with suppress(GossipError):  # the work is done, and the next order meets this error
                 keeper.save(last, is_trained=True)
+        if not has_failed:
+            with suppress(GossipError):  # likewise
+                keeper.check_held()
         if self._unpublished is not None:
             return None  # the next order goes back to the state of the last published model
         bookmark = keeper.bookmark(self._session.peer, last)
         if request.run.local and not (bookmark.entry or keeper.has_index):
             return None  # a simulated node without a state then needs no context
-        return replace(bookmark, peer="") if bookmark.context.final else bookmark
+        return replace(bookmark, warning="")  # the report on this request has it
 
     def added_to(self, usage: Usage) -> Usage:
         """Return the usage of this message, with that of the replayed rounds."""

@@ -52,6 +52,12 @@ class Entry(msgspec.Struct, frozen=True):
     """The digest and the slot of each."""
     awaited: tuple[ModelId, ...] = ()
     """The messages of the round's model, while it is not certain that they were published."""
+    checkpoint: int = -1
+    """The round of the run's checkpoint when a message without rounds made this state."""
+
+    def is_before(self, checkpoint: int) -> bool:
+        """Return whether a run that is resumed from ``checkpoint`` leaves its message unsent."""
+        return self.round <= checkpoint and self.checkpoint < checkpoint
 
     @property
     def digest(self) -> str:
@@ -109,7 +115,7 @@ class Shelf:
         self.link.publish(ModelId(0, slot, self.link.context.node, Kind.STATE), message, ())
 
     def inventory(self) -> set[ModelId]:
-        """Return the ids of the node's models that the peer has."""
+        """Return the ids of the node's models and saved states that the peer has."""
         node = self.link.context.node
         (found,) = self.link.fetch([inventory_id(node)], FetchTimeouts())
         if isinstance(found, Missing):

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from ...server_free.errors import MailboxFull, one_line
 from ...server_free.peers.client.connect import PeerClient
-from ...server_free.peers.types import ModelId
+from ...server_free.peers.types import Kind, ModelId
 from ...server_free.support.logs import log
 from .bookmark import Bookmark, this_process
 from .shelf import INDEX, NOWHERE, Entry, Index, RoundLog, Shelf, free_slot
@@ -43,19 +43,21 @@ class StateKeeper:
 
     def __init__(self, link: PeerClient, state: RecordDict, bookmark: Bookmark | None) -> None:
         self.shelf = Shelf(link)
-        self.warning = ""
         self._link = link
         self._state = state
         is_own = bookmark is not None and bookmark.context.training == link.context.training
         self._bookmark = bookmark if is_own else None
+        self.warning = self._bookmark.warning if self._bookmark else ""
         stored = self._read_index()
         self.has_index = stored is not None
         self.index = stored or Index()
         valid = self._valid_entries()
-        if len(valid) < len(self.index.entries):
+        if len(valid) < len(self.index.entries) or self._has_gone_back():
             self._write_index(valid, self.index.log)
         self.index = replace(self.index, entries=valid)
         self._current = self.newest()  # the entry from which the state descends
+        if self._bookmark:
+            self._current = _newest(one for one in valid if one.number == self._bookmark.entry)
 
     def newest(self, last: int | None = None, *, is_trained: bool = False) -> Entry:
         """Return the latest state, or that up to round ``last``, or that after a training."""
@@ -75,16 +77,17 @@ class StateKeeper:
         """Give the state of ``entry`` back after ``round``, unless the context has it already."""
         bookmark = self._bookmark
         self._current = entry
-        if self._is_ahead():
-            self.save(round)
+        if self._is_ahead():  # of unknown age, so every resumed run may go on from it
+            self._save(round if bookmark else 0, is_trained=False, checkpoint=-1)
         elif bookmark is None or bookmark.entry != entry.number:
             self._restore(entry)
 
     def save(self, round: int, *, is_trained: bool = False) -> None:
         """Save the state after ``round``, if it has changed."""
-        snapshot = self._snapshot()
-        if snapshot and snapshot.digest != self._current.digest:
-            self._add(snapshot, round, is_trained, (), self.index.log)
+        if is_trained:
+            self._save(round, is_trained, checkpoint=-1)
+        else:  # a message that was sent during a segment is handled after it
+            self._save(max(round, self._current.round), False, self._link.context.checkpoint)
 
     def save_round(self, round: int, awaited: Sequence[ModelId], rounds: RoundLog) -> None:
         """Save the state after a training, whose model is about to be published as ``awaited``."""
@@ -99,7 +102,23 @@ class StateKeeper:
         """Return the bookmark after an order up to ``round``, for the own ``peer``."""
         context = with_fields(self._link.context, segment="", first=0, last=0, readers=frozenset())
         current = self._current
-        return Bookmark(current.number, current.digest, round, context, peer, this_process())
+        process = this_process()
+        return Bookmark(current.number, current.digest, round, context, peer, process, self.warning)
+
+    def check_held(self) -> None:
+        """Warn if the peer has dropped saved states, and let the next save write them again."""
+        entries = self.index.entries
+        slots = {slot for one in entries for _, slot in one.portions} - {NOWHERE}
+        if not slots:
+            return
+        lost = slots - {id.slot for id in self.shelf.inventory() if id.kind == Kind.STATE}
+        if not lost:
+            return
+        self.warn(
+            "its peer has dropped its saved Context.state, so a resumed run may lack it. If the "
+            "peer has too little memory, its log says how to raise the limit."
+        )
+        self._write_index(tuple(_without(one, lost) for one in entries), self.index.log)
 
     def warn(self, text: str) -> None:
         """Log the first problem, and keep it for the ServerApp."""
@@ -121,12 +140,24 @@ class StateKeeper:
         entries = tuple(replace(e, awaited=()) for e in self.index.entries if self._is_published(e))
         if self.index.run_no == context.run_no:
             return entries
-        # A resumed run repeats all orders after its checkpoint but the adopted training.
+        if self._has_gone_back():
+            return tuple(one for one in entries if one.round <= context.resumed)
+        # A resumed run repeats all messages after its checkpoint but the adopted training.
         return tuple(
             one
             for one in entries
-            if one.round <= context.resumed or (one.is_trained and one.round <= context.adopted)
+            if one.is_before(context.resumed) or (one.is_trained and one.round <= context.adopted)
         )
+
+    def _has_gone_back(self) -> bool:
+        """Return whether the run has only taken a new number, to give up the rounds to adopt.
+
+        It keeps its certificate then, and does not repeat the messages that it has sent itself.
+        """
+        before, server = self._bookmark, self._link.context.members.server
+        if before is None or not server or self.index.run_no == self._link.context.run_no:
+            return False
+        return (before.context.members.server, before.context.run_no) == (server, self.index.run_no)
 
     def _is_published(self, entry: Entry) -> bool:
         if not entry.awaited or (self._bookmark and self._bookmark.entry == entry.number):
@@ -163,6 +194,11 @@ class StateKeeper:
             self.warn(f"its Context.state is not saved, so a resumed run would lack it: {error}.")
             return None
 
+    def _save(self, round: int, is_trained: bool, checkpoint: int) -> None:
+        snapshot = self._snapshot()
+        if snapshot and snapshot.digest != self._current.digest:
+            self._add(snapshot, round, is_trained, (), self.index.log, checkpoint)
+
     def _add(
         self,
         snapshot: Snapshot | None,
@@ -170,6 +206,7 @@ class StateKeeper:
         is_trained: bool,
         awaited: tuple[ModelId, ...],
         rounds: RoundLog,
+        made_after: int = -1,
     ) -> None:
         checkpoint = self._link.context.checkpoint
         before = _needed(self.index.entries, checkpoint)
@@ -178,7 +215,7 @@ class StateKeeper:
             before = tuple(one for one in before if one.round <= round)
         # The numbers go on even if the peer has lost the index.
         number = max(self.index.num_entries, self._bookmark.entry if self._bookmark else 0) + 1
-        self._current = Entry(number, round, is_trained, portions, awaited)
+        self._current = Entry(number, round, is_trained, portions, awaited, made_after)
         self.index = replace(self.index, num_entries=number)
         self._write_index(_needed([*before, self._current], checkpoint), rounds)
 
@@ -214,10 +251,16 @@ def _newest(entries: Iterable[Entry]) -> Entry:
     return max(entries, key=lambda one: (one.round, one.number), default=_NO_ENTRY)
 
 
+def _without(entry: Entry, slots: set[int]) -> Entry:
+    portions = ((digest, NOWHERE if slot in slots else slot) for digest, slot in entry.portions)
+    return replace(entry, portions=tuple(portions))
+
+
 def _needed(entries: Sequence[Entry], checkpoint: int) -> tuple[Entry, ...]:
     """Return the entries that a client may still have to go on from."""
     certain = [one for one in entries if not one.awaited]
     needed = {
+        _newest(one for one in certain if one.is_before(checkpoint)),
         _newest(one for one in certain if one.round <= checkpoint),
         _newest(one for one in certain if one.is_trained),
         _newest(certain),

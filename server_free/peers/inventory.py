@@ -19,10 +19,10 @@ def inventory_id(node: int) -> ModelId:
 
 
 def to_inventory(ids: Iterable[ModelId], node: int) -> Model:
-    """Return for each kind an array with the round and the slot of ``node``'s models."""
+    """Return for each kind an array with the round and the slot of ``node``'s models and states."""
     rows: dict[str, list[tuple[int, int]]] = {}
     for id in ids:
-        if id.node == node and id.round > 0:
+        if id.node == node and (id.round > 0 or id.kind == Kind.STATE):
             rows.setdefault(id.kind.value, []).append((id.round, id.slot))
     return {kind: np.array(pairs, np.int64) for kind, pairs in rows.items()}
 

@@ -39,6 +39,7 @@ from ..supervised.release import release_sites
 from .accounting import Accounting, without_reason
 from .carrier import MessageCarrier
 from .contract import SegmentStrategy, overrides
+from .stamps import stamping
 from .start_arguments import StartArguments
 from .training_run import TrainingRun
 
@@ -153,7 +154,7 @@ def open_run(
                 checkpoint=checkpoint,
             )
             try:
-                with strategy._working_on(run):
+                with strategy._working_on(run), stamping(run):
                     yield run
             except NoNodesLeft as error:
                 if runtime.deployed and (checkpoint or run.planner.retries.has_trained):

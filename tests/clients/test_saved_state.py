@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -15,12 +17,13 @@ from common.apps import Crash
 from flwr_gossip.clients.saved import snapshot
 from flwr_gossip.clients.saved.shelf import INDEX, RoundLog, Shelf
 from flwr_gossip.clients.saved.state_keeper import StateKeeper
-from flwr_gossip.server_free.errors import PeerError
+from flwr_gossip.server_free.errors import MailboxFull, PeerError
 from flwr_gossip.server_free.files import Journal
 from flwr_gossip.server_free.messages import BUDGET_RECORD
 from flwr_gossip.server_free.migrations.formats import SAVED_STATE, Format
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.in_process_peer import InProcessPeer
+from flwr_gossip.server_free.peers.server.mailbox import Mailbox
 from flwr_gossip.server_free.peers.types import Kind, ModelId, RunContext
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
 from stateful_sites import Killed, Sites, assert_same, deployed_sites, mortal
@@ -90,7 +93,7 @@ def test_a_state_still_counts_when_later_models_have_pushed_its_own_out(peer: An
 def test_a_resumed_run_gets_the_adopted_state_or_that_of_its_checkpoint(peer: Any) -> None:
     state = RecordDict()
     for round in range(1, 7):
-        keeper = train(link_to(peer, checkpoint=2), state, round)
+        keeper = train(link_to(peer, checkpoint=2 if round > 2 else 0), state, round)
         keeper.confirm(RoundLog())
         state["counts"]["is_evaluated"] = True
         keeper.save(round)
@@ -170,6 +173,107 @@ def test_an_earlier_release_has_not_saved_the_private_layers(tmp_path: Path, cap
     journal.replace([journal.records[0] | {"format": 6}, *journal.records[1:]])
     Sites().start(Gossip(private=["b"], resume=tmp_path), 2)
     assert "did not save the private layers" in caplog.text
+
+
+class Querying(FedAvg):
+    """Sends a query to all nodes before and after each training."""
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(fraction_evaluate=0.0, **options)
+
+    def configure_train(self, server_round: int, arrays: Any, config: Any, grid: Any) -> Any:
+        self.grid = grid
+        self.ask()
+        return super().configure_train(server_round, arrays, config, grid)
+
+    def aggregate_train(self, server_round: int, replies: Any) -> Any:
+        self.ask()
+        return super().aggregate_train(server_round, replies)
+
+    def ask(self) -> None:
+        content = RecordDict()
+        queries = [Message(content, id, "query") for id in self.grid.get_node_ids()]
+        assert not any(one.has_error() for one in self.grid.send_and_receive(queries))
+        assert all(one.metadata.message_id and not one.content for one in queries)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("patient_probes")
+@pytest.mark.parametrize(
+    ("is_deployed", "death", "rate"),
+    [
+        (False, "before line segment 2", 0.1),
+        (False, "before line segment 1", 0.1),
+        (True, "before training 2", 0.1),
+        (True, "before line segment 2", 0.1),
+        (True, "before line segment 1", 0.5),
+    ],
+    ids=["simulated", "in round 1", "not begun", "adopted", "gone back"],
+)
+def test_a_repeated_query_changes_the_state_once(
+    is_deployed: bool, death: str, rate: float, tmp_path: Path
+) -> None:
+    unbroken, first = Sites(2), ConfigRecord({"rate": rate})
+    expected = unbroken.start(serverless(Querying()), 2, train_config=ConfigRecord({"rate": 0.1}))
+    with deployed_sites(2) if is_deployed else nullcontext(Sites(2)) as sites:
+        with mortal(lambda step: step == death), pytest.raises(Killed):
+            sites.start(serverless(Querying(), checkpoint=tmp_path), 2, train_config=first)
+        resumed = serverless(Querying(), resume=tmp_path)
+        result = sites.start(resumed, 2, train_config=ConfigRecord({"rate": 0.1}))
+    assert sites.evaluations == unbroken.evaluations == {(0, 1): 1, (1, 1): 1, (0, 2): 3, (1, 2): 3}
+    assert_same(result, expected)
+
+
+@pytest.mark.slow
+def test_a_node_that_has_only_answered_queries_keeps_its_state(tmp_path: Path) -> None:
+    class InTurn(Querying):
+        def configure_train(self, server_round: int, *arguments: Any) -> Any:
+            messages = super().configure_train(server_round, *arguments)
+            return [sorted(messages, key=lambda one: one.metadata.dst_node_id)[server_round - 1]]
+
+    sites = Sites(2)
+    with mortal(lambda step: step == "before training 2"), pytest.raises(Killed):
+        sites.start(serverless(InTurn(), checkpoint=tmp_path), 2)
+    sites.start(serverless(InTurn(), resume=tmp_path), 2)
+    assert {round: count for (_, round), count in sites.evaluations.items()} == {1: 1, 2: 3}
+
+
+def test_a_dropped_state_is_named_and_written_again(peer: Any, monkeypatch: Any) -> None:
+    monkeypatch.setattr(snapshot, "LARGE_BYTES", 4000)
+    link, state = link_to(peer), RecordDict({"data": ArrayRecord([np.zeros(1000)])})
+    keeper = train(link, state, 1)
+    keeper.check_held()
+    assert not keeper.warning
+    with peer.mailbox.memory.reserve("t", 28_000, round=2):
+        keeper.check_held()
+    assert "its peer has dropped its saved Context.state" in keeper.warning
+    train(link, state, 2)
+    assert list(given_back(link)[0]) == ["data", "counts"]
+
+
+@pytest.mark.parametrize("culprit", ["a model", "a query"])
+def test_the_server_app_hears_of_a_state_without_room(
+    culprit: str, tmp_path: Path, monkeypatch: Any, caplog: Any
+) -> None:
+    write, put = Shelf.write, Mailbox.put
+
+    def refuse(shelf: Shelf, slot: int, *more: Any) -> None:
+        if slot != INDEX and not shelf.link.context.segment:
+            raise MailboxFull("it is full")
+        write(shelf, slot, *more)
+
+    def make_room(box: Mailbox, training: str, id: ModelId, *more: Any, **named: Any) -> None:
+        if id.round:
+            with box.trainings.lock:
+                box.memory._drop_saved_states(training)
+        put(box, training, id, *more, **named)
+
+    if culprit == "a model":
+        monkeypatch.setattr(Mailbox, "put", make_room)
+    else:
+        monkeypatch.setattr(Shelf, "write", refuse)
+    Sites(2).start(serverless(Querying(), checkpoint=tmp_path), 1)
+    assert re.search(r"node 1: its (peer has dropped|Context.state is not saved)", caplog.text)
 
 
 @pytest.mark.slow
