@@ -42,6 +42,7 @@ from .loop.stop_requests import stop_requests
 from .loop.training_run import TrainingRun
 from .nodes.roster import Roster
 from .own_state.snapshots import OwnState
+from .own_state.values import Models
 from .planning.budgets import lacks_quorum
 from .records.checkpoint import Checkpoint, open_checkpoint
 from .records.recording import Recording
@@ -258,11 +259,14 @@ class Decentralized(SegmentStrategy):
     def _follow(self, earlier: Plan) -> None:
         """Take what the user has left open from the plan of the run to resume."""
 
-    def _finished_result(self, arguments: StartArguments) -> GossipResult | None:
+    def _finished_result(
+        self, arguments: StartArguments, models: Models | None = None
+    ) -> GossipResult | None:
         """Return the result of the run to resume if that run is complete, else None.
 
         A run is complete after its last round, or when ``should_stop`` or ``max_epsilon`` ended it
         early. Raises ``CheckpointError`` if its settings differ from those of this run.
+        ``models`` are for the state of the user's code.
         """
         saved, rounds = arguments.saved, arguments.num_rounds
         if saved is None:
@@ -278,7 +282,11 @@ class Decentralized(SegmentStrategy):
         training = current_training()
         has_returned = training is not None and training.has_returned(saved.folder)
         is_over = state.last >= rounds or is_spent or has_returned
-        if not is_over and not (stop and stop(state.last, state.result)):
+        if stop and not is_over:
+            if arguments.own_state:
+                arguments.own_state.rewind_to_stop(models)
+            is_over = stop(state.last, state.result)
+        if not is_over:
             return None
         log(INFO, "The run in %s was completed after round %d.", saved.folder, state.last)
         if arguments.checkpoint and arguments.checkpoint.is_unattended:

@@ -73,9 +73,14 @@ class DrivenRun:
         self.arguments = arguments
         self._num_rounds = arguments.num_rounds
         self._stack.enter_context(self._run_stack)
-        if finished := strategy._finished_result(arguments):
+
+        def saved_model() -> Any:
+            saved = arguments.saved
+            return saved and content_in(saved.state.result.arrays, traits.is_old)
+
+        if finished := strategy._finished_result(arguments, KeptModels(saved_model)):
             self.result = finished
-            self._begin_own_state(lambda: content_in(finished.arrays, traits.is_old))
+            self._begin_own_state(saved_model)
             return
         roster = arguments.roster(grid, strategy.settings, traits.least_nodes)
         if strategy.settings.rehearsal:

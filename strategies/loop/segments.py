@@ -193,7 +193,7 @@ class SegmentLoop:
         planned = state.plan.live_in(state.last) or range(state.plan.num_nodes)
         is_stored = not run.checkpoint or run.runtime.has_stored_models(run.spec.timeout_s)
         if is_stored and run.checkpoint and self.arguments.own_state:
-            is_stored = self.arguments.own_state.save(state.last)
+            is_stored = self.arguments.own_state.save(state.last, state.is_over)
         end = SegmentEnd(
             absent=tuple(node for node in planned if node not in run.roster.live),
             num_live=len(run.roster.live),
@@ -275,6 +275,8 @@ class SegmentLoop:
         run, state, should_stop = self.run, self.run.state, self.arguments.should_stop
         is_asked = False
         if should_stop is not None:
+            if run.checkpoint and self.arguments.own_state:
+                self.arguments.own_state.note_before_stop()
             with _recording_added_metrics(run):
                 is_asked = should_stop(state.last, state.result)
         exhausted = state.result.without_budget

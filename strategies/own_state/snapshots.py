@@ -9,9 +9,12 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from logging import INFO, WARNING
 from typing import Any
+
+from msgspec import UNSET, structs
 
 from ...server_free.errors import CheckpointError, one_line
 from ...server_free.support.generators import global_generators
@@ -53,29 +56,21 @@ class OwnState:
         self._variables = find_variables(strategy, {**given, **self._generators})
         self._models: Models | None = None
         self._changed: set[str] = set()
+        self._before_stop: StoredState | None = None
         self._warned: set[str] = set()
         self._first = {name: self._first_of(one) for name, one in self._variables.values().items()}
 
     def begin(self, models: Models | None = None) -> None:
         """Restore the state of the run to resume, if any; raises ``CheckpointError``."""
         self._models = models
-        saved = self._checkpoint.saved
-        state = self._files.read(saved.state.last) if saved else None
+        saved, state = self._checkpoint.saved, self._read()
         if state is None:
             if saved and saved.state.last and self._variables.has_code:
                 text = "The checkpoint lacks the strategy's own state, so that begins anew."
                 log(WARNING, "%s", text)
             return
         self.is_restored = True
-        present, lost = self._variables.values(), dict(state.lost)
-        for name, stored in state.values.items():
-            try:
-                self._restore(name, stored, present.get(name))
-                self._changed.add(name)
-            except CheckpointError:
-                raise
-            except Exception as error:  # also of the project's load_state_dict
-                lost[name] = str(error) if isinstance(error, Unstorable) else one_line(error)
+        lost = state.lost | self._restore_all(state.values)
         if own := sorted(self._changed - self._generators.keys()):
             log(INFO, "Restored from the checkpoint: %s.", listed(own, 10))
         if lost:
@@ -85,26 +80,66 @@ class OwnState:
             )
             log(WARNING, text, listed([f"{name} ({why})" for name, why in lost.items()], 20))
 
-    def save(self, round: int) -> bool:
+    def rewind_to_stop(self, models: Models | None = None) -> None:
+        """Restore the state in which the run to resume has last asked ``should_stop``.
+
+        A resumed run asks again about that round, which must not count twice for a patience.
+        :meth:`begin` then restores the state after that.
+        """
+        self._models = models
+        if state := self._read():
+            self._restore_all(state.values if state.before_stop is UNSET else state.before_stop)
+
+    def note_before_stop(self) -> None:
+        """Keep the present state for :meth:`rewind_to_stop`, in case the run ends here."""
+        self._before_stop = None
+        with suppress(OSError):  # save meets the same error, and reports it
+            self._before_stop = self._snapshot()
+
+    def save(self, round: int, is_last: bool) -> bool:
         """Write the state after a round, and return whether that has worked."""
-        values, lost = {}, {}
-        if self._variables.left_out:
-            lost[f"{self._variables.left_out} and what follows"] = "too many objects"
         try:
-            for name, value in self._variables.values().items():
-                try:
-                    stored = self._stored(name, value)
-                except Unstorable as reason:
-                    lost[name] = str(reason)
-                    continue
-                if stored:
-                    values[name] = stored
-            self._files.write(round, StoredState(values, lost), self._checkpoint.round)
+            state = self._snapshot()
+            if is_last and self._before_stop:
+                state = structs.replace(state, before_stop=self._before_stop.values)
+            self._files.write(round, state, self._checkpoint.round)
         except OSError as error:
             text = "could not write the strategy's own state to %s: %s"
             warn_once(self._warned, "write", text, self._checkpoint.folder, error.strerror)
             return False
         return True
+
+    def _read(self) -> StoredState | None:
+        saved = self._checkpoint.saved
+        return self._files.read(saved.state.last) if saved else None
+
+    def _restore_all(self, values: Mapping[str, StoredValue]) -> dict[str, str]:
+        """Restore variables, and return those for which that has failed, with the reasons."""
+        present, lost = self._variables.values(), {}
+        for name, stored in values.items():
+            try:
+                self._restore(name, stored, present.get(name))
+                self._changed.add(name)
+            except CheckpointError:
+                raise
+            except Exception as error:  # also of the project's load_state_dict
+                lost[name] = str(error) if isinstance(error, Unstorable) else one_line(error)
+        return lost
+
+    def _snapshot(self) -> StoredState:
+        """Return the variables that have changed; raises ``OSError``."""
+        values, lost = {}, {}
+        if self._variables.left_out:
+            lost[f"{self._variables.left_out} and what follows"] = "too many objects"
+        for name, value in self._variables.values().items():
+            try:
+                stored = self._stored(name, value)
+            except Unstorable as reason:
+                lost[name] = str(reason)
+                continue
+            if stored:
+                values[name] = stored
+        return StoredState(values, lost)
 
     def _first_of(self, value: Any) -> _First:
         if self._variables.has_no_state(value):

@@ -42,6 +42,8 @@ class StoredState(msgspec.Struct, frozen=True):
     values: dict[str, StoredValue] = {}
     lost: dict[str, str] = {}
     """Those that may have changed, but could not be stored, each with the reason."""
+    before_stop: dict[str, StoredValue] | msgspec.UnsetType = msgspec.UNSET
+    """After a run's last round, ``values`` as they were when ``should_stop`` was asked."""
     format: int = OWN_STATE.number
 
 
@@ -110,7 +112,9 @@ class StateFiles:
         self._states = needed
         # This also takes what a run has left that died between this file and its journal.
         names = {f"{one}.json" for one in needed}
-        names |= {value.file for one in needed.values() for value in one.values.values()}
+        for one in needed.values():
+            for values in (one.values, one.before_stop or {}):
+                names |= {value.file for value in values.values()}
         for path in self._folder.iterdir():
             if path.name not in names:
                 with suppress(FileNotFoundError):

@@ -166,6 +166,33 @@ def test_a_closure_is_restored_or_named(tmp_path: Path, make: Any, caplog) -> No
     assert "Not in the checkpoint: closure.evaluate_fn.rows (has a range_iterator). " in caplog.text
 
 
+@pytest.mark.slow_but_first
+@pytest.mark.parametrize("first_rounds", [ROUNDS, 2], ids=["stopped", "extended"])
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda **options: Gossip("ring", evaluate_every=1, **options),
+        lambda **options: serverless(Remembering(), evaluate_every=1, **options),
+    ],
+)
+def test_should_stop_remembers_each_round_once(
+    make: Any, first_rounds: int, tmp_path: Path
+) -> None:
+    def run(num_rounds: int, **options: Any) -> tuple[int, list[int]]:
+        asked: list[int] = []
+
+        def should_stop(round: int, _: Any) -> bool:
+            asked.append(round)
+            return len(asked) == 3
+
+        app, arrays = quadratic_app(), initial("float64")
+        result = play(make(**options), app, NODES, num_rounds, arrays, should_stop=should_stop)
+        return max(result.train_metrics_clientapp), asked
+
+    run(first_rounds, checkpoint=tmp_path)
+    assert run(ROUNDS, resume=tmp_path) == (3, [1, 2, 3])
+
+
 @pytest.mark.slow
 def test_a_schedule_and_a_model_of_pytorch(tmp_path: Path) -> None:
     torch = pytest.importorskip("torch")
