@@ -32,7 +32,7 @@ from ..wire import parse, unpack
 from .mailbox import Attachment, Mailbox
 from .network_service import RelayPairs
 from .prometheus import PeerMetrics
-from .retention import Reservation
+from .retention import Reservation, is_saved_state
 from .stops import Stops
 from .tunnels import Tunnels
 
@@ -272,7 +272,9 @@ class LocalService(LocalPeerServicer):
             if id.kind == Kind.FINAL:  # nobody computes a mean any more
                 dropped += state.drop(lambda old: (old.node, old.kind) == (id.node, Kind.MIXED))
             self._trainings.disk.remove(header.training, dropped)
-        return self._mailbox.memory.reserve(header.training, header.header.nbytes, id.round)
+        return self._mailbox.memory.reserve(
+            header.training, header.header.nbytes, id.round, is_optional=is_saved_state(id)
+        )
 
     async def _put(
         self,

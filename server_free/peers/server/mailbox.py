@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from ...arrays.serialization import ModelBuffer
 from ...membership import NO_MEMBERS, Membership
 from ..types import EXPIRING, RELEASED, Answer, Kind, ModelId, NotReady, Ready, StaleRun
-from .retention import PeerMemory, Reservation
+from .retention import PeerMemory, Reservation, is_saved_state
 from .store import Store, record_of
 from .training_state import StoredModel, TrainingState
 from .trainings import Trainings
@@ -270,7 +270,8 @@ class Mailbox:
                 return
             if reservation is None:
                 grows = max(0, model.nbytes - state.size(id))
-                reservation = self.memory.hold(training, grows, id.round)
+                is_optional = is_saved_state(id)
+                reservation = self.memory.hold(training, grows, id.round, is_optional=is_optional)
             segment_no = state.segment_no
         try:
             if self.trainings.store is not None:

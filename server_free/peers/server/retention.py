@@ -1,9 +1,10 @@
 """The memory of a peer: its limit, and which trainings are loaded into it or evicted from it.
 
 A run gives way to another once it has finished or been idle for 15 minutes. That can hit one that
-only waits for its turn. With a checkpoint and a store, its models stay on disk. Trainings that
-version 0.1.0 stored count as having a checkpoint. The whole folder of an automatic peer can be
-deleted a week after it has ended, checkpoint or not.
+only waits for its turn. With a checkpoint and a store, its models stay on disk. Without a store it
+loses them only to another run's models, never to a saved ``Context.state``. Trainings that version
+0.1.0 stored count as having a checkpoint. The whole folder of an automatic peer can be deleted a
+week after it has ended, checkpoint or not.
 """
 
 from __future__ import annotations
@@ -16,13 +17,21 @@ from logging import INFO, WARNING
 
 from ...errors import MailboxFull
 from ...support.logs import RateLimitedLog, log
-from ..types import Kind
+from ..types import Kind, ModelId
 from .trainings import Trainings
 
 IDLE_S = 900.0
 """When memory runs low, a training that was idle for this long may be deleted. Between two messages
 of a run its peers are idle for some seconds, but up to ten minutes while its SuperNodes work on a
 segment of another run."""
+
+
+def is_saved_state(id: ModelId) -> bool:
+    """Return whether this is something that a client has saved, and that a run can do without.
+
+    The small index in slot 0 is not: from it, the client learns that something is lost.
+    """
+    return id.kind == Kind.STATE and id.slot > 0
 
 
 @dataclass(slots=True)
@@ -125,22 +134,27 @@ class PeerMemory:
     # ----- reservations
 
     @contextmanager
-    def reserve(self, training: str, nbytes: int, round: int = 0) -> Iterator[Reservation]:
+    def reserve(
+        self, training: str, nbytes: int, round: int = 0, *, is_optional: bool = False
+    ) -> Iterator[Reservation]:
         """Reserve ``nbytes`` for a model of ``round`` that is being received.
 
         Pass the reservation to :meth:`.Mailbox.put`. Raises ``MailboxFull`` if it does not fit.
+        One that ``is_optional`` leaves other trainings the models that a resume needs.
         """
         with self._lock:
-            reservation = self.hold(training, nbytes, round)
+            reservation = self.hold(training, nbytes, round, is_optional=is_optional)
         try:
             yield reservation
         finally:
             with self._lock:
                 self.release(reservation)
 
-    def hold(self, training: str, nbytes: int, round: int) -> Reservation:
+    def hold(
+        self, training: str, nbytes: int, round: int, *, is_optional: bool = False
+    ) -> Reservation:
         """Reserve ``nbytes``, after making room for them."""
-        self._make_room(training, nbytes, round)
+        self._make_room(training, nbytes, round, is_optional)
         if not self._fits(nbytes):
             incoming_too = f" and is receiving {self._reserved} bytes" if self._reserved else ""
             other_runs = sum(s.nbytes for name, s in self._states.items() if name != training)
@@ -173,7 +187,7 @@ class PeerMemory:
         """
         return self._trainings.nbytes + self._reserved + nbytes <= self.max_bytes
 
-    def _make_room(self, training: str, nbytes: int, round: int) -> None:
+    def _make_room(self, training: str, nbytes: int, round: int, is_optional: bool = False) -> None:
         """Drop unneeded models, and then those of other trainings, until ``nbytes`` more fit."""
         if self._fits(nbytes) or nbytes > self.max_bytes:  # no other run must give way in vain
             return
@@ -188,21 +202,33 @@ class PeerMemory:
             if name != training and not state.attached
             if state.finished or state.used_at < idle_since
         ]
+        own = self._states.get(training)
+        saved_bytes = sum(map(own.size, filter(is_saved_state, own.ids()))) if own and round else 0
         # Final models go last: nodes that were absent when a run ended may ask for them.
         for keep_final in (True, False):
             for *_, name in sorted(others):
-                if name in self._states and not self._fits(nbytes):
+                if name not in self._states or self._fits(nbytes):
+                    continue
+                # Saved states give way before the models of a checkpoint, if that is enough.
+                can_spare = is_optional or self._fits(nbytes - saved_bytes)
+                if not (can_spare and self._is_only_in_memory(name)):
                     self._evict(name, keep_final)
         if round and not self._fits(nbytes):
             self._drop_saved_states(training)
 
-    def _drop_saved_states(self, training: str) -> None:
-        """Give up what the clients have saved for their death, so that the training can go on.
+    def _is_only_in_memory(self, training: str) -> bool:
+        """Return whether an eviction would cost a checkpoint its models."""
+        state = self._states[training]
+        if not state.checkpointed:
+            return False
+        has_store = self._trainings.store is not None
+        ids = (id for id in state.ids() if id.round)
+        return any(not (has_store and self._disk.has(training, id)) for id in ids)
 
-        Their small index in slot 0 stays, from which they learn that something is lost.
-        """
+    def _drop_saved_states(self, training: str) -> None:
+        """Give up what the clients have saved for their death, so that the training can go on."""
         state = self._states.get(training)
-        dropped = state.drop(lambda id: id.kind == Kind.STATE and id.slot > 0) if state else []
+        dropped = state.drop(is_saved_state) if state else []
         self._disk.remove(training, dropped)
         if dropped:
             self._log.warning(

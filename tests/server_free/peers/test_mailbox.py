@@ -20,6 +20,7 @@ from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.peers.types import (
     INITIAL,
     Answer,
+    Kind,
     ModelId,
     NotComing,
     NotReady,
@@ -632,3 +633,26 @@ def test_a_resumed_run_may_begin_at_an_earlier_round(box: Mailbox) -> None:
     box.attach("t", 0, "resumed", first=6, last=10)
     assert box.peek("t", at(5), 7) == NotComing("dropped", "its client works from round 6 on")
     assert box.peek("t", at(6), 7) == NotReady(started=True, round=0, known_missing={})
+
+
+@pytest.mark.parametrize("has_store", [False, True])
+def test_a_saved_state_never_costs_a_checkpoint_its_models(
+    has_store: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(retention, "IDLE_S", -1.0)
+    box = Mailbox(2 * MODEL.nbytes, store=Store(tmp_path) if has_store else None)
+    first, second = (ModelId(0, slot, 0, Kind.STATE) for slot in (1, 3))
+    box.open("idle", OTHER_KEY, checkpoint=1)
+    box.put("idle", at(1), MODEL, [1])
+    box.open("t", KEY, checkpoint=0)
+    box.put("t", first, MODEL)
+    if has_store:
+        box.put("t", second, MODEL)
+        assert (box.held("idle"), box.trainings.disk.has("idle", at(1))) == ((), True)
+        return
+    with pytest.raises(MailboxFull):
+        box.put("t", second, MODEL)
+    box.put("t", at(1), MODEL, [1])
+    assert box.held("idle") == box.held("t") == (at(1),)
+    box.put("t", at(2), MODEL, [1])  # the training itself must go on
+    assert box.held("idle") == ()
