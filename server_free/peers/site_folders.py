@@ -6,6 +6,10 @@ SuperNode's process. A site is the same if its SuperLink, its key file and its i
 
 A folder is named by the site's first node id. Its file ``SITE`` says whose it is. It passes to
 another node id only after the SuperNode that had it has ended.
+
+If several SuperNodes of one machine are the same in all three, each keeps the folder that it had
+with the same command line in the same working directory. If these have changed too, it gets a new
+folder. To give it a former one, rename that to its new node id.
 """
 
 from __future__ import annotations
@@ -35,6 +39,11 @@ _PROGRAM = "flower-supernode"
 _PROC = Path("/proc")
 _WAIT_S = 60.0
 
+_AMBIGUOUS = (
+    "gossip: this site cannot be told from another SuperNode of this machine, so it takes none of "
+    "%s, and gets an empty peer in %s. Give each SuperNode a peer-name in its node-config."
+)
+
 
 class SiteClaim(msgspec.Struct, frozen=True):
     """A SuperNode, as its ClientApp observes it; also the content of the file ``SITE``.
@@ -48,12 +57,15 @@ class SiteClaim(msgspec.Struct, frozen=True):
         as with ``--isolation process``. Then only the node id counts.
     pid, started : int, str
         The SuperNode's process. Its start time tells it from a later one with the same number.
+    command : str
+        A digest of its command line and its working directory.
     """
 
     node_id: int
     name: str = ""
     pid: int = 0
     started: str = ""
+    command: str = ""
     format: int = SITE_CLAIM.number
 
     @property
@@ -77,7 +89,10 @@ def this_site(node_id: int, node_config: Mapping[str, object]) -> SiteClaim:
         return SiteClaim(node_id)
     identity = node_config.get("peer-name") or node_config.get("partition-id")
     name = hashlib.sha256(to_json([options.superlink, options.key, identity])).hexdigest()
-    return SiteClaim(node_id, name[:32], supernode.pid, supernode.started)
+    # Two SuperNodes that run side by side differ at least in the port for their ClientApps.
+    words = [*supernode.command, _working_directory(supernode.pid)]
+    command = hashlib.sha256(os.fsencode("\0".join(words))).hexdigest()
+    return SiteClaim(node_id, name[:32], supernode.pid, supernode.started, command[:32])
 
 
 def claim_folder(parent: Path, site: SiteClaim) -> tuple[Path, list[Path]]:
@@ -92,11 +107,17 @@ def claim_folder(parent: Path, site: SiteClaim) -> tuple[Path, list[Path]]:
         free = [one for one, owner in owners.items() if _may_take(site, one, owner)]
         own = [one for one, owner in owners.items() if owner and owner.node_id == site.node_id]
         named = [one for one in free if one.name == str(site.node_id)]
-        folder = next(iter([*own, *named, *free]), None) or _new_folder(parent, site.node_id)
+        same = [one for one in free if (owner := owners[one]) and owner.command == site.command]
+        # With another command, a folder is certain only if no other SuperNode has had this name.
+        namesakes = [one for one, owner in owners.items() if owner and owner.name == site.name]
+        only = free if len(namesakes) == 1 else []
+        folder = next(iter([*own, *named, *same, *only]), None) or _new_folder(parent, site.node_id)
+        if free and folder not in owners:
+            log(WARNING, _AMBIGUOUS, ", ".join(map(str, free)), folder)
         private_folder(folder, "its folder")
         if owners.get(folder) != site:
             _write_claim(folder, site, owners.get(folder))
-        return folder, [one for one in free if one != folder]
+        return folder, [one for one in same if one != folder]
     finally:
         lock.release()
 
@@ -168,6 +189,13 @@ def _supernode() -> _Process | None:
             return process
         process = _process(process.parent) if process.parent > 0 else None
     return None
+
+
+def _working_directory(pid: int) -> str:
+    try:
+        return os.readlink(_PROC / f"{pid}/cwd")
+    except OSError:  # as on macOS
+        return ""
 
 
 def _process(pid: int) -> _Process | None:

@@ -87,6 +87,19 @@ def test_two_supernodes_that_run_at_once_never_share(parent: Path) -> None:
         assert claim_folder(parent, second) == (parent / "1", [])
 
 
+def test_two_supernodes_with_one_name_do_not_swap(parent: Path, caplog) -> None:
+    left, right, third = [(*LINK[:2], "--port", port) for port in "123"]
+    with supernode(parent.parent, 1, left) as one, supernode(parent.parent, 2, right) as other:
+        assert [name_of(parent, one), name_of(parent, other)] == ["1", "2"]
+    for node_id, options, folder in [(3, left, "1"), (4, right, "2"), (5, left, "1")]:
+        with supernode(parent.parent, node_id, options) as site:
+            assert claim_folder(parent, site) == (parent / folder, [])
+    assert "cannot be told" not in caplog.text
+    with supernode(parent.parent, 6, third) as site:
+        assert claim_folder(parent, site) == (parent / "6", [])
+    assert "cannot be told from another SuperNode" in caplog.text
+
+
 def test_a_later_process_with_the_same_number_is_not_the_supernode(parent: Path) -> None:
     with supernode(parent.parent, 1) as site:
         assert not msgspec.structs.replace(site, started="0").is_alive
