@@ -19,8 +19,9 @@ _UNCALLED = (
 )
 
 _CRASHED = (
-    "The ClientApp of %s has died. Flower saves Context.state only when a lease ends, so what the "
-    "node has stored there in this lease is lost, private layers included. rounds_per_message "
+    "The ClientApp of %s has died. Flower saves Context.state only when a lease ends. With a "
+    "checkpoint, as under 'flwr-gossip run', the node gets it back from its peer. Without one, "
+    "what it has stored there in this lease is lost, private layers included; rounds_per_message "
     "makes leases shorter."
 )
 
