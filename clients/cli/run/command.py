@@ -101,6 +101,12 @@ def run_app(
             show = partial(_show, sys.stderr if is_json else sys.stdout)
             supervisor = Supervisor(Flwr(superlink), job, record, Terminal(show, _say, interrupts))
             status, code = _outcome(supervisor)
+            if status == "failed":
+                _say(
+                    "Its checkpoints, if it has any, stay until it is continued, or until you "
+                    f"delete gossip/trainings/{record.content.training} in the ServerApp's Flower "
+                    "home."
+                )
     if is_json:
         print(json.dumps({"success": code == 0, "run-id": supervisor.run_id, "status": status}))
     return code
