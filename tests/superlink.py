@@ -19,6 +19,7 @@ from common.bad_lines import Line, Network
 from flwr_gossip.server_free.flower_internals import ErrorCode, unavailable
 from flwr_gossip.server_free.messages import RECORD, JoinReply
 from flwr_gossip.server_free.peers.orders import line, service, stream
+from flwr_gossip.server_free.peers.orders.desk import Desk
 from flwr_gossip.server_free.peers.orders.ways import PeerAddress
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.simulation import InProcessGrid
@@ -26,6 +27,9 @@ from flwr_gossip.strategies.live import contact, keeper, lease, roll_call, terms
 
 OFFLINE_S = 1.6
 """The time after which the SuperLink misses a node that is cut off."""
+
+CALL_S = 20.0
+"""The further time for which a client waits for the ServerApp's call over an open line."""
 
 
 def hurry(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -178,11 +182,22 @@ def superlink(app: ClientApp, num_nodes: int, **peer: Any) -> Iterator[SuperLink
         network = stack.enter_context(Network())
         hosts = [stack.enter_context(PeerHost(**peer)) for _ in range(num_nodes)]
         lines = {host.address: network.line(int(host.address.split(":")[1])) for host in hosts}
-        address_of = PeerAddress.of
+        address_of, wait_for_call = PeerAddress.of, Desk.wait_for_call
 
         def address(reply: JoinReply) -> PeerAddress:
             return replace(address_of(reply), address=lines[reply.peer].address)
 
-        stack.enter_context(pytest.MonkeyPatch.context()).setattr(PeerAddress, "of", address)
+        def wait(desk: Desk, timeout_s: float) -> bool:
+            """Give up only on a broken line: on a busy machine, a call may take any time."""
+            (way,) = (lines[host.address] for host in hosts if host.local_address == desk._local)
+            deadline = time.monotonic() + CALL_S
+            while way.mode == "open" and time.monotonic() < deadline and not desk._error:
+                if wait_for_call(desk, 0.05):
+                    return True
+            return wait_for_call(desk, timeout_s)
+
+        patch = stack.enter_context(pytest.MonkeyPatch.context())
+        patch.setattr(PeerAddress, "of", address)
+        patch.setattr(Desk, "wait_for_call", wait)
         nodes = [SuperNode(host, lines[host.address]) for host in hosts]
         yield stack.enter_context(SuperLink(app, nodes, network))

@@ -125,6 +125,8 @@ class Line:
         while piece := await source.read(PIECE_BYTES):
             while self.mode == "mute":
                 await self._changed.wait()
+            if self.mode == "cut":  # the change wakes this task before it is cancelled
+                return
             if limit is not None:
                 piece = piece[: limit - passed]
             if self.flips and passed > 4096:

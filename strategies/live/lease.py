@@ -100,6 +100,8 @@ class Lease:
     """The lease that follows. Without one, the waiting messages go through Flower."""
     is_silent: bool = False
     """True if it has begun, and its line has fallen silent."""
+    was_silent: bool = False
+    """True if it has been so at any time."""
     is_dismissed: bool = False
     """True if the run has gone on without the reply to the running message."""
     asked_at: float = math.inf

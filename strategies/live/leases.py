@@ -234,6 +234,7 @@ class Leases:
                 self._advance()
             elif isinstance(event, Unanswered):  # before that, the client may not have started
                 lease.is_silent = lease.phase is Phase.LIVE
+                lease.was_silent |= lease.is_silent
                 self.changed.set()
             elif isinstance(event, Gone):  # Flower's reply will say why
                 if event.crashed:  # that may take a minute, in which further orders are written
@@ -391,7 +392,9 @@ def _give_up(box: ReplyBox, lease: Lease, reason: str) -> bool:
 def _may_be_lost(node_id: int, lease: Lease, contact: Contact) -> bool:
     """Return whether a reboot or an outage may have swallowed a lease's message, or its reply."""
     has_met_outage = lease.is_changing and contact.had_outage(since=lease.changed_at)
-    return (lease.is_silent or has_met_outage) and contact.has_supernode(node_id)
+    # A line that returns may only deliver the last words of a client that has ended meanwhile.
+    has_met_silence = lease.is_silent or (lease.was_silent and lease.phase is Phase.ENDED)
+    return (has_met_silence or has_met_outage) and contact.has_supernode(node_id)
 
 
 def _is_only_lost(error: Error, is_node_lost: bool) -> bool:

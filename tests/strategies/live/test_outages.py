@@ -33,7 +33,7 @@ from flwr_gossip.strategies.live import grid as live_grid
 from message_fields import fields_of
 from superlink import SuperLink, hurry, superlink, wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("patient_probes", "running_clock")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("patient_probes", "idle_clock")]
 
 X0, ROUNDS = initial("float64"), 4
 JOIN, LEASE = "join request", "lease request"
@@ -359,6 +359,34 @@ def test_the_others_go_on_without_a_site_until_it_is_back(
     assert all(2 not in result.plan.active(round) for round in (4, 5))
     assert 2 in result.plan.active(result.plan.num_rounds)
     assert grid.nodes[2].carried == {JOIN: 1 + is_rebooted, LEASE: 1 + is_rebooted}
+
+
+def test_a_site_returns_whose_lease_is_heard_to_end_but_has_no_reply(monkeypatch: Any) -> None:
+    """The client's last words were held up on the line, and Flower has lost its reply."""
+    monkeypatch.setattr(terms.Terms, "silence_s", 1.5)
+    monkeypatch.setattr(live_grid, "_END_S", 0.1)
+    calls = Calls()
+
+    def is_back(round: int, result: GossipResult) -> bool:
+        if round == 2:
+            wait_until(lambda: not grid.nodes[2].is_busy)
+            grid.nodes[2].swallows = 1
+            grid._network.run(grid.nodes[2].line.set_mode("open"))
+            wait_until(lambda: has_gone)
+            grid.mend()
+            wait_until(lambda: grid.ids[2] in grid.get_node_ids())
+        return round > 2
+
+    def hang_up(self: leases.Leases, node_id: int, lease: Any) -> None:
+        real(self, node_id, lease)
+        has_gone.append(node_id)
+
+    has_gone, real = [], leases.Leases._hang_up
+    monkeypatch.setattr(leases.Leases, "_hang_up", hang_up)
+    app = quadratic_app(calls, before_train=lambda *now: now == (2, 1) and grid.cut(2))
+    with superlink(app, 3) as grid:
+        serverless(FedAvg()).start(grid, X0, ROUNDS, TIMEOUT_S, should_stop=is_back)
+    assert [round for node, round in calls.trained if node == 2] == [1, 3]
 
 
 @pytest.mark.parametrize("returns", [False, True])
