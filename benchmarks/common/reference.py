@@ -334,6 +334,7 @@ def weights(plan: Plan, round: int, missing: Missing = ()) -> Vector:
     model goes to the reader's own slot. If the own model is missing too, the other weights are
     divided by their sum. Nodes that join later are no part of the topology. Each starts from its
     neighbours in round 1 of the topology that it joins, or else from the last two live nodes.
+    A vacant slot without live neighbours starts from the nearest live one.
     """
     live = np.array(plan.active(round)) != VACANT
     begins = max([1, *(first for first, _ in plan.live if first <= round)])
@@ -342,6 +343,8 @@ def weights(plan: Plan, round: int, missing: Missing = ()) -> Vector:
     topology = from_spec(spec, size) if later else plan.topology
     w = np.zeros((plan.num_slots, plan.num_slots))
     w[:size, :size] = _over_live(topology, live[:size], round, begins)
+    for slot in np.flatnonzero(~w[:size, live].any(axis=1)):
+        w[slot, _nearest(topology, live[:size], slot)] = 1.0
     for slot, joins in enumerate(later, size):
         count = size + sum(t <= joins for t in later)
         w[slot, :count] = from_spec(spec, count).matrix(1)[slot]
@@ -355,6 +358,17 @@ def weights(plan: Plan, round: int, missing: Missing = ()) -> Vector:
     w[np.diag(has_own)] += moved[has_own]
     total = w.sum(axis=1, keepdims=True)
     return w / np.where(has_own[:, None] | (total == 0), 1.0, total)
+
+
+def _nearest(topology: Topology, live: NDArray[np.bool_], slot: int) -> NDArray[np.intp]:
+    """Return the first of the live slots nearest to ``slot``, (1,); (0,) if none reaches it."""
+    rounds = range(1, min(topology.period or 16, 16) + 1)
+    edges = np.any([topology.matrix(round) > 0 for round in rounds], axis=0)
+    near = np.arange(len(live)) == slot
+    for _ in live:
+        if not (near & live).any():
+            near |= edges[near].any(axis=0)
+    return np.flatnonzero(near & live)[:1]
 
 
 def _over_live(topology: Topology, live: NDArray[np.bool_], round: int, begins: int) -> Vector:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import cache, lru_cache, partial
 from math import lcm
 
 from ..errors import PlanError
@@ -13,6 +15,9 @@ from .explicit import balanced, connected_parts
 from .specs import from_spec
 
 MOST_PHASES = 64
+
+NEAR_PHASES = 16
+"""The first rounds of a topology, whose edges define the distance between two nodes."""
 
 
 def resized(topology: Topology, num_nodes: int) -> Topology | None:
@@ -86,9 +91,12 @@ def restricted(topology: Topology, live: Sequence[int]) -> Topology:
       favours the nodes that more others read.
 
     The nodes keep their numbers. The row of a node that is not live is the average of its live
-    neighbours, from which it starts if it returns; it is empty if there are none.
+    neighbours, from which it starts if it returns. Without any, it is the model of the nearest live
+    node. It is empty if no live node's model ever reaches the node.
     """
     place_of = {node: place for place, node in enumerate(live)}
+    away = [node for node in range(topology.num_nodes) if node not in place_of]
+    nearest = cache(partial(_nearest_live, topology, set(away)))  # seldom needed
     smaller = resized(topology, len(live)) or topology
     if smaller is topology and topology.period == 1 and not topology.symmetric:
         rows = [
@@ -107,21 +115,30 @@ def restricted(topology: Topology, live: Sequence[int]) -> Topology:
         held = {sender: weight for sender, weight in weights.items() if sender in place_of}
         if node in place_of:
             held[node] = 1.0 - sum(weight for sender, weight in held.items() if sender != node)
+        if not held and node in nearest():
+            return {nearest()[node]: 1.0}
         total = sum(held.values())
         return {sender: weight / total for sender, weight in held.items()}
+
+    @lru_cache(maxsize=MOST_PHASES)
+    def far_readers(phase: int) -> dict[int, list[int]]:
+        found: dict[int, list[int]] = {}
+        for node in away:
+            if place_of.keys().isdisjoint(topology.weights(node, phase + 1)) and node in nearest():
+                found.setdefault(nearest()[node], []).append(node)
+        return found
 
     def readers(node: int, phase: int) -> Iterable[int]:
         if node not in place_of:
             return ()
-        found = topology.readers(node, phase + 1)
+        found = (*topology.readers(node, phase + 1), *far_readers(phase).get(node, ()))
         if smaller is topology:
             return found
         among_live = smaller.readers(place_of[node], phase + 1)
-        away = (reader for reader in found if reader not in place_of)
-        return (*away, *(live[place] for place in among_live))
+        returning = (reader for reader in found if reader not in place_of)
+        return (*returning, *(live[place] for place in among_live))
 
     periods = [one.period for one in (topology, smaller) if one.period is not None]
-    away = [node for node in range(topology.num_nodes) if node not in place_of]
     return replace(
         topology,
         spec=f"{topology.spec} without {away}",  # so that it does not equal another one
@@ -132,3 +149,24 @@ def restricted(topology: Topology, live: Sequence[int]) -> Topology:
         symmetric=smaller.symmetric,
         modes_of=None,
     )
+
+
+def _nearest_live(topology: Topology, away: Collection[int]) -> dict[int, int]:
+    """Return the live node whose model reaches each of the nodes ``away`` in the fewest steps.
+
+    Of several, it is the one with the lowest number. Nodes that no model reaches are left out.
+    """
+    readers: defaultdict[int, set[int]] = defaultdict(set)
+    for round in range(1, min(topology.period or NEAR_PHASES, NEAR_PHASES) + 1):
+        for node in away:
+            for sender in topology.weights(node, round):
+                readers[sender].add(node)
+    # A breadth-first search from all live nodes at once, in the order of their numbers.
+    queue = [(node, node) for node in sorted(readers) if node not in away]
+    nearest: dict[int, int] = {}
+    for sender, origin in queue:
+        for node in readers[sender]:
+            if node not in nearest:
+                nearest[node] = origin
+                queue.append((node, origin))
+    return nearest

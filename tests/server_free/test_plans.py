@@ -286,10 +286,30 @@ def test_teleport_draws_from_the_live_nodes_and_leaves_slots_vacant() -> None:
     assert sum(source.weight for source in plan.row(2, 2)) == pytest.approx(1)
 
 
-def test_a_row_without_any_holder_is_empty() -> None:
-    plan = ring_of(4).with_live(2, [0])
+def test_a_node_without_live_neighbours_returns_from_the_nearest_live_one() -> None:
+    plan = ring_of(9).with_live(2, [0, 1, 2]).with_live(4, range(9))
+    sources = [[(s.node, s.weight) for s in plan.sources(node, 4)] for node in range(3, 9)]
+    assert sources == [[(2, 1.0)]] * 3 + [[(0, 1.0)]] * 3
+    assert plan.readers(2, 3) == (0, 1, 3, 4, 5)
+
+
+def test_a_row_that_no_live_node_reaches_is_empty() -> None:
+    plan = Plan(topologies.from_spec("alone", 3), AllActive(3), NUM_ROUNDS).with_live(2, [0])
     assert plan.row(2, 2) == ()
-    assert [(s.node, s.weight) for s in plan.row(1, 2)] == [(0, 1.0)]
+
+
+@pytest.mark.parametrize("spec", ["chain", "torus:4x4", "one-peer-exponential", "base-graph:1"])
+@pytest.mark.parametrize("live", [[5], [3, 9], [0, 1, 14]])
+def test_the_rows_of_absent_nodes_are_those_of_the_reference(spec: str, live: list[int]) -> None:
+    plan = Plan(topologies.from_spec(spec, 16), AllActive(16), 9).with_live(2, live)
+    for round in range(2, 6):
+        returned, w = plan.with_live(round + 1, range(16)), np.zeros((16, 16))
+        for node in range(16):
+            for source in returned.sources(node, round + 1):
+                w[node, source.slot] = source.weight
+                assert node in (source.node, *returned.readers(source.node, round))
+        np.testing.assert_allclose(w, applied_weights(plan, round))
+        np.testing.assert_allclose(w.sum(axis=1), 1.0)
 
 
 @given(plan=plans(live=False), first=st.integers(1, NUM_ROUNDS), data=st.data())
