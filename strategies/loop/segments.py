@@ -115,6 +115,12 @@ class SegmentLoop:
         return self.policy.pauses_after(self.run.state.last, self.run.state.plan.num_rounds)
 
     @property
+    def _may_stand(self) -> bool:
+        """True if segments can be ended early, and no code of the user waits for their ends."""
+        is_awaited = self.arguments.should_stop or not takes_single_rounds(self.strategy)
+        return self.run.runtime.all_live and not is_awaited
+
+    @property
     def _unfinished(self) -> SegmentOrder | None:
         """The order of the earlier run whose rounds the next one is to adopt."""
         return self._adoption.work.order if self._adoption and self._adoption.work else None
@@ -134,8 +140,8 @@ class SegmentLoop:
     def train(self, policy: Policy, configure: Configure) -> list[Evaluated]:
         """Train the next segment, and return the evaluations that were part of it."""
         run = self.run
-        self.policy = policy
         self.prepare()  # nodes return, join and leave
+        self.policy = policy = replace(policy, stands=self._may_stand)
         order = run.planner.next_order(run.spec, run.state, policy)
         if self._unfinished and not policy.by_round:  # its length came from a measured time
             order = self._unfinished.with_all()
@@ -163,7 +169,8 @@ class SegmentLoop:
         if self._adoption and run.checkpoint:
             order, is_adopted = self._adoption.identified(order, records)
         run.apply(Outcome(order=order))
-        answers, wall_s = run.train(order, records, self.is_stop_requested, add_rounds)
+        renewal = run.planner.scheduler.renewal(order, run.roster.live, self.policy)
+        answers, wall_s = run.train(order, records, self.is_stop_requested, add_rounds, renewal)
         self._count_failures(order, answers)
         if not is_adopted:  # replayed rounds take no time
             run.planner.scheduler.record_duration(

@@ -20,6 +20,7 @@ from ..nodes.messenger import Answers, Underway
 from ..nodes.replies import ByRound
 from ..planning.codec_choice import CodecChoice
 from ..planning.planner import OrderPlanner
+from ..planning.renewal import Renewal
 from ..records.checkpoint import Checkpoint
 from ..run.initial import InitialModel
 from ..run.order import Order, SegmentOrder, Task, UserRecords
@@ -79,13 +80,14 @@ class TrainingRun:
         records: UserRecords,
         is_stop_requested: Callable[[], bool],
         add_rounds: Callable[[EndedRounds], None],
+        renewal: Renewal | None,
     ) -> tuple[Answers, float]:
         """Carry out the order of a segment; return the answers and their wall time."""
         self.apply(self.runtime.start_segment(order))
         while True:
             self.collected = Collected()
             sent = time.monotonic()
-            answers = self.carry_out(order, records, is_stop_requested, add_rounds)
+            answers = self.carry_out(order, records, is_stop_requested, add_rounds, renewal)
             if not answers.shapes:
                 return _with_turns(answers, order, self.state.plan), time.monotonic() - sent
             self._begin_again(answers.shapes)
@@ -101,11 +103,14 @@ class TrainingRun:
         records: UserRecords,
         is_stop_requested: Callable[[], bool] = never,
         add_rounds: Callable[[EndedRounds], None] = ignore,
+        renewal: Renewal | None = None,
     ) -> Answers:
         """Give an order to the nodes, apply its outcome, and return their answers.
 
-        ``add_rounds`` gets the rounds that the nodes report before they answer.
+        ``add_rounds`` gets the rounds that the nodes report before they answer. ``renewal`` ends
+        the segment of a standing order.
         """
+        began = time.monotonic()
         has_asked_to_end = False
         arbiter = Arbiter(self.roster, self.runtime.leases) if self.runtime.leases else None
 
@@ -124,7 +129,10 @@ class TrainingRun:
             except Exception:  # of the user's code; the nodes must not train on for nobody
                 end_early(underway)
                 raise
-            is_outdated = self._is_outdated(underway)
+            if renewal and underway.ended:
+                renewal.add(underway.ended)
+            is_due = self._is_due(underway, renewal, time.monotonic() - began)
+            is_outdated = self._is_outdated(underway, is_due)
             if arbiter:
                 self._add_events(arbiter.look(underway))
                 # The one order to end early would be spent in vain on nodes that are cut off.
@@ -184,11 +192,22 @@ class TrainingRun:
         if events:
             self.apply(Outcome(events=tuple(events)))
 
-    def _is_outdated(self, underway: Underway) -> bool:
+    def _is_due(self, underway: Underway, renewal: Renewal | None, elapsed_s: float) -> bool:
+        """Return whether it is time for new leases, or for a new standing order."""
+        needs_leases = self.runtime.lease_s <= 0
+        if renewal is None:
+            return needs_leases
+        # Only when a round has just ended, so that its nodes were heard a moment ago. The one order
+        # to end a segment must not be spent on a node whose silence has yet to be noticed.
+        if underway.ended is None or not renewal.would_reach_all(self.roster.live):
+            return False
+        return needs_leases or renewal.is_due(underway.ended.rounds[-1], elapsed_s)
+
+    def _is_outdated(self, underway: Underway, is_due: bool) -> bool:
         """Look for new nodes, and return whether the rest of a segment needs another order.
 
         That is so when the members change, when the others have left a late node behind, and when
-        the leases are due. Without leases, another order would cost more than it gains.
+        a renewal ``is_due``. Without leases, another order would cost more than it gains.
         """
         arrivals, leases = self.planner.arrivals, self.runtime.leases
         if leases and leases.contact.is_in_outage:  # no peer would hear of the change
@@ -198,7 +217,7 @@ class TrainingRun:
         if not (underway.has_begun and self.runtime.all_live):
             arrivals.look()
             return False
-        return arrivals.has_changes() or underway.has_late_node or self.runtime.lease_s <= 0
+        return arrivals.has_changes() or underway.has_late_node or is_due
 
     def _begin_again(self, shapes: Signature) -> None:
         """Go on as a new training with these shapes, of which the peers have no models yet."""

@@ -12,14 +12,30 @@ for them.
 If all nodes have leases, metrics arrive as each round ends, those of quick rounds ten times a
 second. A segment then also ends early when a site joins, returns, is removed or was late, or when
 the leases are due. It is planned for at most ten minutes, and a quarter of ``timeout``.
+
+With leases, an order is a *standing order*: it has the rounds of all that time, up to 60,000. The
+ServerApp ends its segment after half of them, or half of the time, and gives the next one. So the
+nodes can do without the ServerApp for the other half. If a model is missing, the segment ends as
+soon as it has lasted a minute. These are the limits:
+
+- Once a segment has been ended early, the nodes have only two more rounds until the next order.
+  Orders are also short while the time of a round is unknown, and around the retries of a node.
+- If the ServerApp is killed and the run is not resumed, the nodes train to the end of the order.
+- Checkpoints and the choices of ``codec="auto"`` wait for the end of a segment.
+- If the ServerApp has lost a node whose models the others still get, neither the order nor the
+  leases are renewed until that changes or the order ends.
+- There are no standing orders with ``rounds_per_message``, ``should_stop``, an overridden
+  ``aggregate_train`` or ``configure_train``, a ``timeout`` below eight minutes, or in a search.
 """
 
 from __future__ import annotations
 
+from collections.abc import Set
 from dataclasses import dataclass, field
 from statistics import median
 
-from ..run.order import Policy
+from ..run.order import Policy, SegmentOrder
+from .renewal import Renewal
 
 _FIRST_ROUNDS = 2
 """Rounds of the first segment. It is short to report mistakes early and to time a round."""
@@ -35,7 +51,11 @@ _NUM_PAUSES = 25
 4 % of the time, which leaves room for their variation."""
 
 _LONGEST_S = 600.0
-"""Limit for that, since checkpoints wait for the end of a segment."""
+"""Limit for that, since checkpoints wait for the end of a segment. Also the duration of a standing
+order."""
+
+_MOST_ROUNDS = 60_000
+"""Limit for a standing order, since requests, replies and saved rounds grow with the rounds."""
 
 
 @dataclass(slots=True)
@@ -61,22 +81,35 @@ class SegmentScheduler:
         """
         if policy.by_round:
             return first
+        is_standing = False
         if policy.length is not None:
             length = policy.length
         elif self.seconds_per_round is None:
             length = _FIRST_ROUNDS
         else:
             length = max(1, int(self._target_s / self.seconds_per_round), self._paying_length)
-            length = min(length, _FIRST_ROUNDS) if is_short else length
+            if is_short:
+                length = min(length, _FIRST_ROUNDS)
+            elif self._stands(policy) and first + length <= self.num_rounds:
+                is_standing = True
+                length = max(length, self._standing_length(self.seconds_per_round))
         end = min(self.num_rounds, first + length - 1)
         if every := policy.evaluate_every:
             next_evaluation = -(-first // every) * every
             if policy.pauses:
                 end = min(end, next_evaluation)
-            elif policy.length is None and first - self.resumed <= every:
-                # Evaluate only once, in the next round, which shows how long it takes.
+            elif policy.length is None and not is_standing and first - self.resumed <= every:
+                # Evaluate only once, in the next round, which shows how long it takes. A standing
+                # order needs no such care: it is ended by the clock.
                 end = min(end, next_evaluation + 1)
         return end
+
+    def renewal(self, order: SegmentOrder, live: Set[int], policy: Policy) -> Renewal | None:
+        """Return the rule for ending an order's segment early; None without standing orders."""
+        if not self._stands(policy):
+            return None
+        least_s = max(self._target_s, self._paying_s)
+        return Renewal(order, frozenset(order.tasks.keys() & live), least_s, self._longest_s / 2)
 
     def record_duration(self, rounds: int, seconds: float, wall_s: float) -> None:
         """Record how long a segment took.
@@ -97,6 +130,17 @@ class SegmentScheduler:
         round_s = max(self.seconds_per_round or 0.0, (wall_s - self._pause_s) / before)
         return self._pause_s + rounds * round_s
 
+    def _stands(self, policy: Policy) -> bool:
+        """Return whether orders have spare rounds; half of one must last as long as a segment."""
+        is_free = policy.length is None and not policy.by_round
+        return policy.stands and is_free and self._longest_s >= 2 * self._target_s
+
+    def _standing_length(self, round_s: float) -> int:
+        """Return the rounds of a standing order; :meth:`record_duration` explains the limit."""
+        rounds, wall_s = self._newest
+        least_s = wall_s / rounds * self._longest_s / (self.timeout_s / 2)
+        return min(int(self._longest_s / max(round_s, least_s)), _MOST_ROUNDS)
+
     @property
     def _pause_s(self) -> float:
         """The time of a segment that is not spent on rounds: for messages and new processes.
@@ -111,8 +155,15 @@ class SegmentScheduler:
     def _paying_length(self) -> int:
         """The rounds that make up for a pause, at the pace of the wall time: no node can lie."""
         rounds, wall_s = self._newest
-        wanted_s = min(_NUM_PAUSES * self._pause_s, _LONGEST_S, self.timeout_s / 4)
-        return int(wanted_s / max(wall_s / rounds, _FASTEST_S))
+        return int(self._paying_s / max(wall_s / rounds, _FASTEST_S))
+
+    @property
+    def _paying_s(self) -> float:
+        return min(_NUM_PAUSES * self._pause_s, self._longest_s)
+
+    @property
+    def _longest_s(self) -> float:
+        return min(_LONGEST_S, self.timeout_s / 4)
 
     @property
     def _target_s(self) -> float:

@@ -19,6 +19,8 @@ class Policy:
 
     length: int | None = None
     """Rounds of a segment; None leaves that to the :class:`.SegmentScheduler`."""
+    stands: bool = False
+    """True if an order may have spare rounds, since the ServerApp can end its segment early."""
     by_round: bool = False
     """True if code of the user configures each round, so that each has an order of its own."""
     evaluate_every: int | None = None

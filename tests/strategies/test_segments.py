@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 from common.apps import Crash, play, quadratic_app
 from flwr_gossip.strategies import Gossip
 from flwr_gossip.strategies.planning.scheduler import SegmentScheduler
-from flwr_gossip.strategies.run.order import Policy
+from flwr_gossip.strategies.run.order import Policy, SegmentOrder
 
-FREE = Policy()
+FREE, STANDING = Policy(), Policy(stands=True, evaluate_every=10)
 
 
 def ends(num_rounds, every, length, timeout_s, seconds_per_round=None, pauses=True) -> list[int]:
@@ -125,6 +125,48 @@ def test_nodes_that_drift_apart_are_no_pause() -> None:
         scheduler.record_duration(rounds, seconds=rounds, wall_s=1.5 * rounds)
     assert scheduler.last_round(1, FREE) == 60
     assert scheduler.expected_s(60) == pytest.approx(90.0)
+
+
+@pytest.mark.parametrize(
+    ("seconds", "wall_s", "timeout_s", "policy", "last"),
+    [
+        (1.0, 1.0, 3600.0, STANDING, 1202),
+        (1.0, 1.0, 1000.0, STANDING, 502),
+        (1.0, 1.0, 400.0, STANDING, 11),
+        (0.0, 8.0, 3600.0, STANDING, 452),  # a false duration
+        (0.0, 0.0, 3600.0, STANDING, 60_002),
+        (1.0, 1.0, 3600.0, Policy(stands=True, length=5), 7),
+        (1.0, 1.0, 3600.0, Policy(stands=True, by_round=True), 3),
+        (1.0, 1.0, 3600.0, Policy(stands=True, evaluate_every=500, pauses=True), 500),
+    ],
+)
+def test_a_standing_order_has_the_rounds_of_ten_minutes(
+    seconds: float, wall_s: float, timeout_s: float, policy: Policy, last: int
+) -> None:
+    scheduler = SegmentScheduler(10**6, timeout_s)
+    assert scheduler.last_round(1, STANDING) == 2
+    scheduler.record_duration(2, seconds, wall_s)
+    assert scheduler.last_round(3, policy) == last
+    assert scheduler.last_round(3, STANDING, is_short=True) == 4
+
+
+@pytest.mark.parametrize(
+    ("reached", "elapsed_s", "pauses", "is_due"),
+    [
+        (500, 290.0, False, False),
+        (501, 290.0, False, True),
+        (501, 290.0, True, False),
+        (501, 50.0, False, False),
+        (100, 300.0, True, True),
+        (998, 300.0, False, False),
+    ],
+)
+def test_a_standing_order_is_due_after_half_of_its_rounds_or_five_minutes(
+    reached: int, elapsed_s: float, pauses: bool, is_due: bool
+) -> None:
+    order = SegmentOrder(first=1, last=1000, tasks={}, pauses=pauses)
+    renewal = SegmentScheduler(10**6, 3600.0).renewal(order, set(), STANDING)
+    assert renewal and renewal.is_due(reached, elapsed_s) == is_due
 
 
 @given(

@@ -1,0 +1,58 @@
+"""Decides when the ServerApp replaces a standing order; see :mod:`.scheduler`."""
+
+from __future__ import annotations
+
+from collections.abc import Set
+from dataclasses import dataclass, field
+
+from flwr.app import Message
+
+from ...server_free.messages import RECORD, MissingModel, Report, missing_from_table, read
+from ..nodes.interims import EndedRounds
+from ..run.order import SegmentOrder
+
+_ROUNDS_TO_END = 2
+"""A segment that is ended early still has the round in progress, and the next one."""
+
+
+@dataclass(slots=True)
+class Renewal:
+    """Follows the rounds of one standing order, which was given to the nodes ``asked``.
+
+    It is replaced after half of its rounds or ``longest_s``, and sooner if a model is missing,
+    since only the next order can plan around that. But it lasts at least ``least_s``.
+    """
+
+    order: SegmentOrder
+    asked: frozenset[int]
+    least_s: float
+    longest_s: float
+    _missed: set[int] = field(default_factory=set)  # the holders of missing models
+
+    def add(self, ended: EndedRounds) -> None:
+        """Take note of rounds that have ended."""
+        for reply in ended.replies.values():
+            missing = (one for one in _missing_in(reply) if one.round >= self.order.first)
+            self._missed.update(one.holder for one in missing)
+
+    def is_due(self, reached: int, elapsed_s: float) -> bool:
+        """Return whether to end the segment, now that round ``reached`` has ended."""
+        order = self.order
+        if elapsed_s < self.least_s or reached + _ROUNDS_TO_END >= order.last:
+            return False
+        # If the run pauses or ends with this order, the next one could not reach further.
+        is_half_used = 2 * reached >= order.first + order.last and not order.pauses
+        return is_half_used or bool(self._missed) or elapsed_s >= self.longest_s
+
+    def would_reach_all(self, live: Set[int]) -> bool:
+        """Return whether all nodes that still train with the others would hear of an early end.
+
+        A node that only the ServerApp has lost would not, and would train on by an outdated plan.
+        """
+        return self.asked <= live | self._missed
+
+
+def _missing_in(interim: Message) -> list[MissingModel]:
+    """Return the missing models in an interim reply that has been validated."""
+    report = read(Report, dict(interim.content.config_records[RECORD].items()), "a node")
+    return list(missing_from_table(report.missing_models))
