@@ -217,11 +217,12 @@ def _readers_before(segment: SegmentRequest) -> frozenset[int]:
     """Return the nodes that read this node's last models of the segment before, if that is certain.
 
     A simulated network may deliver old models at any time. A node with a server optimizer may go
-    back several rounds.
+    back several rounds. One that returns with all its neighbours asks nodes further away.
     """
     run = segment.run
     reads_more = run.plan.algorithm.steps_after_mixing
-    if run.local or segment.first == 1 or reads_more:
+    may_ask_further = run.has_returns and not (run.plan.is_complete or run.plan.has_idle_nodes)
+    if run.local or segment.first == 1 or reads_more or may_ask_further:
         return frozenset()
     return frozenset({segment.node, *run.plan.readers(segment.node, segment.first - 1)})
 

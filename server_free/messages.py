@@ -12,12 +12,11 @@ the final models. All other models go from client to client.
 
 from __future__ import annotations
 
-import re
 import zlib
 from collections.abc import Mapping, Sequence
 from dataclasses import astuple, dataclass
 from functools import cached_property, lru_cache
-from typing import Annotated, Any, ClassVar, Final, Literal, TypeVar
+from typing import Annotated, Any, ClassVar, Final, Literal, NamedTuple, TypeVar
 
 import msgspec
 
@@ -28,6 +27,7 @@ from .compat.members import OldStaleModel
 from .errors import PlanError, PlanMismatch
 from .files import to_json
 from .membership import Membership
+from .migrations.fields import replacement_in
 from .ordered_models import ModelOrder
 from .plans import Plan, PlanContent
 from .quorum import PauseState
@@ -90,8 +90,25 @@ PlainRecords = dict[str, tuple[Literal["metrics", "config", "arrays"], dict[str,
 ReplyForm = tuple[str, tuple[tuple[str, str, tuple[Count, ...], Count], ...]]
 """The key of a reply's model, and the name, dtype, shape and serialized size of each array."""
 
-MissingTable = tuple[list[str], list[tuple[int, int, int, int, int, str, Count, Count]]]
-"""Texts, and a row for each :class:`MissingModel` whose last two fields are places in the texts."""
+
+class _MissingRow(NamedTuple):
+    """A :class:`MissingModel` whose ``reason`` and ``used`` are places in a list of texts."""
+
+    round: int
+    slot: int
+    holder: int
+    reader: int
+    reader_slot: int
+    kind: str
+    reason: Count
+    used: Count
+    used_node: int | None = None
+    used_round: int | None = None
+    untrained_slot: int | None = None
+
+
+MissingTable = tuple[list[str], list[_MissingRow]]
+"""Texts, and a row for each :class:`MissingModel`."""
 
 Finding = Literal["kept positive", "made negative", "partly pruned"]
 """An algorithm's step was left out for a presumed variance, a server optimizer took one below zero,
@@ -224,6 +241,8 @@ class RunSetup(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         The model to train, evaluate or return, in place of the one that the plan would mix.
     voters : tuple of int
         The nodes that a client counts when its connections are lost. Without any, it never pauses.
+    has_returns : bool
+        Whether some nodes have not finished the segment before, and so lack its last models.
     """
 
     training: str
@@ -249,6 +268,7 @@ class RunSetup(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     ordered: ModelOrder | None = None
     adopted: int = 0
     voters: tuple[int, ...] = ()
+    has_returns: bool = False
 
     @cached_property
     def plan(self) -> Plan:
@@ -459,20 +479,35 @@ OWN_MODEL, OTHER_MODELS = "the slot's own model", "the other models"
 """Values of ``MissingModel.used``: the models that got the weight of the missing one."""
 
 
-def replaced_by(has_own: bool, is_exact: bool) -> str:
-    """Return ``MissingModel.used`` if other models of the row have arrived.
+def replaced_by(has_own: bool, is_exact: bool) -> Replacement:
+    """Return the replacement if other models of the row have arrived.
 
     An average by examples that ``is_exact`` gives the own model no more weight than the others.
     """
-    return OWN_MODEL if has_own and not is_exact else OTHER_MODELS
+    return Replacement(OWN_MODEL if has_own and not is_exact else OTHER_MODELS)
 
 
-EARLIER_MODEL = "slot {slot} of round {round} from node {node}"
-"""Value of ``MissingModel.used`` if a slot has continued from one of its earlier models."""
+class Replacement(NamedTuple):
+    """The last fields of a :class:`MissingModel`, which say what has taken its place."""
 
-UNTRAINED_MODEL = "the untrained model of slot {slot}"
-"""Value of ``MissingModel.used`` if the start of a failed training has replaced all models."""
-_UNTRAINED_MODEL = re.compile(UNTRAINED_MODEL.format(slot="([0-9]{1,9})"))
+    used: str
+    used_node: int | None = None
+    used_round: int | None = None
+    untrained_slot: int | None = None
+
+    @staticmethod
+    def trained(round: int, slot: int, node: int) -> Replacement:
+        """Return the replacement of a whole row by a model that ``node`` has published."""
+        return Replacement(f"slot {slot} of round {round} from node {node}", node, round)
+
+    @staticmethod
+    def untrained(slot: int) -> Replacement:
+        """Return the replacement of a whole row by the start of a failed training."""
+        return Replacement(f"the untrained model of slot {slot}", untrained_slot=slot)
+
+
+NO_ANSWER = frozenset({"unreachable", "silent"})
+"""Values of ``MissingModel.kind`` if nothing was heard of the holder's peer."""
 
 SITS_OUT = "configure_train has left it out"
 """The end of ``MissingModel.reason`` if nothing has failed: the node was not to train."""
@@ -562,6 +597,10 @@ class MissingModel:
         The replacement: "the slot's own model" or "the other models", which then have more weight,
         "slot 3 of round 11 from node 5", "this node's model of round 9", "the untrained model of
         slot 3" or ``FROM_SCRATCH``.
+    used_node, used_round : int, optional
+        If a single trained model has replaced the whole row: the node that published it, and when.
+    untrained_slot : int, optional
+        If the model with which a failed training of ``round`` began has done so: its slot.
     """
 
     round: int
@@ -572,13 +611,31 @@ class MissingModel:
     kind: str
     reason: str
     used: str
+    used_node: int | None = None
+    used_round: int | None = None
+    untrained_slot: int | None = None
 
-    @property
-    def untrained_slot(self) -> int | None:
-        """The slot whose untrained model is the replacement, or None for any other one."""
-        # Not a field: stored models, checkpoints and run folders have only the text.
-        found = _UNTRAINED_MODEL.fullmatch(self.used)
-        return int(found[1]) if found else None
+    def __post_init__(self) -> None:
+        # The stored models, checkpoints and run folders of earlier releases have only the text.
+        if self.used_node is None and self.used_round is None and self.untrained_slot is None:
+            for name, value in replacement_in(self.used, self.reader).items():
+                object.__setattr__(self, name, value)
+
+    def fits(self, last: int, num_nodes: int, num_slots: int) -> bool:
+        """Return whether the entry is possible in a run that has got to round ``last``."""
+        nodes = [self.holder, self.reader]
+        slots = [self.slot, self.reader_slot]
+        if self.untrained_slot is not None:
+            slots.append(self.untrained_slot)
+        if self.used_node is not None and 0 < (self.used_round or 0) <= self.round:
+            nodes.append(self.used_node)
+        elif self.used_node is not None or self.used_round is not None:
+            return False
+        return (
+            0 <= self.round <= last
+            and all(0 <= node < num_nodes for node in nodes)
+            and all(0 <= slot < num_slots for slot in slots)
+        )
 
     @staticmethod
     def dump(missing: list[MissingModel]) -> str:
@@ -598,7 +655,10 @@ def missing_to_table(missing: Sequence[MissingModel]) -> MissingTable:
     """Return missing models in a short form, which has each of their texts once."""
     texts = dict.fromkeys(text for one in missing for text in (one.reason, one.used))
     places = {text: place for place, text in enumerate(texts)}
-    rows = [(*astuple(one)[:6], places[one.reason], places[one.used]) for one in missing]
+    rows = [
+        _MissingRow(*astuple(one))._replace(reason=places[one.reason], used=places[one.used])
+        for one in missing
+    ]
     return list(texts), rows
 
 
@@ -609,7 +669,10 @@ def missing_from_table(table: MissingTable) -> list[MissingModel]:
     """
     texts, rows = table
     lines = [one and brief(one, MAX_TEXT) for one in texts]
-    return [MissingModel(*row[:5], brief(row[5]), lines[row[6]], lines[row[7]]) for row in rows]
+    return [
+        MissingModel(*row[:5], brief(row[5]), lines[row[6]], lines[row[7]], *row[8:])
+        for row in rows
+    ]
 
 
 @dataclass(frozen=True, slots=True)

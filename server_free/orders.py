@@ -8,6 +8,7 @@ from dataclasses import astuple
 from .errors import PlanError
 from .files import to_json
 from .messages import MissingModel
+from .migrations.fields import MISSING_FIELDS
 
 __all__ = ["Loss"]
 
@@ -30,7 +31,9 @@ class Loss(MissingModel, metaclass=_AnyMissingModel):
     def dump(losses: list[MissingModel]) -> str:
         """Return missing models as a JSON object with ``texts`` and ``rows``."""
         texts, rows = json.loads(MissingModel.dump(losses))
-        return to_json({"texts": texts, "rows": rows}).decode()
+        return to_json(
+            {"texts": texts, "rows": [row[: len(MISSING_FIELDS)] for row in rows]}
+        ).decode()
 
     @staticmethod
     def load(text: str) -> list[MissingModel]:

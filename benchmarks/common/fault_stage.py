@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import logging
 import os
-import re
 import signal
 import socket
 import socketserver
@@ -300,10 +299,7 @@ def _instead(missing: Sequence[MissingModel], plan: Plan, h: dict[int, Any]) -> 
     """Return the replacement for a row without any model."""
     if not missing:  # the slot had no holder, so nobody asked for this row
         return h[0][0]
-    used = missing[0].used
-    if found := re.match(r"slot (\d+) of round (\d+)", used):
-        return h[int(found[2])][int(found[1])]
-    if found := re.match(r"this node's model of round (\d+)", used):
-        slot = plan.slot(missing[0].reader, int(found[1]))
-        return h[int(found[1])][slot]
-    return h[0][0]
+    node, round = missing[0].used_node, missing[0].used_round
+    if node is None or round is None:
+        return h[0][0]
+    return h[round][plan.slot(node, round)]

@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.messages import StaleModel
+from flwr_gossip.server_free.messages import MissingModel, StaleModel
 from flwr_gossip.server_free.plans import VACANT, Plan
 from flwr_gossip.server_free.schedules import AllActive
 from flwr_gossip.server_free.topologies import Topology, from_spec, num_parts
@@ -32,14 +32,18 @@ def dense(
     num_rounds: int,
     missing: Missing = (),
     code: Code | None = None,
+    reported: Iterable[MissingModel] = (),
 ) -> Vector:
     """Return the mixed models Z, (k, d) float64, after round ``num_rounds``.
 
     ``missing`` lists the models that did not arrive, as (reader's slot, round, slot). If no model
     of a row arrived, the slot uses its own h of the previous round (``x0`` in round 1). Slots
     without a holder keep their h. ``code`` returns an h as all its readers see it, including its
-    own slot. If the plan is robust, models are :func:`clipped`.
+    own slot. If the plan is robust, models are :func:`clipped`. If an entry of ``reported`` names
+    a trained model that has replaced a whole row, the slot uses that one.
     """
+    replaced = [one for one in reported if one.used_node is not None]
+    kept: dict[int | None, Vector] = {}
     h = np.tile(np.asarray(x0, np.float64), (plan.num_slots, 1))
     z = h.copy()
     for round in range(1, num_rounds + 1):
@@ -52,6 +56,12 @@ def dense(
         w = weights(plan, round, missing)
         mixed = clipped(w, h, plan.robust) if plan.robust else w @ h
         z = np.where(w.any(axis=1, keepdims=True), mixed, before)
+        for one in replaced:
+            if one.used_round == round:
+                kept[round] = h.copy()
+            if one.round == round:
+                used = plan.active(one.used_round or 0).index(one.used_node)
+                z[one.reader_slot] = kept[one.used_round][used]
     return z
 
 

@@ -23,7 +23,7 @@ from ...server_free.arrays.models import LazyModel, Model
 from ...server_free.arrays.parts import Array
 from ...server_free.arrays.roles import Handling
 from ...server_free.compression import Base, Compressor
-from ...server_free.messages import OTHER_MODELS, OWN_MODEL, ExchangeOptions
+from ...server_free.messages import OTHER_MODELS, OWN_MODEL, ExchangeOptions, Replacement
 from ...server_free.peers.client.connect import PeerClient
 from ...server_free.peers.types import Kind, Missing, ModelId, Traffic
 from ...server_free.plans import VACANT, Plan, in_turn
@@ -153,7 +153,7 @@ class AllReduce:
             weights = {0: share, 1: 1.0 - share}
             average = mix({0: own.model, 1: average}, weights, 0, self.options.roles)
             used = OWN_MODEL
-        missing = missing_models(reduced.missing, self.link.context.node, slot, used)
+        missing = missing_models(reduced.missing, self.link.context.node, slot, Replacement(used))
         return Mixed(average, round + 1, missing=missing, heard=reduced.heard)
 
     def _published(self, slot: int, round: int, reduced: _Reduced) -> _Reduced:

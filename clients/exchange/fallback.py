@@ -10,21 +10,15 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass
-from itertools import islice
 
 from ...server_free.arrays.models import Model
 from ...server_free.errors import PeerError
-from ...server_free.messages import (
-    EARLIER_MODEL,
-    FROM_SCRATCH,
-    UNTRAINED_MODEL,
-    Arrived,
-    MissingModel,
-)
+from ...server_free.messages import FROM_SCRATCH, NO_ANSWER, Arrived, MissingModel, Replacement
 from ...server_free.peers.client.connect import PeerClient
 from ...server_free.peers.types import FAILED, FetchTimeouts, Missing, ModelId
 from ...server_free.plans import VACANT, Plan, Source
 from ...server_free.schedules import AllActive
+from ...server_free.topologies.live import NEAR_PHASES
 from .averaging import Mixed
 from .fetcher import Fetcher, initial_arrays, without_waiting
 from .notes import NOTHING_HEARD, Heard
@@ -36,8 +30,8 @@ _SLOT_REACH = 4
 _OWN_REACH = 64
 """Rounds to search backwards for the node's own last model."""
 
-_NUM_OTHERS = 16
-"""Nodes beyond the neighbours that are asked for their model; a dead one may cost a timeout."""
+_MOST_TIMEOUTS = 16
+"""Dead nodes beyond the neighbours after which no further one is asked for its model."""
 
 _NODE_IS_DOWN = frozenset({"unreachable", "silent", "not-started", "late", "gone"})
 """Values of ``Missing.kind`` that concern the whole node, and not just a single model."""
@@ -58,7 +52,7 @@ def report_dead_nodes(link: PeerClient, missing: NotArrived) -> None:
 
 
 def missing_models(
-    missing: NotArrived, reader: int, reader_slot: int, used: str
+    missing: NotArrived, reader: int, reader_slot: int, used: Replacement
 ) -> list[MissingModel]:
     """Return the entries for a report; ``used`` is what has replaced the models."""
     return [
@@ -70,7 +64,7 @@ def missing_models(
             reader_slot=reader_slot,
             kind=answer.kind,
             reason=answer.reason,
-            used=used,
+            **used._asdict(),
         )
         for source, answer in missing
     ]
@@ -103,7 +97,7 @@ class Fallback:
             untrained = self.fetcher.untrained(failed, round)
             if untrained is not None:
                 model, found = untrained.model, heard_in(untrained)
-                used = UNTRAINED_MODEL.format(slot=failed)
+                used = Replacement.untrained(failed)
                 missing = [(one, why) for one, why in missing if one.slot != failed] or missing
                 break
         else:
@@ -116,42 +110,46 @@ class Fallback:
             heard=heard | found,
         )
 
-    def _other_model(self, slot: int, round: int) -> tuple[Model, str, Heard]:
+    def _other_model(self, slot: int, round: int) -> tuple[Model, Replacement, Heard]:
         """Return a model from outside the row, its description, and the notes read on the way."""
         heard, node = NOTHING_HEARD, self.link.context.node
         # Neighbours that return together have only old models, while the run has gone on.
-        for other in islice(self._further_away(slot, round), _NUM_OTHERS):
+        # They do so between two segments, when the others have published the round and keep it.
+        num_timeouts = 0
+        for other in self._further_away(slot, round):
             id = ModelId(round, other, other)
             answer = self.fetcher.fetch(id, without_waiting(self.timeouts))
             heard |= heard_in(answer)
             if isinstance(answer, Received):
-                used = EARLIER_MODEL.format(slot=other, round=round, node=other)
-                return answer.model, used, heard
+                return answer.model, Replacement.trained(round, other, other), heard
+            num_timeouts += answer.kind in NO_ANSWER
+            if num_timeouts == _MOST_TIMEOUTS:
+                break
         holders = self.plan.holders_before(slot, round, _SLOT_REACH)
         if self.arrived:
             if self.arrived.fallback is None:
-                return initial_arrays(self.link, self.timeouts), FROM_SCRATCH, heard
+                return initial_arrays(self.link, self.timeouts), Replacement(FROM_SCRATCH), heard
             holders = (self.arrived.fallback,)
         for earlier, holder in holders:
             id = ModelId(earlier, slot, holder)
             answer = self.fetcher.fetch(id, without_waiting(self.timeouts))
             heard |= heard_in(answer)
             if isinstance(answer, Received):
-                used = EARLIER_MODEL.format(slot=slot, round=earlier, node=holder)
-                return answer.model, used, heard
+                return answer.model, Replacement.trained(earlier, slot, holder), heard
         own: Received | Missing | None = self.fetcher.latest
         if own is None:
             own = self._own_last_model(round)
             heard |= heard_in(own) if own else NOTHING_HEARD
         if isinstance(own, Received):
-            return own.model, f"this node's model of round {own.id.round}", heard
+            text = f"this node's model of round {own.id.round}"
+            return own.model, Replacement(text, node, own.id.round), heard
         if node >= self.plan.num_nodes - len(self.plan.joined):
             # Its readers would mix an untrained model into theirs.
             raise PeerError(
                 f"node {node} has joined the run late and got no model of round {round} to "
                 "start from. Check that its peer can reach those of the other nodes."
             )
-        return initial_arrays(self.link, self.timeouts), FROM_SCRATCH, heard
+        return initial_arrays(self.link, self.timeouts), Replacement(FROM_SCRATCH), heard
 
     def _further_away(self, slot: int, round: int) -> Iterator[int]:
         """Yield the live nodes of Gossip outside the row of ``slot``, the nearest first.
@@ -163,9 +161,9 @@ class Fallback:
             return
         asked = {source.slot for source in plan.row(slot, round)}
         active = plan.active(round)
-        phases = range(1, min(topology.period or _NUM_OTHERS, _NUM_OTHERS) + 1)
+        phases = range(1, min(topology.period or NEAR_PHASES, NEAR_PHASES) + 1)
         seen, queue = {slot}, deque([slot])
-        while queue:
+        while queue and len(seen) < plan.num_slots:
             reader = queue.popleft()
             sources = {other for phase in phases for other in topology.weights(reader, phase)}
             for other in sorted(sources - seen):

@@ -17,7 +17,7 @@ import numpy as np
 from ...server_free.algorithms.server_optimizers import START, ServerOptimizer
 from ...server_free.arrays.models import Model, content_digest
 from ...server_free.arrays.roles import Roles
-from ...server_free.messages import Arrived, Finding, Findings, MissingModel
+from ...server_free.messages import Arrived, Finding, Findings, MissingModel, Replacement
 from ...server_free.peers.types import Missing, ModelId
 from ...server_free.plans import Plan, in_turn
 from ..user.records import join, split
@@ -80,7 +80,7 @@ class ServerStep:
             (source, Missing(ModelId(round, source.slot, source.node), "gone", reason))
             for source in in_turn(self.plan.row(slot, round), slot)[:1]
         ]
-        return missing_models(lost, self.node, slot, "no step, and moments of zero")
+        return missing_models(lost, self.node, slot, Replacement("no step, and moments of zero"))
 
     def _new_state(self, weights: Model) -> Moments:
         zeros: Model = {name: np.zeros_like(one) for name, one in weights.items()}

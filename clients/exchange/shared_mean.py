@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from ...server_free.arrays.mixing import Mixture
 from ...server_free.arrays.models import Model
 from ...server_free.compression import Compressor
-from ...server_free.messages import FOR_ALL_NODES, ExchangeOptions
+from ...server_free.messages import FOR_ALL_NODES, ExchangeOptions, Replacement
 from ...server_free.peers.client.connect import PeerClient
 from ...server_free.peers.types import FAILED, FetchTimeouts, Missing, ModelId, Traffic
 from ...server_free.plans import VACANT, Plan, Source
@@ -102,7 +102,7 @@ class SharedMean:
         return Mixed(
             self.whole.completed(mixture.finish(), summed, round, own),
             next_round=round + 1,
-            missing=missing_models(missing, context.node, slot, FOR_ALL_NODES),
+            missing=missing_models(missing, context.node, slot, Replacement(FOR_ALL_NODES)),
             heard=heard,
         )
 

@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import json
+import re
 from typing import Any
 
 Json = dict[str, Any]
 
 MISSING_FIELDS = ("round", "slot", "holder", "reader", "reader_slot", "kind", "reason", "used")
 """The fields of a missing model, in the order of the rows in which they were stored."""
+
+_TRAINED = re.compile(r"slot [0-9]+ of round ([0-9]{1,9}) from node ([0-9]{1,9})")
+_OWN = re.compile(r"this node's model of round ([0-9]{1,9})")
+_UNTRAINED = re.compile(r"the untrained model of slot ([0-9]{1,9})")
 
 
 def plan_number(plan: Json) -> int:
@@ -27,3 +32,14 @@ def missing_models(text: str) -> list[Json]:
     table = json.loads(text)
     rows = ([*row[:-2], *(table["texts"][place] for place in row[-2:])] for row in table["rows"])
     return [dict(zip(MISSING_FIELDS, row, strict=True)) for row in rows]
+
+
+def replacement_in(used: str, reader: int) -> dict[str, int]:
+    """Return the fields of a missing model that releases up to 0.8.0 had only in its text."""
+    if found := _TRAINED.fullmatch(used):
+        return {"used_round": int(found[1]), "used_node": int(found[2])}
+    if found := _OWN.fullmatch(used):
+        return {"used_round": int(found[1]), "used_node": reader}
+    if found := _UNTRAINED.fullmatch(used):
+        return {"untrained_slot": int(found[1])}
+    return {}

@@ -6,10 +6,12 @@ import math
 import re
 from bisect import bisect_left
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
-from ..messages import SITS_OUT, MissingModel
+from ..messages import NO_ANSWER, SITS_OUT, MissingModel
+from ..runs.events import Event
 from ..runs.reader import Run
 from ..support.logs import node_list, rounds_text
 from .reading import Reading, plain
@@ -19,9 +21,10 @@ Blame = Literal["failed", "unreachable", "link"]
 
 _OF_THE_NODE = frozenset({"failed", "gone"})
 """Kinds of missing models with which a node says itself that it has failed."""
-_OF_THE_WAY = frozenset({"unreachable", "silent"})
+_CONSEQUENCES = frozenset({"known", "dropped"})
+"""Kinds that only follow from an absence, and say nothing about its cause."""
 _NO_CONTACT = re.compile("has lost its connection to it|the node is offline|does not answer")
-"""The ServerApp's own words for a node of which it hears nothing."""
+"""The words for a node of which the ServerApp hears nothing, in a folder without events."""
 _SOURCE = re.compile(
     r"^(node \d+'s peer at (the relay \(node \d+\)|\S+) |is known to be missing: "
     r"|says about [^:]+: |round \d+: |RuntimeError: )+"
@@ -61,34 +64,86 @@ def failures(reading: Reading) -> list[Failure]:
             for node, why in segment.missing.items()
             if node not in holders and is_real(why)
         ]
-    troubles = _Troubles(run, missing)
+    absences = _absences(run.events)
+    troubles = _Troubles(run, missing, absences)
     groups: defaultdict[tuple[int, str, bool], list[MissingModel]] = defaultdict(list)
-    for one in missing:
-        cause = plain(_SOURCE.sub("", one.reason[:1000]), 160)
+    causes: dict[_Absence, str] = {}
+    unreachable = {
+        (node, _cause(one.event.cause))
+        for node, own in absences.items()
+        for one in own
+        if one.event.is_unreachable
+    }
+    # The first reader that has tried by itself knows best why a node is absent.
+    for one in sorted(missing, key=lambda one: (one.kind in _CONSEQUENCES, one.round)):
+        cause = _cause(one.reason)
+        absence = next((a for a in absences.get(one.holder, ()) if a.explains(one)), None)
+        if absence is not None:
+            if one.kind in _CONSEQUENCES:
+                cause = _cause(absence.event.cause)
+            cause = causes.setdefault(absence, cause)
+            if absence.event.is_unreachable:
+                unreachable.add((one.holder, cause))
+        elif not run.events and one.kind not in _OF_THE_NODE and _NO_CONTACT.search(one.reason):
+            unreachable.add((one.holder, cause))
         groups[one.holder, cause, troubles.was_working(one.holder, one.round)].append(one)
     every = [
         Failure(
             node,
             cause,
             sorted({one.round for one in group}),
-            "link" if was_working else _blame(group),
+            "link" if was_working else _blame(group, (node, cause) in unreachable),
             frozenset(one.reader for one in group) - {node},
         )
         for (node, cause, was_working), group in groups.items()
     ]
-    return sorted(every, key=lambda one: (-len(one.rounds), one.node))
+    return sorted(every, key=lambda one: (-len(one.rounds), one.node, one.rounds[0]))
 
 
-def _blame(missing: Sequence[MissingModel]) -> Blame:
-    is_silent = any(one.kind in _OF_THE_WAY or _NO_CONTACT.search(one.reason) for one in missing)
-    has_failed = any(one.kind in _OF_THE_NODE for one in missing)
-    return "unreachable" if is_silent and not has_failed else "failed"
+def _cause(reason: str) -> str:
+    return plain(_SOURCE.sub("", reason[:1000]), 160)
+
+
+def _blame(missing: Sequence[MissingModel], is_unreachable: bool) -> Blame:
+    kinds = {one.kind for one in missing}
+    is_silent = bool(kinds & NO_ANSWER) and kinds.isdisjoint(_OF_THE_NODE)
+    return "unreachable" if is_unreachable or is_silent else "failed"
+
+
+@dataclass(frozen=True, slots=True)
+class _Absence:
+    """The rounds from an absence or a removal of a node up to ``end``, in which it is back."""
+
+    node: int
+    event: Event
+    end: float = math.inf
+
+    def explains(self, missing: MissingModel) -> bool:
+        """Return whether a model is missing because of this absence, and for no other reason."""
+        is_within = self.event.kind == "absence" and self.event.round <= missing.round < self.end
+        return is_within and missing.kind != "failed"
+
+
+def _absences(events: Iterable[Event]) -> dict[int, list[_Absence]]:
+    """Return node -> its absences."""
+    found: dict[int, list[_Absence]] = {}
+    for event in events:
+        for node in event.nodes:
+            own = found.setdefault(node, [])
+            if event.kind in ("absence", "removal"):
+                own.append(_Absence(node, event))
+            elif event.kind == "return":
+                own[:] = (_Absence(node, one.event, min(one.end, event.round)) for one in own)
+    return found
 
 
 class _Troubles:
     """The rounds in which a node itself was in trouble, as far as a run folder tells."""
 
-    def __init__(self, run: Run, missing: Collection[MissingModel]) -> None:
+    def __init__(
+        self, run: Run, missing: Collection[MissingModel], absences: dict[int, list[_Absence]]
+    ) -> None:
+        self._absences = absences
         self._resumed = run.config.resumed_after
         self._reporting = [segment.node_seconds.keys() for segment in run.segments]
         self._lasts = [segment.last for segment in run.segments]
@@ -108,21 +163,13 @@ class _Troubles:
             }
             for segment in run.segments
         ]
-        self._absences: defaultdict[int, list[list[float]]] = defaultdict(list)
-        for event in run.events:
-            for node in event.nodes:
-                own = self._absences[node]
-                if event.kind in ("absence", "removal"):  # its last model may have been unread
-                    own.append([event.round - 1, math.inf])
-                elif event.kind == "return":
-                    for absence in own:
-                        absence[1] = min(absence[1], event.round)
 
     def was_working(self, node: int, round: int) -> bool:
         """Return whether a node has reported on a round and the next, without a failure."""
         if (node, round) in self._failed:
             return False
-        if any(first <= round < end for first, end in self._absences.get(node, ())):
+        # Its last model before an absence may have been unread.
+        if any(one.event.round - 1 <= round < one.end for one in self._absences.get(node, ())):
             return False
         if round < self._resumed:  # of earlier runs, only the events are known
             return True

@@ -48,7 +48,10 @@ class Episode:
     ended: float
     first: int
     last: int
-    """The rounds that it affects; ``last`` is ``first`` if it only delays a round."""
+    """The rounds that it affects; ``last`` is ``first`` if it only delays a round.
+
+    It is the round before ``first`` for an absence that has cost no round.
+    """
     cause: str = ""
     subject: str = ""
     """Replaces the list of the nodes in its text."""
@@ -73,6 +76,8 @@ class Episode:
     @property
     def rounds(self) -> str:
         """Its rounds as text."""
+        if self.last < self.first:
+            return f"after round {self.last}"
         return rounds_text(self.first, self.last)
 
     @property
@@ -204,7 +209,7 @@ def _of_events(
         ended = event.began if event.ended is None else event.ended
         if event.kind in ("outage", "pause") and event.ended is None:  # its run has died meanwhile
             resumes = (one.began for one in events[place:] if one.kind == "resume")
-            ended = next(resumes, end)
+            ended = max(event.began, next(resumes, end))
         cause, round = plain(event.cause, 200), event.round
         yield Episode(event.kind, event.nodes, event.began, ended, round, round, cause)
     yield from _absences(absent, clock, end, last)
@@ -278,6 +283,8 @@ def _clause(kind: str, episodes: Sequence[Episode]) -> str:
     are = "was" if len(nodes) == 1 else "were"
     verb = {"absence": f"{are} absent", "join": "joined", "removal": f"{are} removed"}[kind]
     if len(episodes) == 1:
-        return f"{node_list(nodes)} {verb} in {episodes[0].rounds}"
+        (one,) = episodes
+        when = one.rounds if one.last < one.first else f"in {one.rounds}"
+        return f"{node_list(nodes)} {verb} {when}"
     often = f" {len(episodes):,} times in all" if kind == "absence" else ""
     return f"{node_list(nodes)} {verb}{often}"

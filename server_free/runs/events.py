@@ -37,6 +37,8 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         or is not over.
     cause : str
         The reason, as a clause without a full stop.
+    is_unreachable : bool
+        True for an absence of nodes that fell silent, so the network may be at fault.
     """
 
     kind: Kind
@@ -45,6 +47,7 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     began: float
     ended: float | None = None
     cause: str = ""
+    is_unreachable: bool = False
 
     @staticmethod
     def now(

@@ -63,6 +63,7 @@ class MessageCarrier:
     strategy: str
     """The name under which nodes save the final model."""
     _started: set[int] = field(default_factory=set)  # nodes that have the initial model
+    _finished: frozenset[int] = frozenset()  # nodes that were live at the end of the last segment
     _num_setups: int = 0
 
     def carry_out(
@@ -83,9 +84,12 @@ class MessageCarrier:
         self._started.update(nodes)
         by_node = {request.node: request for request in requests}
         interims = Interims(plan, range(first, last + 1), by_node, self.runtime.has_lease)
-        return self.messenger.exchange(
+        answers = self.messenger.exchange(
             outgoing, last, interims, expected_s, meanwhile, records.timeout_s
         )
+        if first <= last:
+            self._finished = frozenset(self.roster.live)
+        return answers
 
     def start_anew(self, nodes: Collection[int]) -> None:
         """Treat the next message of each of these nodes as its first one."""
@@ -217,6 +221,7 @@ class MessageCarrier:
             layout=layout,
             ordered=ordered,
             voters=tuple(sorted(voters)),
+            has_returns=not self._finished.issuperset(nodes),
             measures=peers.measures,
             measures_peer=settings.rehearsal,
         )

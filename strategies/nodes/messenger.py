@@ -351,7 +351,9 @@ class _Inbox:
         reply = self.replies[node]
         is_offline = reply.has_error() and reply.error.code in OFFLINE
         reason = why_unsupported(reason) or reason
-        if evaluating and not is_offline:
+        if is_offline:
+            self._roster.mark_cut_off(node, reason)
+        elif evaluating:
             self._roster.record_failure(node, f"evaluation: {reason}", traceback)
         else:
             self._roster.mark_absent(node, reason, traceback)

@@ -173,15 +173,9 @@ def _check_asked(found: list[int], asked: Container[int]) -> None:
 
 
 def _plausible(missing: list[MissingModel], request: WorkRequest) -> tuple[MissingModel, ...]:
-    node, nodes = request.node, range(request.run.plan_content.num_nodes)
-    found = tuple(
-        one
-        for one in missing
-        if 0 <= one.round <= request.last
-        and min(one.slot, one.reader_slot) >= 0
-        and one.holder in nodes
-        and one.reader in nodes
-    )
+    node, plan = request.node, request.run.plan_content
+    num_slots = plan.num_active or plan.num_nodes
+    found = tuple(one for one in missing if one.fits(request.last, plan.num_nodes, num_slots))
     if len(found) < len(missing):
         skipped = len(missing) - len(found)
         log(WARNING, "Skipped %d invalid entries in node %d's missing models.", skipped, node)

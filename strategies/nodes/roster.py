@@ -52,6 +52,8 @@ class Roster:
     """The nodes that take part in the next segment."""
     removed: set[int] = field(default_factory=set)
     """The nodes that the operator has removed for good."""
+    cut_off: set[int] = field(default_factory=set)
+    """The absent nodes to which the ServerApp or the other nodes have lost their connections."""
     former_ids: set[int] = field(default_factory=set)
     """The Flower node ids of members that have returned under another one."""
     evaluating: set[int] = field(init=False)
@@ -87,6 +89,11 @@ class Roster:
         self.record_failure(node, reason, traceback)
         self.live.discard(node)
         self._logged_absent.add(node)
+
+    def mark_cut_off(self, node: int, reason: str) -> None:
+        """Do :meth:`mark_absent` for a node that cannot be reached, and may well be healthy."""
+        self.mark_absent(node, reason)
+        self.cut_off.add(node)
 
     def mark_unserved(self, node: int, reason: str) -> None:
         """Note that nobody can read the last models of a removed node, which is no failure."""
@@ -161,6 +168,7 @@ class Roster:
         self._nodes[member.node_id] = node
         self.former_ids -= self._nodes.keys()
         self.live.add(node)
+        self.cut_off.discard(node)
         if member.join_reply.evaluates:
             self.evaluating.add(node)
         self.connections.forget(node)

@@ -5,7 +5,9 @@ from __future__ import annotations
 import time
 from collections.abc import Collection, Iterable
 
-from ...server_free.messages import MissingModel
+from msgspec.structs import replace
+
+from ...server_free.messages import NO_ANSWER, MissingModel
 from ...server_free.runs.events import Event, Kind, still_absent
 from ..nodes.arrivals import RosterChange
 from ..nodes.roster import Roster
@@ -39,17 +41,22 @@ def absences(
     if not causes:
         return ()
     lacking: dict[int, set[int]] = {node: set() for node in causes}
+    unanswered = set()
     for one in missing:
         if one.holder in lacking:
             lacking[one.holder].add(one.round)
-    groups: dict[tuple[int, str], list[int]] = {}
+            if one.kind in NO_ANSWER:
+                unanswered.add((one.holder, one.round))
+    groups: dict[tuple[int, str, bool], list[int]] = {}
     for node, cause in causes.items():
         round = max(lacking[node], default=first)
         while round - 1 in lacking[node]:
             round -= 1
-        groups.setdefault((round, cause), []).append(node)
+        is_unreachable = node in roster.cut_off or (node, round) in unanswered
+        groups.setdefault((round, cause, is_unreachable), []).append(node)
     return tuple(
-        Event.now("absence", round, nodes, cause) for (round, cause), nodes in groups.items()
+        replace(Event.now("absence", round, nodes, cause), is_unreachable=is_unreachable)
+        for (round, cause, is_unreachable), nodes in groups.items()
     )
 
 

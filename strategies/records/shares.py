@@ -17,7 +17,6 @@ had spent their privacy budget were not meant to train.
 
 from __future__ import annotations
 
-import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -35,9 +34,6 @@ Floats = NDArray[np.float64]
 Ints = NDArray[np.int64]
 
 _MOST_PHASES = 32
-
-_EARLIER = re.compile(r"(slot \d+|this node's model) of round (\d{1,18})\b")
-"""A ``MissingModel.used`` that names the model of an earlier round."""
 
 
 class Lineup(NamedTuple):
@@ -220,10 +216,11 @@ class _Trace:
         trained = self._as_planned(turn, mixed, unread)
         for slot, own in lacking.items():
             weight = self._mixed[slot]
-            if (source := own[0].untrained_slot) is not None and source < plan.num_slots:
-                untrained[source] += weight
-            elif found := _EARLIER.match(own[0].used):
-                self._replace(own[0], int(found[2]), found[1].startswith("this"), weight)
+            entry = own[0]
+            if entry.untrained_slot is not None:
+                untrained[entry.untrained_slot] += weight
+            elif entry.used_node is not None and entry.used_round is not None:
+                self._replace(entry.used_node, entry.used_round, weight)
             else:
                 row = self._row(turn, slot, unread | {one.slot for one in own})
                 trained[list(row)] += weight * np.array(list(row.values()))
@@ -258,11 +255,10 @@ class _Trace:
         weights[[slot for slot, own in lacking.items() if any(m.slot == slot for m in own)]] = 0.0
         return _normalized(weights if weights.any() else self._mixed)
 
-    def _replace(self, missing: MissingModel, earlier: int, is_own: bool, weight: float) -> None:
-        if 0 < earlier <= missing.round:
-            slot = self._plan.slot(missing.reader, earlier) if is_own else missing.reader_slot
-            if slot is not None:
-                self._replacing[earlier][slot] += weight
+    def _replace(self, node: int, round: int, weight: float) -> None:
+        slot = self._plan.slot(node, round)
+        if slot is not None:
+            self._replacing[round][slot] += weight
 
     def _as_planned(self, turn: Lineup, mixed: Floats, unread: Collection[int]) -> Floats:
         """Return ``mixed @ W`` for readers that have got all models but the ``unread`` ones."""

@@ -6,10 +6,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
 from ...server_free.messages import (
-    EARLIER_MODEL,
     FROM_SCRATCH,
     Arrived,
     MissingModel,
+    Replacement,
     StaleModel,
     replaced_by,
 )
@@ -87,7 +87,7 @@ class Deliveries:
             used = self._replacement(reader, arrived, is_weighted)
             for slot, reason in arrived.missing.items():
                 kind, text = "lost" if reason == "lost" else "offline", f"simulated: {reason}"
-                entry = MissingModel(round, slot, holders[slot], node, reader, kind, text, used)
+                entry = MissingModel(round, slot, holders[slot], node, reader, kind, text, *used)
                 missing.append(entry)
             older = arrived.older.items()
             stale += [StaleModel(node, round, *one, round + 1) for one in older]
@@ -97,13 +97,13 @@ class Deliveries:
         """Return whether a node takes part for a slot in this exchange."""
         return is_online(self.step, self.allows_stale, slot)
 
-    def _replacement(self, reader: int, arrived: Arrived, is_weighted: bool) -> str:
-        """Return ``MissingModel.used`` in the words of a client."""
+    def _replacement(self, reader: int, arrived: Arrived, is_weighted: bool) -> Replacement:
+        """Return the replacement as a client reports it."""
         plan, round = self.plan, arrived.round
         if own := arrived.fallback:
-            return EARLIER_MODEL.format(slot=reader, round=own[0], node=own[1])
+            return Replacement.trained(round=own[0], slot=reader, node=own[1])
         if len(arrived.missing) == len(plan.row(reader, round)):
-            return FROM_SCRATCH
+            return Replacement(FROM_SCRATCH)
         has_own = reader not in arrived.missing and plan.active(round)[reader] != VACANT
         is_exact = is_weighted and plan.group(reader, round, least=1)
         return replaced_by(has_own, bool(is_exact))

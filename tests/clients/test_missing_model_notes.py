@@ -76,6 +76,27 @@ def _fields(missing: MissingModel) -> dict[str, object]:
 
 
 @pytest.mark.parametrize(
+    ("used", "fields"),
+    [
+        ("slot 3 of round 11 from node 5", (5, 11, None)),
+        ("this node's model of round 9", (4, 9, None)),
+        ("the untrained model of slot 3", (None, None, 3)),
+        ("initial arrays", (None, None, None)),
+    ],
+)
+def test_a_note_of_an_earlier_release_gets_the_fields_of_its_text(
+    used: str, fields: tuple[int | None, ...]
+) -> None:
+    (read,) = MissingModel.load(f'[["no data", "{used}"], [[12, 2, 3, 4, 5, "gone", 0, 1]]]')
+    assert (read.used_node, read.used_round, read.untrained_slot) == fields
+
+
+def test_the_fields_of_a_replacement_do_not_depend_on_its_text() -> None:
+    missing = MissingModel(12, 2, 3, 4, 5, "gone", "no data", "other", used_node=1, used_round=9)
+    assert MissingModel.load(MissingModel.dump([missing])) == [missing]
+
+
+@pytest.mark.parametrize(
     ("used", "slot"),
     [("the untrained model of slot 0", 0), ("the untrained model of slot 12", 12), ("other", None)],
 )

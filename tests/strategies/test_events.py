@@ -6,7 +6,8 @@ import time
 
 import pytest
 
-from common.apps import Crash, play, quadratic_app
+from common.apps import Crash, CrashingApp, play, quadratic_app
+from flwr_gossip.server_free.flower_internals.error_replies import unavailable
 from flwr_gossip.server_free.report import read_all
 from flwr_gossip.server_free.report.story import story_of
 from flwr_gossip.server_free.report.verdicts import odd_nodes
@@ -54,6 +55,18 @@ def test_a_node_is_absent_until_it_returns_or_is_removed():
     assert still_absent(Event.now(kind, 1, nodes) for kind, nodes in kinds) == {2}
 
 
+def test_a_node_that_flower_cannot_reach_has_not_failed(tmp_path, monkeypatch):
+    call = CrashingApp.__call__
+
+    def without_an_answer(app, message, context):
+        reply = call(app, message, context)
+        return unavailable(message, "in any words") if reply.has_error() else reply
+
+    monkeypatch.setattr(CrashingApp, "__call__", without_an_answer)
+    play(Gossip(folder=tmp_path), crash_in((1, 2)), 3, 6)
+    assert odd_nodes(read_all([tmp_path])[0], "loss") == {1: "unreachable"}
+
+
 def test_a_crash_is_an_absence_until_the_node_returns(tmp_path):
     before = time.time()
     play(Gossip(folder=tmp_path), crash_in((1, 2)), 3, 6)
@@ -61,6 +74,7 @@ def test_a_crash_is_an_absence_until_the_node_returns(tmp_path):
     assert told(tmp_path)[:2] == [("start", 1, ()), ("absence", 2, (1,))]
     assert (back.kind, back.nodes) == ("return", (1,))
     assert "no power" in absence.cause
+    assert not absence.is_unreachable
     assert before <= start.began <= absence.began <= back.began <= time.time()
 
 

@@ -187,6 +187,13 @@ def test_losses_that_cannot_be_are_left_out(caplog: pytest.LogCaptureFixture) ->
         MissingModel(1, 0, 99, 2, 2, *"abc"),
         MissingModel(99, 0, 0, 2, 2, *"abc"),
         MissingModel(1, 0, 0, -1, 2, *"abc"),
+        MissingModel(1, 0, 0, 2, NODES, *"abc"),
+        MissingModel(1, NODES, 0, 2, 2, *"abc"),
+        MissingModel(1, 0, 0, 2, 2, *"abc", untrained_slot=NODES),
+        MissingModel(1, 0, 0, 2, 2, *"abc", used_node=NODES, used_round=1),
+        MissingModel(1, 0, 0, 2, 2, *"abc", used_node=1, used_round=2),
+        MissingModel(1, 0, 0, 2, 2, *"abc", used_node=1),
+        MissingModel(1, 0, 0, 2, 2, *"abc", used_round=1),
     ]
 
     def change(content: Any) -> None:
@@ -195,4 +202,4 @@ def test_losses_that_cannot_be_are_left_out(caplog: pytest.LogCaptureFixture) ->
     with caplog.at_level(logging.WARNING, "flwr"):
         result = tampered(change)
     assert (result.missing_models, result.failures) == ([MISSING], {})
-    assert "Skipped 3 invalid entries in node 1's missing models." in caplog.text
+    assert "Skipped 10 invalid entries in node 1's missing models." in caplog.text

@@ -14,6 +14,7 @@ from flwr_gossip.clients.exchange.fetcher import Fetcher
 from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.server_free.peers.types import Missing
 from flwr_gossip.server_free.runs.verdict import Verdict, with_shares
+from flwr_gossip.server_free.simulation import Network, OnlineTrace
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
 
 NODES = 5
@@ -97,6 +98,61 @@ def test_a_share_is_the_effect_of_a_sites_updates_on_the_dense_reference(monkeyp
     np.testing.assert_allclose(result.verdict.shares, effects / 10, atol=1e-8)
     assert result.verdict.intended_shares == (0.2,) * NODES
     assert result.verdict.uneven_nodes[0] == 3
+
+
+def assert_shares_of_reference(result, rounds):
+    missing = [(one.reader_slot, one.round, one.slot) for one in result.missing_models]
+    lost = {(one.holder, one.round) for one in result.missing_models}
+
+    def train(z, node, round):
+        return z + np.eye(len(z))[node] * ((node, round) not in lost)
+
+    x0 = np.zeros(result.plan.num_nodes)
+    z = reference.dense(result.plan, x0, train, rounds, missing, reported=result.missing_models)
+    marks = z[list(result.served_slots)].mean(axis=0)
+    np.testing.assert_allclose(from_record(result.arrays)["w"] - 1, marks, atol=1e-8)
+    np.testing.assert_allclose(result.verdict.shares, marks / marks.sum(), atol=1e-8)
+
+
+@pytest.mark.parametrize("nodes", [5, pytest.param(22, marks=pytest.mark.slow)])
+def test_a_model_from_further_away_counts_for_those_who_trained_it(nodes, monkeypatch):
+    """All but two nodes of a chain lose their models of round 3."""
+    accept = Fetcher.accept
+
+    def accept_some(self, id, answer, oldest=0):
+        if id.node > 1 and id.round == 3:
+            answer = Missing(id, "dropped", "its peer has lost it")
+        return accept(self, id, answer, oldest)
+
+    monkeypatch.setattr(Fetcher, "accept", accept_some)
+    result = marked(Gossip("chain", fraction_evaluate=0, rounds_per_message=1), 5, nodes)
+    used = {one.reader: (one.used_node, one.used_round) for one in result.missing_models}
+    assert [used[node] for node in range(3, nodes)] == [(1, 3)] * (nodes - 3)
+    assert_shares_of_reference(result, 5)
+
+
+def test_a_node_that_returns_without_a_live_neighbour_counts_as_the_plan_says():
+    strategy = Gossip("chain", fraction_evaluate=0, rounds_per_message=3)
+    result = marked(strategy, 6, fault=lambda node, round: node > 1 and round == 3 and Crash)
+    assert result.plan.live_in(4) == (0, 1)
+    assert [source.node for source in result.plan.sources(4, 5)] == [1]
+    assert_shares_of_reference(result, 6)
+
+
+@pytest.mark.parametrize("name", ["ring", "directed", "teleportation", "one slot", "weighted ring"])
+@pytest.mark.parametrize("message_s", [0.0, 0.1])
+@pytest.mark.slow
+def test_on_a_network_whose_nodes_are_often_offline(name, message_s):
+    rng = np.random.default_rng([1, len(name)])
+    changes = np.cumsum(rng.uniform(1.0, 6.0, (NODES, 40, 2)).reshape(NODES, -1), axis=1)
+    spans = (changes - changes[:, :1]).reshape(NODES, -1, 2).tolist()
+    network = Network(
+        compute_s=1.0, availability=OnlineTrace(dict(enumerate(spans))), message_s=message_s
+    )
+    strategy = STRATEGIES[name](fraction_evaluate=0, rounds_per_message=2)
+    result = marked(strategy, 20, grid={"network": network})
+    assert result.missing_models or result.plan.live
+    assert_real(result)
 
 
 @pytest.mark.parametrize(

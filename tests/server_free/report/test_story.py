@@ -106,6 +106,44 @@ def test_a_node_that_fails_later_is_not_blamed_for_an_earlier_lost_link(tmp_path
     assert odd_nodes(reading, "accuracy") == {2: "failed", 3: "unreachable"}
 
 
+def absent_for_a_while(folder, kinds, **event):
+    """Return a run in which node 3 is absent in rounds 2 to 4, with these kinds and reasons."""
+    rows = [
+        EventRow(Event(kind="start", round=1, began=0.0)),
+        EventRow(Event(kind="absence", round=2, nodes=(3,), began=2.0, **event)),
+        EventRow(Event(kind="return", round=5, nodes=(3,), began=5.0)),
+    ]
+    for round, kind in enumerate([*kinds, ("dropped", "its client works from round 5 on")], 2):
+        rows.append(MissingModelRow(MissingModel(round, 3, 3, 0, 0, *kind, "own model")))
+    return reading_of(folder, rows)
+
+
+@pytest.mark.parametrize(
+    ("kinds", "cause"),
+    [
+        ([("known", "the ServerApp goes on without it")] * 2, "it has lost its connection"),
+        ([("silent", "no heartbeat"), ("gone", "it was left behind")], "no heartbeat"),
+    ],
+)
+def test_a_site_that_was_cut_off_has_not_failed(kinds, cause, tmp_path):
+    event = {"cause": "it has lost its connection", "is_unreachable": True}
+    reading = absent_for_a_while(tmp_path / "run", kinds, **event)
+    assert problems([reading]) == [f"Node 3 could not be reached in rounds 2 to 4: {cause}"]
+    assert [one.kind for one in story_of(reading).episodes] == ["absence"]
+
+
+def test_a_crash_is_one_failure_whatever_its_words(tmp_path):
+    cause = "the database does not answer"
+    reading = absent_for_a_while(tmp_path / "run", [("known", cause)] * 2, cause=cause)
+    assert problems([reading]) == [f"Node 3 failed 3 times, in rounds 2 to 4: {cause}"]
+
+
+def test_a_node_that_is_lost_in_the_last_evaluation_has_missed_no_round(tmp_path):
+    absence = Event(kind="absence", round=7, nodes=(1,), began=9.0)
+    reading = reading_of(tmp_path / "run", [SegmentRow(1, 6, 1.0, 4), EventRow(absence)])
+    assert story_of(reading).summary == "Node 1 was absent after round 6."
+
+
 def test_an_outage_in_which_the_run_died_lasts_until_the_resume(tmp_path):
     events = [
         Event(kind="start", round=1, began=100.0),
