@@ -640,7 +640,10 @@ class MissingModel:
     @staticmethod
     def dump(missing: list[MissingModel]) -> str:
         """Return the table of missing models as JSON."""
-        return to_json(missing_to_table(missing)).decode()
+        texts, rows = missing_to_table(missing)
+        # Most rows need none of the optional fields, and then keep the form that stores contain.
+        short = [row[:8] if row[8:] == (None, None, None) else row for row in rows]
+        return to_json((texts, short)).decode()
 
     @staticmethod
     def load(text: str) -> list[MissingModel]:

@@ -71,7 +71,7 @@ NESTED: dict[str, Any] = {
     "dict[int, bytes]": {1: b"\x00\xff"},
     "dict[int, PlainRecords]": {1: {"scores": ("metrics", {"loss": 0.5})}},
     "tuple[Relayed, ...]": (Relayed(0, 1, 2),),
-    "MissingTable": (["a", "b"], [(1, 0, 0, 2, 2, "silent", 0, 1)]),
+    "MissingTable": (["a", "b"], [(1, 0, 0, 2, 2, "silent", 0, 1, 3, 1, None)]),
     "OddMetrics": {"loss": {1: math.inf, 2: [1, 2]}},
     "Probed": Probed((1,), (Unreachable(0, 2, "a:1", "refused", "why"),)),
     "Measured": Measured(rounds_s=[0.5], links={1: (2, 0.5)}),
