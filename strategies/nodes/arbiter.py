@@ -71,7 +71,7 @@ class Arbiter:
             self._dismiss(node, f"it still pauses {waited} after it was told to go on")
         # One that is awaited becomes absent by the error that takes the place of its reply.
         for node in sorted((self._left_out.keys() & roster.live) - underway.awaited):
-            roster.mark_absent(node, self._left_out[node])
+            roster.mark_cut_off(node, self._left_out[node])
         if not roster.live.isdisjoint(self._left_out):
             return events
         absent = frozenset(range(len(roster.members))) - roster.live

@@ -33,6 +33,7 @@ from flwr_gossip.server_free.messages import (
     RunSetup,
     SegmentRequest,
     StaleModel,
+    Stamp,
     missing_from_table,
     read,
 )
@@ -87,7 +88,14 @@ NESTED: dict[str, Any] = {
     "tuple[Count, Count]": (1, 2),
     "list[StaleModel]": [StaleModel(0, 2, 1, 1, 3)],
 }
-KINDS: list[type[Payload]] = [JoinRequest, JoinReply, SegmentRequest, EvaluationRequest, Report]
+KINDS: list[type[Payload]] = [
+    JoinRequest,
+    JoinReply,
+    SegmentRequest,
+    EvaluationRequest,
+    Report,
+    Stamp,
+]
 SAMPLES: dict[str, Any] = {
     **NESTED,
     "Count": 3,
