@@ -29,10 +29,10 @@ class SplitNetwork:
                 way.is_down = True
                 way.forget()
 
-    def heal(self) -> None:
-        """Let all packets through again."""
-        for way in self.ways.values():
-            if way.is_down:
+    def heal(self, only: Collection[int] | None = None) -> None:
+        """Let all packets through again, or ``only`` those between some nodes."""
+        for pair, way in self.ways.items():
+            if way.is_down and (only is None or set(pair) <= set(only)):
                 way.is_down = False
                 way.reset()
 

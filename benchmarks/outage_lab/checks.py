@@ -252,8 +252,9 @@ def _usual_round_s(trainings: Sequence[Training], incidents: Sequence[Incident])
 def _wrongly_evaluated(result: Result, reference: Reference) -> list[int]:
     return [
         round
-        for round, (expected, *_) in enumerate(reference.digests)
-        if not np.abs(expected - result.evaluated.get(round, math.nan)).max() < TOLERANCE
+        for round, of_sites in enumerate(reference.digests)
+        if not np.abs(of_sites - result.evaluated.get(round, math.nan)).max(axis=1).min()
+        < TOLERANCE
     ]
 
 

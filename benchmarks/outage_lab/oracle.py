@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 
 import numpy as np
 from numpy.typing import NDArray
@@ -74,6 +75,22 @@ def fedavg(arrived: Sequence[Collection[int]]) -> Mixing:
     return Mixing(matrices, matrices == 0)
 
 
+def _fedavg_as_read(counted: Sequence[Collection[int]], missing: NDArray[np.bool_]) -> Mixing:
+    """Return :func:`fedavg` without the ``missing`` models.
+
+    A link that fails within a round can leave one site with a model that another one lacks. Each
+    site that trains on then starts from the mean of those that it has got.
+    """
+    lost = [set(np.flatnonzero(pairs.any(axis=0))) for pairs in missing]
+    mixing = fedavg([set(sites) - lacking for sites, lacking in zip(counted, lost, strict=True)])
+    for place, (sites, following) in enumerate(pairwise(counted)):
+        for reader in set(sites) & set(following):
+            own = fedavg([set(sites) - set(np.flatnonzero(missing[place, reader]))])
+            mixing.matrices[place, reader] = own.matrices[0, reader]
+            mixing.missing[place, reader] = own.missing[0, reader]
+    return mixing
+
+
 def as_reported(strategy: str, num_rounds: int, result: Result) -> Mixing:
     """Return the means of a run, without the models that its result names."""
     rounds = range(1, num_rounds + 1)
@@ -81,8 +98,7 @@ def as_reported(strategy: str, num_rounds: int, result: Result) -> Mixing:
     for reader, round, holder in result.missing:
         missing[round - 1, reader, holder] = True
     if strategy == "serverless":
-        lost = [set(np.flatnonzero(pairs.any(axis=0))) for pairs in missing]
-        return fedavg([set(result.counted.get(round, ())) - lost[round - 1] for round in rounds])
+        return _fedavg_as_read([result.counted.get(round, ()) for round in rounds], missing)
     plan = Plan.from_json(result.plan)
     matrices = np.array([weights(plan, round, result.missing) for round in rounds])
     # A site that returns together with its whole row starts from its first other neighbour.

@@ -177,7 +177,8 @@ class PausingFetches:
             at_worst = replace(count, gone_on=count.gone_on | unheard)
             return is_left_behind(at_best, has_paused) == is_left_behind(at_worst, has_paused)
 
-        count = await self._counter.count(voters, limit_s, is_enough)
+        limit_s = max(limit_s, self._stalled_at + RETURN_S - time.monotonic())
+        count = await self._counter.count(voters, limit_s, is_enough, needs_replies=True)
         if is_left_behind(count, has_paused):
             raise LeftBehind(f"{node_list(count.gone_on)} went on without it")
 

@@ -37,15 +37,26 @@ class HeadCounter:
     peers: NodePeers
 
     async def count(
-        self, nodes: Collection[int], limit_s: float, is_enough: Callable[[Headcount], bool]
+        self,
+        nodes: Collection[int],
+        limit_s: float,
+        is_enough: Callable[[Headcount], bool],
+        *,
+        needs_replies: bool = False,
     ) -> Headcount:
-        """Return the answers of ``nodes`` after ``limit_s``, or as soon as they are enough."""
+        """Return the answers of ``nodes`` after ``limit_s``, or as soon as they are enough.
+
+        A handshake shows that a peer is there, but not whether it has gone on. If the caller
+        ``needs_replies``, such a peer is asked again: its link may have returned just now.
+        """
         me, relays = self.context.node, self.context.relays
         # Others cannot read a closed site without a relay, even if it can read them.
         is_closed = relays is not None and me in relays.closed
         alone = Headcount(frozenset({me}), lacks_relay=relays is not None)
         diagnoses = asyncio.Semaphore(_MOST_DIAGNOSES)
-        asking = [self._ask(node, limit_s, diagnoses) for node in nodes if node != me]
+        asking = [
+            self._ask(node, limit_s, diagnoses, needs_replies) for node in nodes if node != me
+        ]
         if relays is not None:
             asking.append(self._ask_relays(limit_s))
 
@@ -68,7 +79,9 @@ class HeadCounter:
         reason = await self.own.diagnose(self.context.node, limit_s)
         return Headcount(frozenset(), lacks_relay=bool(reason))
 
-    async def _ask(self, node: int, limit_s: float, diagnoses: asyncio.Semaphore) -> Headcount:
+    async def _ask(
+        self, node: int, limit_s: float, diagnoses: asyncio.Semaphore, needs_reply: bool
+    ) -> Headcount:
         """Return the answer of one node; try until cancelled."""
         only = frozenset({node})
         nobody = Headcount(frozenset(), lacks_relay=True)
@@ -81,7 +94,7 @@ class HeadCounter:
             except grpc.aio.AioRpcError:
                 async with diagnoses:
                     kind = await self._diagnose(target, limit_s)
-                if kind == NOT_INTRODUCED:
+                if kind == NOT_INTRODUCED and not needs_reply:
                     return replace(nobody, heard=only)
                 # In a tunnel, it may be the relay that refuses or hangs up.
                 if kind in _REFUSALS and not target.gateway:

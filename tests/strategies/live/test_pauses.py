@@ -15,6 +15,8 @@ from typing import Any
 import numpy as np
 import pytest
 from flwr.serverapp.strategy import FedAvg
+from grpc import StatusCode
+from grpc.aio import AioRpcError, Metadata
 
 from common.apps import (
     Calls,
@@ -32,6 +34,9 @@ from flwr_gossip.server_free import outages, quorum
 from flwr_gossip.server_free.arrays import parts
 from flwr_gossip.server_free.errors import NoNodesLeft
 from flwr_gossip.server_free.peers.client.node_peers import NodePeers
+from flwr_gossip.server_free.peers.client.probe import NOT_INTRODUCED
+from flwr_gossip.server_free.peers.pauses import fetches
+from flwr_gossip.server_free.peers.pauses.headcount import HeadCounter
 from flwr_gossip.server_free.reachability import Unreachable
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import InProcessGrid
@@ -347,6 +352,43 @@ def test_a_half_that_rejoins_while_the_split_lasts_does_not_train_apart(
     assert heals or not trains_apart()
     assert result.unreachable == []
     assert_is_reference(trial, result)
+
+
+@pytest.mark.parametrize("is_diagnosed", [False, True])
+def test_a_half_whose_links_return_one_by_one_does_not_train_apart(
+    is_diagnosed: bool, monkeypatch: Any
+) -> None:
+    """Node 2 gets through to node 0 first, whose word alone does not show that it is left."""
+
+    async def fails_at_once(self: HeadCounter, target: Any, node: int, limit_s: float) -> Any:
+        """A channel that has not dialled again does so, while a new connection gets through."""
+        if trial.network.ways[self.context.node, node].is_down:
+            raise AioRpcError(StatusCode.UNAVAILABLE, Metadata(), Metadata())
+        return await probe(self, target, node, limit_s)
+
+    async def is_alive(*_: Any) -> str:
+        return NOT_INTRODUCED
+
+    def note(count: quorum.Headcount, has_paused: bool) -> bool:
+        asked.set()
+        return quorum.is_left_behind(count, has_paused)
+
+    asked, probe = Event(), HeadCounter._probe
+    monkeypatch.setattr(fetches, "is_left_behind", note)
+    strategy = Gossip("one-peer-exponential", **QUICK)
+    with falling_apart(strategy, 4, {0, 1, SERVER}, {2, 3}, holds=[9]) as trial:
+        wait_until(lambda: len(trial.held) == 2)
+        before = trial.rounds_of(2)
+        if is_diagnosed:
+            monkeypatch.setattr(HeadCounter, "_probe", fails_at_once)
+            monkeypatch.setattr(HeadCounter, "_diagnose", is_alive)
+        trial.network.heal(only={0, 2})
+        assert asked.wait(PATIENCE_S)
+        time.sleep(2 * fetches.SHORTEST_COUNT_S)
+        assert trial.rounds_of(2) == before
+        trial.network.heal()
+        result = trial.result()
+    assert sorted(result.failures) == [2, 3]
 
 
 def test_a_node_whose_neighbours_all_rejoin_starts_from_the_other_half(
