@@ -176,7 +176,8 @@ def about_run(folder):
         "segments": [[one.last, one.node_bytes, distances_of(one)] for one in run.segments],
         "evaluations": [[one.round, one.metrics, one.nodes] for one in run.evaluations],
         "server": [[one.round, one.metrics] for one in run.server_evaluations],
-        "missing": [astuple(one) for one in missing_of(run)],
+        # The later fields are derived from the last of these if a folder lacks them.
+        "missing": [astuple(one)[:8] for one in missing_of(run)],
         "simulated": run.simulated,
         "end": [run.end.round, run.end.status],
     }

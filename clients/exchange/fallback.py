@@ -45,6 +45,8 @@ def report_dead_nodes(link: PeerClient, missing: NotArrived) -> None:
         source.node: answer.reason
         for source, answer in missing
         if answer.kind in _NODE_IS_DOWN and source.node != link.context.node
+        # A node whose client has failed in the segment before may have a new one in this.
+        if answer.kind != "gone" or answer.id.round >= link.context.first
     }
     new = {node: reason for node, reason in dead.items() if node not in link.known_missing}
     if new:

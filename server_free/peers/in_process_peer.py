@@ -206,7 +206,7 @@ class InProcessPeerClient(PeerClient):
 
     def _read(self, id: ModelId) -> Answer:
         mine = self.context
-        return self._mailbox.get(mine.training, mine.key, id, mine.node, mine.segment)
+        return self._mailbox.get(mine.training, mine.key, id, mine.node, mine.segment, mine.first)
 
     def _received(self, id: ModelId, answer: Ready) -> Model:
         """Count a model and return it."""

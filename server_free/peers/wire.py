@@ -140,6 +140,7 @@ def fetch_request(
         via=context.relay_to(id.node),
         oldest=oldest,
         room=room,
+        first=context.first,
         members_version=context.members.version,
     )
 

@@ -293,16 +293,22 @@ class Mailbox:
                     self.trainings.remove_orphan(training, id)
 
     def peek(
-        self, training: str, id: ModelId, reader: int, segment: str = "", oldest: int = 0
+        self,
+        training: str,
+        id: ModelId,
+        reader: int,
+        segment: str = "",
+        oldest: int = 0,
+        first: int = 0,
     ) -> Answer:
         """Return the model for node ``reader``, or why it is not here and if it may still come.
 
-        With ``oldest``, another model of the slot will do; see :meth:`TrainingState.peek`.
+        See :meth:`TrainingState.peek` for ``oldest`` and ``first``.
         """
         with self._lock:
             if (state := self._states.get(training)) is None:
                 return self.unknown_run(training)
-            answer = state.peek(id, reader, segment, oldest)
+            answer = state.peek(id, reader, segment, oldest, first)
             if isinstance(answer, NotReady) and not answer.started:
                 return replace(answer, busy=self.trainings.is_busy(training))
             return answer
@@ -316,7 +322,9 @@ class Mailbox:
             busy = self.trainings.is_busy(training)
             return NotReady(started=False, round=0, known_missing={}, busy=busy)
 
-    def get(self, training: str, key: bytes, id: ModelId, reader: int, segment: str) -> Answer:
+    def get(
+        self, training: str, key: bytes, id: ModelId, reader: int, segment: str, first: int = 0
+    ) -> Answer:
         """Do the same as :meth:`peek`, and count a model as delivered and its reader as alive.
 
         For readers in this process: no connection can break, so no retry is expected. With a wrong
@@ -327,7 +335,7 @@ class Mailbox:
             if state is None or state.key != key:
                 return NotReady(started=False, round=0, known_missing={})
             state.missing.found([reader])
-            answer = state.peek(id, reader, segment)
+            answer = state.peek(id, reader, segment, first=first)
             if isinstance(answer, Ready):
                 state.delivered(id, reader)
                 self._disk.remove(training, state.drop_read())

@@ -572,7 +572,7 @@ class _Fetch(Admission):
             return self._mailbox.unknown_run(self._request.training)
         request = self._request
         asked = (request.training, self._id, request.requester, request.segment)
-        return self._mailbox.peek(*asked, request.oldest)
+        return self._mailbox.peek(*asked, request.oldest, request.first)
 
 
 def _is_server_app(context: grpc.aio.ServicerContext) -> bool:

@@ -68,6 +68,7 @@ class _Node:
     """The state of one node, as its clients have reported it to this peer."""
 
     attachments: dict[int, int] = field(default_factory=dict)  # number -> last round it works on
+    segment: str = ""  # its latest one
     first: int = 0  # first round of its latest segment; nothing older will be published
     newest: int = 0  # newest round it has published
     gone: FailedClient | None = None
@@ -229,6 +230,7 @@ class TrainingState:
         state = self._nodes[node]
         state.attachments[attachment] = last
         state.last_heard = time.monotonic()
+        state.segment = segment
         state.first = max(state.first, first)
         state.gone = None
         self.missing.found([node])
@@ -327,7 +329,9 @@ class TrainingState:
         if id.kind == Kind.PART:
             self._in_parts[id.node] = id.round
 
-    def peek(self, id: ModelId, reader: int, segment: str, oldest: int = 0) -> Answer:
+    def peek(
+        self, id: ModelId, reader: int, segment: str, oldest: int = 0, first: int = 0
+    ) -> Answer:
         """Return the model, or why it is not here and if it may still come.
 
         With ``oldest``, the newest model of the same slot replaces one that is not here, if it is
@@ -335,6 +339,9 @@ class TrainingState:
 
         A node publishes its rounds in order. So a model that is not here, but older than the newest
         one published, will not come any more.
+
+        The reader's ``segment`` begins with round ``first``. A client that has failed may not have
+        heard that its own segment ended before that, so its failure says nothing about this one.
         """
         # A reader that asks for a round no longer needs older ones: see drop_read.
         self._asked[reader] = max(self._asked.get(reader, 0), id.round)
@@ -362,7 +369,8 @@ class TrainingState:
             )
         if 0 < id.round < state.first:
             return NotComing("dropped", f"its client works from round {state.first} on")
-        if state.gone is not None and id.round <= state.gone.until:
+        is_for_next_client = segment != state.segment and state.first < first <= id.round
+        if state.gone is not None and id.round <= state.gone.until and not is_for_next_client:
             return NotComing("gone", state.gone.reason)
         return state.state(self.missing.reasons(segment))
 

@@ -430,13 +430,14 @@ def test_a_site_saves_nothing_alone_without_the_mean(
         if caplog.text.count("gossip: no mean model from node 0") < 2:
             return False
         assert not list_models(tmp_path)
+        may_have_it.set()  # the ServerApp's order can arrive before it calls the outage over
         return True
 
     def fetch(self: Any, id: Any, *timeouts: Any) -> Any:
-        is_withheld = id.kind == Kind.MEAN and is_in_outage(grid)
+        is_withheld = id.kind == Kind.MEAN and is_in_outage(grid) and not may_have_it.is_set()
         return Missing(id, "dropped", "gone") if is_withheld else real(self, id, *timeouts)
 
-    real = Fetcher.fetch
+    may_have_it, real = Event(), Fetcher.fetch
     monkeypatch.setattr(Fetcher, "fetch", fetch)
     monkeypatch.setattr(unattended_model, "log", lambda *_: wait_until(lambda: is_in_outage(grid)))
     app = app_for(before_train=lambda node, round: round == 2 and cut())

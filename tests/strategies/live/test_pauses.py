@@ -29,6 +29,7 @@ from common.apps import (
     to_vector,
 )
 from common.reference import dense
+from flwr_gossip.clients import session
 from flwr_gossip.clients.lease import pauses, serving
 from flwr_gossip.server_free import outages, quorum
 from flwr_gossip.server_free.arrays import parts
@@ -317,6 +318,32 @@ def test_one_half_goes_on_and_the_other_rejoins(
         assert trial.rounds_of(node)[:3] == [1, 2, 3]
         assert trial.rounds_of(node)[3] >= 9
     assert sorted(result.failures) == losers
+    assert_is_reference(trial, result)
+
+
+def test_a_half_that_is_slow_to_begin_after_its_return_is_waited_for(
+    shortened: Event, rejoining: list[int], monkeypatch: Any
+) -> None:
+    """Until then its peers know only of its failure, in a segment that was to have more rounds."""
+
+    def connect(address: str, context: Any, **options: Any) -> Any:
+        if context.node >= 2 and context.first > 1:
+            wait_until(lambda: {(0, context.first), (1, context.first)} <= {*trial.calls.trained})
+            time.sleep(0.5)  # for their requests
+        return real(address, context, **options)
+
+    real = session.connect
+    monkeypatch.setattr(session, "connect", connect)
+    strategy = Gossip("complete", **QUICK)
+    with falling_apart(strategy, 4, {0, 1, SERVER}, {2, 3, SERVER}, holds=[7]) as trial:
+        wait_until(lambda: len(trial.held) == 2)
+        trial.network.heal()
+        assert shortened.wait(PATIENCE_S)
+        wait_until(lambda: len(set(rejoining)) == 2)
+        result = trial.result()
+    back = trial.rounds_of(2)[3]
+    assert trial.rounds_of(2) == trial.rounds_of(3) == [1, 2, 3, *range(back, ROUNDS + 1)]
+    assert max(one.round for one in result.missing_models) < back
     assert_is_reference(trial, result)
 
 
