@@ -23,7 +23,7 @@ from flwr.serverapp.strategy import FedAvg
 
 from code_blocks import blocks_of
 from common.apps import initial, local_update, play, quadratic_app, to_vector
-from common.reference import Train, Vector, dense
+from common.reference import dense
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.simulation import InProcessGrid, Network, OnOff, ShardedGrid
@@ -144,17 +144,10 @@ def test_a_shard_that_dies_is_started_again() -> None:
     assert {reasons[0] for reasons in result.failures.values()} == {"its shard has died"}
     assert result.plan is not None and len(result.plan.live[-1][1]) == NODES  # all are back
     back = result.plan.live[-1][0]
-
-    nearest = {5: 3, 6: 3, 7: 0}  # none of their neighbours was live
-    trained: dict[tuple[int, int], Vector] = {}
-
-    def train(z: Vector, node: int, round: int) -> Vector:
-        if round == back and node in nearest:
-            z = trained[nearest[node], round - 1]
-        trained[node, round] = local_update(z, node, round)
-        return trained[node, round]
-
-    check_reference(result, 12, train)
+    # None of their neighbours was live. Node 6 is as far from 3 as from 0, and takes the first.
+    nearest = {node: [one.node for one in result.plan.sources(node, back)] for node in (5, 6, 7)}
+    assert nearest == {5: [3], 6: [0], 7: [0]}
+    check_reference(result, 12)
 
 
 def test_a_shard_that_runs_out_of_memory_is_started_again(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -194,11 +187,11 @@ def test_more_shards_than_cores_are_refused() -> None:
         ShardedGrid(quadratic_app(), NODES, shards=3)
 
 
-def check_reference(result: GossipResult, rounds: int, train: Train = local_update) -> None:
+def check_reference(result: GossipResult, rounds: int) -> None:
     """Compare the final model with the dense reference, with the same models missing."""
     assert result.plan is not None
     missing = {(one.reader_slot, one.round, one.slot) for one in result.missing_models}
-    models = dense(result.plan, to_vector(initial("float64")), train, rounds, missing)
+    models = dense(result.plan, to_vector(initial("float64")), local_update, rounds, missing)
     mean = models[list(result.served_slots)].mean(axis=0)
     np.testing.assert_allclose(to_vector(result.arrays), mean, rtol=1e-10, atol=1e-12)
 
