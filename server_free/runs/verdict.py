@@ -62,6 +62,8 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     uneven_nodes : tuple of int
         The nodes whose share differs from the intended one by more than a tenth of it, and by more
         than three of their trainings. The largest difference comes first.
+    rounds_apart : int
+        The rounds in which two sides of the network both trained on, each without the other.
     """
 
     no_exchange: bool = False
@@ -76,6 +78,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     shares: tuple[float, ...] = ()
     intended_shares: tuple[float, ...] = ()
     uneven_nodes: tuple[int, ...] = ()
+    rounds_apart: int = 0
 
     @property
     def has_gaps(self) -> bool:
@@ -89,6 +92,9 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         if self.is_untrained:
             return "The final model is the untrained one."
         texts = [self._gaps_text()] if self.has_gaps else []
+        if self.rounds_apart > FEW_ROUNDS:
+            rounds = f"{self.rounds_apart:,} rounds"
+            texts.append(f"The network was split, and its sides trained apart for {rounds}.")
         if self.left_out:
             nodes = node_list(self.left_out)
             texts.append(f"The training of {nodes} never reached the final model.")

@@ -26,6 +26,7 @@ from ..run.state import RunState
 from ..runtimes.runtime import Runtime
 from ..settings import Settings
 from .shares import History, Shares, absent_in, shares_of
+from .sides import rounds_apart
 
 _NOT_YET, _NO_EXAMPLES = -1, 0
 """Stand for the first trained round of a node that has had a turn, but has trained nothing."""
@@ -115,7 +116,8 @@ class Provenance:
         its last consensus distance.
         """
         result = state.result
-        verdict = Verdict(num_compared=num_compared)
+        apart = rounds_apart(state.plan, state.last, result.missing_models)
+        verdict = Verdict(num_compared=num_compared, rounds_apart=apart)
         # Nodes that were removed, or have spent their privacy budget, are absent on purpose.
         failed = self._roster.failures.keys() - self._roster.removed - result.without_budget
         if spec.has_final_model or isinstance(result, SearchResult):
@@ -140,6 +142,7 @@ class Provenance:
                 left_out=tuple(sorted(_left_out(state, reached))),
                 without_final_model=tuple(sorted(lacking)),
                 num_compared=num_compared,
+                rounds_apart=apart,
             )
             verdict = _with_shares(verdict, spec, state, history, shares)
         tally = _missing_rounds(state.plan, state.last, result.missing_models, failed)

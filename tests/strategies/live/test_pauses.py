@@ -458,6 +458,7 @@ def test_a_broken_pair_pauses_nobody(caplog: Any) -> None:
         result = trial.result()
     assert {(one.reader, one.holder) for one in result.missing_models} == {(0, 2), (2, 0)}
     assert result.failures == {}
+    assert result.verdict.rounds_apart == 0
     assert "ausing" not in caplog.text
     assert_is_reference(trial, result)
 
@@ -486,3 +487,13 @@ def test_without_leases_nobody_pauses(caplog: Any) -> None:
         trial.result()
     assert trial.rounds_of(2) == list(range(1, ROUNDS + 1))
     assert "ausing" not in caplog.text
+
+
+@pytest.mark.parametrize("topology", ["complete", "ring"])
+def test_two_sides_that_both_go_on_are_named_and_one_gives_the_result(topology: str) -> None:
+    with by_flower(), falling_apart(Gossip(topology, **QUICK), 4, {0, 1}, {2, 3}) as trial:
+        result = trial.result()
+    assert result.verdict.rounds_apart == ROUNDS - CUT + 1
+    assert "The network was split, and its sides trained apart for 8 rounds." in str(result.verdict)
+    assert set(result.served_slots) in ({0, 1}, {2, 3})
+    assert_is_reference(trial, result)

@@ -1,0 +1,71 @@
+"""Finds the rounds in which the nodes trained on as separate sides.
+
+Pauses prevent that, but there are none without leases, or if a firewall refuses the connections:
+each side then takes the other one for dead.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Set
+
+from ...server_free.messages import NO_ANSWER, MissingModel
+from ...server_free.plans import VACANT, Plan
+from ...server_free.topologies.live import NEAR_PHASES
+
+Link = tuple[int, int]
+"""The node that reads a model, and the node that holds it."""
+
+_NO_CONNECTION = NO_ANSWER | {"known"}
+
+
+def rounds_apart(plan: Plan, last: int, missing: Iterable[MissingModel]) -> int:
+    """Return in how many rounds up to ``last`` two sides each did without the other's models.
+
+    A topology that changes connects its nodes only in the course of its period. So the first rounds
+    of a split are not counted in it.
+    """
+    broken: defaultdict[int, set[Link]] = defaultdict(set)
+    for one in missing:
+        if one.kind in _NO_CONNECTION and one.reader != one.holder and 0 < one.round <= last:
+            broken[one.round].add((one.reader, one.holder))
+    return sum(_is_apart(plan, round, broken) for round in broken)
+
+
+def _is_apart(plan: Plan, round: int, broken: Mapping[int, Set[Link]]) -> bool:
+    readers = {reader for reader, _ in broken[round]}
+    if len(readers) < 2:
+        return False
+    period = min(plan.topology.period or NEAR_PHASES, NEAR_PHASES)
+    neighbours: defaultdict[int, set[int]] = defaultdict(set)
+    for recent in range(max(1, round - period + 1), round + 1):
+        for reader, holder in _links(plan, recent) - broken.get(recent, set()):
+            neighbours[reader].add(holder)
+            neighbours[holder].add(reader)
+    sides = _sides(neighbours, {node for link in broken[round] for node in link})
+    lacking = {(sides[reader], sides[holder]) for reader, holder in broken[round]}
+    # A node that has died lacks nothing in return.
+    return any(one != other and (other, one) in lacking for one, other in lacking)
+
+
+def _links(plan: Plan, round: int) -> set[Link]:
+    """Return who was to read whose model of ``round``."""
+    readers = plan.active(min(round + 1, plan.num_rounds))
+    return {
+        (reader, source.node)
+        for slot, reader in enumerate(readers)
+        if reader != VACANT
+        for source in plan.row(slot, round)
+    }
+
+
+def _sides(neighbours: Mapping[int, Set[int]], nodes: Set[int]) -> dict[int, int]:
+    """Return, for ``nodes`` and all that are connected with them, one node of the same side."""
+    sides: dict[int, int] = {}
+    for start in nodes:
+        unvisited = [start]
+        while unvisited:
+            if (node := unvisited.pop()) not in sides:
+                sides[node] = start
+                unvisited += neighbours.get(node, ())
+    return sides
