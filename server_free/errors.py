@@ -85,6 +85,10 @@ class PeerUnreachable(PeerError):
     """No peer answers at an address."""
 
 
+class OrderNotTaken(PeerUnreachable):
+    """A peer does not answer the ServerApp. None has acted yet, so the order can be repeated."""
+
+
 class MailboxFull(PeerError):
     """The memory limit of a peer is exceeded."""
 

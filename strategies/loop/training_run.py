@@ -19,6 +19,7 @@ from ..nodes.interims import EndedRounds
 from ..nodes.messenger import Answers, Underway
 from ..nodes.replies import ByRound
 from ..planning.codec_choice import CodecChoice
+from ..planning.early_end import EarlyEnd
 from ..planning.planner import OrderPlanner
 from ..planning.renewal import Renewal
 from ..records.checkpoint import Checkpoint
@@ -111,15 +112,9 @@ class TrainingRun:
         the segment of a standing order.
         """
         began = time.monotonic()
-        has_asked_to_end = False
         arbiter = Arbiter(self.roster, self.runtime.leases) if self.runtime.leases else None
-
-        def end_early(underway: Underway) -> int | None:
-            nonlocal has_asked_to_end
-            if has_asked_to_end:  # a peer takes one such order for each segment
-                return None
-            has_asked_to_end = True
-            return self.runtime.shorten(self.spec, underway.requests)
+        is_calm = (lambda: arbiter.is_calm) if arbiter else None
+        early_end = EarlyEnd(partial(self.runtime.shorten, self.spec), is_calm)
 
         def meanwhile(underway: Underway) -> int | None:
             self._record_outages()
@@ -127,7 +122,7 @@ class TrainingRun:
                 if underway.ended:
                     add_rounds(underway.ended)
             except Exception:  # of the user's code; the nodes must not train on for nobody
-                end_early(underway)
+                early_end.ask(underway.requests)
                 raise
             if renewal and underway.ended:
                 renewal.add(underway.ended)
@@ -137,7 +132,7 @@ class TrainingRun:
                 self._add_events(arbiter.look(underway))
                 # The one order to end early would be spent in vain on nodes that are cut off.
                 is_outdated = is_outdated and arbiter.is_calm
-            return end_early(underway) if is_outdated or is_stop_requested() else None
+            return early_end.ask(underway.requests) if is_outdated or is_stop_requested() else None
 
         self.answers = Answers()  # the models in the earlier ones would stay in memory meanwhile
         saved = self.checkpoint.round if self.checkpoint else -1

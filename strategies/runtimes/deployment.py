@@ -7,16 +7,13 @@ import os
 import socket
 import time
 from collections.abc import Collection, Sequence
-from logging import WARNING
 from typing import Any
 
-from ...server_free.errors import GossipError, one_line
 from ...server_free.messages import SegmentRequest, WorkRequest
 from ...server_free.peers.types import MAX_HOLD_S
 from ...server_free.plans import Plan
 from ...server_free.reachability import targets
 from ...server_free.schedules import Chosen
-from ...server_free.support.logs import log
 from ..live.grid import open_leases
 from ..live.lease import LeaseSite
 from ..live.terms import Terms
@@ -138,16 +135,11 @@ class Deployment(Runtime):
         return super().add_answers(answers, before)
 
     def shorten(self, spec: RunSpec, requests: Sequence[WorkRequest]) -> int | None:
-        """Ask the peers to end the segment soon, and return its last round."""
+        """Ask the peers to end the segment soon; return its last round, or raise ``PeerError``."""
         request = requests[0]
         if not isinstance(request, SegmentRequest) or request.last <= request.first + 1:
             return None
-        try:
-            return self._ask_to_stop(spec, request, {one.node for one in requests})
-        except (GossipError, OSError) as error:
-            text = "The run changes or stops only at the end of the segment, after round %d: %s."
-            log(WARNING, text, request.last, one_line(error))
-            return None
+        return self._ask_to_stop(spec, request, {one.node for one in requests})
 
     def _hold_leases(self, spec: RunSpec, starting: Collection[int]) -> None:
         """Give leases to the nodes that have none, with the initial arrays if they are starting."""

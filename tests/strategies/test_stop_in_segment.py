@@ -213,10 +213,37 @@ def test_the_segment_goes_on_if_a_peer_takes_no_order(
 
 
 @pytest.mark.slow
+def test_a_stop_is_repeated_if_a_peer_was_silent_at_first(
+    stopped: StoppedRun, start: Any, monkeypatch, caplog
+) -> None:
+    hosts, tell, silences = [start() for _ in range(3)], SegmentStop.tell, ["no answer"]
+    is_repeated, before_train = Event(), stopped.before_train
+
+    async def silent_once(self, node, caller, within_s, hold_s, last):
+        if node == 1 and silences:
+            return silences.pop()
+        answer = await tell(self, node, caller, within_s, hold_s, last)
+        if last:
+            is_repeated.set()
+        return answer
+
+    def wait_for_the_order(node: int, round: int) -> None:
+        before_train(node, round)
+        assert round < STOP_IN or is_repeated.wait(100.0)
+
+    monkeypatch.setattr(SegmentStop, "tell", silent_once)
+    monkeypatch.setattr("flwr_gossip.strategies.planning.early_end.AGAIN_S", 0.0)
+    monkeypatch.setattr(stopped, "before_train", wait_for_the_order)
+    assert_is_reference(stopped.play(Gossip, hosts, topology="complete"), STOP_IN + 1)
+    assert caplog.text.count("cannot end early yet: no answer") == 1
+
+
+@pytest.mark.slow
 def test_a_peer_that_is_out_of_reach_is_given_up(
     stopped: StoppedRun, relay: str, start: Any, monkeypatch, caplog
 ) -> None:
     monkeypatch.setattr("flwr_gossip.strategies.runtimes.deployment.MAX_HOLD_S", 1.0)
+    monkeypatch.setattr("flwr_gossip.strategies.planning.early_end.AGAIN_S", 1000.0)
     stop = SegmentStop.run
 
     async def run_without_admission(self, peers, tickets) -> int:

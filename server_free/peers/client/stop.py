@@ -11,7 +11,7 @@ from typing import Any
 
 import grpc
 
-from ...errors import PeerUnreachable
+from ...errors import OrderNotTaken, PeerUnreachable
 from ...support.logs import log
 from .. import peer_pb2 as pb
 from ..auth import stop_text
@@ -96,9 +96,9 @@ class SegmentStop:
             return await asyncio.gather(*calls)
 
         # An empty order first, so that nobody is held while connections are made.
-        _check(await tell_all(self.hold_s))
+        _check(await tell_all(self.hold_s), OrderNotTaken)
         try:
-            begun = _check(await tell_all(self.hold_s / 3, hold_s=self.hold_s))
+            begun = _check(await tell_all(self.hold_s / 3, hold_s=self.hold_s), PeerUnreachable)
         except PeerUnreachable:
             await tell_all(self.hold_s / 3, last=self.last)  # ends the hold
             raise
@@ -184,9 +184,9 @@ class Recall:
         return None if isinstance(answer, str) else answer
 
 
-def _check(answers: Sequence[int | str]) -> list[int]:
-    """Return the rounds, or raise ``PeerUnreachable`` with the first reason."""
+def _check(answers: Sequence[int | str], error: type[PeerUnreachable]) -> list[int]:
+    """Return the rounds, or raise ``error`` with the first reason."""
     for answer in answers:
         if isinstance(answer, str):
-            raise PeerUnreachable(answer)
+            raise error(answer)
     return [int(answer) for answer in answers]
