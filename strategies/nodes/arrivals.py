@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from logging import INFO
 from pathlib import Path
+from typing import NamedTuple
 
 from flwr.app import Message
 from msgspec.structs import replace
@@ -33,6 +34,9 @@ from .roster import Roster
 _REPEAT_S = 10.0
 """Seconds until an unanswered join request is first repeated."""
 
+_REFUSED_S = (5.0, 60.0)
+"""The first and the longest wait before a node whose reply was in vain gets another chance."""
+
 _LOOK_S = 1.0
 """Seconds between two looks for new SuperNodes during a segment."""
 
@@ -50,6 +54,13 @@ class RosterChange:
     returned: list[int]
     moved: set[int]
     """The nodes with a peer that the other peers do not know yet."""
+
+
+class _Refusal(NamedTuple):
+    """A node's last reply was in vain. It cannot end a segment for ``wait_s`` from then on."""
+
+    at: float
+    wait_s: float
 
 
 @dataclass(slots=True)
@@ -72,7 +83,7 @@ class Arrivals:
     _logged: set[str] = field(default_factory=set)
     _next_look: float = 0.0
     _arrived: dict[int, Member] = field(default_factory=dict)  # replies that are not acted on yet
-    _refused: set[int] = field(default_factory=set)  # Flower node ids whose last reply was in vain
+    _refused: dict[int, _Refusal] = field(default_factory=dict)  # by Flower node id
     _waited_for: set[int] = field(default_factory=set)  # absent nodes, until they return
 
     def __post_init__(self) -> None:
@@ -89,17 +100,19 @@ class Arrivals:
     def has_changes(self) -> bool:
         """Ask all other SuperNodes during a segment; return whether one enters or must leave.
 
-        One that was refused before waits for the end of the segment, or it would end each at once.
+        One that was refused has to wait for a while, or it would end each segment at once.
         """
-        if time.monotonic() < self._next_look:
+        now = time.monotonic()
+        if now < self._next_look:
             return False
-        self._next_look = time.monotonic() + _WATCH_S
+        self._next_look = now + _WATCH_S
         roster = self.roster
         self._add_replies(self.requests.pull())
-        self._ask(self._refused)
+        waiting = {id for id, one in self._refused.items() if now < one.at + one.wait_s}
+        self._ask(waiting)
         known = {member.identity for member in roster.members}
         settled = {roster.members[node].node_id for node in roster.live | roster.removed}
-        new = self._arrived.keys() - self._refused - settled
+        new = self._arrived.keys() - waiting - settled
         may_enter = any(self.admits or self._arrived[one].identity in known for one in new)
         return may_enter or bool(self.leaving())
 
@@ -161,10 +174,9 @@ class Arrivals:
                 elif node is None and first is not None:
                     plan = self._admit(member, plan, first)
                     moved.add(plan.num_nodes - 1)
-                self._refused.discard(member.node_id)
+                self._refused.pop(member.node_id, None)
             except GossipError as error:
-                self._refused.add(member.node_id)
-                self._warn(str(error))
+                self._refuse(member.node_id, str(error))
         if first is not None:
             self._ask()
         return RosterChange(plan, removed, returned, moved)
@@ -200,8 +212,7 @@ class Arrivals:
                 if member := read_join_reply(reply):
                     self._arrived[node_id] = member
             except GossipError as error:
-                self._refused.add(node_id)
-                self._warn(str(error))
+                self._refuse(node_id, str(error))
 
     def _add_roll_call(self) -> None:
         """Take the replies of nodes that the leases have asked already."""
@@ -276,8 +287,12 @@ class Arrivals:
         self.requests.forget(node_id)
         self._asked_at.pop(node_id, None)
 
-    def _warn(self, text: str) -> None:
-        warn_once(self._logged, text, "%s", text)  # a node is asked again before each segment
+    def _refuse(self, node_id: int, reason: str) -> None:
+        first_s, longest_s = _REFUSED_S
+        before = self._refused.get(node_id)
+        wait_s = min(longest_s, 2 * before.wait_s) if before else first_s
+        self._refused[node_id] = _Refusal(time.monotonic(), wait_s)
+        warn_once(self._logged, reason, "%s", reason)
 
 
 def _has_moved(before: Member, now: Member) -> bool:

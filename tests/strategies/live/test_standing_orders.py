@@ -30,7 +30,7 @@ from common.apps import (
 )
 from common.reference import dense
 from flwr_gossip.clients.lease import reporter
-from flwr_gossip.server_free.errors import NoNodesLeft
+from flwr_gossip.server_free.errors import NoNodesLeft, RosterError
 from flwr_gossip.server_free.messages import RECORD, MissingModel, Report
 from flwr_gossip.server_free.quorum import PauseState
 from flwr_gossip.server_free.runs import read_run
@@ -260,6 +260,32 @@ def test_a_new_site_trains_within_two_rounds(shortened: Event) -> None:
         result = strategy.start(grid, X0, ROUNDS)
     assert result.plan.joined == (5,)
     assert_exact(result)
+
+
+@pytest.mark.slow
+def test_a_site_whose_first_reply_fails_joins_in_the_same_segment(
+    shortened: Event, monkeypatch: Any
+) -> None:
+    errors, read_reply = [RosterError("its peer does not answer")], arrivals.read_join_reply
+
+    def read(reply: Any) -> Any:
+        if errors:
+            raise errors.pop()
+        return read_reply(reply)
+
+    def connect(node: int, round: int) -> None:
+        if round == 3:
+            grid.away = frozenset()
+            assert shortened.wait(PATIENCE_S)
+
+    monkeypatch.setattr(arrivals, "read_join_reply", read)
+    monkeypatch.setattr(arrivals, "_REFUSED_S", (0.5, 0.5))
+    app = quadratic_app(before_train=connect)
+    with peers(NODES) as hosts, Sites(app, NODES, **over_grpc(hosts)) as grid:
+        grid.away = frozenset({2})
+        strategy = Gossip("ring", admit_new_nodes=True, min_available_nodes=2, **ONE_SEGMENT)
+        result = strategy.start(grid, X0, ROUNDS)
+    assert (errors, result.plan.joined) == ([], (5,))
 
 
 @pytest.mark.slow
