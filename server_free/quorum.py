@@ -91,7 +91,7 @@ class Standstill:
     """All that the ServerApp knows about an order in which nodes have paused."""
 
     voters: Nodes
-    """Without those that have become absent."""
+    """Without those that have become absent, unless they may train on unheard."""
     reached: Nodes
     """The live nodes that the ServerApp hears, also those that have no vote."""
     pauses: Mapping[int, PauseState]

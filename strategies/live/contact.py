@@ -10,6 +10,8 @@ A node that is known to have *ended* is lost at once, and is not counted.
 - It has ended if its port refuses connections, if it is offline after its client has crashed, or if
   it goes offline too soon after its last word for a timeout. Behind a relay, a machine whose
   SuperNode and peer are killed together cannot be told from one that is cut off.
+- A node that is lost for its silence counts as unheard until the next order, as it does for the
+  sites. Together with nodes that fall silent later, it may be a majority that trains on.
 - Exactly half are an outage too while no relay answers, for ten minutes.
 - An outage is over when all nodes are back, or at most three minutes after half of them are.
 - After six hours, the run goes on with the nodes that are heard, or else ends. So it does after
@@ -133,6 +135,7 @@ class Contact:
         self._nodes: dict[int, _Node] = {}
         self._members: set[int] = set()
         self._lost: set[int] = set()
+        self._given_up: set[int] = set()  # those of the lost ones that were dismissed
         self._dismissed: dict[int, str] = {}  # with the reason, until the next update
         self._order: list[int] = []  # as last offered
         self._heard_at = math.inf  # the time up to which half of the members were heard
@@ -195,6 +198,7 @@ class Contact:
             dismissed, self._dismissed = self._dismissed, {}
             self._lost &= silent.union(busy)
             self._lost |= dismissed.keys()
+            self._given_up = (self._given_up & self._lost) | dismissed.keys()
             self._lost |= {id for id in silent if nodes[id].has_ended or id not in self._members}
             counted = [nodes[node_id] for node_id in sorted(self._members - self._lost)]
             self._heard_at = _by_half([one.line_at for one in counted])
@@ -236,6 +240,11 @@ class Contact:
         """Return the live nodes of which nothing is heard now."""
         with self._lock:
             return {node_id for node_id in self._members if not self._nodes[node_id].is_heard}
+
+    def in_doubt(self) -> set[int]:
+        """Return the nodes of the current order that are lost, but may train on unheard."""
+        with self._lock:
+            return self._in_doubt()
 
     def offered(self, online: Sequence[int]) -> list[int]:
         """Return the nodes to work with, given those that Flower has online.
@@ -292,11 +301,16 @@ class Contact:
             news, self._news = self._news, []
             return tuple(outage.event(round) for outage in news)
 
+    def _in_doubt(self) -> set[int]:
+        lost = (self._members & self._lost) - self._given_up
+        return {id for id in lost if self._nodes[id].is_silent and not self._nodes[id].has_ended}
+
     def _follow_outage(self, now: float, counted: Sequence[_Node], lacks_relay: bool) -> None:
         unheard = {node.name: node.reason for node in counted if not node.is_heard}
         num_heard = len(counted) - len(unheard)
-        has_half = len(unheard) <= num_heard
-        if lacks_relay and unheard and len(unheard) == num_heard:
+        num_in_doubt = len(self._in_doubt())
+        has_half = not unheard or len(unheard) + num_in_doubt <= num_heard
+        if lacks_relay and unheard and len(unheard) + num_in_doubt == num_heard:
             # The other half is probably well. With its relay back, no round is lost.
             has_half = self._outage is not None and self._outage.seconds >= RELAY_S
         if self._outage is None and not has_half:

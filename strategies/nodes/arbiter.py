@@ -60,12 +60,13 @@ class Arbiter:
         live = frozenset(roster.live - self._left_out.keys())
         pauses = {node: pause for node, pause in underway.pauses.items() if node in live}
         events = self._follow(pauses, request)
-        voters = live.intersection(request.run.voters)
+        in_doubt = map(roster.node_of, self.leases.contact.in_doubt())
+        voters = live.union(in_doubt).intersection(request.run.voters)
         side = side_to_go_on(self._standstill(underway, voters, pauses))
         if side is not None:
             # Nobody calls on a node without a vote, so it belongs to the side that it hears.
             apart = {node for node, pause in pauses.items() if side.isdisjoint(pause.heard)}
-            self._leave_out((voters | apart) - side, side)
+            self._leave_out(((voters & live) | apart) - side, side)
         for node in self._not_resuming(pauses.keys() & (side or ())):
             waited = duration_text(RESUME_S)
             self._dismiss(node, f"it still pauses {waited} after it was told to go on")

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
+import pytest
+
 from flwr_gossip.server_free.quorum import PauseState
 from flwr_gossip.strategies.nodes import arbiter
 from flwr_gossip.strategies.nodes.messenger import Underway
@@ -18,8 +20,13 @@ class Order:
         self.now, self.dismissed = 0.0, {}
         monkeypatch.setattr(arbiter, "time", SimpleNamespace(monotonic=lambda: self.now))
         members = [SimpleNamespace(node_id=node) for node in NODES]
+        self.unheard, self.in_doubt = set(), set()
         roster = SimpleNamespace(live=set(NODES), members=members, node_of=int)
-        contact = SimpleNamespace(unheard=set, dismiss=self.dismissed.__setitem__)
+        contact = SimpleNamespace(
+            unheard=self.unheard.copy,
+            in_doubt=self.in_doubt.copy,
+            dismiss=self.dismissed.__setitem__,
+        )
         leases = SimpleNamespace(contact=contact, lines=SimpleNamespace(tell=lambda *_: None))
         self.arbiter = arbiter.Arbiter(roster, leases)
 
@@ -58,3 +65,13 @@ def test_a_node_that_pauses_on_after_it_was_told_to_go_on_is_left_out(monkeypatc
     assert order.after(30, {1: side}) == [3]
     assert order.after(arbiter.RESUME_S, {1: side}) == [1, 3]
     assert order.dismissed[1].endswith("after it was told to go on")
+
+
+@pytest.mark.parametrize(("in_doubt", "dismissed"), [(set(), [1]), ({2, 3}, [])])
+def test_absent_nodes_that_may_train_on_keep_their_votes(monkeypatch, in_doubt, dismissed):
+    order = Order(monkeypatch)
+    order.arbiter.roster.live -= {2, 3}
+    order.unheard.update({1, 2, 3})
+    order.in_doubt.update(in_doubt)
+    assert order.after(0, {0: {0}}) == []
+    assert order.after(60, {0: {0}}) == dismissed

@@ -91,6 +91,27 @@ def test_with_half_of_the_nodes_heard_the_others_are_lost_at_once(run: Run, sile
     assert (run.contact.stood_s, run.contact.awaited()) == (0.0, set(NODES))
 
 
+def test_nodes_that_fall_silent_one_by_one_may_be_a_majority(run: Run) -> None:
+    run.cut = {1: 5.0, 2: 25.0, 3: 45.0}
+    run.until(600.0)
+    assert (run.lost_at, run.contact.is_in_outage) == ({1: 15.0, 2: 35.0}, True)
+    assert run.contact.in_doubt() == {1, 2}
+    del run.cut[3]
+    run.until(600.5)
+    assert not run.contact.is_in_outage
+
+
+@pytest.mark.parametrize("how", ["next order", "refused"])
+def test_a_lost_node_that_cannot_train_on_is_not_counted(run: Run, how: str) -> None:
+    run.cut = {1: 5.0, 2: 25.0, 3: 45.0}
+    run.refusing = [1, 2] if how == "refused" else []
+    run.until(40.0)
+    if how == "next order":
+        run.contact.expect({0: "node 0", 3: "node 3"})
+    run.until(600.0)
+    assert (run.lost_at, run.contact.stood_s) == ({1: 15.0, 2: 35.0, 3: 55.0}, 0.0)
+
+
 def test_a_node_without_a_line_is_lost_when_flower_misses_it(run: Run) -> None:
     run.leased, run.offline = [0, 1, 2], {3: 50.0}
     run.until(60.0)
