@@ -71,7 +71,8 @@ class MeanExchange:
         mean = terms.finish()
         mean |= only_rounded(frozen, mean)
         if offer and mean:
-            self._store(0, round, Kind.MEAN, mean)
+            notes = Notes(is_minority=2 * len(averaged) <= len(slots))
+            self._store(0, round, Kind.MEAN, notes.attached_to(mean, self.signature))
         return Mean(mean, averaged)
 
     def fetch(
@@ -80,14 +81,17 @@ class MeanExchange:
         """Return the mean model from the first of the nodes that has it, or None.
 
         The last of them computed it, the others pass it on with :meth:`offer_final`. The ``digest``
-        of the arranged model shows whether a node has sent another one, unless it is "". The result
-        may lack the arrays that the ``layout`` does not hand out.
+        of the arranged model shows whether a node has sent another one. If it is "", the ServerApp
+        has not accepted the mean, which must then be that of a majority. The result may lack the
+        arrays that the ``layout`` does not hand out.
         """
         for node in holders:
             if node == holders[-1]:
                 id = ModelId(round, 0, node, Kind.MEAN)
                 mean = self.fetcher.fetch(id)
                 answer = mean if isinstance(mean, Missing) else layout.arranged(mean.model)
+                if not digest and isinstance(mean, Received) and mean.notes.is_minority:
+                    answer = Missing(id, "refused", "it lacks at least half of the nodes' models")
             else:  # it is arranged already, so only its digest can validate it
                 id = final_id(node)
                 (answer,) = self.link.fetch([id], self.timeouts)

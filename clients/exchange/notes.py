@@ -25,6 +25,7 @@ from .ties import MOST_TIES, Ties
 ABSENT = "absent"
 FROZEN = "frozen"
 INTEGERS = "integers"
+MINORITY = "minority"
 MISSING = "missing"
 NAMES = "names"
 RECORDS = "records"
@@ -68,6 +69,8 @@ class Notes:
     """In an ordered model: whether further arrays are stored beside it."""
     missing_slots: tuple[int, ...] | None = None
     """In the average of a part: the slots whose models are not in it, sorted; None if unknown."""
+    is_minority: bool = False
+    """In a mean: whether it lacks at least half of the models that it was to have."""
 
     def attached_to(self, message: Model, signature: Signature) -> Model:
         """Return the message with these notes; ``signature`` is that of the run's models."""
@@ -99,6 +102,8 @@ class Notes:
             texts[RECORDS] = "1"
         if self.missing_slots is not None:
             texts[ABSENT] = ",".join(map(str, self.missing_slots))
+        if self.is_minority:
+            texts[MINORITY] = "1"
         return with_metadata(message, **texts) if texts else message
 
     @staticmethod
@@ -124,6 +129,7 @@ class Notes:
             has_integers=INTEGERS in texts,
             has_records=RECORDS in texts,
             missing_slots=_slots(texts[ABSENT]) if ABSENT in texts else None,
+            is_minority=MINORITY in texts,
         )
 
 

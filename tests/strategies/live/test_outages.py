@@ -444,3 +444,26 @@ def test_a_site_saves_nothing_alone_without_the_mean(
     with superlink(app, 2, save_models=str(tmp_path)) as grid, outage(grid, have_given_up) as cut:
         result = standing(grid)
     assert [info.digest for info in list_models(tmp_path).values()] == [result.digest] * 2
+
+
+def test_the_mean_of_half_of_the_sites_is_not_saved_alone(
+    monkeypatch: Any, tmp_path: Path, caplog: Any
+) -> None:
+    def have_given_up() -> bool:
+        if caplog.text.count("it lacks at least half of the nodes' models") < 2:
+            return False
+        assert not list_models(tmp_path)
+        return True
+
+    def only_the_first(self: Any, ids: Any, *arguments: Any, **options: Any) -> Any:
+        for id, answer in zip(ids, real(self, ids, *arguments, **options), strict=True):
+            is_withheld = id.kind == Kind.MIXED and id.slot == 1
+            yield Missing(id, "dropped", "gone") if is_withheld else answer
+
+    real = Fetcher.fetch_each
+    monkeypatch.setattr(Fetcher, "fetch_each", only_the_first)
+    monkeypatch.setattr(unattended_model, "log", lambda *_: wait_until(lambda: is_in_outage(grid)))
+    app = app_for(before_train=lambda node, round: round == 2 and cut())
+    with superlink(app, 2, save_models=str(tmp_path)) as grid, outage(grid, have_given_up) as cut:
+        result = standing(grid)
+    assert [info.digest for info in list_models(tmp_path).values()] == [result.digest] * 2
