@@ -33,10 +33,21 @@ def train(message: Message, context: Context) -> Message:
     return Message(RecordDict(records), reply_to=message)
 
 
+@client.query()
+def count(message: Message, context: Context) -> Message:
+    queries = context.state.setdefault("queries", MetricRecord({"count": 0}))
+    queries["count"] += 1
+    return Message(RecordDict({"queries": queries}), reply_to=message)
+
+
 class Decaying(FedAvg):
     rate = 0.5
 
     def configure_train(self, server_round, arrays, config, grid):
+        # A resumed run repeats the query of its first round, which must still count once.
+        queries = [Message(RecordDict(), node, "query") for node in grid.get_node_ids()]
+        counts = [one.content["queries"]["count"] for one in grid.send_and_receive(queries)]
+        assert counts == [server_round] * 2
         config["rate"] = self.rate
         self.rate *= 0.9
         return super().configure_train(server_round, arrays, config, grid)
