@@ -17,7 +17,7 @@ from flwr.serverapp import ServerApp
 from ..errors import PlanError
 from ..files import read_saved_text
 from ..flower_internals import flatten_dict, parse_config_args
-from ..support.validation import CONFIG_PAIR
+from ..support.validation import check_pairs
 from .baselines.flower_loops import recorded_starts
 from .in_process import InProcessGrid
 
@@ -113,13 +113,7 @@ def _run_config(config: dict[str, Any], overrides: Sequence[str]) -> UserConfig:
             changed = parse_config_args(overrides)
     except (OSError, ValueError) as error:
         raise PlanError(f"--run-config {' '.join(overrides)!r}: {error}") from error
-    # Flower silently skips text that is not a key=value pair; here that is an error.
-    for text in () if is_file else overrides:
-        if skipped := CONFIG_PAIR.sub("", text).strip(" \t\r\n,;"):
-            raise PlanError(
-                f"--run-config {text!r} has no pair in {skipped!r}: write key=value, without "
-                "spaces around the = and with text in quotes."
-            )
+    check_pairs("--run-config", () if is_file else overrides)
     if not changed and any(text.strip() for text in overrides):
         raise PlanError(f"--run-config {' '.join(overrides)!r} has no pair: write 'key=1'.")
     unknown = sorted(set(changed) - set(given))

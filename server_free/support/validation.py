@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from math import inf, nan
 from numbers import Real
 from operator import index
@@ -17,6 +18,16 @@ MAX_NODES = 10_000_000
 
 CONFIG_PAIR = re.compile(r"(\S+?)=(\'[^\']*\'|\"[^\"]*\"|\S+)")
 """Flower's own syntax: key=value pairs; a value that contains spaces is in quotes."""
+
+
+def check_pairs(flag: str, texts: Iterable[str]) -> None:
+    """Raise ``PlanError`` for text that is no key=value pair, which Flower would skip silently."""
+    for text in texts:
+        if skipped := CONFIG_PAIR.sub("", text).strip(" \t\r\n,;"):
+            raise PlanError(
+                f"{flag} {text!r} has no pair in {skipped!r}: write key=value, without "
+                "spaces around the = and with text in quotes."
+            )
 
 
 def as_int(value: Any) -> int | None:

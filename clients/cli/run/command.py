@@ -117,9 +117,12 @@ def _fixed(flag: str, texts: Sequence[str], folder: Path) -> tuple[list[str], di
     import tomllib
 
     from ....server_free.flower_internals import flatten_dict, parse_config_args
+    from ....server_free.support.validation import check_pairs
 
+    is_file = len(texts) == 1 and texts[0].endswith(".toml")
+    check_pairs(flag, () if is_file else texts)
     try:
-        if len(texts) != 1 or not texts[0].endswith(".toml"):
+        if not is_file:
             return [f"{flag}={text}" for text in texts], {**parse_config_args(texts)}
         content = read_text(Path(texts[0]).expanduser())
         values = flatten_dict(tomllib.loads(content))
