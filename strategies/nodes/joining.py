@@ -9,13 +9,13 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass
-from logging import INFO
+from dataclasses import dataclass, field
+from logging import INFO, WARNING
 
 from flwr.app import ConfigRecord, Message, MessageType, RecordDict
 from flwr.serverapp import Grid
 
-from ...server_free.errors import ModError, RosterError
+from ...server_free.errors import GossipError, ModError, RosterError
 from ...server_free.flower_internals import ErrorCode, is_simulation
 from ...server_free.messages import RECORD, JoinReply, JoinRequest, read
 from ...server_free.peers.addresses import parse_host_port
@@ -31,6 +31,9 @@ OFFLINE = {ErrorCode.NODE_UNAVAILABLE, ErrorCode.MESSAGE_UNAVAILABLE}
 """Flower's error codes for a node that is offline, as opposed to one that failed."""
 
 _NAMELESS = "no identity"
+
+_RETRY_S = 10.0
+"""Seconds until a resume asks a node again that has failed to join."""
 
 _WHY_SILENT = " (a SuperNode works for one run at a time, and replies when it has finished)"
 
@@ -105,6 +108,38 @@ def read_join_reply(reply: Message) -> Member | None:
     return member
 
 
+@dataclass(slots=True)
+class FailedJoins:
+    """The nodes whose latest reply to a join request was a failure, by Flower node id."""
+
+    reasons: dict[int, str] = field(default_factory=dict)
+    _retry_at: dict[int, float] = field(default_factory=dict)
+
+    def read(self, reply: Message) -> Member | None:
+        """Like :func:`read_join_reply`, but note a failure, and log each node's first one."""
+        node_id = reply.metadata.src_node_id
+        try:
+            member = read_join_reply(reply)
+        except GossipError as error:
+            if node_id not in self.reasons:
+                log(WARNING, "%s. It is asked again.", str(error).rstrip("."))
+            self.reasons[node_id] = str(error)
+            self._retry_at[node_id] = time.monotonic() + _RETRY_S
+            return None
+        if member:
+            self.reasons.pop(node_id, None)
+        return member
+
+    def paused(self) -> set[int]:
+        """Return the nodes that are not asked again yet, since each request starts a ClientApp."""
+        now = time.monotonic()
+        return {node_id for node_id in self.reasons if now < self._retry_at[node_id]}
+
+    def text(self) -> str:
+        """Return the first few reasons as the last lines of an error message."""
+        return "".join(f"\n{reason}" for reason in list(self.reasons.values())[:3])
+
+
 def _site(node: str, answer: Mapping[str, object]) -> str:
     """Return ``node`` with the identity in its reply, which may have any version's protocol."""
     if name := answer.get("name"):
@@ -151,14 +186,15 @@ def reassemble(
     awaited: Iterable[int],
     timeout_s: float,
     waits_on: Callable[[set[int]], bool] = lambda found: False,
-) -> dict[int, Member]:
-    """Return node -> member for the nodes of an earlier run that are connected.
+) -> tuple[dict[int, Member], FailedJoins]:
+    """Return node -> member for the ready nodes of an earlier run, and the failures of others.
 
     Waits up to ``timeout_s`` seconds for the nodes ``awaited``, then continues without those that
     are missing. Stops waiting when a node has another ``num-partitions`` than before. Ignores
     nodes that are not in the earlier roster. Raises ``RosterError`` if no node is ready.
 
-    The time counts only from when ``waits_on`` is false for the nodes that are there.
+    A node that fails to join is not there yet: after a reboot, its peer may start later than its
+    SuperNode. The time counts only from when ``waits_on`` is false for the nodes that are there.
     """
     nodes = {Member(-1, join_reply).identity: node for node, join_reply in enumerate(roster)}
     identities = list(nodes)
@@ -176,7 +212,10 @@ def reassemble(
     def is_patient(members: Collection[Member]) -> bool:
         return waits_on({nodes[one.identity] for one in members if one.identity in nodes})
 
-    members, silent = _gather(grid, timeout_s, num_missing, is_patient)
+    failed = FailedJoins()
+    # Without peers it is a simulation, in which a failure is a mistake that no wait corrects.
+    tolerated = failed if roster[0].peer else None
+    members, silent = _gather(grid, timeout_s, num_missing, is_patient, tolerated)
     _check_unique(members)
     found = {nodes.get(member.identity, -1): member for member in members}
     unknown = found.pop(-1, None)
@@ -187,8 +226,9 @@ def reassemble(
             f"none of the {len(roster)} nodes of the earlier run was ready after "
             f"join_timeout={timeout_s:g} s: {identities}; connected but silent: "
             f"{_describe_silent(silent)}. Start their SuperNodes, or raise join_timeout."
+            f"{failed.text()}"
         )
-    return dict(sorted(found.items()))
+    return dict(sorted(found.items())), failed
 
 
 def _gather(
@@ -196,11 +236,13 @@ def _gather(
     timeout_s: float,
     num_missing: Callable[[Collection[Member]], int],
     is_patient: Callable[[Collection[Member]], bool] = lambda members: False,
+    failed: FailedJoins | None = None,
 ) -> tuple[list[Member], list[int]]:
     """Ask the nodes to join until none is missing, no more can connect, or time is up.
 
     If the nodes that are missing are connected but silent, the wait is up to three times as long.
     Returns the members and the Flower node ids of the connected nodes that have not replied.
+    A node's failure is raised, unless ``failed`` takes it.
     """
     members: dict[int, Member] = {}
     pending, waiting = PendingMessages(grid), WaitLog()
@@ -212,25 +254,32 @@ def _gather(
     def deadline() -> float:
         return began + limit_s
 
+    def silent_nodes() -> list[int]:
+        return sorted(pending.node_ids.difference(failed.reasons if failed else ()))
+
+    read_reply = failed.read if failed else read_join_reply
     for replies in pending.poll_until(deadline):
-        for member in filter(None, map(read_join_reply, replies)):
+        for member in filter(None, map(read_reply, replies)):
             members[member.node_id] = member
+        missing = num_missing(members.values())
+        skipped = set(members)
+        if failed:  # those that nobody waits for must not keep the loop going
+            skipped.update(failed.paused() if missing > 0 else failed.reasons)
         # In a simulation all nodes run the same app. Ask one first, so that a mistake in the app
         # is reported once and not by every node.
         first_only = is_local and not members
-        send_join_requests(pending, members, most=1 - len(pending.messages) if first_only else None)
-        missing = num_missing(members.values())
+        send_join_requests(pending, skipped, most=1 - len(pending.messages) if first_only else None)
         is_full = len(members) == _num_simulated(grid, members.values())
         if not pending.messages and (missing <= 0 or is_full):
             break
-        silent = sorted(pending.node_ids)
+        silent = silent_nodes()
         if is_patient(members.values()):
             began = time.monotonic()
         limit_s = longest_s if 0 < missing <= len(silent) else timeout_s
         names = f"; no reply yet from Flower node(s) {silent[:8]}" if silent else ""
         required = len(members) + max(missing, len(silent))
         waiting.update(f"{len(members)} of {required} nodes are ready{names}: still waiting")
-    return list(members.values()), sorted(pending.node_ids)
+    return list(members.values()), silent_nodes()
 
 
 def _describe_silent(node_ids: Collection[int]) -> str:

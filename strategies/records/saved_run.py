@@ -125,7 +125,8 @@ class SavedRun:
                 is_hopeless = lacks_most(weights, needed - found)
                 return is_at_work() or (is_hopeless and time.monotonic() < patient_until)
 
-            found = reassemble(grid, before, awaited | needed, settings.join_timeout, waits_on)
+            wanted = awaited | needed
+            found, failed = reassemble(grid, before, wanted, settings.join_timeout, waits_on)
         for node, member in found.items():
             now, then = member.join_reply.num_partitions, before[node].num_partitions
             if now != then:
@@ -150,7 +151,7 @@ class SavedRun:
                 f"{missing_text(weights, needed - found.keys(), members)}, did not answer within "
                 f"join_timeout={settings.join_timeout:g} s. The checkpoint is unchanged. Start "
                 "their SuperNodes, registered again if the SuperLink has no database, and resume "
-                "again. To train without them, start a new run."
+                f"again. To train without them, start a new run.{failed.text()}"
             )
         failures = {node: list(reasons) for node, reasons in state.result.failures.items()}
         roster = Roster(grid, members, Connections(settings.unreachable), failures)

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import math
 import os
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from types import SimpleNamespace
@@ -20,13 +21,14 @@ from flwr.serverapp.strategy import FedAdam, FedAvg
 
 from common.apps import initial, quadratic_app, to_vector
 from flwr_gossip.server_free import outages
-from flwr_gossip.server_free.errors import CheckpointError, RunError
+from flwr_gossip.server_free.errors import CheckpointError, RosterError, RunError
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.peers.types import Kind
 from flwr_gossip.server_free.runs.supervised import NOTE, PROGRESS, Note, read_stored
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, TeleportationSearch, serverless
+from flwr_gossip.strategies.nodes import joining
 from flwr_gossip.strategies.supervised.server_app import supervised
 from flwr_gossip.strategies.supervised.training import working_on
 
@@ -135,6 +137,67 @@ def test_the_sites_keep_nothing_for_a_finished_one(lab: Lab, tmp_path: Path, is_
         assert {checkpointed for checkpointed, _ in before} == {True}
         lab.attempt(main)
         assert kept() == (before if is_own else {(False, False)})
+
+
+@pytest.fixture
+def peers(lab: Lab) -> Iterator[list[ExitStack]]:
+    """Give each site a peer, which ends when its stack is closed."""
+    with ExitStack() as stack:
+        running = [stack.enter_context(ExitStack()) for _ in range(NODES)]
+        addresses = [one.enter_context(PeerHost()).local_address for one in running]
+        lab.grid["node_config"] = lambda node: {"gossip-peer": addresses[node]}
+        lab.grid["max_workers"] = NODES
+        yield running
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("idle_clock")
+def test_a_resume_goes_on_without_a_site_whose_peer_is_down(lab: Lab, peers, caplog) -> None:
+    lab.attempt(lambda grid: lab.start(gossip(), grid), dies=3)
+    peers[2].close()
+    lab.attempt(lambda grid: lab.start(gossip(join_timeout=3.0), grid))
+    assert (lab.trained[-1], lab.state) == (ROUNDS, "completed")
+    assert "not ready when the run was resumed" in caplog.text
+
+
+def failing_joins(monkeypatch: pytest.MonkeyPatch, times: dict[int, float]) -> None:
+    """Let the node with each partition-id fail to join so many times."""
+    read = joining.read_join_reply
+
+    def read_or_fail(reply: Any) -> Any:
+        member = read(reply)
+        node = member.join_reply.partition
+        if times.get(node):
+            times[node] -= 1
+            raise RosterError(f"site {node} has no peer.")
+        return member
+
+    monkeypatch.setattr(joining, "read_join_reply", read_or_fail)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("peers")
+def test_a_resume_asks_a_failed_site_again(lab: Lab, monkeypatch, caplog) -> None:
+    def main(grid: Any) -> Any:
+        return lab.start(gossip(), grid)
+
+    expected = lab.attempt(main, is_supervised=False)
+    lab.attempt(main, dies=3)
+    monkeypatch.setattr(joining, "_RETRY_S", 0.0)
+    failing_joins(monkeypatch, {2: 3})
+    assert lab.attempt(main) == expected
+    assert caplog.text.count("site 2 has no peer") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("peers", "idle_clock")
+@pytest.mark.parametrize("nodes", [(1, 2), (0, 1, 2)])
+def test_a_refused_resume_says_why_the_sites_have_failed(lab: Lab, monkeypatch, nodes) -> None:
+    lab.attempt(lambda grid: lab.start(gossip(), grid), dies=3)
+    monkeypatch.setattr(outages, "OUTAGE_S", 0.0)
+    failing_joins(monkeypatch, dict.fromkeys(nodes, math.inf))
+    with pytest.raises((CheckpointError, RosterError), match=r"(?s)join_timeout.*2 has no peer"):
+        lab.attempt(lambda grid: lab.start(gossip(join_timeout=2.0), grid))
 
 
 def test_each_start_has_its_own_checkpoint(lab: Lab) -> None:
