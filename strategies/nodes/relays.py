@@ -3,23 +3,29 @@
 from __future__ import annotations
 
 import secrets
+import time
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from logging import INFO, WARNING
 
 from flwr.app import ConfigRecord
 
+from ...server_free import outages
 from ...server_free.errors import PeerUnreachable, RosterError
 from ...server_free.messages import RECORD, Report
 from ...server_free.peers.tunnel.tickets import Token, find_token
 from ...server_free.reachability import USE_A_RELAY, RelayAccess, pair_list
-from ...server_free.support.logs import brief, log, node_list
+from ...server_free.support.logs import WaitLog, brief, log, node_list
+from ..supervised.training import current_training
 from .joining import Member, join_request
 from .pending_messages import PendingMessages
 from .roster import Roster
 
 CHECK_S = 60.0
 """How long the sites may take to try the relays. One that takes longer is not counted."""
+
+_RETRY_S = 5.0
+"""The pause between two checks of relays that are away."""
 
 
 @dataclass(slots=True)
@@ -51,11 +57,38 @@ class Relays:
             start_s=start_s,
         )
 
-    def check(self) -> None:
+    def check(self, is_resumed: bool) -> None:
         """Let the sites try the relays; raise ``PeerUnreachable`` if half of them reach none.
 
         The ServerApp cannot try that itself: the address is the one that the sites see.
+
+        A resume under ``flwr-gossip run`` waits for the relays as in any outage: they have worked
+        before, and may have gone down together with the ServerApp.
         """
+        training = current_training() if is_resumed else None
+        deadline = time.monotonic() + outages.OUTAGE_S
+        waiting = WaitLog()
+        has_waited = False
+        while failed := self._try_at_sites():
+            text = (
+                f"relay is {', '.join(self.tokens)!r}, which {node_list(failed)} cannot use: "
+                f"{brief(failed[min(failed)], 600)}. Give the HOST:PORT at which the sites reach "
+                "`flwr-gossip relay`, and check that it runs and that its port is open."
+            )
+            if 2 * len(failed) < len(self.roster.live):
+                log(WARNING, "%s", text)
+                return
+            # A stop ends the wait with the error too, which keeps the checkpoint.
+            if training is None or training.is_stop_requested() or time.monotonic() >= deadline:
+                raise PeerUnreachable(text)
+            if not has_waited:
+                log(WARNING, "%s The resumed run waits for it.", text)
+                has_waited = True
+            waiting.update(f"{node_list(failed)} cannot use a relay: still waiting")
+            time.sleep(_RETRY_S)
+
+    def _try_at_sites(self) -> dict[int, str]:
+        """Return node -> the reason why it reaches no relay."""
         roster, pending = self.roster, PendingMessages(self.roster.grid)
         run = secrets.token_hex(16)  # a test must not displace a node's real registration
         ids = {node: roster.members[node].node_id for node in sorted(roster.live)}
@@ -69,15 +102,7 @@ class Relays:
                     failed[roster.node_of(reply.metadata.src_node_id)] = str(failure)
             if not pending.messages:
                 break
-        if failed:
-            text = (
-                f"relay is {', '.join(self.tokens)!r}, which {node_list(failed)} cannot use: "
-                f"{brief(failed[min(failed)], 600)}. Give the HOST:PORT at which the sites reach "
-                "`flwr-gossip relay`, and check that it runs and that its port is open."
-            )
-            if 2 * len(failed) >= len(roster.live):
-                raise PeerUnreachable(text)
-            log(WARNING, "%s", text)
+        return failed
 
     def add_reports(self, reports: Mapping[int, Report]) -> None:
         """Note how the nodes reach each other, and log the relayed pairs that are new."""

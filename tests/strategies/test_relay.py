@@ -32,6 +32,7 @@ from common.apps import (
 from common.offices import Office
 from common.reference import dense
 from common.tunnels import running_relay
+from flwr_gossip.server_free import outages
 from flwr_gossip.server_free.errors import PeerError, PeerUnreachable, PlanError, RosterError
 from flwr_gossip.server_free.peers import late_models
 from flwr_gossip.server_free.peers.addresses import parse_host_port
@@ -49,6 +50,7 @@ from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
 from flwr_gossip.strategies.nodes.joining import Member, assemble
 from flwr_gossip.strategies.nodes.relays import Relays, open_relays
 from flwr_gossip.strategies.nodes.roster import Roster
+from flwr_gossip.strategies.supervised.training import working_on
 from proxies import Nat, free_port
 from running_clock import RunningClock
 from superlink import wait_until
@@ -416,8 +418,8 @@ def test_pairs_are_named_and_secrets_are_not(
 def stop_after_its_check(relay: TappedRelay, monkeypatch: pytest.MonkeyPatch) -> None:
     check = Relays.check
 
-    def stop_afterwards(self: Relays) -> None:
-        check(self)
+    def stop_afterwards(self: Relays, is_resumed: bool) -> None:
+        check(self, is_resumed)
         relay.stop()
 
     monkeypatch.setattr(Relays, "check", stop_afterwards)
@@ -470,6 +472,40 @@ def test_a_relay_that_the_sites_cannot_use_is_refused_before_round_1(
     with pytest.raises(PeerUnreachable, match=f"relay is '{address}'.*{reason[wrong]}.*Give the"):
         deployed(Gossip(relay=address), sites(start, 0, 2), calls, 2)
     assert calls.trained == []
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("impatient_clients")
+@pytest.mark.parametrize("end", ["returns", "stop", "time is up"])
+def test_an_unattended_resume_waits_for_the_relay(
+    relay: TappedRelay, start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, end: str
+) -> None:
+    def try_and_end_the_outage(self: Relays) -> dict[int, str]:
+        tries.append(try_at_sites(self))
+        if len(tries) == 2 and end == "returns":
+            relay.start()
+        if len(tries) == 2 and end == "stop":
+            (training.folder / "stop").touch()
+        return tries[-1]
+
+    hosts, saved = sites(start, 0, 2), tmp_path / "saved"
+    deployed(Gossip(relay=relay.address, checkpoint=saved), hosts, None, 3)
+    relay.stop()
+    tries: list[dict[int, str]] = []
+    try_at_sites = Relays._try_at_sites
+    monkeypatch.setattr(Relays, "_try_at_sites", try_and_end_the_outage)
+    monkeypatch.setattr("flwr_gossip.strategies.nodes.relays._RETRY_S", 0.0)
+    monkeypatch.setenv("FLWR_HOME", str(tmp_path / "home"))
+    if end == "time is up":
+        monkeypatch.setattr(outages, "OUTAGE_S", 0.0)
+    resuming = Gossip(relay=relay.address, resume=saved)
+    with working_on("one") as training:
+        if end == "returns":
+            assert_is_reference(deployed(resuming, hosts, None, ROUNDS))
+            return
+        with pytest.raises(PeerUnreachable, match="cannot use"):
+            deployed(resuming, hosts, None, ROUNDS)
+    assert len(tries) == (2 if end == "stop" else 1)
 
 
 @pytest.mark.slow
