@@ -13,7 +13,6 @@ it no longer needs, which frees the memory and tells the client to close it.
 
 from __future__ import annotations
 
-import mmap
 import os
 import secrets
 import stat
@@ -164,26 +163,21 @@ class _File(_Descriptor):
         super().__init__(number)
         self.path = path
         self._sizes = sizes
-        self._mapped: mmap.mmap | None = None
         self._pid = os.getpid()
 
     def resize(self, nbytes: int) -> None:
         if self.size != nbytes:
-            self._mapped = None
             os.ftruncate(self.number, nbytes)
 
     def read(self, begin: int, end: int) -> bytes:
-        # Reading a mapping beyond the end of its file would kill the process.
-        if (size := self.size) < end:
-            raise WireError(f"the file of a model was truncated to {size} bytes")
-        mapped = self._mapped
-        if mapped is None or len(mapped) < end:  # pread is slower: it looks up each page again
-            mapped = self._mapped = mmap.mmap(self.number, size, access=mmap.ACCESS_READ)
-        return mapped[begin:end]
+        # A mapping would be faster, but kills the peer if the client truncates the file meanwhile.
+        data = os.pread(self.number, end - begin, begin)
+        if len(data) < end - begin:
+            raise WireError(f"the file of a model was truncated to {self.size} bytes")
+        return data
 
     def __del__(self) -> None:
         self._sizes.pop(self.number, None)
-        self._mapped = None
         if self._pid == os.getpid():  # a forked child must not destroy its parent's model
             with suppress(OSError):
                 os.ftruncate(self.number, 0)

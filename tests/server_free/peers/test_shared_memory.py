@@ -256,6 +256,21 @@ def made(tmp_path: Path) -> Iterator[SharedFiles]:
     made.close()
 
 
+def test_a_file_that_is_truncated_during_a_read_is_an_error(
+    made: SharedFiles, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    size = 1 << 20
+    with made.create(size) as offer, offer.path.open("r+b") as file:
+        file.truncate(size)
+        chunks, whole = offer.read(size, size, [0]), os.fstat(file.fileno())
+        assert chunks[0].data == bytes(size)
+        file.truncate(0)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "fstat", lambda number: whole)  # as just before the truncation
+        with pytest.raises(WireError, match="truncated"):
+            chunks[0]
+
+
 def test_a_file_is_not_overwritten_while_a_reader_has_its_model(made: SharedFiles) -> None:
     writer = FileWriter()
     first, being_sent = handed_over(made, writer, b"first")
