@@ -40,6 +40,7 @@ from .loop.start_arguments import OnRound, ShouldStop, StartArguments
 from .loop.startup import default_policy, open_run
 from .loop.stop_requests import stop_requests
 from .loop.training_run import TrainingRun
+from .loop.wrap_up import wrap_up
 from .nodes.roster import Roster
 from .own_state.snapshots import OwnState
 from .own_state.values import Models
@@ -137,7 +138,7 @@ class Decentralized(SegmentStrategy):
         with self._starting(
             grid, initial_arrays, num_rounds, timeout, train_config, evaluate_config, *callbacks
         ) as arguments:
-            result = self._finished_result(arguments)
+            result = self._finished_result(grid, arguments)
             if arguments.own_state:
                 arguments.own_state.begin()
             if result is None:
@@ -239,7 +240,7 @@ class Decentralized(SegmentStrategy):
         obstacle = self._why_not_resumable()
         if getattr(grid, "network", None) or getattr(grid, "shared_peer", None):
             obstacle = "This run has a simulated network or shards"
-        return training.checkpoint(settings, recording.folder, obstacle)
+        return training.checkpoint(settings, recording, obstacle)
 
     def _own_state(
         self, checkpoint: Checkpoint, given: dict[str, object], model: InitialModel
@@ -260,7 +261,7 @@ class Decentralized(SegmentStrategy):
         """Take what the user has left open from the plan of the run to resume."""
 
     def _finished_result(
-        self, arguments: StartArguments, models: Models | None = None
+        self, grid: Grid, arguments: StartArguments, models: Models | None = None
     ) -> GossipResult | None:
         """Return the result of the run to resume if that run is complete, else None.
 
@@ -298,6 +299,8 @@ class Decentralized(SegmentStrategy):
         if self.settings.compare != "none":
             text = "To compare it, train with Gossip('alone'), and name both runs for the report."
             log(WARNING, "%s", text)
+        if training and not has_returned:
+            wrap_up(self, grid, arguments, saved, training)
         return state.result
 
     def _execute(self, roster: Roster, arguments: StartArguments) -> GossipResult:

@@ -144,7 +144,7 @@ def _create_and_lock(wanted: Path) -> tuple[Path, FolderLock | None]:
 class RunWriter:
     """Writes the files of a run folder.
 
-    A failure to write never ends the run: it is logged once, and nothing more is written.
+    A failure to write never ends the run: it is logged once, and no more rows are written.
 
     Parameters
     ----------
@@ -152,10 +152,16 @@ class RunWriter:
         Path of a :class:`RunFolder`.
     config : RunConfig
         Description of the run.
+
+    Attributes
+    ----------
+    lacks_model : bool
+        True if the final model could not be written.
     """
 
     def __init__(self, folder: Path, config: RunConfig) -> None:
         self.folder, self.config = folder, config
+        self.lacks_model = False
         self._failed = False
         self._file: TextIO | None = None
         with self._reported():
@@ -182,11 +188,9 @@ class RunWriter:
         """Write the final model, which ``model`` returns, with its metadata, unless it is empty.
 
         See :class:`.ModelInfo`. By default the ``digest`` is computed; ``about`` are further
-        metadata.
+        metadata. It is tried also after another failure, since a disk may have space again.
         """
-        if self._failed:
-            return
-        with self._reported():
+        try:
             if not (arrays := model()):
                 return
             run = self.config.flower_run
@@ -197,7 +201,11 @@ class RunWriter:
                 digest=digest or content_digest(arrays),
                 metrics=metrics or {},
             )
-            write_model(self.folder / MODEL, arrays, {**info.to_metadata(), **about})
+            # Durable, since the checkpoint with the only other copy may be deleted next.
+            write_model(self.folder / MODEL, arrays, {**info.to_metadata(), **about}, durable=True)
+        except Exception as error:  # any error, because the caller still gets its result
+            self.lacks_model = True
+            log(WARNING, "could not write the model to %s: %s", self.folder, _reason(error))
 
     def configure(self, **changes: Any) -> None:
         """Change fields of the configuration, and write it again."""
@@ -232,6 +240,9 @@ class RunWriter:
             yield
         except Exception as error:  # any error, because the run matters more than its record
             if not self._failed:
-                reason = getattr(error, "strerror", None) or f"{type(error).__name__}: {error}"
-                log(WARNING, "stopped writing the run folder %s: %s", self.folder, reason)
+                log(WARNING, "stopped writing the run folder %s: %s", self.folder, _reason(error))
             self._failed = True
+
+
+def _reason(error: Exception) -> str:
+    return getattr(error, "strerror", None) or f"{type(error).__name__}: {error}"

@@ -78,7 +78,7 @@ class DrivenRun:
             saved = arguments.saved
             return saved and content_in(saved.state.result.arrays, traits.is_old)
 
-        if finished := strategy._finished_result(arguments, KeptModels(saved_model)):
+        if finished := strategy._finished_result(grid, arguments, KeptModels(saved_model)):
             self.result = finished
             self._begin_own_state(saved_model)
             return

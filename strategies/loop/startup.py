@@ -121,7 +121,7 @@ def open_run(
         earlier = merged([earlier, beginning])
         log(INFO, "%d nodes, runtime: %s", len(roster.members), runtime.kind)
         evaluations = _evaluations(spec, plan, roster, policy, kind)
-        config = run_config(_description(strategy, kind), spec, plan, roster, runtime)
+        config = run_config(description_of(strategy, kind), spec, plan, roster, runtime)
         recording = arguments.recording.record(
             config,
             spec,
@@ -162,7 +162,8 @@ def open_run(
                 raise
             finally:
                 run.apply(runtime.time.finish(state, is_complete=False))
-        release_sites(run, checkpoint)  # only now that the run folder has the model
+        if not arguments.recording.lacks_model:  # else the checkpoint stays
+            release_sites(run, checkpoint)
 
 
 def _specification(strategy: SegmentStrategy, arguments: StartArguments, kind: RunKind) -> RunSpec:
@@ -248,7 +249,8 @@ def _admits(settings: Settings, kind: RunKind) -> bool:
     return settings.admit_new_nodes if kind.admits is None else kind.admits
 
 
-def _description(strategy: SegmentStrategy, kind: RunKind) -> dict[str, object]:
+def description_of(strategy: SegmentStrategy, kind: RunKind = PLAIN) -> dict[str, object]:
+    """Return the strategy as a run folder describes it."""
     settings = strategy.settings
     return {
         "name": type(strategy).__name__,

@@ -12,23 +12,25 @@ from logging import INFO, WARNING
 from pathlib import Path
 from typing import Any
 
-from ...server_free.arrays.models import signature_bytes
+from ...server_free.arrays.models import signature, signature_bytes
 from ...server_free.plans import Plan
 from ...server_free.runs.display import Show, run_display
 from ...server_free.runs.life_cycle import Ending, recorded_run
 from ...server_free.runs.reader import RunConfig
 from ...server_free.runs.tensorboard import EventFiles, check_installed
-from ...server_free.runs.writer import claim, default_folder, now, recorded_settings
+from ...server_free.runs.writer import RunWriter, claim, default_folder, now, recorded_settings
 from ...server_free.simulation.network.description import described
 from ...server_free.support.logs import log
 from ...server_free.support.repeats import without_repeats
 from ...server_free.support.versions import plugin_version
+from ..nodes.joining import Member
 from ..nodes.roster import Roster
 from ..run.outcome import Outcome, ServedModel
 from ..run.spec import RunSpec
 from ..runtimes.runtime import Runtime
 from ..settings import Settings
 from .recorder import RunRecorder, num_parameters
+from .saved_run import SavedRun
 
 
 class Recording:
@@ -51,6 +53,7 @@ class Recording:
 
     def __init__(self, name: str, settings: Settings) -> None:
         self.written: list[Path] = []
+        self._writers: list[RunWriter | None] = []  # of the runs that end with a model
         self._tensorboard = settings.tensorboard
         if settings.tensorboard:
             check_installed()
@@ -63,6 +66,11 @@ class Recording:
     def has_folders(self) -> bool:
         """True if runs are written to folders, unless that fails."""
         return self._wanted is not None
+
+    @property
+    def lacks_model(self) -> bool:
+        """True if a run's model belongs into a folder, and could not be written."""
+        return self.has_folders and any(one is None or one.lacks_model for one in self._writers)
 
     def close(self) -> None:
         """Release the run folder if no run has used it."""
@@ -104,9 +112,49 @@ class Recording:
                 return found
 
             writer = stack.enter_context(recorded_run(folder, config, ending))
+            if spec.has_common_model:
+                self._writers.append(writer)
             initial = ServedModel(0, (), "", spec.initial.whole) if spec.has_common_model else None
             recorder = RunRecorder(plan, earlier, initial, writer, [*sinks, show], metrics_at_end)
             yield recorder, folder.path if folder else None
+
+    def record_finished(self, strategy: dict[str, Any], saved: SavedRun, flower_run: int) -> None:
+        """Write a folder with the model of a run that has no rounds left to train."""
+        folder = self.folder or claim(self._wanted)
+        self.folder = None
+        if folder:
+            log(INFO, "The run's folder: %s", folder.path)
+            self.written.append(folder.path)
+
+        def ending(error: BaseException | None) -> Ending:
+            return recorder.ending(error)
+
+        with recorded_run(folder, _saved_config(strategy, saved, flower_run), ending) as writer:
+            self._writers.append(writer)
+            recorder = RunRecorder(saved.state.plan, saved.outcome, None, writer, (), False)
+
+
+def _saved_config(strategy: dict[str, Any], saved: SavedRun, flower_run: int) -> RunConfig:
+    """Return the description of a run as far as its checkpoint has it."""
+    state, plan = saved.state, saved.state.plan
+    replies = saved.head.roster + state.members.newcomers
+    shapes = state.reshaped.shapes if state.reshaped else signature(saved.initial)
+    return RunConfig(
+        version=plugin_version(),
+        training=state.reshaped.training if state.reshaped else saved.head.training,
+        flower_run=flower_run,
+        runtime="deployment" if replies[0].peer else "simulation",
+        strategy=strategy,
+        num_nodes=plan.num_nodes,
+        num_slots=plan.num_slots,
+        num_rounds=plan.num_rounds,
+        plan_json=plan.to_json(),
+        nodes=tuple(Member(-1, reply).identity for reply in replies),
+        parameters=num_parameters(shapes),
+        model_bytes=signature_bytes(shapes),
+        started=now(),
+        resumed_after=state.last,
+    )
 
 
 def run_config(

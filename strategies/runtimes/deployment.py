@@ -55,7 +55,7 @@ class Deployment(Runtime):
             self._hold_leases(spec, _sure_to_work(spec, plan, roster))
             self.lease_start_s = time.monotonic() - began
         if self._relays:
-            self._relays.check(is_resumed=spec.run_no > 0)
+            self._relays.check(is_resumed=spec.run_no > 0 and spec.resumed < plan.num_rounds)
         return Outcome()
 
     @property

@@ -14,23 +14,25 @@ from ..records.checkpoint import Checkpoint
 from ..run.order import SegmentOrder, Task, UserRecords
 from .training import current_training
 
-_WAIT_S = 60.0
+WAIT_S = 60.0
+
+NOT_RELEASED = "Some sites may keep their part of the checkpoint: %s."
 
 
 def release_sites(run: TrainingRun, checkpoint: Checkpoint | None) -> None:
     """Send one more order, without work. The result is complete, so nothing here may fail it."""
     training, state = current_training(), run.state
-    if not (training and checkpoint and training.is_automatic(checkpoint)):
+    if not (training and checkpoint and training.is_automatic(checkpoint.folder)):
         return
     is_saved = run.checkpoint is None or checkpoint.round == state.last
     if not (run.runtime.deployed and state.is_over and is_saved):
         return
-    deadline = time.monotonic() + _WAIT_S
+    deadline = time.monotonic() + WAIT_S
 
     def give_up(_: object) -> None:
         # Not by the order's timeout, which stands still in an outage.
         if time.monotonic() > deadline:
-            raise PeerUnreachable(f"no answer in {_WAIT_S:.0f} s")
+            raise PeerUnreachable(f"no answer in {WAIT_S:.0f} s")
 
     # A revoked run is resumed after all if the SuperLink has only forgotten it.
     mark = EXPIRING if training.ending == "revoked" else RELEASED
@@ -39,4 +41,4 @@ def release_sites(run: TrainingRun, checkpoint: Checkpoint | None) -> None:
     try:
         run.carrier.carry_out(order, UserRecords(run.spec.train_config), briefing, give_up)
     except GossipError as error:
-        log(INFO, "Some sites may keep their part of the checkpoint: %s.", str(error).rstrip("."))
+        log(INFO, NOT_RELEASED, str(error).rstrip("."))

@@ -44,15 +44,15 @@ def _attempt(training: SupervisedTraining, app: ServerApp, grid: Grid, context: 
     training.update(flower_run=context.run_id, state="running")
     try:
         _call(app, grid, context)
+        training.finish()
     except Exception as error:
         if any(is_from_superlink(one) or is_exit_of_flower(one) for one in _chain(error)):
             raise GossipError(f"{LOST_SUPERLINK}: {one_line(error)}") from error
-        if training.ending != "revoked":
+        if training.ending != "revoked" or training.unsaved:
             training.update(state="failed")
         raise
     if not training.num_starts and not training.note.starts:
         log(WARNING, "The app has started no strategy of flwr-gossip, so it had no checkpoint.")
-    training.finish()
 
 
 def _chain(error: BaseException) -> list[BaseException]:

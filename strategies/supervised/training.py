@@ -25,9 +25,9 @@ from ...server_free.runs.supervised import (
     trainings_folder,
     write_stored,
 )
-from ...server_free.runs.writer import RunFolder
 from ...server_free.support.logs import WaitLog, log
 from ..records.checkpoint import Checkpoint, open_checkpoint
+from ..records.recording import Recording
 from ..settings import Settings
 
 _KEPT_S = 7 * 24 * 3600.0
@@ -51,6 +51,8 @@ class SupervisedTraining:
         The calls of ``start`` in this attempt.
     ending : State
         The state that the training has if the ServerApp returns now.
+    unsaved : list of Path
+        The checkpoints that have the only copy of a final model.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -58,6 +60,7 @@ class SupervisedTraining:
         self.note = read_stored(folder / NOTE, Note) or Note()
         self.num_starts = 0
         self.ending: State = "completed"
+        self.unsaved: list[Path] = []
         self._thread = threading.current_thread()
 
     def update(self, **changes: object) -> None:
@@ -94,8 +97,15 @@ class SupervisedTraining:
         """Note that the ServerApp has returned, and delete the checkpoints that were ours.
 
         A revoked attempt keeps them: only the command can tell a stop from a SuperLink that has
-        forgotten the run.
+        forgotten the run. Raises ``RunError`` if a model is not saved, so that the command keeps
+        the training too.
         """
+        if self.unsaved:
+            raise RunError(
+                "the final model could not be written to a run folder, so its checkpoint stays in "
+                f"{', '.join(map(str, self.unsaved))}. Remove the cause that the log names; the "
+                "same command then writes the model."
+            )
         self.update(state=self.ending)
         if self.ending != "revoked":
             for place in self.note.starts:
@@ -105,13 +115,13 @@ class SupervisedTraining:
         """Return whether the ``start`` with this checkpoint has returned in an earlier attempt."""
         return StartNote(str(checkpoint), has_returned=True) in self.note.starts.values()
 
-    def is_automatic(self, checkpoint: Checkpoint) -> bool:
+    def is_automatic(self, checkpoint: Path) -> bool:
         """Return whether the app has not asked for this checkpoint."""
-        return checkpoint.folder.parent == self.folder
+        return checkpoint.parent == self.folder
 
     def gives_up(self, checkpoint: Checkpoint, obstacle: str) -> bool:
         """Do without a checkpoint, and return True, unless the app has asked for it."""
-        if not self.is_automatic(checkpoint):
+        if not self.is_automatic(checkpoint.folder):
             return False
         log(WARNING, _NO_CHECKPOINT, obstacle)
         start = StartNote(str(checkpoint.folder), obstacle=obstacle)
@@ -120,7 +130,7 @@ class SupervisedTraining:
 
     @contextmanager
     def checkpoint(
-        self, settings: Settings, run_folder: RunFolder | None, obstacle: str
+        self, settings: Settings, recording: Recording, obstacle: str
     ) -> Iterator[Checkpoint | None]:
         """Open the checkpoint of the next ``start``, and continue it if it exists.
 
@@ -128,14 +138,15 @@ class SupervisedTraining:
         """
         if self._is_stopped():
             raise TrainingStopped
-        with self._open(settings, run_folder, obstacle) as checkpoint:
+        with self._open(settings, recording, obstacle) as checkpoint:
             yield checkpoint
-        if self.ending == "revoked":  # the model is saved, whatever becomes of the app's own code
+        # The model is saved, whatever becomes of the app's own code.
+        if self.ending == "revoked" and not self.unsaved:
             self.update(state="revoked")
 
     @contextmanager
     def _open(
-        self, settings: Settings, run_folder: RunFolder | None, obstacle: str
+        self, settings: Settings, recording: Recording, obstacle: str
     ) -> Iterator[Checkpoint | None]:
         if threading.current_thread() is self._thread:
             self.num_starts += 1
@@ -147,7 +158,7 @@ class SupervisedTraining:
         if obstacle or settings.rehearsal:
             if not settings.rehearsal:
                 log(WARNING, _NO_CHECKPOINT, obstacle)
-            with open_checkpoint(settings, run_folder) as checkpoint:
+            with open_checkpoint(settings, recording.folder) as checkpoint:
                 yield checkpoint
             return
 
@@ -158,7 +169,7 @@ class SupervisedTraining:
         # A run in the app's own folder is continued only if this training has begun it.
         continues = earlier is not None or settings.checkpoint == self.folder / str(place)
         with open_checkpoint(
-            settings, run_folder, is_unattended=True, continues=continues
+            settings, recording.folder, is_unattended=True, continues=continues
         ) as checkpoint:
             if checkpoint is None:
                 raise RunError(f"the checkpoint in {self.folder} could not be opened.")
@@ -166,7 +177,11 @@ class SupervisedTraining:
             if earlier is None:
                 self.update(starts=self.note.starts | {place: StartNote(str(checkpoint.folder))})
             yield checkpoint
-        if self.ending != "revoked":
+        is_given_up = bool(self.note.starts[place].obstacle)
+        if recording.lacks_model and self.is_automatic(checkpoint.folder) and not is_given_up:
+            log(WARNING, "The final model is only in the checkpoint %s.", checkpoint.folder)
+            self.unsaved.append(checkpoint.folder)
+        elif self.ending != "revoked":
             start = structs.replace(self.note.starts[place], has_returned=True)
             self.update(starts=self.note.starts | {place: start})
 

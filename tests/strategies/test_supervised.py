@@ -11,13 +11,14 @@ from contextlib import ExitStack
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import numpy as np
 import pytest
 from flwr.app import Array, ArrayRecord, Context, RecordDict
 from flwr.serverapp import ServerApp
 from flwr.serverapp.strategy import FedAdam, FedAvg
+from safetensors.numpy import load_file
 
 from common.apps import initial, quadratic_app, to_vector
 from flwr_gossip.server_free import outages
@@ -25,6 +26,8 @@ from flwr_gossip.server_free.errors import CheckpointError, RosterError, RunErro
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.peers.types import Kind
+from flwr_gossip.server_free.report import page, read_all
+from flwr_gossip.server_free.runs import writer
 from flwr_gossip.server_free.runs.supervised import NOTE, PROGRESS, Note, read_stored
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, TeleportationSearch, serverless
@@ -118,10 +121,21 @@ def test_a_killed_training_goes_on_and_is_cleared_away(lab: Lab, make: Any, capl
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_own", [False, True])
-def test_the_sites_keep_nothing_for_a_finished_one(lab: Lab, tmp_path: Path, is_own: bool) -> None:
+@pytest.mark.parametrize(
+    ("is_own", "dies_at_the_end", "make"),
+    [
+        (False, False, gossip),
+        (True, False, gossip),
+        (False, True, gossip),
+        (False, True, lambda **options: serverless(FedAvg(), **options)),
+        (False, True, lambda **options: serverless(LoggingAdam(), **options)),
+    ],
+)
+def test_the_sites_keep_nothing_for_a_finished_one(
+    lab: Lab, tmp_path: Path, is_own: bool, dies_at_the_end: bool, make: Any
+) -> None:
     def main(grid: Any) -> Any:
-        return lab.start(gossip(checkpoint=is_own and tmp_path / "own"), grid)
+        return lab.start(make(checkpoint=is_own and tmp_path / "own"), grid)
 
     def kept() -> set[tuple[bool, bool]]:
         states = [one for host in hosts for one in host.mailbox.trainings.states.values()]
@@ -132,7 +146,11 @@ def test_the_sites_keep_nothing_for_a_finished_one(lab: Lab, tmp_path: Path, is_
         hosts = [stack.enter_context(PeerHost(store=store)) for store in stores]
         lab.grid["node_config"] = lambda node: {"gossip-peer": hosts[node].local_address}
         lab.grid["max_workers"] = NODES
-        lab.attempt(main, dies=3)
+        if dies_at_the_end:
+            with patch("flwr_gossip.strategies.loop.startup.release_sites", side_effect=Killed):
+                lab.attempt(main)
+        else:
+            lab.attempt(main, dies=3)
         before = kept()
         assert {checkpointed for checkpointed, _ in before} == {True}
         lab.attempt(main)
@@ -198,6 +216,57 @@ def test_a_refused_resume_says_why_the_sites_have_failed(lab: Lab, monkeypatch, 
     failing_joins(monkeypatch, dict.fromkeys(nodes, math.inf))
     with pytest.raises((CheckpointError, RosterError), match=r"(?s)join_timeout.*2 has no peer"):
         lab.attempt(lambda grid: lab.start(gossip(join_timeout=2.0), grid))
+
+
+def saved_models(parent: Path) -> list[list[float]]:
+    files = [load_file(path) for path in parent.glob("run*/model.safetensors")]
+    records = [ArrayRecord({name: Array(one[name]) for name in initial()}) for one in files]
+    return [to_vector(record).tolist() for record in records]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("make", [gossip, lambda **options: serverless(FedAvg(), **options)])
+@pytest.mark.parametrize("error", [Killed(), OSError(28, "No space left on device")])
+def test_the_checkpoint_stays_until_the_model_is_saved(lab: Lab, tmp_path, make, error) -> None:
+    def main(grid: Any) -> Any:
+        return lab.start(make(folder=tmp_path / "run"), grid)
+
+    expected = lab.attempt(lambda grid: lab.start(make(), grid), is_supervised=False)
+    for _ in range(2):  # the second attempt has no rounds left
+        with patch.object(writer, "write_model", side_effect=error):
+            if isinstance(error, Killed):
+                lab.attempt(main)
+                continue
+            with pytest.raises(RunError, match=f"its checkpoint stays in {lab.folder / '1'}"):
+                lab.attempt(main)
+            assert lab.state == "failed"
+    assert lab.attempt(main) == expected
+    assert (lab.trained, lab.state, saved_models(tmp_path)) == ([], "completed", [expected])
+    assert page(read_all([tmp_path / "run-3"]))
+    assert not (lab.folder / "1").exists()
+
+
+@pytest.mark.slow
+def test_a_finished_run_needs_no_site_for_its_model(lab: Lab, tmp_path, peers, caplog) -> None:
+    def main(grid: Any, **options: Any) -> Any:
+        return lab.start(gossip(folder=tmp_path / "run", **options), grid)
+
+    with patch.object(writer, "write_model", side_effect=Killed):
+        lab.attempt(main)
+    with patch.object(joining, "read_join_reply", return_value=None):  # all are offline
+        model = lab.attempt(lambda grid: main(grid, join_timeout=0.1))
+    assert (lab.state, saved_models(tmp_path)) == ("completed", [model])
+    assert "Some sites may keep their part" in caplog.text
+
+
+def test_the_model_is_written_durably_after_another_write_has_failed(lab: Lab, tmp_path) -> None:
+    with (
+        patch.object(writer, "write_whole", side_effect=OSError(28, "No space left on device")),
+        patch.object(writer, "write_model", wraps=writer.write_model) as write_model,
+    ):
+        model = lab.attempt(lambda grid: lab.start(gossip(folder=tmp_path / "run"), grid))
+    assert saved_models(tmp_path) == [model]
+    assert write_model.call_args.kwargs == {"durable": True}
 
 
 def test_each_start_has_its_own_checkpoint(lab: Lab) -> None:
