@@ -6,13 +6,11 @@ code makes them, so a resumed run can still be given another learning rate.
 
 from __future__ import annotations
 
-import hashlib
-import json
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from logging import INFO, WARNING
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec import UNSET, structs
 
@@ -20,8 +18,19 @@ from ...server_free.errors import CheckpointError, one_line
 from ...server_free.support.generators import global_generators
 from ...server_free.support.logs import listed, log, warn_once
 from ..records.checkpoint import Checkpoint
+from .sharing import Labeller, Originals
 from .state_files import StateFiles, StoredState, StoredValue
-from .values import Models, TooLarge, Tree, Unstorable, Untouched, ValueReader, ValueWriter
+from .values import (
+    Mark,
+    Models,
+    TooLarge,
+    Tree,
+    Unstorable,
+    Untouched,
+    ValueReader,
+    ValueWriter,
+    digest_of,
+)
 from .variables import find_variables
 
 _MODELS = 4
@@ -42,6 +51,14 @@ class _First:
     too_large: str = ""
 
 
+class _Change(NamedTuple):
+    """A variable as :meth:`.StateFiles.store` takes it."""
+
+    tree: Tree
+    is_original: bool
+    buffers: Mapping[str, bytes | memoryview]
+
+
 class OwnState:
     """The state of ``strategy``, of the values ``given`` to ``start``, and of global generators."""
 
@@ -58,7 +75,11 @@ class OwnState:
         self._changed: set[str] = set()
         self._before_stop: StoredState | None = None
         self._warned: set[str] = set()
-        self._first = {name: self._first_of(one) for name, one in self._variables.values().items()}
+        values = self._variables.values()
+        readable = [name for name, one in values.items() if self._first_of(one, None).digest]
+        self._originals = Originals(values, readable)
+        mark = self._originals.mark_first
+        self._first = {name: self._first_of(one, mark) for name, one in values.items()}
 
     def begin(self, models: Models | None = None) -> None:
         """Restore the state of the run to resume, if any; raises ``CheckpointError``."""
@@ -116,9 +137,13 @@ class OwnState:
     def _restore_all(self, values: Mapping[str, StoredValue]) -> dict[str, str]:
         """Restore variables, and return those for which that has failed, with the reasons."""
         present, lost = self._variables.values(), {}
+        buffers: dict[str, bytes] = {}  # of one variable at a time
+        reader = ValueReader(self._models, buffers.__getitem__, self._originals.by_label)
         for name, stored in values.items():
+            buffers.clear()
+            buffers |= self._files.buffers_of(stored)
             try:
-                self._restore(name, stored, present.get(name))
+                self._restore(name, stored, present.get(name), reader)
                 self._changed.add(name)
             except CheckpointError:
                 raise
@@ -128,57 +153,54 @@ class OwnState:
 
     def _snapshot(self) -> StoredState:
         """Return the variables that have changed; raises ``OSError``."""
-        values, lost = {}, {}
+        changes, lost, labeller = {}, {}, Labeller(self._originals)
         if self._variables.left_out:
             lost[f"{self._variables.left_out} and what follows"] = "too many objects"
         for name, value in self._variables.values().items():
             try:
-                stored = self._stored(name, value)
+                change = self._change(name, value, labeller.mark)
             except Unstorable as reason:
                 lost[name] = str(reason)
                 continue
-            if stored:
-                values[name] = stored
-        return StoredState(values, lost)
+            if change:
+                changes[name] = change
+        return StoredState({name: self._files.store(*one) for name, one in changes.items()}, lost)
 
-    def _first_of(self, value: Any) -> _First:
+    def _first_of(self, value: Any, mark: Mark | None) -> _First:
         if self._variables.has_no_state(value):
             return _First(value)
         try:
-            return _First(
-                value, _digest(ValueWriter(None, self._max_bytes, _FIRST_ITEMS).whole(value))
-            )
+            tree = ValueWriter(None, self._max_bytes, _FIRST_ITEMS, mark).whole(value)
+            return _First(value, digest_of(tree))
         except TooLarge as reason:
             return _First(value, too_large=str(reason))
         except Unstorable:
             return _First(value)
 
-    def _stored(self, name: str, value: Any) -> StoredValue | None:
-        """Store a variable if it has changed; raises ``Unstorable`` and ``OSError``."""
+    def _change(self, name: str, value: Any, mark: Mark) -> _Change | None:
+        """Return a variable if it has changed; raises ``Unstorable``."""
         first = self._first.get(name)
         is_original = first is not None and first.value is value
         if first and is_original and first.too_large:
             raise TooLarge(first.too_large)
         if is_original and self._variables.has_no_state(value):
             return None
-        writer = ValueWriter(self._models, _GROWTH * self._max_bytes, _GROWTH * _FIRST_ITEMS)
+        writer = ValueWriter(self._models, _GROWTH * self._max_bytes, _GROWTH * _FIRST_ITEMS, mark)
         try:
             tree = writer.whole(value)
         except Untouched:
             return None
-        if first and name not in self._changed and first.digest == _digest(tree):
+        if first and name not in self._changed and first.digest == digest_of(tree):
             return None
         self._changed.add(name)
-        return self._files.store(tree, is_original, writer.buffers)
+        return _Change(tree, is_original, writer.buffers)
 
-    def _restore(self, name: str, stored: StoredValue, present: Any) -> None:
+    def _restore(self, name: str, stored: StoredValue, present: Any, reader: ValueReader) -> None:
         if name.endswith("'s generator") and present is None:
             raise Unstorable("its library is not imported yet")
-        reader = ValueReader(self._models, self._files.buffers_of(stored).__getitem__)
         # Filling another object than the original could change what other variables have.
-        if not (stored.is_original and reader.fill(present, stored.tree)):
-            self._variables.write(name, reader.value(stored.tree))
-
-
-def _digest(tree: Tree) -> str:
-    return hashlib.sha256(json.dumps(tree).encode()).hexdigest()
+        if stored.is_original and reader.fill(present, stored.tree):
+            return
+        value = reader.value(stored.tree)
+        if value is None or value is not present:  # a default or an argument cannot be assigned
+            self._variables.write(name, value)

@@ -7,6 +7,7 @@ arrays are kept apart, and the tree has their digests. So equal trees mean equal
 from __future__ import annotations
 
 import hashlib
+import json
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Mapping
@@ -25,6 +26,8 @@ from ...server_free.support.generators import generator_kinds, set_state, state_
 from ...server_free.support.tracebacks import is_of_project
 
 Tree = Any
+Mark = Callable[[Any, Tree], Tree]
+"""Returns the tree of a mutable object with its label; see :mod:`.sharing`."""
 
 _SCALARS = (type(None), bool, int, float, str)
 _SEQUENCES: dict[str, Any] = {kind.__name__: kind for kind in (list, tuple, set, frozenset)}
@@ -32,6 +35,7 @@ _MAPPINGS: dict[str, Any] = {
     kind.__name__: kind
     for kind in (dict, OrderedDict, Counter, ConfigRecord, MetricRecord, RecordDict)
 }
+_MUTABLE = (list, set, deque, defaultdict, np.ndarray, ArrayRecord, *_MAPPINGS.values())
 _FACTORIES: dict[str, Any] = {kind.__name__: kind for kind in (list, set, dict, int, float)}
 _DATES: dict[str, Any] = {"date": date, "datetime": datetime}
 
@@ -70,11 +74,14 @@ class ValueWriter:
         The contents of its arrays, by digest. They are views, and valid until the value changes.
     """
 
-    def __init__(self, models: Models | None, max_bytes: int, max_items: int) -> None:
+    def __init__(
+        self, models: Models | None, max_bytes: int, max_items: int, mark: Mark | None = None
+    ) -> None:
         self.buffers: dict[str, bytes | memoryview] = {}
         self._models = models
         self._bytes_left = max_bytes
         self._items_left = max_items
+        self._mark = mark
 
     def whole(self, value: Any) -> Tree:
         """Return the tree of a variable's value; raises ``Unstorable``."""
@@ -90,6 +97,10 @@ class ValueWriter:
             raise Unstorable(f"reading it raised {type(error).__name__}") from None
 
     def _tree(self, value: Any) -> Tree:
+        tree = self._content(value)
+        return self._mark(value, tree) if self._mark and is_mutable(value) else tree
+
+    def _content(self, value: Any) -> Tree:
         self._items_left -= 1
         if self._items_left < 0:
             raise TooLarge("too many items")
@@ -170,11 +181,21 @@ class ValueWriter:
 
 
 class ValueReader:
-    """Makes values of trees; ``buffer`` returns the bytes with a digest."""
+    """Makes the values of one snapshot of their trees.
 
-    def __init__(self, models: Models | None, buffer: Callable[[str], bytes]) -> None:
+    ``buffer`` returns the bytes with a digest, and ``originals`` has existing objects by label.
+    """
+
+    def __init__(
+        self,
+        models: Models | None,
+        buffer: Callable[[str], bytes],
+        originals: Mapping[str, Any] | None = None,
+    ) -> None:
         self._models = models
         self._buffer = buffer
+        self._originals = originals or {}
+        self._parts: dict[str, Any] = {}
 
     def fill(self, target: Any, tree: Tree) -> bool:
         """Give an existing object the stored value, and return whether that was possible.
@@ -196,6 +217,8 @@ class ValueReader:
             getattr(target, "update" if kind == "set" else "extend")(items)
         elif kind in ("ndarray", "tensor"):
             return _copy_numbers(target, self.value(tree))
+        elif kind == "object" and _class_named(tree[1]) is type(target):
+            _set_attributes(target, self._pairs(tree[2]))
         else:
             return False
         return True
@@ -205,6 +228,10 @@ class ValueReader:
         if not isinstance(tree, list):
             return tree
         match tree:
+            case ["kept", label, _] if label in self._originals:
+                return self._originals[label]
+            case ["kept" | "part", label, content]:
+                return self._part(label, content)
             case [kind, items] if kind in _SEQUENCES:
                 return _SEQUENCES[kind](map(self.value, items))
             case [kind, pairs] if kind in _MAPPINGS:
@@ -222,6 +249,12 @@ class ValueReader:
             case ["enum" | "namedtuple" | "object" as kind, name, content]:
                 return self._instance(kind, name, content)
         return self._numbers(tree)
+
+    def _part(self, label: str, tree: Tree) -> Any:
+        if label not in self._parts:
+            original = self._originals.get(label)
+            self._parts[label] = original if self.fill(original, tree) else self.value(tree)
+        return self._parts[label]
 
     def _numbers(self, tree: Tree) -> Any:
         match tree:
@@ -252,12 +285,26 @@ class ValueReader:
         if kind == "namedtuple":
             return tuple.__new__(found, map(self.value, content))
         instance = SimpleNamespace() if found is SimpleNamespace else object.__new__(found)
-        for attribute, value in self._pairs(content).items():
-            object.__setattr__(instance, attribute, value)
+        _set_attributes(instance, self._pairs(content))
         return instance
 
     def _pairs(self, pairs: Tree) -> dict[Any, Any]:
         return {self.value(key): self.value(one) for key, one in pairs}
+
+
+def digest_of(tree: Tree) -> str:
+    """Return a text that is the same for equal values."""
+    return hashlib.sha256(json.dumps(tree).encode()).hexdigest()
+
+
+def is_mutable(value: object) -> bool:
+    """Return whether a value that has a tree can change in place."""
+    kind = type(value)
+    if kind in _SCALARS:
+        return False
+    torch = sys.modules.get("torch")
+    is_tensor = torch is not None and issubclass(kind, torch.Tensor)
+    return kind in _MUTABLE or is_tensor or is_plain(value)
 
 
 def has_state_dict(value: object) -> bool:
@@ -296,6 +343,13 @@ def _refill(target: Any, items: dict[Any, Any]) -> None:
     target.clear()
     for key, value in items.items():  # the update of a Counter would add
         target[key] = value
+
+
+def _set_attributes(target: object, attributes: dict[str, Any]) -> None:
+    for name in attributes_of(target).keys() - attributes.keys():
+        object.__delattr__(target, name)
+    for name, value in attributes.items():
+        object.__setattr__(target, name, value)
 
 
 def _copy_numbers(target: Any, source: Any) -> bool:

@@ -166,6 +166,37 @@ def test_a_closure_is_restored_or_named(tmp_path: Path, make: Any, caplog) -> No
     assert "Not in the checkpoint: closure.evaluate_fn.rows (has a range_iterator). " in caplog.text
 
 
+def test_an_object_with_several_names_stays_one(tmp_path: Path, caplog) -> None:
+    def run(dies: int | None = None, rate: float = 1.0, **options: Any) -> Any:
+        losses, total, patience, config = [], np.zeros(1), Patience(), {"rate": rate}
+        state = {"losses": losses, "pair": (total, [patience]), "config": config}
+        latest, lists = None, []
+
+        def evaluate_fn(round: int, arrays: ArrayRecord) -> None:
+            nonlocal latest
+            state["losses"].append(round)
+            state["pair"][0][0] += round
+            state["pair"][1][0].best = -round
+            if round == 1:  # made during the training
+                latest = []
+                lists.extend([latest, latest])
+            if round:
+                latest.append(round)
+
+        train(serverless(FedAvg(), **options), dies, evaluate_fn=evaluate_fn)
+        assert config == {"rate": rate}
+        assert state["config"] is config
+        return losses, total.tolist(), patience, lists
+
+    expected = run()
+    with pytest.raises(Death):
+        run(3, checkpoint=tmp_path)
+    with pytest.raises(Death):
+        run(5, resume=tmp_path)
+    assert run(rate=2.0, resume=tmp_path) == expected
+    assert "Not in the checkpoint" not in caplog.text
+
+
 @pytest.mark.slow_but_first
 @pytest.mark.parametrize("first_rounds", [ROUNDS, 2], ids=["stopped", "extended"])
 @pytest.mark.parametrize(
