@@ -102,7 +102,7 @@ class Exchange:
         publisher = Publisher(plan, link, self._bases, parts, roles)
         fallback = Fallback(plan, link, timeouts, fetcher, arrived)
         whole = WholeModels(
-            plan, link, signature, options, compressor, fetcher, publisher, fallback
+            plan, link, signature, options, compressor, fetcher, publisher, fallback, bool(ordered)
         )
         self._averaging: Averaging = whole
         if options.in_parts:

@@ -45,6 +45,7 @@ from .validator import Received
 class WholeModels:
     """An :class:`.Averaging` in which each node fetches the models of all its neighbours.
 
+    If a strategy has ordered the mean, it ``is_ordered``, and all nodes get the same bits.
     ``began`` is the monotonic time at which the message arrived.
     """
 
@@ -56,6 +57,7 @@ class WholeModels:
     fetcher: Fetcher
     publisher: Publisher
     fallback: Fallback
+    is_ordered: bool = False
     began: float = field(default_factory=time.monotonic)
 
     def publish(self, slot: int, round: int, h: Model, private: Model, notes: Notes) -> SentModel:
@@ -87,8 +89,10 @@ class WholeModels:
         plan, node = self.plan, self.link.context.node
         # As in parts, an array then keeps its bits if it has the same ones in all models.
         adds_alike = self.compressor.needs_same_sums
-        sources = plan.row(slot, round) if adds_alike else in_turn(plan.row(slot, round), slot)
         is_exact = bool(self.options.weighted_by and plan.group(slot, round, least=1))
+        sources = plan.row(slot, round)
+        if not (adds_alike or (self.is_ordered and is_exact)):
+            sources = in_turn(sources, slot)
         mixture: AnyMixture = new_mixture(self.options, slot, is_exact, in_parts=adds_alike)
         if plan.robust:
             mixture = RobustMixture(slot, plan.robust, self.options.roles)

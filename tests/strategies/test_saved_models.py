@@ -124,6 +124,15 @@ def test_all_sites_save_the_same_model(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("fraction_evaluate", [0.0, 1.0])
+def test_all_sites_save_the_bits_of_a_strategys_mean(tmp_path: Path, fraction_evaluate) -> None:
+    strategy = serverless(FedAvg(fraction_evaluate=fraction_evaluate))
+    result = train_and_save(strategy, tmp_path, evaluate_fn=lambda round, arrays: None)
+    digests = {node: info.digest for node, (_, info) in saved(tmp_path).items()}
+    assert digests == dict.fromkeys(range(5), result.digest)
+
+
+@pytest.mark.slow
 def test_a_dead_node_does_not_keep_it_from_others(tmp_path: Path) -> None:
     def stop(hosts: Sequence[PeerHost], node: int, round: int) -> None:
         if (node, round) == (2, 4):
