@@ -14,6 +14,7 @@ import zlib
 from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack, suppress
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -188,6 +189,8 @@ def private_folder(folder: Path, field: str) -> Path:
 class FolderLock:
     """An exclusive lock on a folder. The system releases it when the process ends, even by a crash.
 
+    A forked child does not get it, so a worker that outlives its parent does not seem to be that.
+
     Parameters
     ----------
     folder : Path
@@ -210,6 +213,8 @@ class FolderLock:
         except BaseException:
             os.close(self._file)
             raise
+        _watch_forks()
+        _held_locks.add(self)
 
     def _acquire(self, folder: Path, deadline: float) -> None:
         try:
@@ -230,8 +235,22 @@ class FolderLock:
             os.pwrite(self._file, f"{os.getpid()}\n".encode(), 0)
 
     def release(self) -> None:
-        """Release the lock; call it only once."""
-        os.close(self._file)
+        """Release the lock, if this process still has it."""
+        with suppress(KeyError):
+            _held_locks.remove(self)
+            os.close(self._file)
+
+
+_held_locks: set[FolderLock] = set()
+
+
+@cache
+def _watch_forks() -> None:
+    def leave_to_parent() -> None:
+        for lock in list(_held_locks):
+            lock.release()  # closes the child's copy, which leaves the parent's lock alone
+
+    os.register_at_fork(after_in_child=leave_to_parent)
 
 
 def delete_folder(folder: Path) -> None:
