@@ -41,6 +41,8 @@ class StartNote(msgspec.Struct, frozen=True):
     checkpoint: str
     """Its folder, which may be one that the app has named."""
     has_returned: bool = False
+    was_stopped: bool = False
+    """True if it has returned early, because the user has pressed Ctrl-C."""
     obstacle: str = ""
     """Why it cannot be resumed, if that has turned out during the run."""
 

@@ -122,7 +122,9 @@ class Leases:
                 leases = {id: self._leases[id] for id in gate.awaited & self._leases.keys()}
                 missing = {id: one.site for id, one in leases.items() if not one.has_begun}
             names = listed([site.name for site in missing.values()])
-            waiting.update(f"the SuperNodes may work for another run: still waiting for {names}")
+            waiting.update(
+                f"the SuperNodes may be down or work for another run: still waiting for {names}"
+            )
             # Flower takes a minute to miss a machine that has died since its last lease. Behind a
             # relay, a closed port says nothing.
             if self._num_rounds and len(missing) < len(leases) and not self.terms.has_relays:

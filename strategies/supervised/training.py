@@ -113,7 +113,8 @@ class SupervisedTraining:
 
     def has_returned(self, checkpoint: Path) -> bool:
         """Return whether the ``start`` with this checkpoint has returned in an earlier attempt."""
-        return StartNote(str(checkpoint), has_returned=True) in self.note.starts.values()
+        starts = self.note.starts.values()
+        return any(one.has_returned and one.checkpoint == str(checkpoint) for one in starts)
 
     def is_automatic(self, checkpoint: Path) -> bool:
         """Return whether the app has not asked for this checkpoint."""
@@ -141,8 +142,8 @@ class SupervisedTraining:
         with self._open(settings, recording, obstacle) as checkpoint:
             yield checkpoint
         # The model is saved, whatever becomes of the app's own code.
-        if self.ending == "revoked" and not self.unsaved:
-            self.update(state="revoked")
+        if self._is_stopped() and not self.unsaved:
+            self.update(state=self.ending)
 
     @contextmanager
     def _open(
@@ -182,7 +183,11 @@ class SupervisedTraining:
             log(WARNING, "The final model is only in the checkpoint %s.", checkpoint.folder)
             self.unsaved.append(checkpoint.folder)
         elif self.ending != "revoked":
-            start = structs.replace(self.note.starts[place], has_returned=True)
+            if earlier and earlier.was_stopped:
+                self.ending = "stopped"
+            start = structs.replace(
+                self.note.starts[place], has_returned=True, was_stopped=self._is_stopped()
+            )
             self.update(starts=self.note.starts | {place: start})
 
 

@@ -297,6 +297,12 @@ def test_a_run_that_is_stopped_before_it_trains_stays_unfinished(link: Link) -> 
     assert link.trainings[0] == link.trainings[1]
 
 
+def test_a_model_on_another_machine_is_not_taken_for_granted(link: Link) -> None:
+    result = link.command([None, STOPPED])
+    assert result.exit_code == 0
+    assert "cannot see whether the model was saved" in result.stderr
+
+
 def test_a_stop_that_did_not_get_through_is_repeated(link: Link, monkeypatch) -> None:
     def press() -> Exception:
         send(signal.SIGINT)()

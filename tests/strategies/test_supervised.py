@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import math
 import os
+import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -373,6 +374,28 @@ def test_ctrl_c_keeps_the_model_and_starts_no_further_run(lab: Lab, tmp_path: Pa
     assert list((tmp_path / "run").glob("*.safetensors"))
 
 
+@pytest.mark.parametrize("error", [Killed, ZeroDivisionError])
+def test_a_stopped_training_never_counts_as_completed(lab: Lab, error: type) -> None:
+    stop = lab.folder / "stop"
+
+    def press(round: int, _: Any) -> None:
+        stop.touch()
+
+    def main(grid: Any) -> None:
+        gossip().start(grid, initial(), ROUNDS, on_round=press)
+        if errors:
+            raise errors.pop()
+        gossip().start(grid, initial(), ROUNDS)
+
+    errors = [error]
+    with suppress(ZeroDivisionError):
+        lab.attempt(main)
+    assert lab.state == ("stopped" if error is Killed else "failed")
+    stop.unlink()
+    lab.attempt(main)
+    assert (lab.trained, lab.state) == ([], "stopped")
+
+
 def test_sys_exit_of_the_app_is_no_death(lab: Lab, caplog) -> None:
     with pytest.raises(RuntimeError, match=r"the app called sys.exit\(3\)"):
         lab.attempt(lambda _: sys.exit(3))
@@ -380,6 +403,33 @@ def test_sys_exit_of_the_app_is_no_death(lab: Lab, caplog) -> None:
     lab.attempt(lambda _: sys.exit(0))
     assert lab.state == "completed"
     assert "has started no strategy of flwr-gossip" in caplog.text
+
+
+FORKS = """
+import multiprocessing, sys, time
+from pathlib import Path
+from flwr_gossip.server_free.files import FolderInUse, FolderLock
+
+def try_lock():
+    try:
+        FolderLock(Path(sys.argv[1])).release()
+        print("free")
+    except FolderInUse:
+        print("held")
+
+lock = FolderLock(Path(sys.argv[1]))
+with multiprocessing.get_context("fork").Pool(1) as pool:
+    pool.apply(time.sleep, (0,))
+    try_lock()
+    lock.release()
+    try_lock()
+"""
+
+
+@pytest.mark.slow
+def test_a_forked_worker_does_not_keep_its_server_app_alive(tmp_path: Path) -> None:
+    command = [sys.executable, "-c", FORKS, tmp_path]
+    assert subprocess.check_output(command, text=True, timeout=200).split() == ["held", "free"]
 
 
 def test_two_attempts_never_run_together(lab: Lab, monkeypatch) -> None:

@@ -13,6 +13,11 @@ from .flwr_cli import FlowerRun
 _EXCEPTION = "failed with exception"
 """In the details of a run whose ServerApp has raised one. Flower has other words for the dead."""
 
+_UNSEEN = (
+    "Its log ends with the stop, so this machine cannot see whether the model was saved. If not, "
+    "resume from the checkpoint that the log names, which stays for at least a week."
+)
+
 
 @dataclass(frozen=True, slots=True)
 class RunEnd:
@@ -54,9 +59,9 @@ def ending_of(run: FlowerRun | None, seen: Seen | None, has_progress: bool) -> R
     if state == "completed" or state == "stopped":
         return RunEnd(state)
     if status == "stopped":
-        # The log of another machine ends with the stop. Unless it has trained, keep the training.
-        has_model = state == "revoked" or (state is None and has_progress)
-        return RunEnd("stopped" if has_model else "aborted")
+        if state is None and has_progress:
+            return RunEnd("stopped", _UNSEEN)
+        return RunEnd("stopped" if state == "revoked" else "aborted")
     if status == "completed" and state is None:
         return RunEnd("completed")
     has_raised = status == "failed" and _EXCEPTION in details and LOST_SUPERLINK not in details

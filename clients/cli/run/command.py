@@ -176,7 +176,7 @@ def _outcome(supervisor: Supervisor) -> tuple[str, int]:
         _say(f"The training was stopped before it could report a model. {AGAIN}")
         return "aborted", _SIGNALLED + signal.SIGINT
     where = " Look for its model in the run's folder." if ending.kind == "stopped" else ""
-    _say(f"Run {supervisor.run_id} was {ending.kind}.{where}")
+    _say(f"Run {supervisor.run_id} was {ending.kind}.{where} {ending.reason}".rstrip())
     return ending.kind, 0
 
 
