@@ -281,8 +281,10 @@ class Decentralized(SegmentStrategy):
         is_spent = is_cut and lacks_quorum(live, state.result.without_budget)
         stop = arguments.should_stop if is_cut else None
         training = current_training()
-        has_returned = training is not None and training.has_returned(saved.folder)
-        is_over = state.last >= rounds or is_spent or has_returned
+        earlier = training.start_of(saved.folder) if training else None
+        has_returned = earlier is not None and earlier.has_returned
+        was_stopped = earlier is not None and earlier.was_stopped
+        is_over = state.last >= rounds or is_spent or has_returned or was_stopped
         if stop and not is_over:
             if arguments.own_state:
                 arguments.own_state.rewind_to_stop(models)

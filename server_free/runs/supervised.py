@@ -42,7 +42,7 @@ class StartNote(msgspec.Struct, frozen=True):
     """Its folder, which may be one that the app has named."""
     has_returned: bool = False
     was_stopped: bool = False
-    """True if it has returned early, because the user has pressed Ctrl-C."""
+    """True if it has ended early, because the user has pressed Ctrl-C."""
     obstacle: str = ""
     """Why it cannot be resumed, if that has turned out during the run."""
 

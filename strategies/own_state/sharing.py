@@ -4,7 +4,8 @@ A list may be in a dict that a callback changes, and have a name in the app's ``
 the tree of a mutable object says which object it is, by a *label*:
 
 - ``["part", label, tree]``: a resume fills the object with that label, or makes it once.
-- ``["kept", label, tree]``: it is as when the run began, so it stays as the app makes it.
+- ``["kept", label, tree]``: it is as when the run began. A resume takes the app's own object if
+  that is equal, and otherwise a copy of the stored one.
 
 An object that was there when the run began is labelled by the way to it, which the resumed app has
 too. A later one gets a label only if it is met twice.
@@ -18,7 +19,7 @@ from typing import Any
 
 from flwr.app import ArrayRecord
 
-from .values import Tree, attributes_of, digest_of, is_mutable, is_plain
+from .values import Tree, attributes_of, digest_of, has_state_dict, is_mutable, is_plain
 
 
 class Originals:
@@ -29,13 +30,19 @@ class Originals:
 
     def __init__(self, variables: Mapping[str, Any], readable: list[str]) -> None:
         found = [(name, one) for name, one in variables.items() if is_mutable(one)]
-        found += [part for name in readable for part in _parts_of(name, variables[name])]
+        for name in readable:
+            if not has_state_dict(variables[name]):  # its tree does not have its attributes
+                found += _parts_of(name, variables[name])
         self._labels: dict[int, str] = {}
         self.by_label: dict[str, Any] = {}
         for label, one in found:
             if id(one) not in self._labels and label not in self.by_label:
                 self._labels[id(one)], self.by_label[label] = label, one
         self._digests: dict[str, str] = {}  # of those that have not changed so far
+
+    def is_equal(self, label: str, tree: Tree) -> bool:
+        """Return whether the object with this label has begun with this value."""
+        return self._digests.get(label) == digest_of(tree)
 
     def marked(self, value: object, tree: Tree) -> Tree | None:
         """Return the tree of an object with its label, or None if it is no original."""
@@ -79,11 +86,11 @@ def _parts_of(label: str, value: Any) -> Iterator[tuple[str, Any]]:
     if is_mutable(value):
         yield label, value
     inner: Mapping[Any, Any] = {}
-    if isinstance(value, list | tuple | deque):
+    if is_plain(value):
+        inner = attributes_of(value)
+    elif isinstance(value, list | tuple | deque):
         inner = dict(enumerate(value))
     elif isinstance(value, Mapping) and not isinstance(value, ArrayRecord):
         inner = value
-    elif is_mutable(value) and is_plain(value):
-        inner = attributes_of(value)
     for key, one in inner.items():
         yield from _parts_of(f"{label}[{key!r}]", one)

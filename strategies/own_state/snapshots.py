@@ -138,7 +138,7 @@ class OwnState:
         """Restore variables, and return those for which that has failed, with the reasons."""
         present, lost = self._variables.values(), {}
         buffers: dict[str, bytes] = {}  # of one variable at a time
-        reader = ValueReader(self._models, buffers.__getitem__, self._originals.by_label)
+        reader = ValueReader(self._models, buffers.__getitem__, self._originals)
         for name, stored in values.items():
             buffers.clear()
             buffers |= self._files.buffers_of(stored)
@@ -149,6 +149,12 @@ class OwnState:
                 raise
             except Exception as error:  # also of the project's load_state_dict
                 lost[name] = str(error) if isinstance(error, Unstorable) else one_line(error)
+        if reader.differing:
+            text = (
+                "These begin with other values than in the resumed run: %s. Within the restored "
+                "variables, they have the earlier ones."
+            )
+            log(WARNING, text, listed(reader.differing, 10))
         return lost
 
     def _snapshot(self) -> StoredState:

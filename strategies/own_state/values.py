@@ -65,6 +65,15 @@ class Models(Protocol):
         """Return such a model as plain data, or None for any other value."""
 
 
+class Existing(Protocol):
+    """The mutable objects that a resumed app has made; see :class:`.Originals`."""
+
+    by_label: dict[str, Any]
+
+    def is_equal(self, label: str, tree: Tree) -> bool:
+        """Return whether the object with this label has begun with this value."""
+
+
 class ValueWriter:
     """Makes the tree of one value.
 
@@ -87,6 +96,7 @@ class ValueWriter:
         """Return the tree of a variable's value; raises ``Unstorable``."""
         try:
             if has_state_dict(value):
+                self._mark = None  # load_state_dict must get copies, not the object's own lists
                 return ["state_dict", self._tree(dict(value.state_dict()))]
             if isinstance(value, generator_kinds()):
                 return ["generator", self._tree(state_of(value))]
@@ -183,19 +193,26 @@ class ValueWriter:
 class ValueReader:
     """Makes the values of one snapshot of their trees.
 
-    ``buffer`` returns the bytes with a digest, and ``originals`` has existing objects by label.
+    ``buffer`` returns the bytes with a digest.
+
+    Attributes
+    ----------
+    differing : list of str
+        The labels of unchanged objects that the app has now made with another value.
     """
 
     def __init__(
         self,
         models: Models | None,
         buffer: Callable[[str], bytes],
-        originals: Mapping[str, Any] | None = None,
+        existing: Existing | None = None,
     ) -> None:
         self._models = models
         self._buffer = buffer
-        self._originals = originals or {}
+        self._existing = existing
+        self._originals = existing.by_label if existing else {}
         self._parts: dict[str, Any] = {}
+        self.differing: list[str] = []
 
     def fill(self, target: Any, tree: Tree) -> bool:
         """Give an existing object the stored value, and return whether that was possible.
@@ -203,7 +220,11 @@ class ValueReader:
         Other names of the object then have the value too.
         """
         kind = tree[0] if isinstance(tree, list) else ""
-        if kind == "state_dict" and has_state_dict(target):
+        if kind == "part" and tree[1] not in self._originals:  # the app has lost that name of it
+            if not self.fill(target, tree[2]):
+                return False
+            self._parts.setdefault(tree[1], target)
+        elif kind == "state_dict" and has_state_dict(target):
             target.load_state_dict(self.value(tree[1]))
         elif kind == "generator" and isinstance(target, generator_kinds()):
             set_state(target, self.value(tree[1]))
@@ -228,9 +249,9 @@ class ValueReader:
         if not isinstance(tree, list):
             return tree
         match tree:
-            case ["kept", label, _] if label in self._originals:
-                return self._originals[label]
-            case ["kept" | "part", label, content]:
+            case ["kept", label, content]:
+                return self._kept(label, content)
+            case ["part", label, content]:
                 return self._part(label, content)
             case [kind, items] if kind in _SEQUENCES:
                 return _SEQUENCES[kind](map(self.value, items))
@@ -249,6 +270,14 @@ class ValueReader:
             case ["enum" | "namedtuple" | "object" as kind, name, content]:
                 return self._instance(kind, name, content)
         return self._numbers(tree)
+
+    def _kept(self, label: str, tree: Tree) -> Any:
+        if self._existing and self._existing.is_equal(label, tree):
+            return self._originals[label]
+        if label not in self._parts:
+            self._parts[label] = self.value(tree)
+            self.differing += [label] if label in self._originals else []
+        return self._parts[label]
 
     def _part(self, label: str, tree: Tree) -> Any:
         if label not in self._parts:

@@ -111,10 +111,10 @@ class SupervisedTraining:
             for place in self.note.starts:
                 delete_folder(self.folder / str(place))
 
-    def has_returned(self, checkpoint: Path) -> bool:
-        """Return whether the ``start`` with this checkpoint has returned in an earlier attempt."""
-        starts = self.note.starts.values()
-        return any(one.has_returned and one.checkpoint == str(checkpoint) for one in starts)
+    def start_of(self, checkpoint: Path) -> StartNote:
+        """Return what earlier attempts have noted about the ``start`` with this checkpoint."""
+        found = (one for one in self.note.starts.values() if one.checkpoint == str(checkpoint))
+        return next(found, StartNote(str(checkpoint)))
 
     def is_automatic(self, checkpoint: Path) -> bool:
         """Return whether the app has not asked for this checkpoint."""
@@ -142,7 +142,7 @@ class SupervisedTraining:
         with self._open(settings, recording, obstacle) as checkpoint:
             yield checkpoint
         # The model is saved, whatever becomes of the app's own code.
-        if self._is_stopped() and not self.unsaved:
+        if self._is_stopped() and recording.has_folders and not self.unsaved:
             self.update(state=self.ending)
 
     @contextmanager
@@ -178,15 +178,18 @@ class SupervisedTraining:
             if earlier is None:
                 self.update(starts=self.note.starts | {place: StartNote(str(checkpoint.folder))})
             yield checkpoint
-        is_given_up = bool(self.note.starts[place].obstacle)
-        if recording.lacks_model and self.is_automatic(checkpoint.folder) and not is_given_up:
+        start = self.note.starts[place]
+        if start.was_stopped:
+            self.ending = "stopped"
+        is_unsaved = (
+            recording.lacks_model and self.is_automatic(checkpoint.folder) and not start.obstacle
+        )
+        if is_unsaved:
             log(WARNING, "The final model is only in the checkpoint %s.", checkpoint.folder)
             self.unsaved.append(checkpoint.folder)
-        elif self.ending != "revoked":
-            if earlier and earlier.was_stopped:
-                self.ending = "stopped"
+        if self.ending != "revoked":
             start = structs.replace(
-                self.note.starts[place], has_returned=True, was_stopped=self._is_stopped()
+                start, has_returned=not is_unsaved, was_stopped=self._is_stopped()
             )
             self.update(starts=self.note.starts | {place: start})
 

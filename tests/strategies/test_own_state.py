@@ -184,8 +184,8 @@ def test_an_object_with_several_names_stays_one(tmp_path: Path, caplog) -> None:
                 latest.append(round)
 
         train(serverless(FedAvg(), **options), dies, evaluate_fn=evaluate_fn)
-        assert config == {"rate": rate}
-        assert state["config"] is config
+        assert (config, state["config"]) == ({"rate": rate}, {"rate": 1.0})
+        assert (state["config"] is config) == (rate == 1.0)
         return losses, total.tolist(), patience, lists
 
     expected = run()
@@ -193,8 +193,42 @@ def test_an_object_with_several_names_stays_one(tmp_path: Path, caplog) -> None:
         run(3, checkpoint=tmp_path)
     with pytest.raises(Death):
         run(5, resume=tmp_path)
+    assert "begin with other values" not in caplog.text
     assert run(rate=2.0, resume=tmp_path) == expected
+    assert "state['config']. Within the restored variables" in caplog.text
     assert "Not in the checkpoint" not in caplog.text
+
+
+class Tracker:
+    """Refers to itself, and clears its list before it loads one."""
+
+    def __init__(self) -> None:
+        self.rounds, self.owner = [], self
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"rounds": self.rounds}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.rounds.clear()
+        self.rounds.extend(state["rounds"])
+
+
+def test_a_state_dict_is_loaded_from_copies_into_an_edited_app(tmp_path: Path) -> None:
+    def run(dies: int | None = None, **options: Any) -> Any:
+        tracker, patience = Tracker(), Patience()
+        rounds, seen = tracker.rounds, patience.seen
+
+        def evaluate_fn(round: int, _: Any, again: Any = seen if dies else None) -> None:
+            assert rounds is tracker.rounds
+            rounds.append(round)
+            patience.seen.append(round)
+
+        train(serverless(FedAvg(), **options), dies, evaluate_fn=evaluate_fn)
+        return rounds, seen
+
+    with pytest.raises(Death):
+        run(DIES, checkpoint=tmp_path)
+    assert run(resume=tmp_path) == (list(range(ROUNDS + 1)),) * 2
 
 
 @pytest.mark.slow_but_first

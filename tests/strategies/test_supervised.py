@@ -374,15 +374,19 @@ def test_ctrl_c_keeps_the_model_and_starts_no_further_run(lab: Lab, tmp_path: Pa
     assert list((tmp_path / "run").glob("*.safetensors"))
 
 
-@pytest.mark.parametrize("error", [Killed, ZeroDivisionError])
-def test_a_stopped_training_never_counts_as_completed(lab: Lab, error: type) -> None:
+@pytest.mark.parametrize(
+    ("error", "has_folder", "state"),
+    [(Killed, True, "stopped"), (Killed, False, "running"), (ZeroDivisionError, True, "failed")],
+)
+def test_a_stopped_training_never_counts_as_completed(lab: Lab, error, has_folder, state) -> None:
     stop = lab.folder / "stop"
 
     def press(round: int, _: Any) -> None:
         stop.touch()
 
     def main(grid: Any) -> None:
-        gossip().start(grid, initial(), ROUNDS, on_round=press)
+        strategy = gossip() if has_folder else gossip(folder="")
+        strategy.start(grid, initial(), ROUNDS, on_round=press)
         if errors:
             raise errors.pop()
         gossip().start(grid, initial(), ROUNDS)
@@ -390,10 +394,29 @@ def test_a_stopped_training_never_counts_as_completed(lab: Lab, error: type) -> 
     errors = [error]
     with suppress(ZeroDivisionError):
         lab.attempt(main)
-    assert lab.state == ("stopped" if error is Killed else "failed")
+    assert lab.state == state
     stop.unlink()
     lab.attempt(main)
     assert (lab.trained, lab.state) == ([], "stopped")
+
+
+def test_a_stopped_model_that_could_not_be_saved_is_written_later(lab: Lab, tmp_path) -> None:
+    stop = lab.folder / "stop"
+
+    def main(grid: Any) -> Any:
+        strategy = gossip(folder=tmp_path / "run")
+        result = strategy.start(grid, initial("float64"), ROUNDS, on_round=lambda *_: stop.touch())
+        models.append(to_vector(result.arrays).tolist())
+
+    models: list[list[float]] = []
+    with (
+        patch.object(writer, "write_model", side_effect=OSError(28, "No space left on device")),
+        pytest.raises(RunError, match="its checkpoint stays"),
+    ):
+        lab.attempt(main)
+    stop.unlink()
+    lab.attempt(main)
+    assert (lab.trained, lab.state, saved_models(tmp_path)) == ([], "stopped", models[:1])
 
 
 def test_sys_exit_of_the_app_is_no_death(lab: Lab, caplog) -> None:
