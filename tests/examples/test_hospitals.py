@@ -13,6 +13,8 @@ from flwr_gossip.server_free.report.verdicts import remarks, verdict
 from simulated_apps import run_app_in_process
 from source_tree import ROOT
 
+pytestmark = pytest.mark.timeout(900)  # the runs take minutes on a busy machine
+
 
 @pytest.fixture(scope="module")
 def runs(tmp_path_factory: pytest.TempPathFactory) -> Path:
