@@ -22,6 +22,7 @@ from ...server_free.support.logs import log
 from .bookmark import Bookmark, this_process
 from .shelf import INDEX, NOWHERE, Entry, Index, RoundLog, Shelf, free_slot
 from .snapshot import Snapshot, read_records, replace_state
+from .valid_entries import has_gone_back, valid_entries
 
 _NO_ENTRY = Entry(number=0, round=0, is_trained=False, portions=())
 
@@ -51,8 +52,9 @@ class StateKeeper:
         stored = self._read_index()
         self.has_index = stored is not None
         self.index = stored or Index()
-        valid = self._valid_entries()
-        if len(valid) < len(self.index.entries) or self._has_gone_back():
+        valid = valid_entries(self.index, link.context, self._bookmark, self.shelf)
+        is_renumbered = has_gone_back(self.index, link.context, self._bookmark)
+        if len(valid) < len(self.index.entries) or is_renumbered:
             self._write_index(valid, self.index.log)
         self.index = replace(self.index, entries=valid)
         self._current = self.newest()  # the entry from which the state descends
@@ -133,39 +135,6 @@ class StateKeeper:
         except (msgspec.MsgspecError, ValueError) as error:
             self.warn(f"the index of its saved states is damaged ({error}), {_BEGINS_ANEW}.")
             return None
-
-    def _valid_entries(self) -> tuple[Entry, ...]:
-        """Return the entries without those of rounds that were not finished, or are repeated."""
-        context = self._link.context
-        entries = tuple(replace(e, awaited=()) for e in self.index.entries if self._is_published(e))
-        if self.index.run_no == context.run_no:
-            return entries
-        if self._has_gone_back():
-            return tuple(one for one in entries if one.round <= context.resumed)
-        # A resumed run repeats all messages after its checkpoint but the adopted training.
-        return tuple(
-            one
-            for one in entries
-            if one.is_before(context.resumed) or (one.is_trained and one.round <= context.adopted)
-        )
-
-    def _has_gone_back(self) -> bool:
-        """Return whether the run has only taken a new number, to give up the rounds to adopt.
-
-        It keeps its certificate then, and does not repeat the messages that it has sent itself.
-        """
-        before, server = self._bookmark, self._link.context.members.server
-        if before is None or not server or self.index.run_no == self._link.context.run_no:
-            return False
-        return (before.context.members.server, before.context.run_no) == (server, self.index.run_no)
-
-    def _is_published(self, entry: Entry) -> bool:
-        if not entry.awaited or (self._bookmark and self._bookmark.entry == entry.number):
-            return True
-        # Later models may have pushed it out. A client removes an entry without a model before it
-        # publishes any other.
-        held = self.shelf.inventory()
-        return held.issuperset(entry.awaited) or any(id.round > entry.round for id in held)
 
     def _is_ahead(self) -> bool:
         """Return whether the context is newer than all in the peer, which may have restarted."""

@@ -30,8 +30,7 @@ from typing import NamedTuple
 
 from flwr.serverapp import Grid
 
-from ...server_free.runs.events import Event
-from .outage import Outage, StopRequests
+from .outage import Outage, OutageHistory, StopRequests
 
 ATTRIBUTE = "_flwr_gossip_contact"
 """The attribute of a grid whose messages go over leases."""
@@ -129,6 +128,7 @@ class Contact:
 
     def __init__(self, silence_s: float) -> None:
         self.stop_requests = StopRequests()
+        self.outages = OutageHistory()
         self._silence_s = silence_s
         self._has_had_lines = False
         self._lock = threading.Lock()
@@ -139,10 +139,6 @@ class Contact:
         self._dismissed: dict[int, str] = {}  # with the reason, until the next update
         self._order: list[int] = []  # as last offered
         self._heard_at = math.inf  # the time up to which half of the members were heard
-        self._outage: Outage | None = None
-        self._stood_s = 0.0  # in earlier outages
-        self._calm_since = -math.inf
-        self._news: list[Outage] = []
 
     # ----- what happens
 
@@ -208,7 +204,7 @@ class Contact:
                 self._lost |= silent
                 for node in counted:
                     node.is_unreached = False
-            if self._outage is None:
+            if not self.is_in_outage:
                 # The lines of an outage do not all fall silent in the same second.
                 sure_at = _by_half([one.surely_heard_at(now) for one in counted])
                 margin_s = self._silence_s
@@ -222,11 +218,7 @@ class Contact:
     @property
     def is_in_outage(self) -> bool:
         """True from the beginning of an outage until the nodes have had their time to return."""
-        return self._outage is not None
-
-    def had_outage(self, since: float) -> bool:
-        """Return whether there has been an outage at any time ``since`` then."""
-        return self.is_in_outage or self._calm_since >= since
+        return self.outages.current is not None
 
     def is_lost(self, node_id: int) -> bool:
         """Return whether the run does not wait for a node."""
@@ -271,7 +263,7 @@ class Contact:
         with self._lock:
             node, now = self._nodes[node_id], time.monotonic()
             # After an outage, it first delivers the reply that it has kept.
-            settled_at = now - _MARGIN_S if self._outage else now
+            settled_at = now - _MARGIN_S if self.is_in_outage else now
             is_back = node.word_at < node.online_at <= settled_at
             is_overdue = max(node.word_at, node.online_at) < now - LATEST_S - _MARGIN_S
             return node.offline_at is None and (is_back or is_overdue)
@@ -285,49 +277,32 @@ class Contact:
             return {id for id, node in nodes if first < node.line_at < last and not node.has_ended}
 
     @property
-    def stood_s(self) -> float:
-        """The seconds of all outages so far."""
-        with self._lock:
-            return self._stood_s + (self._outage.seconds if self._outage else 0.0)
-
-    @property
     def heard_at(self) -> float:
         """The time up to which it is known that there was no new outage."""
         return -math.inf if self.is_in_outage else min(self._heard_at, time.monotonic())
-
-    def take_events(self, round: int) -> tuple[Event, ...]:
-        """Return the outages that have begun or ended since the last call, ahead of ``round``."""
-        with self._lock:
-            news, self._news = self._news, []
-            return tuple(outage.event(round) for outage in news)
 
     def _in_doubt(self) -> set[int]:
         lost = (self._members & self._lost) - self._given_up
         return {id for id in lost if self._nodes[id].is_silent and not self._nodes[id].has_ended}
 
     def _follow_outage(self, now: float, counted: Sequence[_Node], lacks_relay: bool) -> None:
+        outage = self.outages.current
         unheard = {node.name: node.reason for node in counted if not node.is_heard}
         num_heard = len(counted) - len(unheard)
         num_in_doubt = len(self._in_doubt())
         has_half = not unheard or len(unheard) + num_in_doubt <= num_heard
         if lacks_relay and unheard and len(unheard) + num_in_doubt == num_heard:
             # The other half is probably well. With its relay back, no round is lost.
-            has_half = self._outage is not None and self._outage.seconds >= RELAY_S
-        if self._outage is None and not has_half:
-            began = min(now, max(self._heard_at, self._calm_since))
+            has_half = outage is not None and outage.seconds >= RELAY_S
+        if outage is None and not has_half:
+            began = min(now, max(self._heard_at, self.outages.calm_since))
             # Other lines are about to count as silent too.
             quiet_at = now - self._silence_s / 2
             named = [one for one in counted if not one.is_heard or one.line_at < quiet_at]
             reasons = {one.name: unheard.get(one.name, "") for one in named}
-            self._outage = Outage.begin(began, reasons, len(counted), self._has_had_lines)
-            self._news.append(self._outage)
-        elif self._outage and self._outage.is_over(
-            unheard, num_heard, has_half, bool(self.stop_requests)
-        ):
-            self._stood_s += self._outage.seconds
-            self._news.append(self._outage)
-            self._outage = None
-            self._calm_since = now
+            self.outages.begin(Outage.begin(began, reasons, len(counted), self._has_had_lines))
+        elif outage and outage.is_over(unheard, num_heard, has_half, bool(self.stop_requests)):
+            self.outages.end(outage, now)
 
 
 def _by_half(times: Sequence[float]) -> float:
@@ -345,7 +320,7 @@ class Stopwatch:
 
     def __init__(self, grid: Grid) -> None:
         self._contact = contact_of(grid)
-        self._before_s = self._contact.stood_s if self._contact else 0.0
+        self._before_s = self._contact.outages.stood_s if self._contact else 0.0
 
     @property
     def is_stopped(self) -> bool:
@@ -357,4 +332,4 @@ class Stopwatch:
         if self._contact is None:
             return time.monotonic()
         heard_at = self._contact.heard_at  # first: an outage may end between the two
-        return heard_at - (self._contact.stood_s - self._before_s)
+        return heard_at - (self._contact.outages.stood_s - self._before_s)

@@ -276,7 +276,7 @@ class Leases:
                 return
             told = _read_reply(reply)
             _settle_running(self.box, lease, told)
-            had_outage = self.contact.had_outage(since=lease.asked_at)
+            had_outage = self.contact.outages.has_any(since=lease.asked_at)
             # In an outage the sites need their network anyway, and Flower's way is slow.
             if told.ending == "silent" and had_outage:
                 self._remove(node_id, lease.next_one(), is_unreached=self.contact.is_in_outage)
@@ -321,7 +321,7 @@ class Leases:
         missing = [lease.site.name for lease in awaited if not lease.has_begun]
         if missing and self.contact.is_in_outage:
             return
-        step = gate.step(now - self.contact.stood_s, len(begun), len(missing))
+        step = gate.step(now - self.contact.outages.stood_s, len(begun), len(missing))
         if step is GateStep.RELEASE:
             text = "No ClientApp has started yet on %s, which may work for another run. %s"
             log(INFO, text, listed(missing), "The other nodes are released, and asked again.")
@@ -370,7 +370,7 @@ class Leases:
 def _gate_for(sites: Mapping[int, LeaseSite], terms: Terms, contact: Contact) -> Gate:
     initial = next((site.initial for site in sites.values() if site.initial), ArrayRecord())
     transfer_s = sum(len(array.data) for array in initial.values()) / _SLOW_BYTES_PER_S
-    deadline = time.monotonic() - contact.stood_s + terms.turn_s
+    deadline = time.monotonic() - contact.outages.stood_s + terms.turn_s
     return Gate(set(sites), terms.longest_wait_s, deadline, transfer_s)
 
 
@@ -393,7 +393,7 @@ def _give_up(box: ReplyBox, lease: Lease, reason: str) -> bool:
 
 def _may_be_lost(node_id: int, lease: Lease, contact: Contact) -> bool:
     """Return whether a reboot or an outage may have swallowed a lease's message, or its reply."""
-    has_met_outage = lease.is_changing and contact.had_outage(since=lease.changed_at)
+    has_met_outage = lease.is_changing and contact.outages.has_any(since=lease.changed_at)
     # A line that returns may only deliver the last words of a client that has ended meanwhile.
     has_met_silence = lease.is_silent or (lease.was_silent and lease.phase is Phase.ENDED)
     return (has_met_silence or has_met_outage) and contact.has_supernode(node_id)

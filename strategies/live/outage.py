@@ -1,7 +1,9 @@
-"""One outage, in which the ServerApp hears fewer than half of its nodes."""
+"""Outages, in which the ServerApp hears fewer than half of its nodes."""
 
 from __future__ import annotations
 
+import math
+import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -123,6 +125,55 @@ class Outage:
             text = "Outage: still waiting for %s after %s, at most until %s."
             log(INFO, text, names, duration_text(seconds), self._until)
         return False
+
+
+class OutageHistory:
+    """The outages on one grid. Any thread may call its methods.
+
+    Attributes
+    ----------
+    current : Outage | None
+        The one that goes on.
+    calm_since : float
+        The time at which the latest one has ended.
+    """
+
+    def __init__(self) -> None:
+        self.current: Outage | None = None
+        self.calm_since = -math.inf
+        self._lock = threading.Lock()
+        self._stood_s = 0.0  # in earlier outages
+        self._news: list[Outage] = []
+
+    def begin(self, outage: Outage) -> None:
+        """Make this outage the current one."""
+        with self._lock:
+            self.current = outage
+            self._news.append(outage)
+
+    def end(self, outage: Outage, now: float) -> None:
+        """Note that the current outage is over."""
+        with self._lock:
+            self._stood_s += outage.seconds
+            self._news.append(outage)
+            self.current, self.calm_since = None, now
+
+    def has_any(self, since: float) -> bool:
+        """Return whether there has been an outage at any time ``since`` then."""
+        with self._lock:
+            return self.current is not None or self.calm_since >= since
+
+    @property
+    def stood_s(self) -> float:
+        """The seconds of all outages so far."""
+        with self._lock:
+            return self._stood_s + (self.current.seconds if self.current else 0.0)
+
+    def take_events(self, round: int) -> tuple[Event, ...]:
+        """Return the outages that have begun or ended since the last call, ahead of ``round``."""
+        with self._lock:
+            news, self._news = self._news, []
+            return tuple(outage.event(round) for outage in news)
 
 
 def _longest_s(has_lines: bool) -> float:

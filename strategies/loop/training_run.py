@@ -181,7 +181,7 @@ class TrainingRun:
 
     def _record_outages(self) -> None:
         leases, round = self.runtime.leases, max(self.state.last, self.state.reached.round) + 1
-        self._add_events(leases.contact.take_events(round) if leases else ())
+        self._add_events(leases.contact.outages.take_events(round) if leases else ())
 
     def _add_events(self, events: Sequence[Event]) -> None:
         if events:

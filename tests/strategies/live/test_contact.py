@@ -67,7 +67,7 @@ def test_an_outage_loses_nobody_although_nodes_go_and_return_one_by_one(run: Run
         del run.cut[node], run.offline[node]
     run.until(521.0)
     assert (run.lost_at, run.contact.is_in_outage) == ({}, False)
-    first, second = run.contact.take_events(7)
+    first, second = run.contact.outages.take_events(7)
     assert (first.kind, first.round, first.began) == ("outage", 7, second.began)
 
 
@@ -88,7 +88,7 @@ def test_with_half_of_the_nodes_heard_the_others_are_lost_at_once(run: Run, sile
     run.cut = dict.fromkeys(silent, 5.0)
     run.until(100.0)
     assert run.lost_at == dict.fromkeys(silent, 15.0)
-    assert (run.contact.stood_s, run.contact.awaited()) == (0.0, set(NODES))
+    assert (run.contact.outages.stood_s, run.contact.awaited()) == (0.0, set(NODES))
 
 
 def test_nodes_that_fall_silent_one_by_one_may_be_a_majority(run: Run) -> None:
@@ -109,7 +109,7 @@ def test_a_lost_node_that_cannot_train_on_is_not_counted(run: Run, how: str) -> 
     if how == "next order":
         run.contact.expect({0: "node 0", 3: "node 3"})
     run.until(600.0)
-    assert (run.lost_at, run.contact.stood_s) == ({1: 15.0, 2: 35.0, 3: 55.0}, 0.0)
+    assert (run.lost_at, run.contact.outages.stood_s) == ({1: 15.0, 2: 35.0, 3: 55.0}, 0.0)
 
 
 def test_a_node_without_a_line_is_lost_when_flower_misses_it(run: Run) -> None:
@@ -142,7 +142,7 @@ def test_nodes_that_have_ended_are_no_outage(run: Run, has_said_goodbye: bool) -
     else:
         run.refusing = NODES
     run.until(20.0)
-    assert (run.lost_at, run.contact.stood_s) == (dict.fromkeys(NODES, 15.0), 0.0)
+    assert (run.lost_at, run.contact.outages.stood_s) == (dict.fromkeys(NODES, 15.0), 0.0)
 
 
 def test_flower_is_not_asked_while_it_may_miss_a_node_at_any_moment(run: Run) -> None:
