@@ -281,8 +281,12 @@ def remarks(readings: Sequence[Reading], metric: str) -> list[str]:
             "So they can differ from those in the logs."
         )
     for reading in readings:
+        name, row = f" ({reading.name})" if others else "", reading.run.end
+        if row and row.planned_rounds:
+            found.append(
+                f"The run{name} ended early, after round {row.round} of {row.planned_rounds}."
+            )
         if reading.run.config.status == "running":
-            name = f" ({reading.name})" if others else ""
             rounds = f"{reading.run.last_round} of {reading.run.config.num_rounds}"
             found.append(f"The run{name} is still going, or was killed, after round {rounds}.")
     found += filter(None, (_site_remark(readings, reading, metric) for reading in readings))

@@ -191,7 +191,8 @@ class EndRow(msgspec.Struct, OldRow, frozen=True, tag_field="kind", tag="end"):
     """The end of the run: its last round, and the status "finished" or "failed".
 
     ``missing_left_out`` counts the missing models that have no row, because there were too many.
-    ``verdict`` is None if the run was not judged, as with FedAvg.
+    ``verdict`` is None if the run was not judged, as with FedAvg. ``planned_rounds`` is the number
+    of rounds that the run began with, if it has finished early.
     """
 
     round: int
@@ -201,6 +202,7 @@ class EndRow(msgspec.Struct, OldRow, frozen=True, tag_field="kind", tag="end"):
     missing_left_out: int = 0
     verdict: Verdict | None = None
     simulated_seconds: float | None = None
+    planned_rounds: int | None = None
 
 
 Row = (

@@ -85,6 +85,7 @@ class RunRecorder:
         self._sinks = sinks
         self._metrics_at_end = metrics_at_end
         self._began = time.monotonic()
+        self._planned_rounds = plan.num_rounds
         self._totals = RunState(plan, GossipResult(), served=served)
         self._totals.apply(earlier)
         self._num_missing = len(earlier.missing_models)
@@ -140,6 +141,7 @@ class RunRecorder:
             CrossSiteRow(owner, self._seconds(), one) for owner, one in rest.cross_site.items()
         ]
         self._emit([*rows, totals.devices] if totals.devices else rows)
+        is_early = error is None and totals.plan.num_rounds < self._planned_rounds
         row = end_row(
             totals.newest.round,
             self._seconds(),
@@ -147,6 +149,7 @@ class RunRecorder:
             missing_left_out=max(0, self._num_missing - MAX_MISSING_ROWS),
             verdict=totals.result.verdict,
             simulated_seconds=totals.result.simulated_seconds,
+            planned_rounds=self._planned_rounds if is_early else None,
         )
         model = None
         if (served := totals.served) and (served.round or error is None):

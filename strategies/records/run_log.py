@@ -119,6 +119,7 @@ class RunLog:
                 log(INFO, "%s", line)
             return
         text = f"Finished in {clock_text(self.seconds())}"
+        text += " since the resume" if self._resumed else ""
         evaluations = result.evaluate_metrics_clientapp or result.evaluate_metrics_serverapp
         last = storable(evaluations[max(evaluations)]) if evaluations else {}
         metrics = _metric_cells(last)

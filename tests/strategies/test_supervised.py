@@ -372,6 +372,22 @@ def test_ctrl_c_keeps_the_model_and_starts_no_further_run(lab: Lab, tmp_path: Pa
     lab.attempt(main)
     assert (lab.trained, lab.state) == ([1, 2, 3], "stopped")
     assert list((tmp_path / "run").glob("*.safetensors"))
+    assert "The run ended early, after round 3 of 5." in page(read_all([tmp_path / "run"]))
+
+
+@pytest.mark.slow_but_first
+@pytest.mark.parametrize(
+    "make",
+    [
+        gossip,
+        lambda **options: serverless(OwnStart(), **options),
+        lambda **options: serverless(Twice(), **options),
+        lambda **options: TeleportationSearch(metric="first", **options),
+    ],
+)
+def test_a_whole_run_has_not_ended_early(lab: Lab, tmp_path: Path, make: Any) -> None:
+    lab.attempt(lambda grid: make(folder=tmp_path / "run").start(grid, initial(), 4))
+    assert "ended early" not in page(read_all([tmp_path / "run"]))
 
 
 @pytest.mark.parametrize(

@@ -150,7 +150,8 @@ def _introduce(record: SubmissionFile) -> None:
         _say(
             f"This is a new training. The unfinished one of {other.began} has {cause}, so it is "
             f"not continued. Its checkpoints stay in gossip/trainings/{other.training} in the "
-            f"ServerApp's Flower home.{live}"
+            f"ServerApp's Flower home.{live} To continue it instead, press Ctrl-C, undo the "
+            "change, and run the command again. Each file of the bundle counts, also a README."
         )
 
 
