@@ -3,6 +3,12 @@
 Times are those of the ServerApp's machine. Of more than 24 nodes, those with the most episodes get
 a lane. A folder of an earlier release has no events; its plan shows absences and joins, but a
 removed node looks absent. Runs on a simulated network have the timeline of their devices instead.
+
+A model that went missing while its node kept working counts against the link. A site that was cut
+off is called unreachable, not failed.
+
+A resume is drawn from the last saved round until the new ServerApp starts, although sites may have
+trained on. Such rounds get the time of their adoption, and earlier times are interpolated.
 """
 
 from __future__ import annotations
