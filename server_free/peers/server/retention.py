@@ -5,6 +5,9 @@ only waits for its turn. With a checkpoint and a store, its models stay on disk.
 loses them only to another run's models, never to a saved ``Context.state``. Trainings that version
 0.1.0 stored count as having a checkpoint. The whole folder of an automatic peer can be deleted a
 week after it has ended, checkpoint or not.
+
+A peer usually holds the initial model and those of two rounds. After an evaluation round it holds
+the last model, the mixed one and, at one site, the mean.
 """
 
 from __future__ import annotations
