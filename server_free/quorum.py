@@ -7,6 +7,14 @@ ServerApp chooses one only if none can.
 
 The rule is the same for all topologies. Hearing a neighbour is not enough in a sparse one, since
 both arcs of a broken ring would then train on.
+
+Pauses need leases. Without them, a site goes on with the models that it gets. So it does if a
+firewall refuses its connections instead of dropping them. The verdict says if two sides trained
+apart. A link that breaks within a round can leave one site with a model that another lacks. They
+then start that one round from different means, and ``result.missing_models`` says who lacked what.
+
+While the ServerApp is away, a strategy that orders each round waits, as under FedAvg. It still
+samples from all nodes. Pauses and outages do not count toward ``timeout``.
 """
 
 from __future__ import annotations

@@ -2,6 +2,16 @@
 
 A *reader* connects to the peer of each *holder* whose models it mixes, so pairs are directed.
 Everything here is a pure function of the plan and the results of the probes.
+
+With up to 65 nodes, all pairs that may exchange models are probed. With more, each node probes a
+sample of 64. The answer has no model, only the peer's version and whether it would serve one. The
+causes are "refused", "timed-out", "no-such-name", "no-route", "certificate", "plain-text", "token",
+"version", "no-relay" and "failed".
+
+``unreachable="relay"`` needs open ports at the holder and at the third node, and cannot be combined
+with the option ``relay``. That node could also read in the name of the readers that it is assigned
+to. Use one of the two for directed graphs: if models are missing in every round, some nodes count
+more than others there.
 """
 
 from __future__ import annotations

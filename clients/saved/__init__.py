@@ -9,6 +9,10 @@ So the client saves that state itself, and with it the outcomes of the rounds of
 - :mod:`.bookmark` tells whether the state in Flower's context is the saved one.
 - :mod:`.saved_rounds` saves the rounds of a segment, and replays them for a resumed run.
 - :mod:`.outside_rounds` does the same for the state around all other messages.
+
+The state includes ``private`` layers. It is saved after each round, and the peer serves it to no
+other site. A query that the resumed run repeats changes the state once. Clients do not get back the
+state of a ``start`` that had already returned.
 """
 
 from .bookmark import Bookmark, put_bookmark, take_bookmark

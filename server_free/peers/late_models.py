@@ -13,6 +13,10 @@ the others:
 The ServerApp signs the final model, so no other node can replace it. Peers keep it in memory until
 they need the room for other runs, and over a restart only with a store. A site that cannot fetch it
 in the run saves the mixed model of its slot, until it gets the final one in this way.
+
+The peer asks at once after a restart, otherwise within an hour, and for up to a week. An automatic
+peer does so while it runs, and the site's next run starts it. The site must have trained in the run
+since its last resume. The file lacks private layers and metrics.
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 A self-made certificate only carries a public key. It is trusted because the ServerApp lists it for
 a node, so it needs neither an issuer nor an end date, and no clock can make it invalid. Its only
 name is the hash of its key, so it cannot stand in for another member's.
+
+The key is the file ``own-key.pem``. It is in the peer's store, or with a fixed port or ``--local``
+in a folder for these addresses under ``gossip/keys`` in Flower's home. Otherwise each start makes a
+new one. If it is deleted during a run, the node fails once, and joins again with its new key.
 """
 
 from __future__ import annotations

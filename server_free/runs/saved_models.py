@@ -1,4 +1,15 @@
-"""The final models that a site keeps, as safetensors files with metadata about their run."""
+"""The final models that a site keeps, as safetensors files with metadata about their run.
+
+They are never deleted. If there is no room for ten more, or one cannot be written, the site's log
+and the ServerApp's say so, and the run goes on. The digest is also in the run's log and in
+``result.digest``.
+
+- With ``final_average=False``, ``robust`` or the topology "alone", each site saves its own model.
+- If ``serverless`` orders each round, the file has no metrics.
+- If a majority of the sites finish the last segment without the ServerApp, they save the mean
+  without metrics. If it returns and chooses another model, they save that too.
+- Nothing is saved with ``--group``, or with ``num_active="auto"``.
+"""
 
 from __future__ import annotations
 

@@ -7,6 +7,9 @@ If that takes long, it releases those that it has, and asks again after a random
 After it has held the others for a quarter of ``timeout``, at least 2.5 minutes, it goes on without
 the missing sites. It does not wait for a SuperNode that is offline, nor, in a run without a relay,
 for a site whose peer is down.
+
+A run waits for its turn up to ``timeout`` and ten minutes, and a new one up to three times
+``join_timeout``. Flower's FedAvg waits for a whole lease in each of its messages.
 """
 
 from __future__ import annotations

@@ -1,4 +1,45 @@
-"""Changes of the roster between two segments: nodes return, join, or are removed."""
+"""Changes of the roster between two segments: nodes return, join, or are removed.
+
+Once a site has answered or was removed, the others train at most two more rounds as before. If a
+member has no lease, the change waits for the end of the segment.
+
+A new site:
+
+- It needs an identity of the same kind as the members', and gets the next free node number. Its
+  ``num-partitions`` may differ. With a relay its peer needs TLS. Without one, all peers need a
+  public port unless they are on one machine. The log says why a site is ignored.
+- It starts from the average of its neighbours' models, in Teleportation from those of its slot. In
+  Gossip, the model of a node further away will do. If none arrives, it fails and tries again later.
+  It trains the initial arrays only if it joins before round 1.
+- Gossip builds its topology anew. Teleportation keeps ``num_active``, and draws from more nodes.
+  ``result.plan.joined`` has each new node's first round, and checkpoints include the new sites.
+- It needs two Flower messages: one asks who it is, and one begins its lease. The others wait for
+  the second. If its reply has not arrived when a segment ends, the run waits for it once, for at
+  most ``peer_timeout``. After an invalid reply it is asked again before each segment.
+
+A site that returns:
+
+- If it restarts so quickly that nobody misses it, its client notices that the others know the old
+  peer, and fails that segment. It is then asked to join again.
+- Without a live neighbour, it takes the model of the nearest live node, which
+  ``result.plan.sources(node, round)`` names. If its neighbours have no model either, as after a
+  split, it asks nodes further away; see ``used_node`` and ``used_round`` in
+  ``result.missing_models``.
+- A second SuperNode with the identity of a member is ignored while the member is online.
+
+A removed site:
+
+- It stays out after ``resume``, once the log has confirmed the removal. Repeat the command if the
+  ServerApp died before that, and in a new training. Unregistering alone looks like a site that is
+  offline, so the peers go on serving it.
+- Peers refuse it, also on an open connection. One that is away learns of the removal when it is
+  back. Peers with ``--insecure`` cannot tell who calls, so a changed client can claim another
+  node's number. With a CA, so can a site that shares its host name with a member.
+- Its last model counts as missing if another site joins at the same time, or if the run is resumed
+  from that round.
+- If it was to compute the final mean, and is removed during the last two rounds (without leases,
+  the last segment), another node computes the mean again. But the site has seen it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The ServerApp's part of the option ``relay``: tickets, and a memory of the indirect pairs."""
+"""The ServerApp's part of the option ``relay``: tickets, and a memory of the indirect pairs.
+
+Before round 1, the sites try the relays. If half of them or more reach none, the run ends: within
+half a minute if the port is closed or the token is wrong, and 20 s later if nothing answers.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,16 @@
-"""The arguments, signals and exit codes of ``flwr-gossip run``."""
+"""The arguments, signals and exit codes of ``flwr-gossip run``.
+
+Each ``start`` of the app gets a private checkpoint, unless it names its own. The log says if a
+strategy cannot be resumed, such as one with its own ``start``. A training that was stopped with its
+model counts as finished. If other files or options begin a new training, the old one's checkpoint
+stays at the ServerApp and in the sites' stores.
+
+If the command does not run as the SuperLink's user with the same ``FLWR_HOME``, a dead ServerApp
+takes a minute to notice, and the log ends at Ctrl-C. ``flwr stop`` keeps the model only while the
+run has leases, so not in the seconds in which these are renewed. Ctrl-C has no such gap.
+
+Before a resume is refused for missing sites or relays, the run waits up to six hours for them.
+"""
 
 from __future__ import annotations
 

@@ -15,6 +15,8 @@ that is more than a round ahead keeps at most 64 MiB and 64 rounds of models tha
 A peer with ``--store`` that is restarted on the same address serves its models again, and the run
 notices that only after ``peer_timeout``. With another address or key, its site joins again. A peer
 of ``gossip-peer="auto"`` is replaced at its node's next message.
+
+A forgotten connection thus stalls a run for 3 to 6 s, or for 10 to 18 s in the middle of a model.
 """
 
 from __future__ import annotations

@@ -2,6 +2,11 @@
 
 Each client tests the direct way when it first needs a node, so a pair follows changes of the
 network in both directions. It waits for that test only if the way worked, or was not tried, before.
+
+A peer without a public port is never dialled. Any other gets three seconds to answer the test. If
+it does not, the client uses a relay, and tests again in the background with each later message. If
+a direct way is silent for ``peer_timeout``, the client asks for the same model through a relay. A
+relayed holder gets eight seconds more.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 Its key, its port and its models are kept in its folder, so a successor can take its place in a run.
 The final models of its runs go to a folder that outlasts it.
+
+It listens on loopback only, and has the SuperNode's proxy variables. It ends after an idle hour, or
+a day if it has not seen the end of a run. To end it sooner, delete ``ready`` in its folder. The
+next message replaces a peer that has ended, or that has another version or other proxy variables.
 """
 
 from __future__ import annotations

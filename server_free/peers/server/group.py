@@ -1,4 +1,13 @@
-"""Access to a peer for ClientApps that run under another user, through a Unix group."""
+"""Access to a peer for ClientApps that run under another user, through a Unix group.
+
+The group gets the socket (mode 660) and, beside it until the peer ends, copies of the key and the
+certificates (640), since clients connect to other peers themselves. Clients write large models to
+files (620) in a folder in ``/dev/shm`` that the group can enter but not list. The original key and
+the store stay private.
+
+In separate containers, mount the folder of the socket at the same path in both. Without a common
+``/dev/shm``, models go through the socket, which is slower.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""Keeps a peer registered at the relays of its runs, also while no client is at work."""
+"""Keeps a peer registered at the relays of its runs, also while no client is at work.
+
+A peer registers with its node's first message of a run, and its readers wait two minutes for that.
+It stays registered for a day after the last message, but for at most four runs that have ended.
+Tickets are not stored. So a restarted peer registers again with its node's next message, and until
+then only direct readers get its stored models.
+"""
 
 from __future__ import annotations
 

@@ -4,6 +4,10 @@ A site opens each connection with ``Hold``, ``Read`` or ``Answer``; the relay re
 or ``Rejected``. After ``Hold``, the connection carries the relay's calls and pings. After ``Read``
 and ``Answer``, both ends close TLS but not TCP, and the relay joins the two connections. What
 follows is the peers' own TLS, so a second layer would only cost time.
+
+The site checks the relay's certificate against the hash in its ticket before it shows the ticket.
+An observer sees what it would see of a direct connection. A firewall that rejects a second
+handshake on one connection must exempt the relay's address.
 """
 
 from __future__ import annotations

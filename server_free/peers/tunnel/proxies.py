@@ -1,4 +1,10 @@
-"""HTTP CONNECT in both roles: through a site's proxy, and as the gateway for its own client."""
+"""HTTP CONNECT in both roles: through a site's proxy, and as the gateway for its own client.
+
+The proxy is that of ``https_proxy``, or else of ``all_proxy`` unless that names SOCKS, in upper or
+lower case. It is used only for relays, with Basic authentication, and its password is never logged.
+``no_proxy`` takes names with their subdomains, addresses, networks such as ``10.0.0.0/8``, and
+``*``.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,18 @@
-"""The relay: it joins connections that two nodes of a run have opened, and never opens one."""
+"""The relay: it joins connections that two nodes of a run have opened, and never opens one.
+
+A registered node counts as one connection. A tunnel counts as two, both for its reader.
+
+- There are at most 16,384 connections, or a quarter of the hard limit for open files; the relay
+  prints the number. A run may have half of them, and a node a sixteenth. Sites retry when refused.
+- Of connections that have shown no ticket, there are at most 1,024, and the oldest is closed. One
+  address may have 128. Each has 15 s to show a ticket, and a message has at most 1,024 bytes.
+- A registered node is pinged every 2 s, and closed after 45 s of silence. A tunnel is closed after
+  300 s without traffic; the next fetch opens another.
+- A connection holds at most 256 KiB, besides the kernel's buffers; then the sender is slowed down.
+  On Linux, ``net.ipv4.tcp_rmem``, ``tcp_wmem`` and ``tcp_mem`` limit those buffers.
+
+Bandwidth is not limited, and a flood from many addresses can keep members out.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +58,7 @@ Member = tuple[str, int]
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """The limits of a relay; docs/relay.md explains them.
+    """The limits of a relay; the docstring of this module explains them.
 
     A run may have half of ``connections``, and a node a sixteenth. ``strangers`` are connections
     that have not shown a ticket yet.

@@ -2,6 +2,10 @@
 
 For each run it stays registered at the relays, answers their calls by connecting to the peer's own
 port, and offers a gateway through which the site's client reaches the other nodes.
+
+The gateway listens on loopback, with a random password for each run. A hash of the pair chooses
+among several relays. A site dials a relay that is away at least every two seconds. If it hears
+nothing from one for five seconds, it registers anew, and prefers the others meanwhile.
 """
 
 from __future__ import annotations

@@ -1,4 +1,12 @@
-"""Admission to a relay: its operator's token, and the tickets that a ServerApp derives from it."""
+"""Admission to a relay: its operator's token, and the tickets that a ServerApp derives from it.
+
+The token has the hash of the relay's certificate and a secret. A ticket is valid for one node of
+one run, for seven days.
+
+After a removal, the new tickets of the others name the removed node. The relay then closes its
+tunnels and opens no more for it; members can still read its last model. A restarted relay learns of
+this when a member registers. Tickets name at most 100 removed nodes; peers refuse all of them.
+"""
 
 from __future__ import annotations
 
