@@ -57,29 +57,27 @@ nav:
       - Simulate: simulate.md
       - Simulate edge devices: edge.md
       - Simulated time: clock.md
-      - See the results: results.md
-      - Upgrade: upgrade.md
+      - Results: results.md
+      - Add noise for privacy: privacy.md
   - Choose:
       - Gossip or Teleportation?: teleportation.md
       - A topology: choose-topology.md
       - An algorithm: algorithms.md
       - Go faster: go-faster.md
-  - Real machines:
-      - Deploy: deploy.md
-      - Run a relay: relay.md
-      - Run ClientApps under another user: isolation.md
-      - Secure a deployment: security.md
-      - Add noise for privacy: privacy.md
-      - Handle failures: failures.md
-      - Add and remove sites: members.md
-      - Keep the final model: final-model.md
+  - Operate:
+      - Coordinator: coordinator.md
+      - Site: site.md
+      - Relay: relay.md
+      - Run and upgrade: run.md
+      - Troubleshooting: troubleshooting.md
   - Look up:
       - Strategies and options: strategies.md
       - Which options work together: options.md
       - Roles of arrays: arrays.md
       - Topologies: topologies.md
       - Input files and limits: files.md
-      - FAQ: faq.md
+      - Ports, keys and files: security.md
+      - Stored data: upgrade.md
       - Python API: reference/api.md
       - Command line: reference/command-line.md
       - Rules for rare cases: reference/details.md
@@ -92,3 +90,8 @@ nav:
   - Measurements:
       - Accuracy: accuracy.md
       - Speed and reliability: deployment-measured.md
+  - Moved:
+      - Deploy: deploy.md
+      - Failures: failures.md
+      - Members: members.md
+      - Isolation: isolation.md

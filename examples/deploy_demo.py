@@ -2,7 +2,7 @@
 
 Starts a SuperLink and four SuperNodes, each with a peer that serves its models to the others, runs
 examples/quickstart, and stops everything again. On separate machines the commands are the same,
-with real addresses, and with TLS instead of ``--insecure``; see docs/deploy.md.
+with real addresses, and with TLS instead of ``--insecure``; see docs/coordinator.md.
 """
 
 from __future__ import annotations

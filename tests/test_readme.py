@@ -132,7 +132,8 @@ def test_the_ranking_is_the_one_printed() -> None:
 
 
 def test_the_table_of_pairs_is_the_one_logged() -> None:
-    (table,) = (block for block in blocks("text", "docs/deploy.md") if "pairs cannot" in block)
+    page = "docs/troubleshooting.md"
+    (table,) = (block for block in blocks("text", page) if "pairs cannot" in block)
     closed = "nobody listens on port 9400 of 10.0.0.4"
     wrong = "wrong host name: its certificate is not for 10.0.0.3"
     pairs = [

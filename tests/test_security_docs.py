@@ -44,7 +44,8 @@ def rows(page: str, title: str) -> list[list[str]]:
 
 
 def test_the_commands_make_certificates_that_a_peer_takes(tmp_path: Path) -> None:
-    for block in re.findall(r"```sh\n(.*?)```", SETUP, flags=re.DOTALL):
+    section = SETUP.split("\n## Certificates\n")[1].split("\n## ")[0]
+    for block in re.findall(r"```sh\n(.*?)```", section, flags=re.DOTALL):
         subprocess.run(["sh", "-e", "-c", block], cwd=tmp_path, check=True, capture_output=True)
     files = TlsFiles(*(str(tmp_path / name) for name in ("peer.pem", "peer.key", "ca.pem")))
     for address in ("a.example.org:9400", "10.0.0.3:9400"):

@@ -19,13 +19,14 @@ from flwr_gossip.clients.cli.app import app
 from harness.services import issue, unit
 
 HERE = Path(__file__).parents[2] / "examples" / "multi_machine"
+DOCS = HERE.parents[1] / "docs"
 COMPOSE: dict[str, Any] = yaml.safe_load((HERE / "compose.yaml").read_text())
 HOSPITALS = ("hospital-a", "hospital-b", "hospital-c")
 
 
-def in_guide(start: str) -> str:
-    """Return the command of the README that starts with these words."""
-    blocks = [block for block in blocks_of(HERE / "README.md") if block.language == "sh"]
+def in_guide(page: str, start: str) -> str:
+    """Return the command of a page that starts with these words."""
+    blocks = [block for block in blocks_of(DOCS / page) if block.language == "sh"]
     (command,) = (one for block in blocks for one in block.commands if one.startswith(start))
     return command
 
@@ -41,7 +42,7 @@ def commands() -> Iterator[tuple[str, str]]:
     text = (HERE / "systemd" / "flwr-gossip.service").read_text()
     variables = dict(re.findall(r"^#   (\w+)=(.*)$", text, re.MULTILINE))
     yield "flwr-gossip.service", shlex.join(unit("flwr-gossip", variables)[0])
-    yield "README.md", in_guide("flwr-gossip supernode")
+    yield "site.md", in_guide("site.md", "flwr-gossip supernode")
 
 
 @pytest.mark.parametrize(("file", "command"), list(commands()))
@@ -90,7 +91,7 @@ def test_superlinks_listen_on_loopback_and_authenticate_supernodes() -> None:
     for command in (
         service["entrypoint"] + service["command"],
         unit("flower-superlink", {})[0],
-        shlex.split(in_guide("flower-superlink")),
+        shlex.split(in_guide("coordinator.md", "flower-superlink")),
     ):
         assert Path(command[0]).name == "flower-superlink"
         options = _parse_args_run_superlink().parse_args(command[1:])
@@ -121,12 +122,12 @@ def test_a_renewed_certificate_leaves_the_registered_key_as_it_is(tmp_path: Path
     assert key.stat().st_mode & 0o077 == 0
 
 
-def test_the_faq_states_how_far_flower_lets_clocks_differ() -> None:
+def test_the_manual_states_how_far_flower_lets_clocks_differ() -> None:
     from flwr.common.constant import SYSTEM_TIME_TOLERANCE, TIMESTAMP_TOLERANCE
 
-    faq = " ".join((HERE.parents[1] / "docs" / "faq.md").read_text().split())
-    assert f" {SYSTEM_TIME_TOLERANCE} seconds ahead" in faq
-    assert f" {SYSTEM_TIME_TOLERANCE + TIMESTAMP_TOLERANCE} seconds behind" in faq
+    page = " ".join((DOCS / "troubleshooting.md").read_text().split())
+    assert f" {SYSTEM_TIME_TOLERANCE} seconds ahead" in page
+    assert f" {SYSTEM_TIME_TOLERANCE + TIMESTAMP_TOLERANCE} seconds behind" in page
 
 
 @pytest.mark.parametrize("name", COMPOSE["services"])
