@@ -267,7 +267,7 @@ def requests(peer: Peer, descriptor: Descriptor, rng: random.Random) -> Iterator
         yield "overstated length", overstated(rng)
         message = hostile(descriptor, rng).SerializeToString()
         yield "damaged", damaged(message, rng)
-        if descriptor.name == "PublishHeader":  # this request is packed, with bytes after it
+        if descriptor.name == "Publications":  # this request is packed, with bytes after it
             packed = pack(hostile(descriptor, rng), rng.randbytes(rng.choice(SIZES)))
             yield "hostile fields", packed
             yield "damaged", damaged(packed, rng)

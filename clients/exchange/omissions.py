@@ -49,6 +49,7 @@ from ...server_free.arrays.roles import Array, Roles
 from ...server_free.arrays.serialization import encoded_bytes
 from ...server_free.errors import PeerError, WireError
 from ...server_free.peers.client.connect import PeerClient
+from ...server_free.peers.client.interface import Publication
 from ...server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId
 from ...server_free.support.logs import brief
 from ..user.records import plain
@@ -138,9 +139,12 @@ class OmittingLink:
         self, id: ModelId, model: Model, readers: Collection[int], *, keep: bool = False
     ) -> None:
         """Publish a message without the arrays that its readers have."""
-        # The peer of a node that was away gets the final model, and may have no initial arrays.
-        message = model if id.kind == Kind.FINAL else self._shortened(model, self._slices(id))
-        self._link.publish(id, message, readers, keep=keep)
+        self._link.publish(id, self._message(id, model), readers, keep=keep)
+
+    def publish_all(self, publications: Sequence[Publication], *, keep: bool = False) -> None:
+        """Do :meth:`publish` for several messages together."""
+        short = [Publication(id, self._message(id, one), to) for id, one, to in publications]
+        self._link.publish_all(short, keep=keep)
 
     def fetch(self, wants: Sequence[ModelId], timeouts: FetchTimeouts) -> list[Model | Missing]:
         """Return the messages with all their arrays."""
@@ -151,6 +155,10 @@ class OmittingLink:
     ) -> Iterator[Model | Missing]:
         """Yield the messages with all their arrays; one with an invalid note counts as missing."""
         return map(self._restored, self._link.fetch_each(wants, timeouts, oldest), wants)
+
+    def _message(self, id: ModelId, model: Model) -> Model:
+        # The peer of a node that was away gets the final model, and may have no initial arrays.
+        return model if id.kind == Kind.FINAL else self._shortened(model, self._slices(id))
 
     def _initial(self, name: str) -> Array:
         if name not in self._held:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
@@ -13,6 +13,7 @@ from ...server_free.algorithms.weights_only import for_clients
 from ...server_free.arrays.models import Model
 from ...server_free.arrays.roles import Roles
 from ...server_free.compression import Base
+from ...server_free.peers.client.interface import Publication as Publication
 from ...server_free.peers.types import Kind, ModelId
 from ...server_free.plans import VACANT, Plan
 from ..user.records import join, split
@@ -23,14 +24,6 @@ from .model_parts import ModelParts
 from .notes import Notes
 from .omissions import OmittingLink
 from .validator import Received
-
-
-class Publication(NamedTuple):
-    """A model or a part of one, and the nodes for which the peer keeps it."""
-
-    id: ModelId
-    message: Model
-    readers: Collection[int]
 
 
 class Outgoing(NamedTuple):
@@ -70,11 +63,13 @@ class Publisher:
 
         outgoing = encode(slot, round, h, notes, bases)
         own_parts = {}
+        publications = []
         for id, message, readers in outgoing.publications:
             noted = outgoing.notes.attached_to(message, self.parts.signature)
-            link.publish(id, noted, readers, keep=is_last)
+            publications.append(Publication(id, noted, readers))
             if id.kind == Kind.PART and not readers:
                 own_parts[id] = noted
+        link.publish_all(publications, keep=is_last)
         after_model = link.traffic.bytes_published
 
         # The private arrays are never compressed: an algorithm would keep the errors.

@@ -453,22 +453,20 @@ class BeginReply(_message.Message):
     def __init__(self, last: _Optional[int] = ...) -> None: ...
 
 class PublishHeader(_message.Message):
-    __slots__ = ("training", "id", "readers", "header", "keep", "run", "open_files")
+    __slots__ = ("training", "id", "readers", "header", "keep", "run")
     TRAINING_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
     READERS_FIELD_NUMBER: _ClassVar[int]
     HEADER_FIELD_NUMBER: _ClassVar[int]
     KEEP_FIELD_NUMBER: _ClassVar[int]
     RUN_FIELD_NUMBER: _ClassVar[int]
-    OPEN_FILES_FIELD_NUMBER: _ClassVar[int]
     training: str
     id: ModelId
     readers: _containers.RepeatedScalarFieldContainer[int]
     header: Header
     keep: bool
     run: bytes
-    open_files: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, training: _Optional[str] = ..., id: _Optional[_Union[ModelId, _Mapping]] = ..., readers: _Optional[_Iterable[int]] = ..., header: _Optional[_Union[Header, _Mapping]] = ..., keep: bool = ..., run: _Optional[bytes] = ..., open_files: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, training: _Optional[str] = ..., id: _Optional[_Union[ModelId, _Mapping]] = ..., readers: _Optional[_Iterable[int]] = ..., header: _Optional[_Union[Header, _Mapping]] = ..., keep: bool = ..., run: _Optional[bytes] = ...) -> None: ...
 
 class Checksums(_message.Message):
     __slots__ = ("crc32",)
@@ -484,11 +482,21 @@ class PublishFrame(_message.Message):
     checksums: Checksums
     def __init__(self, header: _Optional[_Union[PublishHeader, _Mapping]] = ..., checksums: _Optional[_Union[Checksums, _Mapping]] = ...) -> None: ...
 
+class Publications(_message.Message):
+    __slots__ = ("headers", "checksums", "open_files")
+    HEADERS_FIELD_NUMBER: _ClassVar[int]
+    CHECKSUMS_FIELD_NUMBER: _ClassVar[int]
+    OPEN_FILES_FIELD_NUMBER: _ClassVar[int]
+    headers: _containers.RepeatedCompositeFieldContainer[PublishHeader]
+    checksums: _containers.RepeatedCompositeFieldContainer[Checksums]
+    open_files: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, headers: _Optional[_Iterable[_Union[PublishHeader, _Mapping]]] = ..., checksums: _Optional[_Iterable[_Union[Checksums, _Mapping]]] = ..., open_files: _Optional[_Iterable[str]] = ...) -> None: ...
+
 class PublishReply(_message.Message):
-    __slots__ = ("path",)
-    PATH_FIELD_NUMBER: _ClassVar[int]
-    path: str
-    def __init__(self, path: _Optional[str] = ...) -> None: ...
+    __slots__ = ("paths",)
+    PATHS_FIELD_NUMBER: _ClassVar[int]
+    paths: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, paths: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ReportMissingRequest(_message.Message):
     __slots__ = ("training", "segment", "missing", "found", "run")

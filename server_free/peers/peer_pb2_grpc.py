@@ -546,12 +546,12 @@ class LocalPeerStub(object):
                 _registered_method=True)
         self.PublishWhole = channel.unary_unary(
                 '/flwr_gossip.peers.LocalPeer/PublishWhole',
-                request_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.PublishHeader.SerializeToString,
+                request_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.Publications.SerializeToString,
                 response_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.PublishReply.FromString,
                 _registered_method=True)
         self.HandOver = channel.stream_stream(
                 '/flwr_gossip.peers.LocalPeer/HandOver',
-                request_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.PublishFrame.SerializeToString,
+                request_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.Publications.SerializeToString,
                 response_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.PublishReply.FromString,
                 _registered_method=True)
         self.ReportMissing = channel.unary_unary(
@@ -617,16 +617,16 @@ class LocalPeerServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def PublishWhole(self, request, context):
-        """Like Publish, for a model of one chunk, in a single message.
+        """Like Publish, for one or more small models in a single message.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def HandOver(self, request_iterator, context):
-        """Like Publish, but through a file in shared memory: the client sends the header, the peer
-        replies with a path, the client writes the model there and sends the checksums. If the peer
-        names no path, the client uses Publish.
+        """Like Publish, for one or more models in files in shared memory: the client sends the headers,
+        the peer replies with paths, the client writes the models there and sends the checksums. If the
+        peer names no paths, the client uses Publish.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -685,12 +685,12 @@ def add_LocalPeerServicer_to_server(servicer, server):
             ),
             'PublishWhole': grpc.unary_unary_rpc_method_handler(
                     servicer.PublishWhole,
-                    request_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.PublishHeader.FromString,
+                    request_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.Publications.FromString,
                     response_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.PublishReply.SerializeToString,
             ),
             'HandOver': grpc.stream_stream_rpc_method_handler(
                     servicer.HandOver,
-                    request_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.PublishFrame.FromString,
+                    request_deserializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.Publications.FromString,
                     response_serializer=flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.PublishReply.SerializeToString,
             ),
             'ReportMissing': grpc.unary_unary_rpc_method_handler(
@@ -918,7 +918,7 @@ class LocalPeer(object):
             request,
             target,
             '/flwr_gossip.peers.LocalPeer/PublishWhole',
-            flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.PublishHeader.SerializeToString,
+            flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.Publications.SerializeToString,
             flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.PublishReply.FromString,
             options,
             channel_credentials,
@@ -945,7 +945,7 @@ class LocalPeer(object):
             request_iterator,
             target,
             '/flwr_gossip.peers.LocalPeer/HandOver',
-            flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.PublishFrame.SerializeToString,
+            flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.Publications.SerializeToString,
             flwr__gossip_dot_server__free_dot_peers_dot_peer__pb2.PublishReply.FromString,
             options,
             channel_credentials,

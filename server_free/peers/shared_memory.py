@@ -18,14 +18,13 @@ import secrets
 import stat
 import weakref
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Self, overload
 
-from ..arrays.models import Model
+from ..arrays.models import Model, num_bytes
 from ..arrays.serialization import Chunk, StoredChunks, stream
 from ..errors import WireError
 from ..files import TemporaryFolder
@@ -37,7 +36,7 @@ SPARE_BELOW_BYTES = 256 << 20
 MAX_KEPT_OPEN = 64
 """The most files that a client keeps open."""
 THREAD_BYTES = 16 << 20
-"""Larger models are written in a thread. Smaller ones hold up the event loop for milliseconds."""
+"""More bytes are written in a thread. Fewer hold up the event loop for milliseconds."""
 
 
 class SharedFiles:
@@ -75,7 +74,7 @@ class SharedFiles:
 
     @contextmanager
     def replacing(self) -> Iterator[None]:
-        """Keep the files of all models that are dropped meanwhile, for a call of :meth:`create`."""
+        """Keep the files of all models that are dropped meanwhile, for calls of :meth:`create`."""
         self._keeps_all = True
         try:
             yield
@@ -268,22 +267,25 @@ class FileWriter:
         self._open = dict(in_use[-MAX_KEPT_OPEN:])
         return list(self._open)
 
-    async def write(self, path: str, model: Model, owner: int) -> list[int]:
-        """Write a model into the file that the peer has offered; return the checksums.
+    async def write(self, models: Mapping[str, Model], owner: int) -> list[list[int]]:
+        """Write models into the files that the peer has offered, by path; return their checksums.
 
         ``owner`` is the user id of the peer.
 
         Raises
         ------
         OSError
-            If the file cannot be reached or written, for example because the peer runs in another
+            If a file cannot be reached or written, for example because the peer runs in another
             container or memory is short.
         """
-        file = self._open.pop(path, None) or _open_empty(path, owner)
-        _, nbytes, chunks = stream(model)
-        write = partial(_write_chunks, file, chunks)
+        files = {path: self._open.pop(path, None) or _open_empty(path, owner) for path in models}
+
+        def write() -> list[list[int]]:
+            return [_write_chunks(files[path], stream(one)[2]) for path, one in models.items()]
+
+        nbytes = sum(map(num_bytes, models.values()))
         checksums = await in_thread(write) if nbytes > THREAD_BYTES else write()
-        self._open[path] = file
+        self._open.update(files)
         return checksums
 
 

@@ -264,8 +264,8 @@ def publish_header(
     metadata: Mapping[str, str],
     readers: Iterable[int],
     keep: bool = False,
-) -> pb.PublishFrame:
-    """Return the first frame of a publication."""
+) -> pb.PublishHeader:
+    """Return the header of a publication, without checksums."""
     header = pb.PublishHeader(
         training=context.training,
         id=to_id(id),
@@ -275,7 +275,7 @@ def publish_header(
         run=fingerprint(context.key),
     )
     header.header.metadata.update(metadata)
-    return pb.PublishFrame(header=header)
+    return header
 
 
 def publish_checksums(crc32: Iterable[int]) -> pb.PublishFrame:
@@ -358,7 +358,7 @@ def parse(kind: type[M], message: bytes) -> M:
     return parsed
 
 
-def pack(message: Message, data: bytes | memoryview = b"") -> bytes:
+def pack(message: Message, *data: bytes | memoryview) -> bytes:
     """Join a message of peer.proto and plain bytes into one gRPC message.
 
     Format: the size of the first part (4 bytes, little-endian), the first part, padding, the bytes.
@@ -366,7 +366,7 @@ def pack(message: Message, data: bytes | memoryview = b"") -> bytes:
     """
     head = message.SerializeToString()
     gap = bytes(-(SIZE.size + len(head)) % PACKED_ALIGN) if data else b""
-    return b"".join((SIZE.pack(len(head)), head, gap, data))
+    return b"".join((SIZE.pack(len(head)), head, gap, *data))
 
 
 def unpack(kind: type[M], packed: bytes) -> tuple[M, memoryview]:

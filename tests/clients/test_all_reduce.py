@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from functools import partial
 from typing import Any
-from unittest.mock import DEFAULT, Mock
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -59,6 +60,11 @@ def hosts() -> Iterator[list[PeerHost]]:
         yield [stack.enter_context(PeerHost()) for _ in range(9)]
 
 
+def crash_after_two(publish_all: Any, publications: Any, keep: bool) -> None:
+    publish_all(publications[:2], keep=keep)
+    raise SystemExit
+
+
 def one_round(
     hosts: list[PeerHost],
     plan: Plan,
@@ -96,7 +102,7 @@ def one_round(
             h = model(slot) if node != foreign else FOREIGN
             link = exchanges[node].link
             if node == crashes:
-                link.publish = Mock(wraps=link.publish, side_effect=[DEFAULT, DEFAULT, SystemExit])
+                link.publish_all = partial(crash_after_two, link.publish_all)
             try:
                 exchanges[node].publish(slot, 1, HalfStep(h))
             except SystemExit:

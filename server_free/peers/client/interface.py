@@ -23,6 +23,14 @@ class Pausing(NamedTuple):
     """
 
 
+class Publication(NamedTuple):
+    """A model or a part of one, and the nodes for which the peer keeps it."""
+
+    id: ModelId
+    message: Model
+    readers: Collection[int]
+
+
 class PeerClient(Protocol):
     """Connects one client to its own peer and to the peers of other nodes, for one message.
 
@@ -69,6 +77,14 @@ class PeerClient(Protocol):
         PeerUnreachable
             If the own peer does not answer.
         """
+
+    def publish_all(self, publications: Sequence[Publication], *, keep: bool = False) -> None:
+        """Do :meth:`publish` for each in turn, in as few calls to the own peer as possible.
+
+        After an error, the peer may have some of the first ones.
+        """
+        for id, message, readers in publications:
+            self.publish(id, message, readers, keep=keep)
 
     def begin(self, round: int) -> None:
         """Announce the training of ``round``, and wait while the ServerApp holds the clients.

@@ -37,7 +37,7 @@ from ..types import (
 )
 from .channels import open_channel
 from .fetch import FetchState, Wanted
-from .interface import Pausing, PeerClient
+from .interface import Pausing, PeerClient, Publication
 from .local_peer import CLOSE_S, LocalPeerClient
 from .missing import MissingNodes
 from .node_peers import NodeConnections, NodePeers
@@ -168,12 +168,16 @@ class GrpcPeerClient(PeerClient):
         self, id: ModelId, model: Model, readers: Collection[int], *, keep: bool = False
     ) -> None:
         """Send ``model`` to the own peer and wait for the acknowledgement."""
+        self.publish_all([Publication(id, model, readers)], keep=keep)
+
+    def publish_all(self, publications: Sequence[Publication], *, keep: bool = False) -> None:
+        """Send the models to the own peer together, and wait for the acknowledgement."""
 
         async def send(peer: LocalPeerClient) -> None:
-            present = set(readers) - self.context.unread_by
-            nbytes = await peer.publish(self.context, id, model, present, keep)
-            if id.kind != Kind.STATE:
-                self._bytes_published += nbytes
+            sizes = await peer.publish(self.context, publications, keep)
+            for one, nbytes in zip(publications, sizes, strict=True):
+                if one.id.kind != Kind.STATE:
+                    self._bytes_published += nbytes
 
         self._loop.run(partial(self._own.call, send))
 

@@ -9,23 +9,24 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections.abc import Awaitable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 import grpc
 
-from ...arrays.models import Model, metadata_of
-from ...arrays.serialization import CHUNK_BYTES, Chunk, stream
+from ...arrays.models import Model, metadata_of, signature
+from ...arrays.serialization import Chunk, encoded_bytes, stream
 from ...errors import MailboxFull, PeerError, PeerUnreachable
 from .. import peer_pb2 as pb
 from .. import wire as frames
 from ..auth import fingerprint
 from ..peer_pb2_grpc import LocalPeerStub
 from ..shared_memory import FileWriter
-from ..types import MAX_HOLD_S, ModelId, PeerInfo, RunContext, Unregistered
+from ..types import MAX_HOLD_S, PeerInfo, RunContext, Unregistered
 from ..wire import pack, raw_publish, raw_publish_whole
+from .interface import Publication
 
 T = TypeVar("T")
 CLOSE_S = 5.0
@@ -35,6 +36,21 @@ MIN_BYTES_PER_S = 10e6
 """The deadline of a publication allows for at least this speed."""
 MIN_FILE_BYTES = 1 << 19
 """Models of this size or more go through shared memory; for smaller ones gRPC is as fast."""
+MAX_BATCH_BYTES = 2 << 20
+"""Limits the headers and the small models of one call, which gRPC copies several times."""
+
+
+class _Outgoing(NamedTuple):
+    """A model and the header with which it is published."""
+
+    header: pb.PublishHeader
+    model: Model
+    nbytes: int
+
+    @property
+    def is_small(self) -> bool:
+        """True if its bytes travel in the same message as its header."""
+        return self.nbytes < MIN_FILE_BYTES
 
 
 class LocalPeerClient:
@@ -113,53 +129,45 @@ class LocalPeerClient:
         return ended
 
     async def publish(
-        self,
-        context: RunContext,
-        id: ModelId,
-        model: Model,
-        readers: Collection[int],
-        keep: bool,
-    ) -> int:
-        """Store a model in the peer's mailbox and return its size in bytes.
+        self, context: RunContext, publications: Sequence[Publication], keep: bool
+    ) -> list[int]:
+        """Store models in the peer's mailbox, in their order, and return their sizes in bytes.
 
-        There are three ways, since each is at least a fifth faster for its models. Large ones go
-        through a file in shared memory if possible. Otherwise a model of one chunk is sent as a
-        single message, and a larger one as a stream.
+        A call costs more than the bytes of a small model, so several models share one. Small ones
+        go in a single message. Large ones go through files in shared memory if possible, or else
+        each as a stream.
         """
-        tensors, nbytes, chunks = stream(model)
-        opening = frames.publish_header(
-            context, id, tensors, nbytes, metadata_of(model), readers, keep
-        )
-        timeout_s = self._timeout_s + nbytes / MIN_BYTES_PER_S
-        if nbytes >= MIN_FILE_BYTES and self._takes_files:
-            if await self._answer(self._hand_over(opening, model, timeout_s)):
-                return nbytes
+        outgoing = [_outgoing(context, one, keep) for one in publications]
+        for batch in _batches(outgoing):
+            timeout_s = self._timeout_s + sum(one.nbytes for one in batch) / MIN_BYTES_PER_S
+            if batch[0].is_small:
+                await self._answer(self._publish_whole(_packed(batch), timeout=timeout_s))
+                continue
+            if self._takes_files and await self._answer(self._hand_over(batch, timeout_s)):
+                continue
             # Most likely the peer runs in another container, and it would fail again.
             self._takes_files = False
-        if 0 < nbytes <= CHUNK_BYTES:
-            chunk = next(chunks)
-            opening.header.header.crc32.append(chunk.crc32)
-            whole = pack(opening.header, chunk.data)
-            await self._answer(self._publish_whole(whole, timeout=timeout_s))
-        else:
-            await self._answer(self._publish(_messages(opening, chunks), timeout=timeout_s))
-        return nbytes
+            for one in batch:
+                _, _, chunks = stream(one.model)
+                await self._answer(self._publish(_messages(one.header, chunks), timeout=timeout_s))
+        return [one.nbytes for one in outgoing]
 
-    async def _hand_over(self, opening: pb.PublishFrame, model: Model, timeout_s: float) -> bool:
-        """Write a model into a file that the peer has created; return whether that worked."""
-        opening.header.open_files.extend(self._files.open_files())
+    async def _hand_over(self, batch: Sequence[_Outgoing], timeout_s: float) -> bool:
+        """Write models into files that the peer has created; return whether that worked."""
+        headers = [one.header for one in batch]
         call = self._stub.HandOver(timeout=timeout_s)
         try:
-            await call.write(opening)
+            await call.write(pb.Publications(headers=headers, open_files=self._files.open_files()))
             offer = await call.read()
-            if offer is grpc.aio.EOF or not offer.path:
+            if offer is grpc.aio.EOF or len(offer.paths) != len(batch):
                 return False
+            models = {path: one.model for path, one in zip(offer.paths, batch, strict=True)}
             try:
                 owner = os.stat(self._local.removeprefix("unix:")).st_uid
-                checksums = await self._files.write(offer.path, model, owner)
+                checksums = await self._files.write(models, owner)
             except OSError:
                 return False
-            await call.write(frames.publish_checksums(checksums))
+            await call.write(pb.Publications(checksums=[pb.Checksums(crc32=c) for c in checksums]))
             return await call.read() is not grpc.aio.EOF
         except asyncio.InvalidStateError:
             # The peer had ended the call before a write. Reading raises its actual error.
@@ -270,14 +278,50 @@ def own_peer_error(local: str, cause: grpc.aio.AioRpcError | str) -> PeerError:
     )
 
 
+def _outgoing(context: RunContext, publication: Publication, keep: bool) -> _Outgoing:
+    id, model, readers = publication
+    tensors = signature(model)
+    nbytes = encoded_bytes(tensors)
+    present = set(readers) - context.unread_by
+    header = frames.publish_header(context, id, tensors, nbytes, metadata_of(model), present, keep)
+    return _Outgoing(header, model, nbytes)
+
+
+def _batches(outgoing: Iterable[_Outgoing]) -> Iterator[list[_Outgoing]]:
+    """Yield the models of each call: all small or all large, and in their order."""
+    batch: list[_Outgoing] = []
+    total = 0
+    for one in outgoing:
+        size = one.header.ByteSize() + (one.nbytes if one.is_small else 0)
+        if batch and (one.is_small != batch[0].is_small or total + size > MAX_BATCH_BYTES):
+            yield batch
+            batch = []
+            total = 0
+        batch.append(one)
+        total += size
+    if batch:
+        yield batch
+
+
+def _packed(batch: Sequence[_Outgoing]) -> bytes:
+    """Return the request of PublishWhole."""
+    request = pb.Publications(headers=[one.header for one in batch])
+    pieces = []
+    for one in batch:
+        chunks = list(stream(one.model)[2])
+        request.checksums.add(crc32=[chunk.crc32 for chunk in chunks])
+        pieces += [chunk.data for chunk in chunks]
+    return pack(request, *pieces)
+
+
 def _messages(
-    opening: pb.PublishFrame, chunks: Iterable[Chunk]
+    header: pb.PublishHeader, chunks: Iterable[Chunk]
 ) -> Iterator[pb.PublishFrame | bytes]:
     """Yield the messages of a publication.
 
     The checksums come last: they are computed while the chunks are sent, not before.
     """
-    yield opening
+    yield pb.PublishFrame(header=header)
     checksums = []
     for chunk in chunks:
         checksums.append(chunk.crc32)

@@ -8,7 +8,7 @@ all the same, so that a faulty client gets an error and does not damage the mail
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence, Sized
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import replace
 from functools import partial
@@ -214,59 +214,84 @@ class LocalService(LocalPeerServicer):
         """Receive a model as a stream of chunks, then store it."""
         messages = aiter(requests)
         header = (await _frame(messages)).header
-        tensors = frames.from_tensors(header.header, self._mailbox.memory.max_bytes)
+        tensors = self._tensors(header)
         nbytes = header.header.nbytes
         with self._reserve(header) as reservation:
             chunks = await _receive(messages, nbytes, header.header.chunk_bytes)
+            self._note_memory()
             await self._put(header, tensors, chunks, reservation)
         return pb.PublishReply()
 
     async def PublishWhole(
         self, request: bytes, context: grpc.aio.ServicerContext
     ) -> pb.PublishReply:
-        """Receive and store a model of one chunk, which comes in a single message."""
-        header, data = unpack(pb.PublishHeader, request)
-        content = header.header
-        tensors = frames.from_tensors(content, self._mailbox.memory.max_bytes)
-        if len(data) != content.nbytes or len(content.crc32) != 1:
-            raise WireError(f"received {len(data)} bytes, the header states {content.nbytes}")
-        await self._put(header, tensors, (Chunk(data, content.crc32[0]),))
+        """Receive and store small models, which come in a single message."""
+        about, data = unpack(pb.Publications, request)
+        _check_counts(about.headers, about.checksums)
+        specs = [self._tensors(header) for header in about.headers]
+        stated = sum(header.header.nbytes for header in about.headers)
+        if len(data) != stated:
+            raise WireError(f"received {len(data)} bytes, the headers state {stated}")
+        self._note_memory()
+        for header, tensors, checksums in zip(about.headers, specs, about.checksums, strict=True):
+            content = header.header
+            chunks = _copied(data[: content.nbytes], content.chunk_bytes, checksums.crc32)
+            data = data[content.nbytes :]
+            await self._put(header, tensors, chunks)
         return pb.PublishReply()
 
     async def HandOver(
-        self, requests: AsyncIterator[pb.PublishFrame], context: grpc.aio.ServicerContext
+        self, requests: AsyncIterator[pb.Publications], context: grpc.aio.ServicerContext
     ) -> None:
-        """Create a file, let the client write a model into it, then store the model.
+        """Create files, let the client write a model into each, then store the models.
 
-        Without a file, end the call; the client then uses :meth:`Publish`.
+        Without files, end the call; the client then uses :meth:`Publish`.
         """
-        messages = aiter(requests)
-        header = (await anext(messages, pb.PublishFrame())).header
-        tensors = frames.from_tensors(header.header, self._mailbox.memory.max_bytes)
-        nbytes = header.header.nbytes
+        # A file is closed with its last reference. None must be left while the reply is being sent,
+        # since its model may have been dropped by then.
+        if await self._take_over(aiter(requests), context):
+            await context.write(pb.PublishReply())
+
+    async def _take_over(
+        self, messages: AsyncIterator[pb.Publications], context: grpc.aio.ServicerContext
+    ) -> bool:
+        """Do all of :meth:`HandOver` but its last reply; return False if there are no files."""
+        opening = await anext(messages, pb.Publications())
+        headers = opening.headers
+        specs = [self._tensors(header) for header in headers]
         if self._shared_files is None:
-            return
+            return False
         with ExitStack() as stack:
+            files = []
             with self._shared_files.replacing():
-                reservation = stack.enter_context(self._reserve(header))
-                file = self._shared_files.create(nbytes, header.open_files)
-            if file is None:
-                return
-            with file:  # removes its name at the end, so nothing remains if this peer is killed
-                await context.write(pb.PublishReply(path=str(file.path)))
-                frame = await anext(messages, pb.PublishFrame())
-                chunks = file.read(nbytes, header.header.chunk_bytes, frame.checksums.crc32)
-            await self._put(header, tensors, chunks, reservation)
-        # The file is closed with its last reference. These two would keep it open while the reply
-        # is being sent, even if the model has been dropped by then.
-        del file, chunks
-        await context.write(pb.PublishReply())
+                reservations = [stack.enter_context(self._reserve(header)) for header in headers]
+                for header in headers:
+                    file = self._shared_files.create(header.header.nbytes, opening.open_files)
+                    if file is None:
+                        return False
+                    files.append(stack.enter_context(file))
+            await context.write(pb.PublishReply(paths=[str(file.path) for file in files]))
+            checksums = (await anext(messages, pb.Publications())).checksums
+            _check_counts(headers, checksums)
+            contents = []
+            for file, header, its in zip(files, headers, checksums, strict=True):
+                with file:  # removes its name now, so nothing remains if this peer is killed
+                    about = header.header
+                    contents.append(file.read(about.nbytes, about.chunk_bytes, its.crc32))
+            self._note_memory()  # now it holds the most: the new models may replace old ones
+            for publication in zip(headers, specs, contents, reservations, strict=True):
+                await self._put(*publication)
+        return True
+
+    def _tensors(self, header: pb.PublishHeader) -> tuple[TensorSpec, ...]:
+        return frames.from_tensors(header.header, self._mailbox.memory.max_bytes)
 
     def _reserve(self, header: pb.PublishHeader) -> AbstractContextManager[Reservation]:
         """Reserve memory for a model. Those that it replaces go first, which lowers the peak."""
         id = frames.from_id(header.id)
         with self._trainings.lock:
             state = self._trainings.state(header.training, header.run)
+            state.announce(id)
             # A mixed model is the start of the next round.
             dropped = state.drop_read(id.round + (id.kind == Kind.MIXED))
             if id.kind == Kind.FINAL:  # nobody computes a mean any more
@@ -296,7 +321,6 @@ class LocalService(LocalPeerServicer):
             reservation=reservation,
             run=header.run,
         )
-        self._note_memory()  # now it holds the most: the new model may replace an old one
         if self._trainings.store is None:
             put()
         else:
@@ -332,6 +356,20 @@ def _checked(members: pb.Membership) -> Membership:
     return Membership(
         members.version, tuple(members.certificates), frozenset(members.removed), members.server
     )
+
+
+def _check_counts(headers: Sized, checksums: Sized) -> None:
+    if not 0 < len(headers) == len(checksums):
+        raise WireError(f"received {len(headers)} headers, and checksums for {len(checksums)}")
+
+
+def _copied(data: memoryview, chunk_bytes: int, checksums: Sequence[int]) -> tuple[Chunk, ...]:
+    """Return the chunks of a model. Views would keep the others of its message in memory."""
+    size = max(chunk_bytes, frames.MIN_CHUNK_BYTES)
+    pieces = [bytes(data[start : start + size]) for start in range(0, len(data), size)]
+    if len(checksums) != len(pieces):
+        raise WireError(f"received {len(pieces)} chunks, but {len(checksums)} checksums")
+    return tuple(map(Chunk, pieces, checksums))
 
 
 async def _receive(

@@ -326,6 +326,10 @@ class TrainingState:
         node = self._nodes[id.node]
         node.newest, node.last_heard = max(node.newest, id.round), time.monotonic()
         self.missing.found([id.node])
+        self.announce(id)
+
+    def announce(self, id: ModelId) -> None:
+        """Record that a node has begun to publish ``id``, so that it needs no earlier parts."""
         if id.kind == Kind.PART:
             self._in_parts[id.node] = id.round
 

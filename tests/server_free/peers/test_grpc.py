@@ -743,8 +743,8 @@ def test_the_network_server_is_read_only(host: PeerHost) -> None:
             "Begin": lambda: local.Begin(pb.BeginRequest(), timeout=WAIT_S),
             "Diagnose": lambda: local.Diagnose(pb.DiagnoseRequest(), timeout=WAIT_S),
             "Publish": lambda: local.Publish(iter([pb.PublishFrame()]), timeout=WAIT_S),
-            "PublishWhole": lambda: local.PublishWhole(pb.PublishHeader(), timeout=WAIT_S),
-            "HandOver": lambda: next(local.HandOver(iter([pb.PublishFrame()]), timeout=WAIT_S)),
+            "PublishWhole": lambda: local.PublishWhole(pb.Publications(), timeout=WAIT_S),
+            "HandOver": lambda: next(local.HandOver(iter([pb.Publications()]), timeout=WAIT_S)),
             "ReportMissing": lambda: local.ReportMissing(pb.ReportMissingRequest(), timeout=WAIT_S),
         }
         methods = pb.DESCRIPTOR.services_by_name["LocalPeer"].methods_by_name
@@ -760,11 +760,9 @@ def test_invalid_requests_to_the_local_server_are_refused(host: PeerHost) -> Non
         local = LocalPeerStub(channel)
         host.open("t", KEY)
 
-        def good_header() -> pb.PublishFrame:
-            tensors = encode(MODEL).tensors
-            return frames.publish_header(member(0, "a:1"), FIRST, tensors, 4000, {}, [1])
-
-        good = good_header()
+        tensors = encode(MODEL).tensors
+        header = frames.publish_header(member(0, "a:1"), FIRST, tensors, 4000, {}, [1])
+        good = pb.PublishFrame(header=header)
         whole, no_sums = MODEL["w"].tobytes(), frames.publish_checksums([])
         attempts = [
             *([], [b""], [b"\xff"], [pb.PublishFrame()], [good], [good, b"xxxx"]),
@@ -777,12 +775,15 @@ def test_invalid_requests_to_the_local_server_are_refused(host: PeerHost) -> Non
                 grpc.StatusCode.INVALID_ARGUMENT,
                 grpc.StatusCode.NOT_FOUND,
             )
-        no_sum, one_sum = good_header().header, good_header().header
-        one_sum.header.crc32.append(zlib.crc32(whole))
+        right = pb.Checksums(crc32=[zlib.crc32(whole)])
+        one_sum = pb.Publications(headers=[header], checksums=[right])
+        no_sum = pb.Publications(headers=[header], checksums=[pb.Checksums()])
+        too_few = pb.Publications(headers=[header, header], checksums=[right])
         packed = pack(one_sum, whole)
         for refused in (
             *(b"", b"\xff", packed[:3], packed[:20], packed[:-1], packed + b"\0", b"\xff" * 99),
-            *(pack(pb.PublishHeader()), pack(one_sum), pack(no_sum, whole)),
+            *(pack(pb.Publications()), pack(one_sum), pack(no_sum, whole)),
+            pack(too_few, whole, whole),
         ):
             with pytest.raises(grpc.RpcError) as caught:
                 raw_publish_whole(channel)(refused, timeout=WAIT_S)
@@ -801,7 +802,8 @@ def test_publications_in_progress_share_the_limit(open_link: Callable[..., PeerC
         specs = encode(MODEL).tensors
 
         def unfinished() -> Iterator[pb.PublishFrame]:
-            yield frames.publish_header(member(0, "a:1"), SECOND, specs, 4000, {}, [1])
+            header = frames.publish_header(member(0, "a:1"), SECOND, specs, 4000, {}, [1])
+            yield pb.PublishFrame(header=header)
             hold.wait(2 * WAIT_S)
 
         calls = [raw_publish(channel).future(unfinished()) for _ in range(2)]

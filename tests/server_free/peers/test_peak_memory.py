@@ -9,6 +9,7 @@ import pytest
 
 from flwr_gossip.server_free.peers.client import receive
 from flwr_gossip.server_free.peers.client.connect import PeerClient, connect
+from flwr_gossip.server_free.peers.client.interface import Publication
 from flwr_gossip.server_free.peers.server import network_service, training_state
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import FetchTimeouts, Kind, ModelId, RunContext, final_id
@@ -108,6 +109,21 @@ def test_parts_stay_until_all_nodes_have_come_to_the_next_round(host):
         reader.fetch([new], PATIENT)
         link.publish(ModelId(2, 0, 0, Kind.PART), MODEL, [])
     assert held(host) == {(2, Kind.AVERAGE), (2, Kind.PART)}
+
+
+def test_the_slowest_node_replaces_its_parts_without_memory_for_both_rounds(host):
+    with link_to(host) as link:
+        sizes, release = [], host.mailbox.memory.release
+
+        def measured(reservation):
+            sizes.append(host.mailbox.trainings.nbytes + host.mailbox.memory._reserved)
+            release(reservation)
+
+        host.mailbox.memory.release = measured
+        for round in (1, 2):
+            ids = [ModelId(round, part, 0, Kind.PART) for part in range(4)]
+            link.publish_all([Publication(id, MODEL, []) for id in ids])
+    assert max(sizes) == 4 * MODEL["w"].nbytes
 
 
 def test_faster_nodes_on_the_same_peer_do_not_cost_a_node_its_own_last_models(host):

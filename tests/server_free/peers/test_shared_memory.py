@@ -14,6 +14,7 @@ import grpc
 import numpy as np
 import pytest
 
+from flwr_gossip.server_free.arrays.models import metadata_of, with_metadata
 from flwr_gossip.server_free.arrays.serialization import Chunk, encode
 from flwr_gossip.server_free.errors import MailboxFull, PeerError, WireError
 from flwr_gossip.server_free.peers import peer_pb2 as pb
@@ -21,8 +22,10 @@ from flwr_gossip.server_free.peers import shared_memory
 from flwr_gossip.server_free.peers import wire as frames
 from flwr_gossip.server_free.peers.client import local_peer
 from flwr_gossip.server_free.peers.client.connect import PeerClient, connect
+from flwr_gossip.server_free.peers.client.interface import Publication
 from flwr_gossip.server_free.peers.peer_pb2_grpc import LocalPeerStub
 from flwr_gossip.server_free.peers.server.host import PeerHost
+from flwr_gossip.server_free.peers.server.local_service import LocalService
 from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.peers.shared_memory import FileWriter, SharedFiles
 from flwr_gossip.server_free.peers.types import FetchTimeouts, ModelId, RunContext
@@ -63,7 +66,8 @@ def files(base: Path) -> list[Path]:
 
 
 def write(writer: FileWriter, path: Path, data: bytes) -> list[int]:
-    return asyncio.run(writer.write(str(path), {"w": np.frombuffer(data, np.uint8)}, os.geteuid()))
+    models = {str(path): {"w": np.frombuffer(data, np.uint8)}}
+    return asyncio.run(writer.write(models, os.geteuid()))[0]
 
 
 def check_read(host: PeerHost) -> None:
@@ -121,6 +125,58 @@ def test_a_peer_that_can_create_no_more_files_gets_a_stream(
     check_read(host)
 
 
+def calls_to(name: str, calls: list[str]) -> Any:
+    """Return a method of the local service that adds its name to ``calls``."""
+    method = getattr(LocalService, name)
+
+    async def counted(*arguments: Any) -> Any:
+        calls.append(name)
+        return await method(*arguments)
+
+    return counted
+
+
+@pytest.mark.parametrize(
+    ("sizes", "most_files", "expected"),
+    [
+        ([1, 0, 70_000, 3, 500_000], 9, ["PublishWhole"]),
+        ([500_001] * 5, 9, ["PublishWhole"] * 2),
+        ([600_001, 900_000, 700_000], 9, ["HandOver"]),
+        ([5, 600_000, 600_001, 7], 9, ["PublishWhole", "HandOver", "PublishWhole"]),
+        ([600_000, 600_001], 1, ["HandOver", "Publish", "Publish"]),
+    ],
+)
+@pytest.mark.slow_but_first
+def test_models_that_are_published_together_share_calls_and_arrive_unchanged(
+    base: Path, monkeypatch: pytest.MonkeyPatch, sizes: list[int], most_files: int, expected: Any
+) -> None:
+    calls: list[str] = []
+    for name in ("Publish", "PublishWhole", "HandOver"):
+        monkeypatch.setattr(LocalService, name, calls_to(name, calls))
+    create, allowed = SharedFiles.create, iter(range(most_files, 0, -1))
+    monkeypatch.setattr(SharedFiles, "create", lambda *a: create(*a) if next(allowed, 0) else None)
+    sent = []
+    for slot, size in enumerate(sizes):
+        model = {"w": np.random.default_rng(slot).integers(256, size=size, dtype=np.uint8)}
+        sent.append(Publication(ModelId(1, slot, 0), with_metadata(model, slot=str(slot)), [1]))
+    with PeerHost() as host, link_to(host) as link, link_to(host, 1) as reader:
+        link.publish_all(sent)
+        assert (calls, files(base)) == (expected, [])
+        link.publish_all(sent)  # as after a broken connection
+        assert host.mailbox.trainings.nbytes == sum(sizes) == link.traffic.bytes_published / 2
+        for one, model in zip(sent, reader.fetch([one.id for one in sent], PATIENT), strict=True):
+            np.testing.assert_array_equal(model["w"], one.message["w"])
+            assert metadata_of(model) == metadata_of(one.message)
+
+
+def test_models_that_do_not_fit_together_leave_nothing_reserved(base: Path) -> None:
+    with PeerHost(max_bytes=2_500_000) as host, link_to(host) as link:
+        with pytest.raises(MailboxFull, match="limit of 2500000"):
+            link.publish_all([Publication(ModelId(1, slot, 0), BIG, [1]) for slot in range(2)])
+        link.publish(FIRST, BIG, readers=[1])
+        check_read(host)
+
+
 def test_a_model_too_large_for_the_peer_is_not_even_written(base: Path) -> None:
     with PeerHost(max_bytes=2_500_000) as host, link_to(host) as link:
         link.publish(FIRST, BIG, readers=[1])
@@ -132,11 +188,15 @@ def test_a_model_too_large_for_the_peer_is_not_even_written(base: Path) -> None:
 def test_a_client_that_ends_half_way_leaves_nothing(host: PeerHost, base: Path) -> None:
     host.open("t", KEY)
     model, context = encode(BIG), RunContext("t", KEY, 0, "s", (host.address,))
-    opening = frames.publish_header(context, FIRST, model.tensors, model.nbytes, {}, [1])
-    for last in ([], [frames.publish_checksums([1])], [pb.PublishFrame()]):
+    headers = [
+        frames.publish_header(context, id, model.tensors, model.nbytes, {}, [1])
+        for id in (FIRST, ModelId(1, 1, 0))
+    ]
+    opening, one_sum = pb.Publications(headers=headers), pb.Checksums(crc32=[1])
+    for last in ([], *([pb.Publications(checksums=[one_sum] * count)] for count in range(3))):
         with grpc.insecure_channel(host.local_address) as channel:
 
-            def requests(last: list[pb.PublishFrame] = last) -> Iterator[pb.PublishFrame]:
+            def requests(last: list[pb.Publications] = last) -> Iterator[pb.Publications]:
                 yield opening
                 while not files(base):
                     time.sleep(0.01)
