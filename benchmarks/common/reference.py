@@ -118,6 +118,28 @@ def with_stale(
     return np.stack([z(slot, num_rounds) for slot in range(plan.num_slots)])
 
 
+def late_mean(
+    z: Vector,
+    trained: Vector,
+    began_from: Vector,
+    ages: ArrayLike,
+    sizes: ArrayLike,
+    is_statistic: ArrayLike = False,
+    max_age: int = 20,
+) -> Vector:
+    """Return the mean of a round that does not wait: z + sum q_i u_i / sum q_i, (d,).
+
+    ``trained`` has each site's newest model, (n, d), and u = ``trained - began_from``. ``ages`` are
+    the rounds since that model has arrived: 0 in the round of its arrival, and infinite if there is
+    none. An update stands in for its site up to ``max_age``, as in MIFA (X. Gu et al. 2021). The
+    numbers that ``is_statistic`` marks, (d,), are averaged over the sites that began from z.
+    """
+    q = np.where(np.less_equal(ages, max_age), sizes, 0.0)
+    timely = q * np.equal(ages, 0) * (began_from == z).all(axis=1)
+    mean = z + q @ (trained - began_from) / q.sum()
+    return np.where(is_statistic, timely @ trained / timely.sum(), mean)
+
+
 def evaluated(plan: Plan, z: Vector, node: int, round: int) -> Vector:
     """Return the model that ``node`` evaluates after ``round``, given the mixed models Z, (k, d).
 
