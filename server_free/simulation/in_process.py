@@ -240,8 +240,12 @@ class InProcessGrid(Grid):
     ) -> Iterable[Message]:
         """Push the messages and return the replies that come within ``timeout`` seconds."""
         ids = list(self.push_messages(messages))
-        timing = timing_of(self)
-        (timing.wait if timing else self._wait)(ids, timeout)
+        if timing := timing_of(self):
+            dropped = timing.wait(ids, timeout)
+            if recorder := recorder_of(self):
+                recorder.received(dropped)
+        else:
+            self._wait(ids, timeout)
         return self.pull_messages(ids)
 
     def _wait(self, ids: list[str], timeout: float | None) -> None:

@@ -12,10 +12,8 @@ from ...errors import PlanError
 from ...flower_internals import content_bytes, is_protocol_step, metrics_of, unavailable
 from ...support.logs import log, warn_once
 from ..network.networks import Network
-from ..network.server_clock import RoundTrip, ServerClock, warn_of_waiting
+from ..network.server_clock import TOO_LATE, RoundTrip, ServerClock, warn_of_waiting
 from ..warm_up import WarmUp, call_of
-
-TOO_LATE = "it was too late"
 
 
 def kind_of(message: Message) -> str:
@@ -59,6 +57,7 @@ class RoundTrips:
         self._on_end = on_end
         self._bytes_so_far = 0
         self._awaited: dict[str, tuple[Message, Message | None]] = {}
+        self._expiries: dict[str, float] = {}  # of the messages on the clock
         self._ready: dict[str, Message] = {}
         self._warned: set[str] = set()
         self._warm_up = WarmUp()
@@ -95,6 +94,9 @@ class RoundTrips:
             seconds = self._warm_up.discounted(calls)
             for one in trips:
                 one.measured_s = seconds.get(one.id, 0.0)
+        for one in trips:
+            one.expires = self.clock.now + self._awaited[one.id][0].metadata.ttl
+            self._expiries[one.id] = one.expires
         self.clock.send(trips)
 
     def deliver(self, replies: Mapping[str, Message]) -> None:
@@ -115,29 +117,39 @@ class RoundTrips:
             return bool(self._awaited)
         return not self._awaited.keys().isdisjoint(ids)
 
-    def wait(self, ids: Iterable[str], timeout: float | None) -> list[Message]:
-        """Let time pass until these messages have replies; drop and return those that are late.
+    def wait(self, ids: Iterable[str], timeout: float | None = None) -> list[Message]:
+        """Let time pass until these messages have replies, or have expired.
 
-        Without a ``timeout``, the messages' time to live counts, as in the old API.
+        An expired message gets an error reply, as from a SuperLink. The old API states its
+        ``round_timeout`` only in this way. Messages that are still open after ``timeout`` seconds
+        are dropped; an error for each of them is returned, and not delivered.
         """
         pending = [one for one in ids if one in self._awaited]
         if not pending:
             return []
-        if timeout is None:
-            timeout = self._awaited[pending[0]][0].metadata.ttl
+        began = self.clock.now
+        deadline = began + (inf if timeout is None else timeout)
+        last_expiry = max(self._expiries[one] for one in pending)
 
         def is_done() -> bool:
             while pending and pending[-1] not in self._awaited:
                 pending.pop()
             return not pending
 
-        self.clock.run_until(self.clock.now + timeout, is_done)
-        late = [self._awaited.pop(one)[0] for one in pending if one in self._awaited]
+        self.clock.run_until(max(began, min(deadline, last_expiry)), is_done)
+        late = [one for one in pending if one in self._awaited]
         if late:
             text = "%d replies missed the strategy's timeout of %g simulated seconds."
-            warn_once(self._warned, "timeout", text, len(late), timeout)
+            warn_once(self._warned, "timeout", text, len(late), self.clock.now - began)
+        dropped = []
+        for one in late:
+            error = unavailable(self._awaited.pop(one)[0], TOO_LATE)
+            if self._expiries[one] <= self.clock.now:
+                self._ready[one] = error
+            else:
+                dropped.append(error)
         self._note_time()
-        return late
+        return dropped
 
     def wait_for_any(self, ids: Iterable[str]) -> None:
         """Let time pass until one of these messages has a reply."""
@@ -166,6 +178,7 @@ class RoundTrips:
     def _ended(self, trip: RoundTrip) -> None:
         self._bytes_so_far += sum(transfer.sent for transfer in trip.transfers)
         self._on_end(trip)
+        del self._expiries[trip.id]
         if trip.id in self._awaited:  # else the server has stopped waiting
             message, reply = self._awaited.pop(trip.id)
             if reply is None or trip.failure:

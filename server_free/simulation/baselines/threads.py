@@ -15,7 +15,7 @@ from flwr.app import Message
 from ...flower_internals import unavailable
 from ...support.logs import warn_once
 from ..network.server_clock import RoundTrip
-from .round_trips import TOO_LATE, RoundTrips
+from .round_trips import RoundTrips
 
 
 class ThreadBatch:
@@ -70,11 +70,11 @@ class ThreadBatch:
             )
             warn_once(self._warned, "threads", text)
         self._trips.send([trip for trip, _ in batch])
-        self._trips.wait([trip.id for trip, _ in batch], None)
+        self._trips.wait([trip.id for trip, _ in batch])
         self._trips.take(self._withdrawn.values())  # their threads had an error already
         self._withdrawn = {}
         for trip, message in batch:
-            [reply] = self._trips.take([trip.id]) or [unavailable(message, TOO_LATE)]
+            [reply] = self._trips.take([trip.id])
             if can_withdraw and reply.has_error():
                 self._trips.deliver({trip.id: reply})
                 self._withdrawn[message.metadata.dst_node_id] = trip.id

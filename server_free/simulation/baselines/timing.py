@@ -18,7 +18,7 @@ import numpy as np
 from flwr.app import Message, MessageType
 
 from ...errors import NoNodesLeft
-from ...flower_internals import content_bytes, unavailable
+from ...flower_internals import content_bytes
 from ...runs.devices import DeviceStates
 from ...support.logs import log
 from ..network.description import add_work
@@ -26,7 +26,7 @@ from ..network.networks import Network
 from ..network.server_clock import OutOfTime, RoundTrip
 from .call_stack import find_poller, is_configuring_evaluation
 from .patches import replaced_sleep
-from .round_trips import TOO_LATE, RoundTrips, kind_of
+from .round_trips import RoundTrips, kind_of
 from .threads import ThreadBatch
 
 EXAMPLES_KEY = "num-examples"
@@ -193,14 +193,14 @@ class ServerTiming:
                 self._has_sent = True
                 self.trips.send(to_send)
 
-    def wait(self, ids: Iterable[str], timeout: float | None) -> None:
-        """Let time pass until these messages have replies, or drop them after ``timeout``."""
+    def wait(self, ids: Iterable[str], timeout: float | None) -> list[Message]:
+        """Let time pass until these messages have replies, or drop them after ``timeout``.
+
+        Returns an error for each dropped message, for the records only: the server gets no reply.
+        """
         if self.threads.in_pool():
-            return
-        # The old API states its round_timeout only in the message.
-        if timeout is None and not self.threads.in_old_run:
-            timeout = inf
-        self.trips.wait(ids, timeout)
+            return []
+        return self.trips.wait(ids, timeout)
 
     def pull(self, ids: Sequence[str] | None) -> list[Message]:
         """Return the replies that have arrived; if there are none, wait for the next."""
@@ -209,8 +209,8 @@ class ServerTiming:
         if self.threads.in_pool():
             return trips.take(wanted)
         if self._pull_timeout is not None:
-            late = trips.wait(wanted, self._pull_timeout)
-            trips.deliver({_id(one): unavailable(one, TOO_LATE) for one in late})
+            errors = trips.wait(wanted, self._pull_timeout)
+            trips.deliver({one.metadata.reply_to_message_id: one for one in errors})
         if trips.awaits(wanted):
             trips.wait_for_any(wanted)
             if trips.awaits(wanted):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from logging import WARNING
@@ -22,6 +23,7 @@ TIMEOUT_S = 10.0
 
 LOST_MESSAGE, LOST_REPLY = "the message was lost", "its reply was lost"
 OFFLINE = "the node is offline"
+TOO_LATE = "it was too late"
 
 _NODE_POLL_S = 3.0
 """The interval at which a SuperNode asks for messages."""
@@ -42,6 +44,8 @@ class RoundTrip:
     ----------
     examples, measured_s : float
         As in :meth:`.Network.training_seconds`, if the message ``trains``.
+    expires : float
+        The time at which the message's time to live ends.
     transfers, job
         The download and the upload, and the training once the download has arrived.
     after_s : float
@@ -57,6 +61,7 @@ class RoundTrip:
     reply_bytes: int = 0
     examples: float = 0.0
     measured_s: float = 0.0
+    expires: float = inf
     transfers: tuple[Transfer, ...] = ()
     job: Job | None = None
     after_s: float = 0.0
@@ -128,7 +133,12 @@ class WaitingClock(Clock):
 
 
 class ServerClock(WaitingClock):
-    """Plays exchanges, and calls ``on_end`` with each when the server has its reply or gives up."""
+    """Plays exchanges, and calls ``on_end`` with each when the server has its reply or gives up.
+
+    Like a SuperNode, a node fetches its next message only when it is done with the one before, even
+    if nobody waits for that reply any more. Like a SuperLink, the server does not hand out a
+    message that has expired, and refuses a reply to it.
+    """
 
     def __init__(
         self,
@@ -142,6 +152,7 @@ class ServerClock(WaitingClock):
         self._on_end = on_end
         # By the server's job, which reads both transfers, and by the node's.
         self._exchanges: dict[Job, tuple[RoundTrip, float]] = {}
+        self._queues: dict[int, deque[RoundTrip]] = {}  # by node, which works on the first one
 
     def lost(self, nodes: Ints) -> tuple[Bools, Bools]:
         """Return which downloads and which uploads of the next call of :meth:`send` fail."""
@@ -150,7 +161,7 @@ class ServerClock(WaitingClock):
         return lost(server, nodes, self._round), lost(nodes, server, self._round)
 
     def send(self, exchanges: Sequence[RoundTrip]) -> None:
-        """Begin exchanges now. Their order does not matter."""
+        """Send messages now. Their order matters only among those to the same node."""
         if self.is_out_of_time:
             raise OutOfTime
         exchanges = sorted(exchanges, key=lambda one: one.node)
@@ -176,37 +187,59 @@ class ServerClock(WaitingClock):
             up.latency, up.fails = latency[i], lost_up[i]
             one.transfers = down, up
             self._exchanges[reader] = one, seconds[i] * one.trains
-            self.fetch(down)
+            queue = self._queues.setdefault(one.node, deque())
+            queue.append(one)
+            if len(queue) == 1:
+                self._download(one)
 
     def arrive(self, transfer: Transfer) -> None:
         """Let the node train, or give its reply to the server."""
         transfer.arrived = self.now
         if transfer.receiver is self._server:
             exchange, _ = self._exchanges.pop(transfer.reader)
-            self.at(self.now + exchange.after_s, self._on_end, exchange)
+            self.at(self.now + exchange.after_s, self._end, exchange)
             return
         exchange, seconds = self._exchanges[transfer.reader]
         round = transfer.reader.round
         round.add(transfer.slot, transfer.receiver, seconds)
         exchange.job = job = round.jobs[transfer.slot]
         self._exchanges[job] = exchange, seconds
-        if not job.pending:
-            self.schedule(job)
+        self.schedule(job)
 
     def mark_missing(self, transfer: Transfer, reason: str) -> None:
         """Give up an exchange."""
         exchange, _ = self._exchanges.pop(transfer.reader)
         lost = LOST_REPLY if transfer.receiver is self._server else LOST_MESSAGE
-        exchange.failure = lost if reason == "lost" else OFFLINE
-        self._on_end(exchange)
+        exchange.failure = {"lost": lost, "expired": TOO_LATE}.get(reason, OFFLINE)
+        self._end(exchange)
+
+    def _download(self, exchange: RoundTrip) -> None:
+        if self.now < exchange.expires:
+            self.fetch(exchange.transfers[0])
+        else:
+            self.mark_missing(exchange.transfers[0], "expired")
 
     def _upload(self, job: Job) -> None:
         exchange, _ = self._exchanges.pop(job)
         del job.round.jobs[job.slot]  # or else they would form a cycle that holds all of the round
-        if job.trained:
-            self.fetch(exchange.transfers[1])
-        else:
+        if not job.trained:
             self.mark_missing(exchange.transfers[1], "sender offline")
+        elif self.now > exchange.expires:
+            self.mark_missing(exchange.transfers[1], "expired")
+        else:
+            self.fetch(exchange.transfers[1])
+
+    def _end(self, exchange: RoundTrip) -> None:
+        if self.now > exchange.expires and not exchange.failure:
+            exchange.failure = TOO_LATE
+        queue = self._queues[exchange.node]
+        queue.popleft()
+        if queue:
+            # As an event, not a call: many expired messages would exceed the recursion limit.
+            self.at(self.now, self._download, queue[0])
+        else:
+            del self._queues[exchange.node]
+        self._on_end(exchange)
 
 
 def warn_of_waiting(waited_s: float) -> None:
