@@ -6,58 +6,136 @@ the tree of a mutable object says which object it is, by a *label*:
 - ``["part", label, tree]``: a resume fills the object with that label, or makes it once.
 - ``["kept", label, tree]``: it is as when the run began. A resume takes the app's own object if
   that is equal, and otherwise a copy of the stored one.
+- ``["loaded", label, tree]``: it has a ``state_dict`` or is a generator, so it can only be filled.
 
-An object that was there when the run began is labelled by the way to it, which the resumed app has
-too. A later one gets a label only if it is met twice.
+An object that was there when the run began always has a label, and an :class:`.Origin` by which the
+resumed app finds its own. A later one gets a label only if it is met twice.
+
+A *path* leads from a variable to an object, through attributes and keys. An item of a sequence or a
+set is identified by its first value, not its index: a list that is made from a set or from the
+files of a folder may have another order in each process.
 """
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Iterator, Mapping
-from typing import Any
+import json
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
 
-from flwr.app import ArrayRecord
+from .state_files import Origin
+from .values import (
+    LOADED,
+    MAPPINGS,
+    Tree,
+    Unstorable,
+    ValueReader,
+    digest_of,
+    is_loaded,
+    is_mutable,
+)
 
-from .values import Tree, attributes_of, digest_of, has_state_dict, is_mutable, is_plain
+_SETS = ("set", "frozenset")
+_SEQUENCES = ("list", "tuple", "deque")
+
+
+class Reading(NamedTuple):
+    """A variable's tree without labels, and its mutable objects with theirs, inner ones first."""
+
+    tree: Tree
+    parts: Sequence[tuple[Any, Tree]]
 
 
 class Originals:
     """The mutable objects in some variables when a run began.
 
-    ``readable`` names those variables that are small enough to be stored.
+    ``readings`` are those of the variables that can be stored. Their trees get the labels.
     """
 
-    def __init__(self, variables: Mapping[str, Any], readable: list[str]) -> None:
-        found = [(name, one) for name, one in variables.items() if is_mutable(one)]
-        for name in readable:
-            if not has_state_dict(variables[name]):  # its tree does not have its attributes
-                found += _parts_of(name, variables[name])
+    def __init__(self, variables: Mapping[str, Any], readings: Mapping[str, Reading]) -> None:
+        self._variables = set(variables)
         self._labels: dict[int, str] = {}
-        self.by_label: dict[str, Any] = {}
-        for label, one in found:
-            if id(one) not in self._labels and label not in self.by_label:
-                self._labels[id(one)], self.by_label[label] = label, one
+        self._objects: dict[str, Any] = {}  # by label, as all that follows
+        self._paths: dict[str, dict[str, int]] = {}
+        self._firsts: dict[str, str] = {}
         self._digests: dict[str, str] = {}  # of those that have not changed so far
-
-    def is_equal(self, label: str, tree: Tree) -> bool:
-        """Return whether the object with this label has begun with this value."""
-        return self._digests.get(label) == digest_of(tree)
+        self._at_path: dict[str, list[str]] = defaultdict(list)
+        for name, value in variables.items():
+            if is_mutable(value) or is_loaded(value):
+                self._add(value, name, name)
+        for name, reading in readings.items():
+            owners = {id(tree): value for value, tree in reading.parts}
+            for label, path, tree in _branches(name, name, reading.tree):
+                if id(tree) in owners:
+                    label = self._add(owners[id(tree)], label, path)
+                    self._firsts[label] = _value_digest(tree)
+        for reading in readings.values():
+            for value, tree in reading.parts:
+                if id(value) in self._labels:
+                    if tree[0] not in LOADED:
+                        self._digests[self._labels[id(value)]] = digest_of(tree)
+                    tree[:] = self.marked(value, list(tree))
 
     def marked(self, value: object, tree: Tree) -> Tree | None:
         """Return the tree of an object with its label, or None if it is no original."""
         label = self._labels.get(id(value))
         if label is None:
             return None
+        if tree[0] in LOADED:
+            return ["loaded", label, tree]
         if label in self._digests and self._digests[label] != digest_of(tree):
             del self._digests[label]
         return ["kept" if label in self._digests else "part", label, tree]
 
-    def mark_first(self, value: object, tree: Tree) -> Tree:
-        """Return the tree of an object when the run begins, against which changes are found."""
-        if id(value) in self._labels:
-            self._digests[self._labels[id(value)]] = digest_of(tree)
-        return self.marked(value, tree) or tree
+    def origins_in(self, tree: Tree) -> dict[str, Origin]:
+        """Return label -> origin for the originals in a tree."""
+        labels = (label for label in _labels_in(tree) if label in self._objects)
+        return {one: Origin(self._paths[one], self._firsts.get(one, "")) for one in labels}
+
+    def match(self, origins: Mapping[str, Origin]) -> dict[str, Match | None]:
+        """Return label -> the object of this app, for the originals of the run to resume."""
+        matches: dict[str, Match | None] = {}
+        firsts = set(self._firsts.values())
+        taken: set[str] = set()
+        # Variables choose first, since the attributes of their objects are restored by name.
+        for stored in sorted(origins, key=lambda label: label not in self._variables):
+            origin = origins[stored]
+            only, ranked = self._candidates(origin)
+            label = next((one for one in only + ranked if one not in taken), None)
+            if label is None:
+                matches[stored] = None
+                continue
+            taken.add(label)
+            is_equal = bool(origin.first) and self._firsts.get(label) == origin.first
+            has_moved = not is_equal and origin.first in firsts
+            is_certain = set(only) == {label} and not has_moved
+            matches[stored] = Match(self._objects[label], is_equal, is_certain)
+        return matches
+
+    def _candidates(self, origin: Origin) -> tuple[list[str], list[str]]:
+        """Return the objects that are alone at one of the paths, and those of the same rank."""
+        only: list[str] = []
+        ranked: list[str] = []
+        for path, rank in origin.paths.items():
+            labels = self._at_path.get(path, [])
+            if rank < len(labels):
+                (only if len(labels) == 1 else ranked).append(labels[rank])
+        return only, ranked
+
+    def _add(self, value: object, name: str, path: str) -> str:
+        """Note a path to an object, and return its label: the first ``name`` that it has got."""
+        if id(value) not in self._labels:
+            while name in self._objects:
+                name += "'"
+            self._labels[id(value)] = name
+            self._objects[name] = value
+            self._paths[name] = {}
+        label = self._labels[id(value)]
+        if path not in self._paths[label]:
+            self._paths[label][path] = len(self._at_path[path])
+            self._at_path[path].append(label)
+        return label
 
 
 class Labeller:
@@ -81,16 +159,104 @@ class Labeller:
         return ["part", earlier[1], tree]
 
 
-def _parts_of(label: str, value: Any) -> Iterator[tuple[str, Any]]:
-    """Yield the mutable objects in a value that has a tree, each with the way to it."""
-    if is_mutable(value):
-        yield label, value
-    inner: Mapping[Any, Any] = {}
-    if is_plain(value):
-        inner = attributes_of(value)
-    elif isinstance(value, list | tuple | deque):
-        inner = dict(enumerate(value))
-    elif isinstance(value, Mapping) and not isinstance(value, ArrayRecord):
-        inner = value
-    for key, one in inner.items():
-        yield from _parts_of(f"{label}[{key!r}]", one)
+class Match(NamedTuple):
+    """The object of the resumed app that stands for a stored one."""
+
+    value: Any
+    is_equal: bool
+    """True if both have begun with the same value."""
+    is_certain: bool
+
+
+@dataclass(slots=True)
+class SharedObjects:
+    """Restores the labelled objects of one snapshot, each once.
+
+    Attributes
+    ----------
+    copied : list of str
+        The labels of originals for which a copy had to take the place of the app's object.
+    uncertain : list of str
+        Those whose values may have gone into the wrong object.
+    """
+
+    matches: Mapping[str, Match | None]
+    copied: list[str] = field(default_factory=list)
+    uncertain: list[str] = field(default_factory=list)
+    _restored: dict[str, Any] = field(default_factory=dict)
+
+    def restore(self, reader: ValueReader, kind: str, label: str, tree: Tree) -> Any:
+        """Return the object with a label; raises ``Unstorable``."""
+        match = self.matches.get(label)
+        if kind == "loaded":
+            if not (match and reader.fill(match.value, tree)):
+                raise Unstorable("the app no longer makes it before the training")
+            return match.value
+        if label not in self._restored:
+            self._restored[label] = self._filled_or_copied(reader, kind, label, tree)
+        return self._restored[label]
+
+    def _filled_or_copied(self, reader: ValueReader, kind: str, label: str, tree: Tree) -> Any:
+        match = self.matches.get(label)
+        if match and kind == "kept" and match.is_equal:
+            return match.value
+        if match and kind == "part" and reader.fill(match.value, tree):
+            if not match.is_certain:
+                self.uncertain.append(label)
+            return match.value
+        copy = reader.value(tree)
+        if label in self.matches:
+            self.copied.append(label)
+        return copy
+
+
+def _branches(name: str, path: str, tree: Tree) -> Iterator[tuple[str, str, Tree]]:
+    """Yield a tree without labels and those in it, each with a name for the log and its path."""
+    if not isinstance(tree, list):
+        return
+    yield name, path, tree
+    kind = tree[0]
+    if kind in _SEQUENCES + _SETS:
+        for index, item in enumerate(tree[1]):
+            if isinstance(item, list):
+                yield from _branches(f"{name}[{index}]", f"{path}<{_value_digest(item)}>", item)
+    elif kind == "namedtuple":
+        for index, item in enumerate(tree[2]):
+            yield from _branches(f"{name}[{index}]", f"{path}[{index}]", item)
+    elif kind in (*MAPPINGS, "defaultdict", "object"):
+        for key, item in tree[2 if kind == "object" else 1]:
+            step = f"<{_value_digest(key)}>" if isinstance(key, list) else repr(key)
+            yield from _branches(f"a key of {name}", path + step, key)
+            yield from _branches(f"{name}[{step}]", f"{path}[{step}]", item)
+
+
+def _value_digest(tree: Tree) -> str:
+    """Return the same text for equal values, whatever the order in their sets and dicts."""
+    return digest_of(_in_order(tree))[:16]
+
+
+def _in_order(tree: Tree) -> Tree:
+    def pairs_in_order(pairs: Tree) -> Tree:
+        return sorted(([_in_order(key), _in_order(one)] for key, one in pairs), key=json.dumps)
+
+    match tree:
+        case [kind, items] if kind in _SETS:
+            return [kind, sorted(map(_in_order, items), key=json.dumps)]
+        case [kind, items, *rest] if kind in _SEQUENCES:
+            return [kind, list(map(_in_order, items)), *rest]
+        case ["namedtuple", name, items]:
+            return ["namedtuple", name, list(map(_in_order, items))]
+        case ["object", name, pairs]:
+            return ["object", name, pairs_in_order(pairs)]
+        case [kind, pairs, *rest] if kind in (*MAPPINGS, "defaultdict") and kind != "OrderedDict":
+            return [kind, pairs_in_order(pairs), *rest]
+    return tree
+
+
+def _labels_in(tree: Tree) -> Iterator[str]:
+    match tree:
+        case ["part" | "kept" | "loaded", str(label), list()]:
+            yield label
+    for inner in tree if isinstance(tree, list) else ():
+        if isinstance(inner, list):
+            yield from _labels_in(inner)

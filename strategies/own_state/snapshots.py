@@ -18,7 +18,7 @@ from ...server_free.errors import CheckpointError, one_line
 from ...server_free.support.generators import global_generators
 from ...server_free.support.logs import listed, log, warn_once
 from ..records.checkpoint import Checkpoint
-from .sharing import Labeller, Originals
+from .sharing import Labeller, Originals, Reading, SharedObjects
 from .state_files import StateFiles, StoredState, StoredValue
 from .values import (
     Mark,
@@ -46,16 +46,15 @@ class _First:
     """A variable when the run began."""
 
     value: Any
-    digest: str = ""
+    digest: str
     """That of its tree, if it has one."""
-    too_large: str = ""
+    too_large: str
 
 
 class _Change(NamedTuple):
-    """A variable as :meth:`.StateFiles.store` takes it."""
+    """A variable that has changed."""
 
     tree: Tree
-    is_original: bool
     buffers: Mapping[str, bytes | memoryview]
 
 
@@ -75,11 +74,7 @@ class OwnState:
         self._changed: set[str] = set()
         self._before_stop: StoredState | None = None
         self._warned: set[str] = set()
-        values = self._variables.values()
-        readable = [name for name, one in values.items() if self._first_of(one, None).digest]
-        self._originals = Originals(values, readable)
-        mark = self._originals.mark_first
-        self._first = {name: self._first_of(one, mark) for name, one in values.items()}
+        self._originals, self._first = self._read_first()
 
     def begin(self, models: Models | None = None) -> None:
         """Restore the state of the run to resume, if any; raises ``CheckpointError``."""
@@ -137,24 +132,30 @@ class OwnState:
     def _restore_all(self, values: Mapping[str, StoredValue]) -> dict[str, str]:
         """Restore variables, and return those for which that has failed, with the reasons."""
         present, lost = self._variables.values(), {}
-        buffers: dict[str, bytes] = {}  # of one variable at a time
-        reader = ValueReader(self._models, buffers.__getitem__, self._originals)
+        origins = {label: one for value in values.values() for label, one in value.origins.items()}
+        shared = SharedObjects(self._originals.match(origins))
         for name, stored in values.items():
-            buffers.clear()
-            buffers |= self._files.buffers_of(stored)
+            reader = ValueReader(self._models, self._files.buffers_of(stored), shared.restore)
             try:
-                self._restore(name, stored, present.get(name), reader)
+                self._restore(name, stored.tree, present.get(name), reader)
                 self._changed.add(name)
             except CheckpointError:
                 raise
             except Exception as error:  # also of the project's load_state_dict
                 lost[name] = str(error) if isinstance(error, Unstorable) else one_line(error)
-        if reader.differing:
+        if shared.copied:
             text = (
-                "These begin with other values than in the resumed run: %s. Within the restored "
-                "variables, they have the earlier ones."
+                "The resumed app no longer makes %s as before. The restored variables have copies "
+                "with the values of the earlier run; any other name refers to the app's new object."
             )
-            log(WARNING, text, listed(reader.differing, 10))
+            log(WARNING, text, listed(shared.copied, 10))
+        if shared.uncertain:
+            text = (
+                "The resumed app cannot tell %s from similar objects, and restores them by "
+                "position or name. That is right only if the app makes them in the same order each "
+                "time: sort what comes from a set or a folder, or use a dict with fixed keys."
+            )
+            log(WARNING, text, listed(shared.uncertain, 10))
         return lost
 
     def _snapshot(self) -> StoredState:
@@ -170,18 +171,40 @@ class OwnState:
                 continue
             if change:
                 changes[name] = change
-        return StoredState({name: self._files.store(*one) for name, one in changes.items()}, lost)
+        values = {
+            name: self._files.store(tree, self._originals.origins_in(tree), buffers)
+            for name, (tree, buffers) in changes.items()
+        }
+        return StoredState(values, lost)
 
-    def _first_of(self, value: Any, mark: Mark | None) -> _First:
-        if self._variables.has_no_state(value):
-            return _First(value)
-        try:
-            tree = ValueWriter(None, self._max_bytes, _FIRST_ITEMS, mark).whole(value)
-            return _First(value, digest_of(tree))
-        except TooLarge as reason:
-            return _First(value, too_large=str(reason))
-        except Unstorable:
-            return _First(value)
+    def _read_first(self) -> tuple[Originals, dict[str, _First]]:
+        """Return the objects and the variables as they are when the run begins."""
+        values = self._variables.values()
+        readings, too_large = {}, {}
+        for name, value in values.items():
+            if self._variables.has_no_state(value):
+                continue
+            try:
+                readings[name] = self._reading(value)
+            except TooLarge as reason:
+                too_large[name] = str(reason)
+            except Unstorable:
+                continue  # each snapshot tries again, and keeps the reason
+        originals = Originals(values, readings)
+        digests = {name: digest_of(one.tree) for name, one in readings.items()}
+        return originals, {
+            name: _First(value, digests.get(name, ""), too_large.get(name, ""))
+            for name, value in values.items()
+        }
+
+    def _reading(self, value: Any) -> Reading:
+        parts: list[tuple[Any, Tree]] = []
+
+        def note(part: Any, tree: Tree) -> Tree:
+            parts.append((part, tree))
+            return tree
+
+        return Reading(ValueWriter(None, self._max_bytes, _FIRST_ITEMS, note).whole(value), parts)
 
     def _change(self, name: str, value: Any, mark: Mark) -> _Change | None:
         """Return a variable if it has changed; raises ``Unstorable``."""
@@ -199,14 +222,11 @@ class OwnState:
         if first and name not in self._changed and first.digest == digest_of(tree):
             return None
         self._changed.add(name)
-        return _Change(tree, is_original, writer.buffers)
+        return _Change(tree, writer.buffers)
 
-    def _restore(self, name: str, stored: StoredValue, present: Any, reader: ValueReader) -> None:
+    def _restore(self, name: str, tree: Tree, present: Any, reader: ValueReader) -> None:
         if name.endswith("'s generator") and present is None:
             raise Unstorable("its library is not imported yet")
-        # Filling another object than the original could change what other variables have.
-        if stored.is_original and reader.fill(present, stored.tree):
-            return
-        value = reader.value(stored.tree)
+        value = reader.value(tree)
         if value is None or value is not present:  # a default or an argument cannot be assigned
             self._variables.write(name, value)

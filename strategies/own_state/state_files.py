@@ -23,12 +23,21 @@ from ...server_free.migrations.formats import OWN_STATE
 _INLINE_BYTES = 1 << 14
 
 
+class Origin(msgspec.Struct, frozen=True):
+    """An object when the run began; see :mod:`.sharing`."""
+
+    paths: dict[str, int]
+    """Each path to it -> its rank among the objects with that path, which begin equal."""
+    first: str
+    """The digest of its value, if that could be read."""
+
+
 class StoredValue(msgspec.Struct, frozen=True, omit_defaults=True):
     """The value of a variable; see :mod:`.values`."""
 
     tree: Any
-    is_original: bool = False
-    """True if it is the object that the variable had when the run began."""
+    origins: dict[str, Origin] = {}
+    """Those of the objects in it that were there when the run began, by label."""
     inline: dict[str, bytes] = {}
     """Digest -> the bytes of an array, if all are small."""
     file: str = ""
@@ -84,18 +93,18 @@ class StateFiles:
         return found
 
     def store(
-        self, tree: Any, is_original: bool, buffers: Mapping[str, bytes | memoryview]
+        self, tree: Any, origins: dict[str, Origin], buffers: Mapping[str, bytes | memoryview]
     ) -> StoredValue:
         """Return a value as it is stored, once its arrays are on disk; raises ``OSError``."""
         sizes = {digest: len(data) for digest, data in buffers.items()}
         if sum(sizes.values()) <= _INLINE_BYTES:
             inline = {digest: bytes(data) for digest, data in buffers.items()}
-            return StoredValue(tree, is_original, inline)
+            return StoredValue(tree, origins, inline)
         name = hashlib.sha256("".join(sizes).encode()).hexdigest()[:32] + ".arrays"
         if not (self._folder / name).exists():
             self._folder.mkdir(mode=0o700, exist_ok=True)
             write_whole(self._folder / name, buffers.values(), durable=True)
-        return StoredValue(tree, is_original, file=name, sizes=sizes)
+        return StoredValue(tree, origins, file=name, sizes=sizes)
 
     def write(self, round: int, state: StoredState, kept_round: int) -> None:
         """Write the state after a round; that after ``kept_round`` stays. Raises ``OSError``."""

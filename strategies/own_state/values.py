@@ -28,14 +28,19 @@ from ...server_free.support.tracebacks import is_of_project
 Tree = Any
 Mark = Callable[[Any, Tree], Tree]
 """Returns the tree of a mutable object with its label; see :mod:`.sharing`."""
+Restore = Callable[["ValueReader", str, str, Tree], Any]
+"""Returns the object for the three entries of a tree with a label."""
+
+LOADED = ("state_dict", "generator")
+"""The kinds of trees from which no new object can be made."""
 
 _SCALARS = (type(None), bool, int, float, str)
 _SEQUENCES: dict[str, Any] = {kind.__name__: kind for kind in (list, tuple, set, frozenset)}
-_MAPPINGS: dict[str, Any] = {
+MAPPINGS: dict[str, Any] = {
     kind.__name__: kind
     for kind in (dict, OrderedDict, Counter, ConfigRecord, MetricRecord, RecordDict)
 }
-_MUTABLE = (list, set, deque, defaultdict, np.ndarray, ArrayRecord, *_MAPPINGS.values())
+_MUTABLE = (list, set, deque, defaultdict, np.ndarray, ArrayRecord, *MAPPINGS.values())
 _FACTORIES: dict[str, Any] = {kind.__name__: kind for kind in (list, set, dict, int, float)}
 _DATES: dict[str, Any] = {"date": date, "datetime": datetime}
 
@@ -65,15 +70,6 @@ class Models(Protocol):
         """Return such a model as plain data, or None for any other value."""
 
 
-class Existing(Protocol):
-    """The mutable objects that a resumed app has made; see :class:`.Originals`."""
-
-    by_label: dict[str, Any]
-
-    def is_equal(self, label: str, tree: Tree) -> bool:
-        """Return whether the object with this label has begun with this value."""
-
-
 class ValueWriter:
     """Makes the tree of one value.
 
@@ -95,16 +91,20 @@ class ValueWriter:
     def whole(self, value: Any) -> Tree:
         """Return the tree of a variable's value; raises ``Unstorable``."""
         try:
-            if has_state_dict(value):
-                self._mark = None  # load_state_dict must get copies, not the object's own lists
-                return ["state_dict", self._tree(dict(value.state_dict()))]
-            if isinstance(value, generator_kinds()):
-                return ["generator", self._tree(state_of(value))]
-            return self._tree(value)
+            return self._state(value) if is_loaded(value) else self._tree(value)
         except (Unstorable, Untouched):
             raise
         except Exception as error:  # a cycle, or code of the project
             raise Unstorable(f"reading it raised {type(error).__name__}") from None
+
+    def _state(self, value: Any) -> Tree:
+        mark = self._mark
+        self._mark = None  # load_state_dict must get copies, not the object's own lists
+        if has_state_dict(value):
+            tree = ["state_dict", self._tree(dict(value.state_dict()))]
+        else:
+            tree = ["generator", self._tree(state_of(value))]
+        return mark(value, tree) if mark else tree
 
     def _tree(self, value: Any) -> Tree:
         tree = self._content(value)
@@ -119,7 +119,7 @@ class ValueWriter:
             return value
         if _SEQUENCES.get(name) is kind:
             return [name, [self._tree(one) for one in value]]
-        if _MAPPINGS.get(name) is kind:
+        if MAPPINGS.get(name) is kind:
             return [name, self._pairs(value)]
         if kind is defaultdict and value.default_factory in _FACTORIES.values():
             return [name, self._pairs(value), value.default_factory.__name__]
@@ -191,28 +191,14 @@ class ValueWriter:
 
 
 class ValueReader:
-    """Makes the values of one snapshot of their trees.
-
-    ``buffer`` returns the bytes with a digest.
-
-    Attributes
-    ----------
-    differing : list of str
-        The labels of unchanged objects that the app has now made with another value.
-    """
+    """Makes values of their trees; ``buffers`` has the bytes of their arrays, by digest."""
 
     def __init__(
-        self,
-        models: Models | None,
-        buffer: Callable[[str], bytes],
-        existing: Existing | None = None,
+        self, models: Models | None, buffers: Mapping[str, bytes], restore: Restore | None = None
     ) -> None:
         self._models = models
-        self._buffer = buffer
-        self._existing = existing
-        self._originals = existing.by_label if existing else {}
-        self._parts: dict[str, Any] = {}
-        self.differing: list[str] = []
+        self._buffers = buffers
+        self._restore = restore
 
     def fill(self, target: Any, tree: Tree) -> bool:
         """Give an existing object the stored value, and return whether that was possible.
@@ -220,15 +206,11 @@ class ValueReader:
         Other names of the object then have the value too.
         """
         kind = tree[0] if isinstance(tree, list) else ""
-        if kind == "part" and tree[1] not in self._originals:  # the app has lost that name of it
-            if not self.fill(target, tree[2]):
-                return False
-            self._parts.setdefault(tree[1], target)
-        elif kind == "state_dict" and has_state_dict(target):
+        if kind == "state_dict" and has_state_dict(target):
             target.load_state_dict(self.value(tree[1]))
         elif kind == "generator" and isinstance(target, generator_kinds()):
             set_state(target, self.value(tree[1]))
-        elif kind in (*_MAPPINGS, "defaultdict") and isinstance(target, tuple(_MAPPINGS.values())):
+        elif kind in (*MAPPINGS, "defaultdict") and isinstance(target, tuple(MAPPINGS.values())):
             _refill(target, self._pairs(tree[1]))
         elif kind == "ArrayRecord" and isinstance(target, ArrayRecord):
             _refill(target, dict(self.value(tree)))
@@ -249,14 +231,12 @@ class ValueReader:
         if not isinstance(tree, list):
             return tree
         match tree:
-            case ["kept", label, content]:
-                return self._kept(label, content)
-            case ["part", label, content]:
-                return self._part(label, content)
+            case ["kept" | "part" | "loaded" as kind, label, content] if self._restore:
+                return self._restore(self, kind, label, content)
             case [kind, items] if kind in _SEQUENCES:
                 return _SEQUENCES[kind](map(self.value, items))
-            case [kind, pairs] if kind in _MAPPINGS:
-                return _MAPPINGS[kind](self._pairs(pairs))
+            case [kind, pairs] if kind in MAPPINGS:
+                return MAPPINGS[kind](self._pairs(pairs))
             case ["defaultdict", pairs, factory]:
                 return defaultdict(_FACTORIES[factory], self._pairs(pairs))
             case ["deque", items, maxlen]:
@@ -271,26 +251,12 @@ class ValueReader:
                 return self._instance(kind, name, content)
         return self._numbers(tree)
 
-    def _kept(self, label: str, tree: Tree) -> Any:
-        if self._existing and self._existing.is_equal(label, tree):
-            return self._originals[label]
-        if label not in self._parts:
-            self._parts[label] = self.value(tree)
-            self.differing += [label] if label in self._originals else []
-        return self._parts[label]
-
-    def _part(self, label: str, tree: Tree) -> Any:
-        if label not in self._parts:
-            original = self._originals.get(label)
-            self._parts[label] = original if self.fill(original, tree) else self.value(tree)
-        return self._parts[label]
-
     def _numbers(self, tree: Tree) -> Any:
         match tree:
             case ["bytes", digest]:
-                return self._buffer(digest)
+                return self._buffers[digest]
             case ["ndarray" | "scalar" as kind, dtype, shape, digest]:
-                array = np.frombuffer(self._buffer(digest), dtype).reshape(shape).copy()
+                array = np.frombuffer(self._buffers[digest], dtype).reshape(shape).copy()
                 return array if kind == "ndarray" else array[()]
             case ["Array", dtype, shape, stype, data]:
                 return Array(dtype, tuple(shape), stype, self.value(data))
@@ -298,7 +264,7 @@ class ValueReader:
                 return record_with(self.value(content))
             case ["tensor", dtype, shape, device, requires_grad, digest] if "torch" in sys.modules:
                 torch = sys.modules["torch"]
-                flat = torch.from_numpy(np.frombuffer(self._buffer(digest), np.uint8).copy())
+                flat = torch.from_numpy(np.frombuffer(self._buffers[digest], np.uint8).copy())
                 tensor = flat.view(getattr(torch, dtype)).reshape(shape).to(device)
                 return tensor.requires_grad_(requires_grad)
             case ["current"] if self._models:
@@ -339,6 +305,11 @@ def is_mutable(value: object) -> bool:
 def has_state_dict(value: object) -> bool:
     """Return True for a module, an optimizer or a schedule of PyTorch, and for what is like one."""
     return all(hasattr(type(value), name) for name in ("state_dict", "load_state_dict"))
+
+
+def is_loaded(value: object) -> bool:
+    """Return whether an object gives and takes its state by methods of its own."""
+    return has_state_dict(value) or isinstance(value, generator_kinds())
 
 
 def is_plain(value: object) -> bool:

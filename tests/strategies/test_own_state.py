@@ -193,10 +193,98 @@ def test_an_object_with_several_names_stays_one(tmp_path: Path, caplog) -> None:
         run(3, checkpoint=tmp_path)
     with pytest.raises(Death):
         run(5, resume=tmp_path)
-    assert "begin with other values" not in caplog.text
+    assert "The resumed app" not in caplog.text
     assert run(rate=2.0, resume=tmp_path) == expected
-    assert "state['config']. Within the restored variables" in caplog.text
+    assert re.search(r"no longer makes .*state\['config'\] as before", caplog.text)
     assert "Not in the checkpoint" not in caplog.text
+
+
+class Site:
+    """Can be in a set."""
+
+    def __init__(self, name: str) -> None:
+        self.name, self.losses = name, []
+
+    def __getitem__(self, place: int) -> Any:
+        return (self.name, self.losses)[place]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("collection", "item"),
+    [(list, Site), (list, lambda name: (name, [])), (set, Site)],
+)
+def test_items_are_found_again_in_another_order(
+    collection: Any, item: Any, tmp_path: Path, caplog
+) -> None:
+    def run(names: str, dies: int | None = None, **options: Any) -> Any:
+        by_name = {name: item(name) for name in names}  # only the app's main has this
+        losses = {name: one[1] for name, one in by_name.items()}
+        sites = collection(by_name.values())
+
+        def evaluate_fn(round: int, _: Any) -> None:
+            for site in sites:
+                site[1].append(f"{site[0]}{round}")
+
+        train(serverless(FedAvg(), **options), dies, evaluate_fn=evaluate_fn)
+        return {name: (one[0], one[1], losses[name]) for name, one in by_name.items()}
+
+    expected = run("abc")
+    with pytest.raises(Death):
+        run("abc", 3, checkpoint=tmp_path)
+    assert run("cab", resume=tmp_path) == expected
+    assert "The resumed app" not in caplog.text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("make", "warning"),
+    [
+        (lambda names: [[] for _ in names], r"cannot tell \S*sites\[0\] and \S*sites\[1\] from"),
+        (lambda names: {n: [one] for n, one in enumerate(names)}, r"cannot tell \S*sites\[0\] "),
+        (lambda names: [[names], ["same"]], r"no longer makes \S*sites\[0\] as before"),
+    ],
+    ids=["equal items", "numbered items", "another item"],
+)
+def test_an_item_that_may_be_mistaken_is_named(
+    make: Any, warning: str, tmp_path: Path, caplog
+) -> None:
+    def run(names: str, dies: int | None = None, **options: Any) -> Any:
+        sites = make(names)
+
+        def evaluate_fn(round: int, _: Any) -> None:
+            sites[0].append(round)
+            sites[1].append(-round)
+
+        train(serverless(FedAvg(), **options), dies, evaluate_fn=evaluate_fn)
+        return sites
+
+    expected = run("ab")
+    with pytest.raises(Death):
+        run("ab", DIES, checkpoint=tmp_path)
+    assert run("ba", resume=tmp_path) == expected
+    assert re.search(warning, caplog.text)
+
+
+@pytest.mark.slow
+def test_a_name_for_the_first_item_does_not_mix_up_two(tmp_path: Path, caplog) -> None:
+    def run(names: str, dies: int | None = None, **options: Any) -> Any:
+        sites = [Site(name) for name in names]
+        first = sites[0]
+
+        def evaluate_fn(round: int, _: Any) -> None:
+            first.losses.append(round)
+            sites[1].losses.append(-round)
+
+        train(serverless(FedAvg(), **options), dies, evaluate_fn=evaluate_fn)
+        assert first is sites[0]
+        return [(site.name, site.losses) for site in sites]
+
+    expected = run("ab")
+    with pytest.raises(Death):
+        run("ab", DIES, checkpoint=tmp_path)
+    assert run("ba", resume=tmp_path) == expected
+    assert re.search(r"cannot tell .*\.first", caplog.text)
 
 
 class Tracker:
@@ -336,7 +424,9 @@ def test_large_values_are_written_once_and_checked(tmp_path: Path) -> None:
 def test_values_come_back_with_their_types(value: Any) -> None:
     writer = ValueWriter(None, 1000, 10_000)
     tree = writer.whole(value)
-    back = ValueReader(None, lambda digest: bytes(writer.buffers[digest])).value(tree)
+    back = ValueReader(
+        None, {digest: bytes(data) for digest, data in writer.buffers.items()}
+    ).value(tree)
     assert repr(back) == repr(value)
 
 
@@ -348,4 +438,4 @@ def test_cycles_data_and_classes_of_libraries_are_refused() -> None:
     with pytest.raises(TooLarge):
         ValueWriter(None, 1000, 10_000).whole(np.zeros(1000))
     with pytest.raises(Unstorable, match="subprocess:Popen"):
-        ValueReader(None, bytes).value(["object", "subprocess:Popen", []])
+        ValueReader(None, {}).value(["object", "subprocess:Popen", []])
