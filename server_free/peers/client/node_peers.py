@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -16,7 +17,7 @@ from .channels import Target, open_node_channel, target_of
 from .fetch import Fetch, FetchState, Wanted
 from .own_peer import OwnPeer
 from .probe import PROBE_S, Prober, with_proxy_note
-from .redial import RedialingChannel
+from .redial import Line, RedialingChannel
 from .routes import DIRECT_S, RECONNECT_S, Routes
 
 
@@ -122,16 +123,20 @@ class NodePeers:
         return [with_proxy_note(one) for one in await asyncio.gather(*probes) if one is not None]
 
     async def _probe_peer(self, target: Target, node: int) -> Unreachable | None:
+        async def probe_on(line: Line) -> Unreachable | None:
+            failed = await prober.probe(line.channel, node)
+            if failed is None:
+                line.hear()
+            return failed
+
         try:
             prober = Prober(self._context, self._own.registration.info.tls_files, PROBE_S, target)
-            for _ in range(2):  # once more if the connection was dead, and another one works
-                with self.channel(target).use(PROBE_S) as line:
-                    failed = await prober.probe(line.channel, node)
-                    if failed is None:
-                        line.hear()
-                if failed is None or not line.is_replaced:
-                    break
-            return failed
+            channel = self.channel(target)
+            with suppress(TimeoutError):  # the connection was dead, and another one works
+                async with channel.use_until_replaced(PROBE_S) as line:
+                    return await probe_on(line)
+            with channel.use(PROBE_S) as line:
+                return await probe_on(line)
         except Exception as error:  # nothing that another node says may end this client's work
             return Unreachable(self._context.node, node, target.address, "failed", one_line(error))
 
@@ -139,7 +144,7 @@ class NodePeers:
         """Return the channel to a peer; raises ``PeerError`` if the TLS files are unusable."""
         if target not in self._channels:
             dial = partial(open_node_channel, target, self._own.registration.info.tls_files)
-            self._channels[target] = RedialingChannel(dial)
+            self._channels[target] = RedialingChannel(dial, is_direct=not target.gateway)
         return self._channels[target]
 
     async def adopt(self, earlier: NodeConnections) -> None:

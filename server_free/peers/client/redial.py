@@ -23,8 +23,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
@@ -42,6 +42,9 @@ REDIAL_S = 3.0
 the caller's deadline. Further attempts follow at growing intervals."""
 ATTEMPT_S = 40.0
 """How long a new connection may take to bring an answer; it may outlive the call that caused it."""
+KNOCK_S = 4.0
+"""Beside those attempts, a short one is begun so often on a direct way. TCP repeats its request for
+a connection at doubling intervals, so an old attempt may notice the end of an outage 8 s late."""
 _RETRY_S = 0.5
 
 
@@ -60,6 +63,7 @@ class Line:
     heard_at: float = 0.0
     dialled_at: float = 0.0  # of the latest attempt to replace it
     gap_s: float = 0.0  # from then to the next attempt, if it stays silent
+    knocked_at: float = 0.0  # of the latest attempt, also a short one
 
     @cached_property
     def direct(self) -> Methods:
@@ -85,12 +89,17 @@ class RedialingChannel:
         Returns a new channel, which must not share its connection with earlier ones.
     redials : bool (default: True)
         False for a peer on this machine: nothing on the way can forget that connection.
+    is_direct : bool (default: True)
+        False for a tunnel: the own peer dials the relay, so short attempts would gain nothing.
     """
 
-    def __init__(self, dial: Callable[[], Any], redials: bool = True) -> None:
+    def __init__(
+        self, dial: Callable[[], Any], redials: bool = True, is_direct: bool = True
+    ) -> None:
         self.line = Line(dial())
         self._dial = dial
         self._redials = redials
+        self._is_direct = is_direct
         self._pause_s = REDIAL_S
         self._watch: asyncio.Task[None] | None = None
         self._tasks = Tasks()
@@ -118,6 +127,18 @@ class RedialingChannel:
             del line.calls[call]
             line.idle_since = time.monotonic()
             self._close_if_unused(line)
+
+    @asynccontextmanager
+    async def use_until_replaced(self, silence_s: float) -> AsyncIterator[Line]:
+        """Like :meth:`use`, but end the block with ``TimeoutError`` if another line takes over."""
+
+        def interrupt() -> None:
+            if not timer.expired():
+                timer.reschedule(0)
+
+        async with asyncio.timeout(None) as timer:
+            with self.use(silence_s, interrupt) as line:
+                yield line
 
     @property
     def is_connected(self) -> bool:
@@ -147,15 +168,19 @@ class RedialingChannel:
             now = time.monotonic()
             is_repeated = line.dialled_at > line.heard_at
             due = line.dialled_at + line.gap_s if is_repeated else line.silent_since + self._pause_s
-            if now < due:
-                await asyncio.sleep(min(due - now, self._pause_s))
-                continue
-            line.dialled_at = now
-            line.gap_s = min(2 * line.gap_s, ATTEMPT_S) if is_repeated else self._pause_s
-            # Earlier attempts go on meanwhile, since a handshake on a full line takes long.
-            self._tasks.start(self._try_to_replace(line))
+            knock_due = line.knocked_at + KNOCK_S if is_repeated and self._is_direct else due
+            if now >= due:
+                line.dialled_at = line.knocked_at = now
+                line.gap_s = min(2 * line.gap_s, ATTEMPT_S) if is_repeated else self._pause_s
+                # Earlier attempts go on meanwhile, since a handshake on a full line takes long.
+                self._tasks.start(self._try_to_replace(line, ATTEMPT_S))
+            elif now >= knock_due:
+                line.knocked_at = now
+                self._tasks.start(self._try_to_replace(line, KNOCK_S))
+            else:
+                await asyncio.sleep(min(due - now, knock_due - now, self._pause_s))
 
-    async def _try_to_replace(self, old: Line) -> None:
+    async def _try_to_replace(self, old: Line, limit_s: float) -> None:
         began = time.monotonic()
         try:
             new = Line(self._dial())
@@ -166,7 +191,7 @@ class RedialingChannel:
         def is_needed() -> bool:
             return not old.is_replaced and old.heard_at < began
 
-        if await _answers(new.channel, is_needed) and is_needed():
+        if await _answers(new.channel, limit_s, is_needed) and is_needed():
             self.line, old.is_replaced = new, True
             for on_replaced in list(old.calls.values()):
                 on_replaced()
@@ -183,9 +208,9 @@ class RedialingChannel:
         self._open.discard(line)
 
 
-async def _answers(channel: Any, is_needed: Callable[[], bool]) -> bool:
+async def _answers(channel: Any, limit_s: float, is_needed: Callable[[], bool]) -> bool:
     """Return whether a peer answers in time. Any peer answers an empty probe with its version."""
-    ends = time.monotonic() + ATTEMPT_S
+    ends = time.monotonic() + limit_s
     while is_needed() and time.monotonic() < ends:
         with suppress(grpc.aio.AioRpcError):
             await PeerStub(channel).Probe(pb.ProbeRequest(), timeout=ends - time.monotonic())

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
@@ -18,7 +19,7 @@ from ...support.logs import brief
 from .. import peer_pb2 as pb
 from ..addresses import HostPort, parse_host_port
 from ..client.channels import Target, open_node_channel, open_secure_channel
-from ..client.redial import ATTEMPT_S
+from ..client.redial import ATTEMPT_S, KNOCK_S
 from ..peer_pb2_grpc import PeerStub
 from ..tls import system_roots
 from ..tunnel.connection import cancel
@@ -107,6 +108,28 @@ class Ways:
                 self._refusing.discard(peer.address)
             note("; ".join(f"{_way(target)}: {reason}" for target, reason in reasons.items()))
 
+        def take(target: Target, channel: Any) -> bool:
+            """Note that a way has answered, and return whether it is the first."""
+            if target is direct:
+                self._has_answered.add(peer.address)
+                self._refusing.discard(peer.address)
+            if found.done():
+                return False
+            found.set_result(channel)
+            return True
+
+        async def knock() -> None:
+            """Make short attempts beside the long one; see ``KNOCK_S``."""
+            await asyncio.sleep(KNOCK_S)
+            with suppress(PeerError, ValueError):  # try_way reports these
+                while not found.done():
+                    channel, is_taken = self._open(peer, direct), False
+                    try:
+                        is_taken = await _answers_soon(channel) and take(direct, channel)
+                    finally:
+                        if not is_taken:
+                            await channel.close()
+
         async def try_way(target: Target, after_s: float) -> None:
             await asyncio.sleep(after_s)
             while not found.done():
@@ -120,11 +143,7 @@ class Ways:
                         reasons[target] = reason
                         note_all()
                         await asyncio.sleep(RETRY_S)
-                    if target is direct:
-                        self._has_answered.add(peer.address)
-                        self._refusing.discard(peer.address)
-                    if not found.done():
-                        found.set_result(channel)
+                    if take(target, channel):
                         channel = None
                 except TimeoutError:  # a new channel, in case a NAT has forgotten this one
                     pass
@@ -137,6 +156,8 @@ class Ways:
             asyncio.create_task(try_way(target, place * HEAD_START_S))
             for place, target in enumerate(targets)
         ]
+        if direct in targets:
+            tries.append(asyncio.create_task(knock()))
         try:
             return await found
         finally:
@@ -162,6 +183,17 @@ def reason_of(error: grpc.aio.AioRpcError) -> str:
 
 def _way(target: Target) -> str:
     return "through the relay" if target.gateway else f"at {brief(target.address)}"
+
+
+async def _answers_soon(channel: Any) -> bool:
+    """Return True if a peer answers an empty probe, or False after ``KNOCK_S``."""
+    loop = asyncio.get_running_loop()
+    ends = loop.time() + KNOCK_S
+    with suppress(grpc.aio.AioRpcError):
+        await PeerStub(channel).Probe(pb.ProbeRequest(), timeout=KNOCK_S)
+        return True
+    await asyncio.sleep(ends - loop.time())
+    return False
 
 
 async def _why_no_answer(channel: Any) -> str:

@@ -107,17 +107,11 @@ class HeadCounter:
 
     async def _probe(self, target: Target, node: int, limit_s: float) -> pb.ProbeReply:
         """Probe a peer; raises ``TimeoutError`` if another connection has taken over."""
-
-        def interrupt() -> None:
-            if not timer.expired():
-                timer.reschedule(0)
-
-        async with asyncio.timeout(None) as timer:
-            with self.peers.channel(target).use(limit_s, interrupt) as line:
-                request = probe_request(self.context, node)
-                reply: pb.ProbeReply = await PeerStub(line.channel).Probe(request)
-                line.hear()
-                return reply
+        async with self.peers.channel(target).use_until_replaced(limit_s) as line:
+            request = probe_request(self.context, node)
+            reply: pb.ProbeReply = await PeerStub(line.channel).Probe(request)
+            line.hear()
+            return reply
 
     async def _diagnose(self, target: Target, limit_s: float) -> str:
         tls = self.own.registration.info.tls_files

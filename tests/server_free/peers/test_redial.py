@@ -238,6 +238,34 @@ def test_a_node_that_counts_as_missing_is_found_again(sites: Any) -> None:
     assert run.links[READER].known_missing == {}
 
 
+def test_a_probe_does_not_wait_on_a_connection_that_is_replaced(
+    sites: Any, monkeypatch: pytest.MonkeyPatch, in_background: Any
+) -> None:
+    monkeypatch.setattr(node_peers, "PROBE_S", 3600.0)
+    run = sites()
+    run.nats[HOLDER].forget()
+    found: list[Any] = []
+    in_background(lambda: found.append(run.links[READER].probe([HOLDER])))
+    wait_until(lambda: found)
+    assert found == [[]]
+
+
+@pytest.mark.slow
+def test_a_long_outage_does_not_make_the_attempts_rare(
+    sites: Any, monkeypatch: pytest.MonkeyPatch, in_background: Any
+) -> None:
+    monkeypatch.setattr(redial, "KNOCK_S", 0.1)
+    run = sites()
+    nat = run.nats[HOLDER]
+    nat.is_down = True
+    nat.forget()
+    fetched = in_background(lambda: run.exchange(SMALL, FetchTimeouts(silence_s=600.0)))
+    wait_until(lambda: nat.connections > 25)  # growing intervals would take ten minutes
+    monkeypatch.setattr(redial, "KNOCK_S", 4.0)
+    nat.is_down = False
+    np.testing.assert_equal(fetched(), SMALL)
+
+
 def test_a_slow_transfer_is_not_begun_anew(sites: Any) -> None:
     run, model = sites(), {"w": np.arange(65_536.0)}
     nat = run.nats[HOLDER]

@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import AsyncExitStack, ExitStack, closing
 from dataclasses import replace
@@ -216,6 +217,26 @@ def test_a_nat_that_forgets_in_the_middle_of_a_report_loses_nothing(stack: ExitS
     exchange(lines, desk, LARGE)
     exchange(lines, desk, b"next")
     assert nat.connections >= 2
+
+
+@pytest.mark.usefixtures("hasty")
+@pytest.mark.slow
+def test_a_line_returns_without_waiting_for_an_attempt_from_the_outage(
+    stack: ExitStack, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ways, "KNOCK_S", 0.1)
+    host = stack.enter_context(PeerHost())
+    nat = stack.enter_context(closing(Nat(host.address)))
+    lines, desk = open_line(stack, host, nat.address)
+    nat.is_down = True
+    nat.forget()
+    ends = time.monotonic() + 60.0
+    while nat.connections < 10:  # gRPC alone dials every 20 s
+        assert time.monotonic() < ends
+        time.sleep(0.01)
+    monkeypatch.setattr(ways, "KNOCK_S", 4.0)
+    nat.is_down = False
+    exchange(lines, desk, b"back")
 
 
 @pytest.mark.usefixtures("hasty", "far")
