@@ -189,7 +189,8 @@ def private_folder(folder: Path, field: str) -> Path:
 class FolderLock:
     """An exclusive lock on a folder. The system releases it when the process ends, even by a crash.
 
-    A forked child does not get it, so a worker that outlives its parent does not seem to be that.
+    A forked child does not inherit the lock. Otherwise a worker that outlives its parent would keep
+    the folder locked, and the parent would seem to be alive.
 
     Parameters
     ----------
@@ -208,13 +209,14 @@ class FolderLock:
 
     def __init__(self, folder: Path, wait_s: float = 0.0) -> None:
         self._file = os.open(folder / LOCK_FILE, os.O_RDWR | os.O_CREAT, 0o600)
+        # Before the wait: a child that is forked meanwhile would share the lock that follows.
+        _watch_forks()
+        _held_locks.add(self)
         try:
             self._acquire(folder, time.monotonic() + wait_s)
         except BaseException:
-            os.close(self._file)
+            self.release()
             raise
-        _watch_forks()
-        _held_locks.add(self)
 
     def _acquire(self, folder: Path, deadline: float) -> None:
         try:
@@ -250,7 +252,8 @@ def _watch_forks() -> None:
         for lock in list(_held_locks):
             lock.release()  # closes the child's copy, which leaves the parent's lock alone
 
-    os.register_at_fork(after_in_child=leave_to_parent)
+    if hasattr(os, "register_at_fork"):  # Windows has no fork
+        os.register_at_fork(after_in_child=leave_to_parent)
 
 
 def delete_folder(folder: Path) -> None:
