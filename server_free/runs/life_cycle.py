@@ -59,6 +59,7 @@ def recorded_run(
     ending: Callable[[BaseException | None], Ending],
     *,
     required: bool = False,
+    on_unsaved: Callable[[], None] = lambda: None,
 ) -> Iterator[RunWriter | None]:
     """Claim a run folder and yield its writer; afterwards, write the ending and release it.
 
@@ -74,6 +75,8 @@ def recorded_run(
         the block, including ``KeyboardInterrupt``, or None. It may still use the writer.
     required : bool
         Raise ``RunError`` if the folder cannot be used. By default, that is a warning.
+    on_unsaved : callable
+        Called if the ending has a model that could not be written.
     """
     claimed = folder if isinstance(folder, RunFolder) else claim(folder, required)
     with ExitStack() as stack:
@@ -82,21 +85,30 @@ def recorded_run(
             # The lock goes last: `watch` takes an unlocked folder without an end for a killed run.
             stack.callback(claimed.release)
             writer = stack.enter_context(closing(RunWriter(claimed.path, config)))
+
+        def end(error: BaseException | None) -> None:
+            if not _write(writer, ending(error)):
+                on_unsaved()
+
         try:
             yield writer
         except BaseException as error:
-            _write(writer, ending(error))
+            end(error)
             raise
-        _write(writer, ending(None))
+        end(None)
 
 
-def _write(writer: RunWriter | None, ending: Ending) -> None:
+def _write(writer: RunWriter | None, ending: Ending) -> bool:
+    """Write an ending, and return False if its model is not saved."""
+    model = ending.model
     if writer is None:
-        return
+        return model is None
     writer.write(ending.rows_before)
     # Before the last row, so that a reader who sees the end also finds the model.
-    if model := ending.model:
-        writer.model(model.arrays, model.round, model.metrics, model.digest, **model.about)
+    is_saved = model is None or writer.model(
+        model.arrays, model.round, model.metrics, model.digest, **model.about
+    )
     if ending.config_changes:
         writer.configure(**ending.config_changes)
     writer.end(ending.row, ending.plan_json)
+    return is_saved

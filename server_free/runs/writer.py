@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from ..arrays.models import Model, content_digest
-from ..errors import RunError
+from ..errors import RunError, one_line
 from ..files import LOCK_FILE, FolderInUse, FolderLock, write_whole
 from ..support.logs import log
 from .reader import CONFIG, METRICS, MODEL, RunConfig
@@ -152,16 +152,10 @@ class RunWriter:
         Path of a :class:`RunFolder`.
     config : RunConfig
         Description of the run.
-
-    Attributes
-    ----------
-    lacks_model : bool
-        True if the final model could not be written.
     """
 
     def __init__(self, folder: Path, config: RunConfig) -> None:
         self.folder, self.config = folder, config
-        self.lacks_model = False
         self._failed = False
         self._file: TextIO | None = None
         with self._reported():
@@ -184,15 +178,16 @@ class RunWriter:
         metrics: Mapping[str, Any] | None = None,
         digest: str = "",
         **about: str,
-    ) -> None:
+    ) -> bool:
         """Write the final model, which ``model`` returns, with its metadata, unless it is empty.
 
         See :class:`.ModelInfo`. By default the ``digest`` is computed; ``about`` are further
         metadata. It is tried also after another failure, since a disk may have space again.
+        Returns False if it could not be written.
         """
         try:
             if not (arrays := model()):
-                return
+                return True
             run = self.config.flower_run
             info = ModelInfo(
                 strategy=str(self.config.strategy["name"]),
@@ -204,8 +199,9 @@ class RunWriter:
             # Durable, since the checkpoint with the only other copy may be deleted next.
             write_model(self.folder / MODEL, arrays, {**info.to_metadata(), **about}, durable=True)
         except Exception as error:  # any error, because the caller still gets its result
-            self.lacks_model = True
             log(WARNING, "could not write the model to %s: %s", self.folder, _reason(error))
+            return False
+        return True
 
     def configure(self, **changes: Any) -> None:
         """Change fields of the configuration, and write it again."""
@@ -245,4 +241,4 @@ class RunWriter:
 
 
 def _reason(error: Exception) -> str:
-    return getattr(error, "strerror", None) or f"{type(error).__name__}: {error}"
+    return getattr(error, "strerror", None) or one_line(error)

@@ -6,19 +6,19 @@ such as a full disk, never ends the run.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from logging import INFO, WARNING
 from pathlib import Path
 from typing import Any
 
-from ...server_free.arrays.models import signature, signature_bytes
+from ...server_free.arrays.models import Signature, signature, signature_bytes
 from ...server_free.plans import Plan
 from ...server_free.runs.display import Show, run_display
 from ...server_free.runs.life_cycle import Ending, recorded_run
 from ...server_free.runs.reader import RunConfig
 from ...server_free.runs.tensorboard import EventFiles, check_installed
-from ...server_free.runs.writer import RunWriter, claim, default_folder, now, recorded_settings
+from ...server_free.runs.writer import RunFolder, claim, default_folder, now, recorded_settings
 from ...server_free.simulation.network.description import described
 from ...server_free.support.logs import log
 from ...server_free.support.repeats import without_repeats
@@ -49,11 +49,13 @@ class Recording:
         The folder that is reserved for the next run, if there is one.
     written : list of Path
         The folders of the runs so far.
+    lacks_model : bool
+        True if a run's model belongs into a folder, and could not be written.
     """
 
     def __init__(self, name: str, settings: Settings) -> None:
         self.written: list[Path] = []
-        self._writers: list[RunWriter | None] = []  # of the runs that end with a model
+        self.lacks_model = False
         self._tensorboard = settings.tensorboard
         if settings.tensorboard:
             check_installed()
@@ -66,11 +68,6 @@ class Recording:
     def has_folders(self) -> bool:
         """True if runs are written to folders, unless that fails."""
         return self._wanted is not None
-
-    @property
-    def lacks_model(self) -> bool:
-        """True if a run's model belongs into a folder, and could not be written."""
-        return self.has_folders and any(one is None or one.lacks_model for one in self._writers)
 
     def close(self) -> None:
         """Release the run folder if no run has used it."""
@@ -89,15 +86,12 @@ class Recording:
         metrics_at_end: bool,
     ) -> Iterator[tuple[RunRecorder, Path | None]]:
         """Yield the recorder of a run and its folder; the end of the block is that of the run."""
-        folder = self.folder or claim(self._wanted)
-        self.folder = None
+        folder = self._take_folder()
         with ExitStack() as stack:
             stack.enter_context(without_repeats())
             sinks: list[Show] = []
             if folder:
                 stack.callback(folder.release)
-                log(INFO, "The run's folder: %s", folder.path)
-                self.written.append(folder.path)
             if folder and self._tensorboard:
                 try:
                     sinks.append(stack.enter_context(closing(EventFiles(folder.path))).take)
@@ -111,48 +105,47 @@ class Recording:
                 show([found.row])
                 return found
 
-            writer = stack.enter_context(recorded_run(folder, config, ending))
-            if spec.has_common_model:
-                self._writers.append(writer)
+            run = recorded_run(folder, config, ending, on_unsaved=self._note_unsaved)
+            writer = stack.enter_context(run)
             initial = ServedModel(0, (), "", spec.initial.whole) if spec.has_common_model else None
             recorder = RunRecorder(plan, earlier, initial, writer, [*sinks, show], metrics_at_end)
             yield recorder, folder.path if folder else None
 
     def record_finished(self, strategy: dict[str, Any], saved: SavedRun, flower_run: int) -> None:
         """Write a folder with the model of a run that has no rounds left to train."""
+        folder, config = self._take_folder(), _saved_config(strategy, saved, flower_run)
+
+        def ending(error: BaseException | None) -> Ending:
+            return recorder.ending(error)
+
+        with recorded_run(folder, config, ending, on_unsaved=self._note_unsaved) as writer:
+            recorder = RunRecorder(saved.state.plan, saved.outcome, None, writer, (), False)
+
+    def _take_folder(self) -> RunFolder | None:
+        """Return the folder of the next run, and name it in the log."""
         folder = self.folder or claim(self._wanted)
         self.folder = None
         if folder:
             log(INFO, "The run's folder: %s", folder.path)
             self.written.append(folder.path)
+        return folder
 
-        def ending(error: BaseException | None) -> Ending:
-            return recorder.ending(error)
-
-        with recorded_run(folder, _saved_config(strategy, saved, flower_run), ending) as writer:
-            self._writers.append(writer)
-            recorder = RunRecorder(saved.state.plan, saved.outcome, None, writer, (), False)
+    def _note_unsaved(self) -> None:
+        self.lacks_model = self.has_folders
 
 
 def _saved_config(strategy: dict[str, Any], saved: SavedRun, flower_run: int) -> RunConfig:
     """Return the description of a run as far as its checkpoint has it."""
-    state, plan = saved.state, saved.state.plan
+    state = saved.state
     replies = saved.head.roster + state.members.newcomers
-    shapes = state.reshaped.shapes if state.reshaped else signature(saved.initial)
-    return RunConfig(
-        version=plugin_version(),
+    return _config(
+        strategy,
+        state.plan,
+        [Member(-1, reply) for reply in replies],
+        state.reshaped.shapes if state.reshaped else signature(saved.initial),
         training=state.reshaped.training if state.reshaped else saved.head.training,
         flower_run=flower_run,
         runtime="deployment" if replies[0].peer else "simulation",
-        strategy=strategy,
-        num_nodes=plan.num_nodes,
-        num_slots=plan.num_slots,
-        num_rounds=plan.num_rounds,
-        plan_json=plan.to_json(),
-        nodes=tuple(Member(-1, reply).identity for reply in replies),
-        parameters=num_parameters(shapes),
-        model_bytes=signature_bytes(shapes),
-        started=now(),
         resumed_after=state.last,
     )
 
@@ -164,21 +157,33 @@ def run_config(
     run = getattr(roster.grid, "run", None)  # a wrapped grid may not know its run
     run_id = getattr(run, "run_id", None) if runtime.by_flower else None
     overrides = getattr(run, "override_config", {})
-    return RunConfig(
-        version=plugin_version(),
+    return _config(
+        strategy,
+        plan,
+        roster.members,
+        spec.initial.shapes,
         training=spec.training,
         flower_run=None if run_id is None else int(run_id),
         runtime=runtime.kind,
+        resumed_after=spec.resumed,
+        network=described(runtime.network) if runtime.network else None,
+        hyperparameters=recorded_settings({**overrides, **spec.train_config}),
+    )
+
+
+def _config(
+    strategy: dict[str, Any], plan: Plan, members: Sequence[Member], shapes: Signature, **more: Any
+) -> RunConfig:
+    return RunConfig(
+        version=plugin_version(),
         strategy=strategy,
         num_nodes=plan.num_nodes,
         num_slots=plan.num_slots,
         num_rounds=plan.num_rounds,
         plan_json=plan.to_json(),
-        nodes=tuple(member.identity for member in roster.members),
-        parameters=num_parameters(spec.initial.shapes),
-        model_bytes=signature_bytes(spec.initial.shapes),
+        nodes=tuple(member.identity for member in members),
+        parameters=num_parameters(shapes),
+        model_bytes=signature_bytes(shapes),
         started=now(),
-        resumed_after=spec.resumed,
-        network=described(runtime.network) if runtime.network else None,
-        hyperparameters=recorded_settings({**overrides, **spec.train_config}),
+        **more,
     )
