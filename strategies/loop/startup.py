@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from logging import INFO
 from pathlib import Path
 
@@ -36,6 +37,7 @@ from ..runtimes.simulated_time import ClockOptions
 from ..settings import Settings
 from ..supervised.progress import ProgressLog
 from ..supervised.release import release_sites
+from ..supervised.training import waits_for_relays
 from .accounting import Accounting, without_reason
 from .carrier import MessageCarrier
 from .contract import SegmentStrategy, overrides
@@ -113,7 +115,10 @@ def open_run(
         is_recorded=arguments.recording.has_folders,
         max_seconds=getattr(grid, "max_seconds", None),
     )
-    with open_runtime(roster, plan, from_record(spec.initial.shared), store, clock) as runtime:
+    may_wait = partial(waits_for_relays, checkpoint)
+    with open_runtime(
+        roster, plan, from_record(spec.initial.shared), store, clock, may_wait
+    ) as runtime:
         arguments.check_options(*runtime.places)
         opened = Outcome(plan=plan, events=opening(saved, roster.live))
         beginning = merged([opened, reopened(state), runtime.begin(spec, plan)])

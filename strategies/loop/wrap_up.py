@@ -54,6 +54,7 @@ def _release_sites(
         join_timeout=min(strategy.settings.join_timeout, WAIT_S),
     )
     # The checkpoint is read again, since a run changes its state, which has the app's result.
+    # It is not opened as unattended, so this run does not wait for a relay that is away.
     arguments = replace(
         arguments,
         checkpoint=Checkpoint(saved.folder),

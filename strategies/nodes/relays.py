@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from logging import INFO, WARNING
 
@@ -20,7 +20,6 @@ from ...server_free.messages import RECORD, Report
 from ...server_free.peers.tunnel.tickets import Token, find_token
 from ...server_free.reachability import USE_A_RELAY, RelayAccess, pair_list
 from ...server_free.support.logs import WaitLog, brief, log, node_list
-from ..supervised.training import current_training
 from .joining import Member, join_request
 from .pending_messages import PendingMessages
 from .roster import Roster
@@ -61,15 +60,13 @@ class Relays:
             start_s=start_s,
         )
 
-    def check(self, is_resumed: bool) -> None:
+    def check(self, may_wait: Callable[[], bool]) -> None:
         """Let the sites try the relays; raise ``PeerUnreachable`` if half of them reach none.
 
         The ServerApp cannot try that itself: the address is the one that the sites see.
 
-        A resume under ``flwr-gossip run`` waits for the relays as in any outage: they have worked
-        before, and may have gone down together with the ServerApp.
+        While ``may_wait`` is true, the relays are waited for as in any outage.
         """
-        training = current_training() if is_resumed else None
         deadline = time.monotonic() + outages.OUTAGE_S
         waiting = WaitLog()
         has_waited = False
@@ -83,7 +80,7 @@ class Relays:
                 log(WARNING, "%s", text)
                 return
             # A stop ends the wait with the error too, which keeps the checkpoint.
-            if training is None or training.is_stop_requested() or time.monotonic() >= deadline:
+            if not may_wait() or time.monotonic() >= deadline:
                 raise PeerUnreachable(text)
             if not has_waited:
                 log(WARNING, "%s The resumed run waits for it.", text)

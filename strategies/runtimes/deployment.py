@@ -6,7 +6,7 @@ import math
 import os
 import socket
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 from ...server_free.messages import SegmentRequest, WorkRequest
@@ -32,13 +32,17 @@ _LOOK_AHEAD = 1000
 
 
 class Deployment(Runtime):
-    """Tells each node how to reach the peers of the others."""
+    """Tells each node how to reach the peers of the others.
+
+    ``may_wait`` returns whether the run waits for relays that are away when it begins.
+    """
 
     kind = "deployment"
     deployed = True
 
-    def __init__(self, roster: Roster) -> None:
+    def __init__(self, roster: Roster, may_wait: Callable[[], bool] = lambda: False) -> None:
         self._roster = roster
+        self._may_wait = may_wait
         self._relays: Relays | None = None
         self._num_orders = 0  # of those with a SegmentRequest
 
@@ -55,7 +59,7 @@ class Deployment(Runtime):
             self._hold_leases(spec, _sure_to_work(spec, plan, roster))
             self.lease_start_s = time.monotonic() - began
         if self._relays:
-            self._relays.check(is_resumed=spec.run_no > 0 and spec.resumed < plan.num_rounds)
+            self._relays.check(self._may_wait)
         return Outcome()
 
     @property

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Any
@@ -25,16 +25,23 @@ from .simulated_time import ClockOptions
 
 @contextmanager
 def open_runtime(
-    roster: Roster, plan: Plan, initial: Model, store: Path | None, clock: ClockOptions
+    roster: Roster,
+    plan: Plan,
+    initial: Model,
+    store: Path | None,
+    clock: ClockOptions,
+    may_wait: Callable[[], bool],
 ) -> Iterator[Runtime]:
     """Open the runtime in which the nodes run; a shared peer also keeps its models in ``store``.
+
+    ``may_wait`` is for a :class:`.Deployment`.
 
     Raises ``PlanError`` if a shared peer has too little memory for the models of the plan's slots.
     """
     grid, kind = roster.grid, _kind_of(roster)
     if kind == "deployment":
         check_keys({node: roster.members[node] for node in sorted(roster.live)})
-        yield Deployment(roster)
+        yield Deployment(roster, may_wait)
         return
     if kind != "sharded":  # one peer holds all models, so its limit is the machine's memory
         _check_memory(plan.num_slots, initial, machine_bytes())

@@ -141,8 +141,8 @@ class SupervisedTraining:
             raise TrainingStopped
         with self._open(settings, recording, obstacle) as checkpoint:
             yield checkpoint
-        # The model is saved, whatever becomes of the app's own code.
-        if self._is_stopped() and recording.has_folders and not self.unsaved:
+        is_saved = recording.has_folders and not (recording.lacks_model or self.unsaved)
+        if self._is_stopped() and is_saved:  # whatever becomes of the app's own code
             self.update(state=self.ending)
 
     @contextmanager
@@ -197,6 +197,17 @@ class SupervisedTraining:
 def current_training() -> SupervisedTraining | None:
     """Return the training of this process, if ``flwr-gossip run`` has submitted its run."""
     return _current[-1] if _current else None
+
+
+def waits_for_relays(checkpoint: Checkpoint | None) -> bool:
+    """Return True for an unattended resume that the user has not stopped.
+
+    Its relays have worked before, and may have gone down together with the ServerApp.
+    """
+    training = current_training()
+    if not (training and checkpoint and checkpoint.is_unattended and checkpoint.saved):
+        return False
+    return not training.is_stop_requested()
 
 
 @contextmanager

@@ -418,8 +418,8 @@ def test_pairs_are_named_and_secrets_are_not(
 def stop_after_its_check(relay: TappedRelay, monkeypatch: pytest.MonkeyPatch) -> None:
     check = Relays.check
 
-    def stop_afterwards(self: Relays, is_resumed: bool) -> None:
-        check(self, is_resumed)
+    def stop_afterwards(self: Relays, may_wait: Any) -> None:
+        check(self, may_wait)
         relay.stop()
 
     monkeypatch.setattr(Relays, "check", stop_afterwards)

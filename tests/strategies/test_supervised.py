@@ -435,6 +435,19 @@ def test_a_stopped_model_that_could_not_be_saved_is_written_later(lab: Lab, tmp_
     assert (lab.trained, lab.state, saved_models(tmp_path)) == ([], "stopped", models[:1])
 
 
+def test_a_stop_is_not_final_while_only_the_app_has_the_model(lab: Lab, tmp_path: Path) -> None:
+    stop = lab.folder / "stop"
+
+    def main(grid: Any) -> None:
+        strategy = gossip(folder=tmp_path / "run", checkpoint=tmp_path / "own")
+        strategy.start(grid, initial("float64"), ROUNDS, on_round=lambda *_: stop.touch())
+        raise Killed  # before it has saved the result
+
+    with patch.object(writer, "write_model", side_effect=OSError(28, "No space left on device")):
+        lab.attempt(main)
+    assert lab.state == "running"
+
+
 def test_sys_exit_of_the_app_is_no_death(lab: Lab, caplog) -> None:
     with pytest.raises(RuntimeError, match=r"the app called sys.exit\(3\)"):
         lab.attempt(lambda _: sys.exit(3))
@@ -469,6 +482,33 @@ with multiprocessing.get_context("fork").Pool(1) as pool:
 def test_a_forked_worker_does_not_keep_its_server_app_alive(tmp_path: Path) -> None:
     command = [sys.executable, "-c", FORKS, tmp_path]
     assert subprocess.check_output(command, text=True, timeout=200).split() == ["held", "free"]
+
+
+FORKS_IN_A_WAIT = """
+import multiprocessing, sys, time
+from pathlib import Path
+from flwr_gossip.server_free.files import FolderLock
+
+folder, forking = Path(sys.argv[1]), multiprocessing.get_context("fork")
+started, sleep = forking.Event(), time.sleep
+worker = forking.Process(target=lambda: (started.set(), sleep(600)), daemon=True)
+
+def fork_and_give_way(_):
+    time.sleep = sleep
+    worker.start()
+    assert started.wait(60)
+    earlier.release()
+
+earlier = FolderLock(folder)
+time.sleep = fork_and_give_way
+FolderLock(folder, wait_s=60).release()
+FolderLock(folder).release()
+"""
+
+
+@pytest.mark.slow
+def test_a_child_that_is_forked_during_the_wait_for_a_lock_does_not_keep_it(tmp_path: Path) -> None:
+    subprocess.run([sys.executable, "-c", FORKS_IN_A_WAIT, tmp_path], check=True, timeout=300)
 
 
 def test_two_attempts_never_run_together(lab: Lab, monkeypatch) -> None:
