@@ -50,6 +50,8 @@ from .types import (
 MAX_MESSAGE_BYTES = 16 << 20
 """Chunks are far smaller; this leaves room for the header of a model with 100,000 tensors."""
 MIN_CHUNK_BYTES = 1 << 10
+MAX_KNOWN_HEADER_BYTES = 32 << 10
+"""Larger headers are not cached, so that other machines cannot fill the memory with them."""
 LOOKAHEAD_BYTES = 8 << 20
 """Flow control: how much a sender may send ahead of the reader."""
 CHANNEL_OPTIONS = (
@@ -96,6 +98,20 @@ def from_tensors(
     """Return the validated tensor specs in the header of a model within these limits."""
     if len(header.tensors) > max_tensors:
         raise WireError(f"the model has {len(header.tensors)} tensors, at most {max_tensors} go")
+    if header.nbytes > max_bytes or header.ByteSize() > MAX_KNOWN_HEADER_BYTES:
+        return _validated(header, max_bytes)
+    layout = pb.Header(nbytes=header.nbytes, tensors=header.tensors)
+    return _known_tensors(layout.SerializeToString())
+
+
+@lru_cache(maxsize=32)
+def _known_tensors(layout: bytes) -> tuple[TensorSpec, ...]:
+    """Return the validated specs in a header; cached, since every round brings the same ones."""
+    header = pb.Header.FromString(layout)
+    return _validated(header, header.nbytes)
+
+
+def _validated(header: pb.Header, max_bytes: int) -> tuple[TensorSpec, ...]:
     if any(len(tensor.shape) > MAX_DIMENSIONS for tensor in header.tensors):
         raise WireError(f"a tensor of the model has more than {MAX_DIMENSIONS} dimensions")
     tensors = tuple(TensorSpec(t.name, tuple(t.shape), t.dtype) for t in header.tensors)

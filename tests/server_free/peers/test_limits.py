@@ -281,3 +281,23 @@ def test_a_header_of_too_many_tensors_is_refused() -> None:
         frames.from_tensors(many, 1000)
     with pytest.raises(ValueError, match="more than 32 dimensions"):
         frames.from_tensors(pb.Header(tensors=[pb.Tensor(name="w", shape=[0] * 33)]), 1000)
+
+
+def test_a_header_that_was_accepted_before_must_meet_the_limits_again() -> None:
+    tensors = [pb.Tensor(name=name, dtype="uint8", shape=[8]) for name in "ab"]
+    header = pb.Header(nbytes=16, tensors=tensors)
+    assert [spec.name for spec in frames.from_tensors(header, 16)] == ["a", "b"]
+    with pytest.raises(ValueError, match="more than the 15 allowed"):
+        frames.from_tensors(header, 15)
+    with pytest.raises(ValueError, match="2 tensors, at most 1"):
+        frames.from_tensors(header, 16, max_tensors=1)
+    with pytest.raises(ValueError, match="states 8 bytes, but its tensors have 16"):
+        frames.from_tensors(pb.Header(nbytes=8, tensors=tensors), 16)
+
+
+def test_a_large_header_is_not_remembered() -> None:
+    name = "w" * frames.MAX_KNOWN_HEADER_BYTES
+    header = pb.Header(nbytes=1, tensors=[pb.Tensor(name=name, dtype="uint8")])
+    first, second = (frames.from_tensors(header, 1) for _ in range(2))
+    assert first == second
+    assert first is not second
