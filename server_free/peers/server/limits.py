@@ -152,11 +152,12 @@ class ErrorInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
     def _guarded(self, behaviour: Behaviour, handler: Any, method: str) -> Behaviour:
         parse = handler.request_deserializer or bytes
 
-        async def guarded(messages: AsyncIterator[bytes], context: Any) -> Any:
+        # gRPC's iterator of the messages is not used: one that is left unfinished costs a task.
+        async def guarded(_: AsyncIterator[bytes], context: Any) -> Any:
             try:
                 if handler.request_streaming:
-                    return await behaviour(self._all(messages, parse), context)
-                return await behaviour(parse(await self._first(messages)), context)
+                    return await behaviour(self._all(context, parse), context)
+                return await behaviour(parse(await self._first(context)), context)
             except (asyncio.CancelledError, grpc.aio.AbortError):  # the normal ways to end a call
                 raise
             except Refusal as refusal:
@@ -174,24 +175,24 @@ class ErrorInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
 
         return guarded
 
-    async def _all(self, messages: AsyncIterator[bytes], parse: Any) -> AsyncIterator[Any]:
+    async def _all(self, context: Any, parse: Any) -> AsyncIterator[Any]:
         """Yield the parsed messages of a stream."""
         if self._message_timeout_s is not None:
-            yield parse(await self._first(messages))
-        async for message in messages:
+            yield parse(await self._first(context))
+        while (message := await context.read()) is not grpc.aio.EOF:
             yield parse(message)
 
-    async def _first(self, messages: AsyncIterator[bytes]) -> bytes:
+    async def _first(self, context: Any) -> bytes:
         """Return the first message of a request."""
         if self._message_timeout_s is None:
-            return await _next(messages)
+            return await _next(context)
         try:
             async with asyncio.timeout(self._message_timeout_s) as timer:
                 self._silent[timer] = None
                 if len(self._silent) > MAX_SILENT:
                     self._end_oldest()
                 try:
-                    return await _next(messages)
+                    return await _next(context)
                 finally:
                     self._silent.pop(timer, None)
         except TimeoutError:
@@ -206,8 +207,8 @@ class ErrorInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
             oldest.reschedule(asyncio.get_running_loop().time())
 
 
-async def _next(messages: AsyncIterator[bytes]) -> bytes:
-    try:
-        return await anext(messages)
-    except StopAsyncIteration:
-        raise WireError("the request ended without a message") from None
+async def _next(context: Any) -> bytes:
+    message: bytes = await context.read()
+    if message is grpc.aio.EOF:
+        raise WireError("the request ended without a message")
+    return message
