@@ -40,7 +40,7 @@ from rich.table import Table
 
 from common.workers import Worker, cpu_s
 from flwr_gossip.server_free import topologies
-from flwr_gossip.server_free.arrays import models
+from flwr_gossip.server_free.arrays import models, parts
 from flwr_gossip.server_free.arrays.serialization import CHUNK_BYTES
 from flwr_gossip.server_free.messages import ExchangeOptions
 from flwr_gossip.server_free.peers.client.channels import open_channel
@@ -65,6 +65,11 @@ MESSAGE_BYTES = MOST_CHUNKS * CHUNK_BYTES
 PARAMETERS_PER_TURN = 200_000_000
 
 
+def plan_of(topology: str, nodes: int) -> Plan:
+    """Return the plan in which all nodes train in each round."""
+    return Plan(topologies.from_spec(topology, num_nodes=nodes), AllActive(nodes), MAX_ROUNDS)
+
+
 class Node:
     """The client of one node."""
 
@@ -74,8 +79,7 @@ class Node:
         from flwr_gossip.clients.exchange import Exchange
 
         self._link = connect(local, RunContext("t", KEY, node, "s", addresses, 1, MAX_ROUNDS))
-        count = len(addresses)
-        plan = Plan(topologies.from_spec(topology, num_nodes=count), AllActive(count), MAX_ROUNDS)
+        plan = plan_of(topology, len(addresses))
         sizes = np.full(NUM_TENSORS, parameters // NUM_TENSORS)
         rng = np.random.default_rng(node)
         self._model = {f"layer{i}": rng.random(size, np.float32) for i, size in enumerate(sizes)}
@@ -202,8 +206,9 @@ class BareClient:
         keep_free_memory(4 * parameters)
         nodes, is_ring = len(ports), topology == "ring"
         others = {(node + step) % nodes for step in ((-1, 1) if is_ring else range(1, nodes))}
-        self._nbytes = 4 * parameters // (1 if is_ring else nodes)
-        self._steps = 1 if is_ring else 2
+        in_parts = bool(parts.group(plan_of(topology, nodes), 0, 1, 4 * parameters))
+        self._nbytes = 4 * parameters // (nodes if in_parts else 1)
+        self._steps = 2 if in_parts else 1
         self._loop = asyncio.new_event_loop()
         asyncio.set_event_loop(self._loop)
         self._channels = [open_channel(f"127.0.0.1:{ports[other]}") for other in others]
