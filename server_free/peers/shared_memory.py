@@ -278,7 +278,8 @@ class FileWriter:
             If a file cannot be reached or written, for example because the peer runs in another
             container or memory is short.
         """
-        files = {path: self._open.pop(path, None) or _open_empty(path, owner) for path in models}
+        kept = {path: self._open.pop(path) for path in models if path in self._open}
+        files = kept | {path: _open_empty(path, owner) for path in models if path not in kept}
 
         def write() -> list[list[int]]:
             return [_write_chunks(files[path], stream(one)[2]) for path, one in models.items()]
