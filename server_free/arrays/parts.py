@@ -1,19 +1,18 @@
 """Parts of models, for nodes that average exactly.
 
 In a round in which g nodes mix the same models with equal weights, whole models would cost each of
-them g - 1 transfers. Instead, each node averages one of g parts for all of them and gets the other
-averages from the others, which costs 2 (g - 1) / g: a reduce-scatter, then an all-gather (P.
-Patarasuk, X. Yuan, "Bandwidth optimal all-reduce algorithms for clusters of workstations", 2009).
+them g - 1 transfers. Instead, the models are cut into parts, and each part is averaged once, for
+all; :mod:`.trees` says by whom. That costs a node 2 (g - 1) / g models on average. With one part
+for each node, it is a reduce-scatter and an all-gather (P. Patarasuk, X. Yuan, "Bandwidth optimal
+all-reduce algorithms for clusters of workstations", 2009).
 
-Nodes do this by themselves if there are at least three in a group and a part has 16 kB or more. If
-a node is missing, the others average its part themselves; if two cannot connect, they do so for
-both, in each round. Whole models are still exchanged
+Whole models are still exchanged
 
-- after the last round,
+- by few nodes with a small model, for which parts would save less than ``MIN_SAVED_BYTES``,
+- after the last round of Gossip and Teleportation,
 - with ``robust``, ``travelling``, ``max_staleness``, gradient tracking or a ``choco`` codec,
 - in simulations without a simulated network, where a transfer costs nothing,
-- when different models of a group are missing in different parts, which can happen in the round in
-  which a node fails.
+- in the rare rounds that :mod:`...clients.exchange.all_reduce` lists.
 """
 
 from __future__ import annotations
@@ -26,14 +25,17 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ..plans import Plan, has_repeats
+from . import trees
 from .models import Model, Signature, TensorSpec
 
 MIN_PART_BYTES = 1 << 14
-"""Smaller parts are not worth the second transfer, which begins only after the first.
+"""Smaller parts are not worth their calls, so a small model has fewer."""
 
-With parts of this size, a group of eight saves 0.7 s on links with 1 MB/s. The second transfer
-costs 0.6 s if all eight nodes share two busy cores, and much less on separate machines. On a fast
-network, parts save time from about 100 kB on (``benchmarks/chunked.py``).
+MIN_SAVED_BYTES = 24 << 14
+"""The bytes that parts must save each node of a small group.
+
+Their second transfer begins only after the first, and doubles the CPU time of the exchange. A home
+line of 20 Mbit/s sends this much in 0.16 s.
 """
 
 Array = NDArray[np.generic]
@@ -44,8 +46,8 @@ class Part:
     """Part number ``place`` of ``count`` of a model with the signature ``whole``.
 
     A part has a slice of some of the float tensors, flattened. All parts have about the same size.
-    Bool and integer tensors are not averaged, so they are whole and only in the part that the next
-    holder of the slot reads (``has_rest``).
+    Bool and integer tensors are not averaged, so they are whole and only in one part of each model
+    (``has_rest``), which the next holder of its slot reads.
     """
 
     whole: Signature
@@ -89,18 +91,36 @@ class Part:
                 model[spec.name][...] = part[spec.name]
 
 
-def group(plan: Plan, slot: int, round: int, model_bytes: int) -> tuple[int, ...]:
+def group(
+    plan: Plan, slot: int, round: int, model_bytes: int, *, one_each: bool = False
+) -> tuple[int, ...]:
     """Return the slots whose models of ``round`` are averaged in parts with that of ``slot``.
 
-    The result is empty if they average nothing exactly, if more than models is averaged, or if the
-    parts would be too small. ``model_bytes`` is the size of a model before any compression.
+    The result is empty if they average nothing exactly, if more than models is averaged, or if
+    their :func:`count` is 0.
     """
-    if plan.robust or plan.algorithm.mixed or model_bytes < 3 * MIN_PART_BYTES:
+    if plan.robust or plan.algorithm.mixed or not model_bytes:
         return ()
     if has_repeats(plan, round):  # a part is known by its node, and not by its slot
         return ()
     slots = plan.group(slot, round)
-    return slots if model_bytes >= len(slots) * MIN_PART_BYTES else ()
+    return slots if count(len(slots), model_bytes, one_each=one_each) else ()
+
+
+def count(num_slots: int, model_bytes: int, *, one_each: bool = False) -> int:
+    """Return the number of parts in which a group averages its models; 0 if it sends them whole.
+
+    ``model_bytes`` is the size of a model before any compression. Trainings that began before
+    version 0.9 have stored ``one_each``: a part for each slot, or whole models.
+    """
+    if num_slots < 3:
+        return 0
+    if one_each:
+        return num_slots if model_bytes >= num_slots * MIN_PART_BYTES else 0
+    saved = (num_slots - 1) * (num_slots - 2) / num_slots * model_bytes
+    if num_slots <= trees.MOST_IN_CELL and saved < MIN_SAVED_BYTES:
+        return 0
+    return max(1, min(num_slots, trees.MOST_IN_CELL, model_bytes // MIN_PART_BYTES))
 
 
 def empty(whole: Signature) -> dict[str, Array]:

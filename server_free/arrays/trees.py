@@ -1,0 +1,98 @@
+"""Who adds up which part of an exact average: a tree for each part.
+
+The *members* of a group are divided into *cells* of at most 16. In each cell, every part has an
+*owner*, who fetches that part from the members and adds it up. A larger group has further levels:
+cells of at most 16 cells, in which one of the part's owners adds up their sums. The owner in the
+top cell has the part's average, and it goes down the same tree.
+
+So each part crosses each edge once in each direction, and g members send 2 (g - 1) models in all.
+A member that owns nothing sends one model and receives one, as it would with a server. Its calls
+do not grow with the group, and those of an owner grow with the number of levels.
+
+The cells depend only on the size of the group. Speeds decide who computes a sum, but not its bits.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from itertools import count, pairwise
+
+MOST_IN_CELL = 16
+
+NOBODY = -1
+"""The owner of a part in a cell of which no member is there."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Cell:
+    """Some consecutive members of a group, which are numbered from 0."""
+
+    members: range
+    owners: tuple[int, ...]
+    """Part -> the member that adds it up."""
+    children: tuple[Cell, ...] = ()
+    """The cells into which it is divided; none on level 0, whose owners fetch from the members."""
+    level: int = 0
+
+    def path(self, member: int) -> list[Cell]:
+        """Return the cells that have a member, from level 0 up to this one."""
+        below = (child.path(member) for child in self.children if member in child.members)
+        return [*next(below, []), self]
+
+    def cells(self) -> Iterator[Cell]:
+        """Yield all cells up to this one, each after its children."""
+        for child in self.children:
+            yield from child.cells()
+        yield self
+
+    def terms(self, part: int) -> Sequence[int]:
+        """Return the members from which the owner of a part fetches it, the owner included."""
+        if not self.children:
+            return self.members
+        return [child.owners[part] for child in self.children if child.owners[part] != NOBODY]
+
+
+@lru_cache(maxsize=64)
+def tree(speeds: tuple[float, ...], num_parts: int, is_flat: bool = False) -> Cell:
+    """Return the top cell of a group.
+
+    Parameters
+    ----------
+    speeds : tuple of float
+        Member -> the bandwidth of its line, in any unit; 0 if it cannot own a part.
+    num_parts : int
+        The parts of a model, which have equal sizes.
+    is_flat : bool (default: False)
+        Whether to have one cell, however large the group is.
+    """
+    size = len(speeds)
+    depth = 1 if is_flat else next(one for one in count(1) if MOST_IN_CELL**one >= size)
+    return _cell(range(size), depth - 1, speeds, num_parts, sent=[num_parts] * size)
+
+
+def _cell(
+    members: range, level: int, speeds: Sequence[float], num_parts: int, sent: list[int]
+) -> Cell:
+    """Return a cell, and add the parts that its owners send to ``sent``, which is by member."""
+    children: tuple[Cell, ...] = ()
+    if level:
+        width = next(one for one in count(1) if one ** (level + 1) >= len(members))
+        cuts = (len(members) * place // width for place in range(width + 1))
+        children = tuple(
+            _cell(members[start:stop], level - 1, speeds, num_parts, sent)
+            for start, stop in pairwise(cuts)
+        )
+    vacant = Cell(members, (), children, level)
+    owners = []
+    for part in range(num_parts):
+        terms = vacant.terms(part)
+        work = len(terms) - 1
+        turn = part % max(1, len(terms))  # among equals, each gets one in turn
+        able = [member for member in (*terms[turn:], *terms[:turn]) if speeds[member]]
+        owner = min(able, key=lambda one: (sent[one] + work) / speeds[one], default=NOBODY)
+        if owner != NOBODY:
+            sent[owner] += work
+        owners.append(owner)
+    return Cell(members, tuple(owners), children, level)
