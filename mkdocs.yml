@@ -90,8 +90,3 @@ nav:
   - Measurements:
       - Accuracy: accuracy.md
       - Speed and reliability: deployment-measured.md
-  - Moved:
-      - Deploy: deploy.md
-      - Failures: failures.md
-      - Members: members.md
-      - Isolation: isolation.md
