@@ -37,7 +37,7 @@ class Node:
     """A peer and its client, which publish and mix a model in each round."""
 
     def __init__(self, node: int, addresses: tuple[str, ...], num_parameters: int) -> None:
-        parts.MIN_PART_BYTES = 1
+        parts.MIN_PART_BYTES = parts.MIN_SAVED_BYTES = 1
         self._host = PeerHost(addresses[node]).start()
         context = RunContext("t", b"k" * 32, node, "s", addresses, first=1, last=ROUNDS)
         self._link = connect(self._host.local_address, context)

@@ -129,8 +129,8 @@ def train(training: Training) -> Outcome:
         "codec": training.codec,
         "momentum": training.momentum,
     }
-    least = parts.MIN_PART_BYTES if training.in_parts else sys.maxsize
-    with patch.object(parts, "MIN_PART_BYTES", least):
+    least = parts.MIN_SAVED_BYTES if training.in_parts else sys.maxsize
+    with patch.object(parts, "MIN_SAVED_BYTES", least):
         result = simulate(
             network(data.num_features, training.seed),
             torch.nn.functional.cross_entropy,

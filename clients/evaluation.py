@@ -87,7 +87,7 @@ def _fetch(session: Session, request: EvaluationRequest) -> _Fetched:
     mean = exchange.fetch_mean(request.holders, request.round, request.digest, layout)
     findings: Findings = frozenset()
     if mean is None:
-        mean, _, findings = session.mixed_model(request.slot, request.round)
+        mean, _, findings, _ = session.mixed_model(request.slot, request.round)
         if not request.run.ordered:
             return _Fetched(mean, bool(request.holders), findings)
     if request.final_signature and not request.run.local:  # local: one peer for all

@@ -162,6 +162,7 @@ def _measured(
         rounds_s=rounds_s,
         evaluation_s=max((one.seconds for one in evaluations), default=0.0),
         links=dict(mixing.links),
+        rates=dict(mixing.rates),
         fetches=mixing.fetches,
         bytes_fetched=mixing.bytes_fetched,
         memory=0 if run.local else process_bytes(peak=True) + usage.child_memory,

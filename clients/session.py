@@ -47,6 +47,7 @@ class MixedModel(NamedTuple):
     model: Model
     notes: Notes
     findings: Findings
+    is_common: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,12 +102,12 @@ class Session:
         ]
         return State(state.model, *parts), beside
 
-    def mixed_model(self, slot: int, round: int) -> MixedModel:
-        """Mix the models of ``round`` for an evaluation or for the ServerApp."""
-        mixed = self.exchange.mix(slot, round)
+    def mixed_model(self, slot: int, round: int, closes: bool = False) -> MixedModel:
+        """Mix for an evaluation or for the ServerApp; see :meth:`.Exchange.mix`."""
+        mixed = self.exchange.mix(slot, round, closes=closes)
         state, _ = self.take_state(mixed)
         model, findings = self.algorithm.model(state)
-        return MixedModel(model, mixed.notes, mixed.findings | findings)
+        return MixedModel(model, mixed.notes, mixed.findings | findings, mixed.is_common)
 
     def sketch(self, model: Model) -> bytes:
         """Return the count-sketch of a model, from which the ServerApp estimates distances."""

@@ -174,6 +174,24 @@ class JoinRequest(Payload, frozen=True, kw_only=True):
     tickets: list[bytes] = []
 
 
+class Sharing(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """How the nodes of one order divide the work of an exact average; see :mod:`.arrays.trees`.
+
+    Attributes
+    ----------
+    speeds : dict of int to float
+        Node -> the speed of its line, if that is not 1.
+    is_flat : bool
+        Whether they do without levels, in which each broken link costs all nodes a model.
+    one_part_each : bool
+        As in :func:`.parts.count`.
+    """
+
+    speeds: dict[Count, Annotated[float, msgspec.Meta(ge=1e-3, le=1e3)]] = {}
+    is_flat: bool = False
+    one_part_each: bool = False
+
+
 class ExchangeOptions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The options of a run that decide how its clients exchange models.
 
@@ -189,6 +207,8 @@ class ExchangeOptions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
         The roles of the arrays.
     in_parts : bool
         Whether nodes that average exactly exchange large models in parts.
+    sharing : Sharing
+        Who adds up these parts.
     silence_s, start_s, ceiling_s : float
         Timeouts in seconds; see ``FetchTimeouts``.
     """
@@ -200,6 +220,7 @@ class ExchangeOptions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     weighted_by: str = ""
     roles: Roles = BY_NAME
     in_parts: bool = False
+    sharing: Sharing = Sharing()
     silence_s: float = 10.0
     start_s: float = 120.0
     ceiling_s: float = 900.0
@@ -530,6 +551,8 @@ class Measured(msgspec.Struct, frozen=True, kw_only=True):
     links : dict of int to (int, float)
         Holder -> the number of models that it sent as a stream, and the seconds that this took from
         the moment when they were ready. Empty if the models stay in one process.
+    rates : dict of int to float
+        Holder -> the bytes per second of its large messages.
     fetches, bytes_fetched : int
         The number and size of all models that were fetched from other nodes for mixing.
     memory, peer_memory : int
@@ -540,6 +563,7 @@ class Measured(msgspec.Struct, frozen=True, kw_only=True):
     rounds_s: list[Seconds] = []
     evaluation_s: Seconds = 0.0
     links: dict[Count, tuple[Annotated[int, msgspec.Meta(ge=1, le=MAX_COUNT)], Seconds]] = {}
+    rates: dict[Count, Annotated[float, msgspec.Meta(gt=0, le=1e15)]] = {}
     fetches: Count = 0
     bytes_fetched: Count = 0
     memory: Count = 0

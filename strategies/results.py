@@ -80,7 +80,8 @@ class GossipResult(Result, OldResult):
         The final model: the mean of the mixed models of :attr:`served_slots` after
         :attr:`served_round`. With the option ``robust``, each number is their median.
     served_slots : tuple of int
-        The slots whose models are in the mean.
+        The slots whose mixed models are in the mean. It is only one if all have got the same
+        exact average, which has the trained models of all.
     digest : str
         SHA-256 digest of the final model, without private layers. The nodes that have the same
         model have the same digest; ``flwr-gossip models`` shows it.

@@ -174,6 +174,12 @@ def impatient_clients(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
+def early_parts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let few nodes average in parts from about 50 kB on, which keeps the tests' models small."""
+    monkeypatch.setattr("flwr_gossip.server_free.arrays.parts.MIN_SAVED_BYTES", 1 << 15)
+
+
+@pytest.fixture
 def whole_segments(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let members change only at a segment's planned end, so that no round depends on timing."""
     has_changes = "flwr_gossip.strategies.nodes.arrivals.Arrivals.has_changes"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from typing import NamedTuple, Protocol
 
 import numpy as np
@@ -14,6 +15,15 @@ from ...server_free.messages import Findings, MissingModel, StaleModel
 from ...server_free.peers.types import Traffic
 from .fetcher import Latest
 from .notes import NO_NOTES, NOTHING_HEARD, Heard, Notes
+
+
+class Company(Enum):
+    """The nodes that mix a round at the same time as this one, so that they can share the work."""
+
+    NEXT_HOLDERS = auto()
+    HOLDERS = auto()
+    """Those of the round itself, at the end of their segment."""
+    ALONE = auto()
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +51,8 @@ class Mixed:
     """Those of a server optimizer's step."""
     notes: Notes = NO_NOTES
     """The notes of ``model`` itself, for the next publication of the slot."""
+    is_common: bool = False
+    """True if it is the average of a team, with nothing that only this slot has."""
 
     @property
     def trained_by(self) -> frozenset[int]:
@@ -106,12 +118,8 @@ class Averaging(Protocol):
         with the failure.
         """
 
-    def average(self, slot: int, round: int, trains: bool) -> Mixed:
-        """Return the mixed model of ``slot``, from the half-step models of ``round``.
-
-        If this node ``trains`` the slot next, the next holders of all slots mix this round now, so
-        they can share the work. Otherwise it mixes for an evaluation, perhaps as the only one.
-        """
+    def average(self, slot: int, round: int, company: Company) -> Mixed:
+        """Return the mixed model of ``slot``, from the half-step models of ``round``."""
 
     def counted(self, traffic: Traffic) -> Traffic:
         """Return the traffic of a link as that of a node which fetches the models of the plan."""

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
+from collections.abc import Collection
 from dataclasses import dataclass, field, replace
 from itertools import islice
 
@@ -88,18 +89,19 @@ class Bases:
             if roles.is_trained(name, h[name]) and not roles.is_unchanged(name, h[name])
             if h[name].shape == self._start[name].shape
         }
-        group = self.parts.group(slot, round)
-        pieces = {} if group else {slot: weights}
-        for part_slot in group:
+        readers: dict[int, Collection[int]] = {**self.parts.readers(slot, round)}
+        pieces = {} if readers else {slot: weights}
+        for part_slot in readers:
             slices = self.parts.part(round, part_slot).slices()
             pieces[part_slot] = {
                 n: weights[n].reshape(-1)[cut] for n, cut in slices if n in weights
             }
-        readers = self.plan.readers(context.node, round)
+        readers = readers or {slot: self.plan.readers(context.node, round)}
         bases = {}
         for part_slot, arrays in pieces.items():
             id = ModelId(round, part_slot, context.node, Kind.BASE)
-            self.link.publish(id, arrays, readers, keep=round == context.last)
+            others = set(readers[part_slot]) - {context.node}
+            self.link.publish(id, arrays, others, keep=round == context.last)
             stored = _Stored(id, arrays, _digest(arrays))
             self._own[id] = stored
             bases[part_slot] = stored.base

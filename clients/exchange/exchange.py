@@ -9,7 +9,7 @@ from typing import cast
 
 from ...server_free.algorithms.server_optimizers import ServerOptimizer
 from ...server_free.arrays.layouts import ArrayLayout
-from ...server_free.arrays.models import Model, Signature, signature_bytes
+from ...server_free.arrays.models import Model, Signature
 from ...server_free.compression import Codec, compressor_for
 from ...server_free.messages import OTHER_SHAPES, Arrived, ExchangeOptions, MissingModel
 from ...server_free.peers.client.connect import PeerClient
@@ -17,7 +17,7 @@ from ...server_free.peers.types import FetchTimeouts, Traffic
 from ...server_free.plans import Plan
 from ...server_free.support.logs import RateLimitedLog, brief
 from .all_reduce import AllReduce
-from .averaging import Averaging, HalfStep, Mixed, Published
+from .averaging import Averaging, Company, HalfStep, Mixed, Published
 from .bases import Bases
 from .fallback import Fallback
 from .fetcher import Fetcher, free_memory, initial_arrays
@@ -77,7 +77,7 @@ class Exchange:
         )
 
         roles, node = options.roles, link.context.node
-        parts = ModelParts(plan, signature, signature_bytes(signature) if options.in_parts else 0)
+        parts = ModelParts.of(plan, signature, options)
         if arrived:
             link = SimulatedLink(link, arrived)
         # The own peer has had them since the first message, so there is nothing to wait for.
@@ -142,15 +142,17 @@ class Exchange:
         """Return the model that this node trains with overlap while it mixes ``round``, or None."""
         return self._fetcher.own_start(slot, round)
 
-    def mix(self, slot: int, round: int, *, trains: bool = False) -> Mixed:
+    def mix(self, slot: int, round: int, *, trains: bool = False, closes: bool = False) -> Mixed:
         """Return the mixed model of ``slot``, from the half-step models of ``round``.
 
-        Round 0 stands for the initial arrays. ``trains`` says that this node trains the slot next.
+        Round 0 stands for the initial arrays. ``trains`` says that this node trains the slot next,
+        and ``closes`` that all holders of the round mix it now, at the end of their segment.
         """
         if self._ordered:
             mixed = self._ordered.model(round, trains, partial(self._computed, trains=True))
         else:
-            mixed = self._computed(slot, round, together=trains, trains=trains)
+            company = Company.HOLDERS if closes else Company.ALONE
+            mixed = self._computed(slot, round, Company.NEXT_HOLDERS if trains else company, trains)
         if trains:
             self._fetcher.remember(None)  # it is in the mixed model, and the training needs memory
             self._bases.begin(mixed.model if self._compressor.needs_base else None)
@@ -221,16 +223,17 @@ class Exchange:
         """See :meth:`.MeanExchange.offer_final`."""
         self._mean.offer_final(model, about)
 
-    def _computed(self, slot: int, round: int, together: bool, trains: bool) -> Mixed:
-        """Mix a round, ``together`` with the next holders of the other slots or alone."""
+    def _computed(self, slot: int, round: int, company: Company, trains: bool) -> Mixed:
         if round == 0:
             return Mixed(dict(self.initial()), next_round=1)
         if self._step:
-            return self._step.after(slot, round, partial(self._average, slot, together), trains)
-        return self._average(slot, together, round)
+            average = partial(self._average, slot, company, round)
+            return self._step.after(slot, round, average, trains)
+        return self._average(slot, company, round, round)
 
-    def _average(self, slot: int, together: bool, round: int) -> Mixed:
-        mixed = self._averaging.average(slot, round, together)
+    def _average(self, slot: int, company: Company, shared: int, round: int) -> Mixed:
+        """Mix a round. The ``company`` mixes only the ``shared`` one, not those before it."""
+        mixed = self._averaging.average(slot, round, company if round == shared else Company.ALONE)
         self._missing += mixed.heard.missing
         return mixed
 

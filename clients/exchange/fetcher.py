@@ -20,7 +20,7 @@ from ...server_free.support.logs import RateLimitedLog, brief
 from ...server_free.support.platforms import keep_free_memory, return_free_memory
 from ..user.records import MIN_COLLECTED_BYTES, join, plain, split
 from . import ties
-from .model_parts import ModelParts, average_id, in_models
+from .model_parts import ModelParts, in_models
 from .notes import ROUND, Notes
 from .validator import ModelValidator, Received, Unusable
 
@@ -65,7 +65,7 @@ class Latest:
     private: Model
     """The arrays that only the slot's next holder needs; see ``Kind.PRIVATE``."""
     parts: Mapping[ModelId, Model] = field(default_factory=dict)
-    """The message with the part that this node averages itself, if there is one."""
+    """The messages with the parts that no other node fetches."""
 
 
 class OwnModel(Model):
@@ -162,19 +162,22 @@ class Fetcher:
         own = self._latest.parts if self._latest else {}
         remote = self._link.fetch_each([id for id in wanted if id not in own], self._timeouts)
         for source, id in zip(sources, wanted, strict=True):
-            part = self._parts.part(round, part_slot, owner=source.slot).signature()
+            part = self._parts.part(round, part_slot, of_slot=source.slot).signature()
             model_id = ModelId(round, source.slot, source.node)
             yield self._validator.accept(model_id, own[id] if id in own else next(remote), part)
 
-    def fetch_averages(
-        self, holders: Mapping[int, int], round: int
-    ) -> Iterator[Received | Missing]:
-        """Yield the averages of the parts of ``round``; ``holders`` has the node for each part."""
-        wanted = [average_id(round, node) for node in holders.values()]
+    def fetch_sums(
+        self, wanted: Sequence[ModelId], signatures: Sequence[Signature], round: int
+    ) -> Iterator[tuple[Received | Missing, Model]]:
+        """Yield sums of parts of ``round``, each with the message in which it has come."""
         answers = self._link.fetch_each(wanted, self._timeouts)
-        for part_slot, id, answer in zip(holders, wanted, answers, strict=True):
-            part = self._parts.part(round, part_slot).signature()
-            yield self._validator.accept(replace(id, round=round), answer, part)
+        for id, signature, answer in zip(wanted, signatures, answers, strict=True):
+            message = {} if isinstance(answer, Missing) else answer
+            yield self._validator.accept(replace(id, round=round), answer, signature), message
+
+    def fetch_notice(self, id: ModelId) -> Model | Missing:
+        """Return a message of which only the metadata matter."""
+        return self._link.fetch([id], self._timeouts)[0]
 
     def freeable(self, own: Received) -> Received:
         """Return this node's uncompressed model as an :class:`OwnModel`, which alone has it."""
@@ -268,13 +271,13 @@ class Fetcher:
 
     def _joined(self, id: ModelId, answers: Iterator[Model | Missing]) -> Received | Missing:
         """Return the model ``id`` from the answers for its parts, or why one of them is missing."""
-        group = self._parts.group(id.slot, id.round)
+        part_slots = self._parts.part_slots(id.slot, id.round)
         if id.node != self.node:
-            self._surplus[id.node] += len(group) - 1
+            self._surplus[id.node] += len(part_slots) - 1
         model: dict[str, parts.Array] = {}
         missing: Missing | None = None
-        for part_slot in group:
-            part = self._parts.part(id.round, part_slot, owner=id.slot)
+        for part_slot in part_slots:
+            part = self._parts.part(id.round, part_slot, of_slot=id.slot)
             answer = self._validator.accept(id, next(answers), part.signature())
             if isinstance(answer, Missing):
                 missing = missing or answer

@@ -16,12 +16,15 @@ from ...server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId, fi
 from ...server_free.plans import VACANT, Plan, Source
 from ...server_free.support.logs import RateLimitedLog, brief, node_list
 from ..user.records import travels_alone
-from .averaging import Mixed
+from .averaging import Company, Mixed
 from .fetched_sum import Sum, new_mixture
 from .fetcher import Fetcher, free_memory, without_waiting
 from .frozen import frozen_in, only_rounded
 from .notes import Notes
 from .validator import Received
+
+Compute = Callable[[int, int, Company], Mixed]
+"""Mixes for a slot and a round."""
 
 
 class Mean(NamedTuple):
@@ -140,11 +143,8 @@ class OrderedExchange:
     fetcher: Fetcher
     log: RateLimitedLog
 
-    def model(self, round: int, trains: bool, compute: Callable[[int, int, bool], Mixed]) -> Mixed:
-        """Return the model for the work after ``round``; raises ``PeerError`` if it is lost.
-
-        ``compute`` mixes for a slot and a round, together with the other nodes or alone.
-        """
+    def model(self, round: int, trains: bool, compute: Compute) -> Mixed:
+        """Return the model for the work after ``round``; raises ``PeerError`` if it is lost."""
         order, upload = self.ordered
         is_keeper = self.link.context.node in order.keepers
         last = round + trains  # of the order
@@ -182,11 +182,11 @@ class OrderedExchange:
             return beside
         return Mixed({**main.model, **beside}, next_round=0, notes=Notes(start=main.notes.start))
 
-    def _computed(self, compute: Callable[[int, int, bool], Mixed]) -> Mixed:
+    def _computed(self, compute: Compute) -> Mixed:
         order, node = self.ordered.order, self.link.context.node
         model = order.model
         if model.number == INITIAL_NUMBER:
-            return compute(0, 0, False)
+            return compute(0, 0, Company.ALONE)
         if not model.weights:
             raise PeerError(
                 f"no node has delivered the model that the strategy has sent; it was at "
@@ -194,9 +194,10 @@ class OrderedExchange:
             )
         own = self.plan.slot(node, model.round)
         if node in order.averagers:
-            mixed = compute(order.averagers.index(node), model.round, True)
+            mixed = compute(order.averagers.index(node), model.round, Company.NEXT_HOLDERS)
         else:
-            mixed = compute(own if own in model.weights else min(model.weights), model.round, False)
+            slot = own if own in model.weights else min(model.weights)
+            mixed = compute(slot, model.round, Company.ALONE)
         missing = {one.slot: one for one in mixed.missing if one.round == model.round}
         if mixed.is_average and model.weights.keys() <= missing.keys():
             # The result would consist of the replies that the strategy has dropped.

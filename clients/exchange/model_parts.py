@@ -1,18 +1,73 @@
-"""The parts in which half-step models are published, and their ids.
+"""The parts in which half-step models are published, their ids, and the nodes that average them.
 
 All nodes derive the parts from the plan and the size of the model, so nothing has to be agreed on.
+A part is named after a slot: the first one after the first slot of the group, and so on.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import Counter
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
-from ...server_free.arrays import parts
-from ...server_free.arrays.models import Signature
+from ...server_free.arrays import parts, trees
+from ...server_free.arrays.models import Signature, signature_bytes
 from ...server_free.arrays.parts import Part
+from ...server_free.messages import ExchangeOptions, Sharing
 from ...server_free.peers.types import Kind, ModelId, Traffic
-from ...server_free.plans import Plan
+from ...server_free.plans import VACANT, Plan
+
+_BASE = 1 << 20
+"""The slot in the id of a sum has four numbers: its part, cell, level and attempt."""
+
+_LEVELS = 16
+
+
+@dataclass(frozen=True, slots=True)
+class Team:
+    """The nodes that average the models which a group has trained in a ``round``."""
+
+    round: int
+    slots: tuple[int, ...]
+    """Member -> its slot."""
+    nodes: tuple[int, ...]
+    """Member -> the node that works for it, or ``VACANT``."""
+    top: trees.Cell
+    is_closing: bool = False
+    """True if they are the round's own holders, at the end of their segment."""
+
+    @property
+    def is_all_to_all(self) -> bool:
+        """True if each node fetches a part from each other one."""
+        owners = {self.nodes[member] for member in self.top.owners if member != trees.NOBODY}
+        return not self.top.children and owners >= set(self.nodes) - {VACANT}
+
+    def member(self, slot: int) -> int:
+        """Return the number of a slot, or of one next to it if it is not in the group."""
+        return min(bisect_left(self.slots, slot), len(self.slots) - 1)
+
+    def owner(self, cell: trees.Cell, place: int) -> int:
+        """Return the node that adds up a part in a cell, or ``VACANT``."""
+        member = cell.owners[place]
+        return VACANT if member == trees.NOBODY else self.nodes[member]
+
+    def sum_id(self, node: int, place: int, cell: trees.Cell, attempt: int) -> ModelId:
+        """Return the id of a part's sum over a cell; that over the top cell is its average."""
+        step = attempt * _LEVELS + (0 if cell is self.top else 1 + cell.level)
+        number = (step * _BASE + cell.members.start) * _BASE + self.slots[place]
+        return ModelId(self._id_round, 2 * number + self.is_closing, node, Kind.AVERAGE)
+
+    def next_step_id(self, node: int, attempt: int) -> ModelId:
+        """Return the id under which a node says whether it goes on after an attempt."""
+        return ModelId(self._id_round, 2 * attempt + self.is_closing, node, Kind.NEXT_STEP)
+
+    @property
+    def _id_round(self) -> int:
+        """The last round that the nodes work on, so that a peer knows if a message may still come.
+
+        A next holder may have joined after the round of the models had ended.
+        """
+        return self.round + (not self.is_closing)
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,43 +77,74 @@ class ModelParts:
     plan: Plan
     signature: Signature
     model_bytes: int
+    sharing: Sharing = field(default_factory=Sharing)
+
+    @staticmethod
+    def of(plan: Plan, signature: Signature, options: ExchangeOptions) -> ModelParts:
+        """Return the parts of a run with these options."""
+        model_bytes = signature_bytes(signature) if options.in_parts else 0
+        return ModelParts(plan, signature, model_bytes, options.sharing)
 
     def group(self, slot: int, round: int) -> tuple[int, ...]:
         """Return the slots whose models of ``round`` are averaged in parts, or () for none."""
-        return parts.group(self.plan, slot, round, self.model_bytes)
+        one_each = self.sharing.one_part_each
+        return parts.group(self.plan, slot, round, self.model_bytes, one_each=one_each)
 
-    def part(self, round: int, part_slot: int, owner: int | None = None) -> Part:
-        """Return the part that the next holder of the slot ``part_slot`` averages.
+    def part_slots(self, slot: int, round: int) -> tuple[int, ...]:
+        """Return the slots that name the parts of a model, or () if it is published whole."""
+        group, one_each = self.group(slot, round), self.sharing.one_part_each
+        return group[: parts.count(len(group), self.model_bytes, one_each=one_each)]
 
-        ``owner`` is the slot to whose model it belongs, or None for the average.
-        """
-        group = self.group(part_slot, round)
-        place, has_rest = group.index(part_slot), part_slot == owner
-        return Part(self.signature, len(group), place, has_rest)
+    def with_rest(self, slot: int, round: int) -> int:
+        """Return the slot that names the part of a model with its bool and integer tensors."""
+        names = self.part_slots(slot, round)
+        return names[bisect_left(self.group(slot, round), slot) % len(names)]
+
+    def part(self, round: int, part_slot: int, of_slot: int | None = None) -> Part:
+        """Return the part that ``part_slot`` names, of a slot's model or else of an average."""
+        names = self.part_slots(part_slot, round)
+        has_rest = of_slot is not None and part_slot == self.with_rest(of_slot, round)
+        place = names.index(part_slot)
+        return Part(self.signature, len(names), place, has_rest, self.sharing.one_part_each)
+
+    def team(self, slot: int, round: int, is_closing: bool = False) -> Team:
+        """Return the nodes that average the models of a slot's group."""
+        plan, slots, sharing = self.plan, self.group(slot, round), self.sharing
+        if is_closing:
+            active = plan.active(round)
+            nodes = tuple(active[one] for one in slots)
+        else:
+            nodes = tuple(plan.next_holder(one, round) for one in slots)
+        speeds = tuple(0.0 if node == VACANT else sharing.speeds.get(node, 1.0) for node in nodes)
+        top = trees.tree(speeds, len(self.part_slots(slot, round)), sharing.is_flat)
+        return Team(round, slots, nodes, top, is_closing)
+
+    def readers(self, slot: int, round: int) -> dict[int, set[int]]:
+        """Return the slot that names each part of a model -> the nodes that will fetch it."""
+        if not self.group(slot, round):
+            return {}
+        team = self.team(slot, round)
+        member = team.member(slot)
+        cell = team.top.path(member)[0]
+        found = {team.slots[place]: {team.owner(cell, place)} for place in range(len(cell.owners))}
+        found[self.with_rest(slot, round)].add(team.nodes[member])
+        return {part_slot: nodes - {VACANT} for part_slot, nodes in found.items()}
 
     def slices(self, id: ModelId) -> dict[str, slice]:
-        """Return the slices of the arrays that the message ``id`` has, if it is a part."""
-        round, slot = id.round, id.slot if id.kind == Kind.PART else None
-        if id.kind == Kind.AVERAGE:  # its id has the round that its holder trains next
-            round, slot = id.round - 1, self.plan.slot(id.node, id.round)
-        if slot is None or not self.group(slot, round):
+        """Return the slices of the arrays that the message ``id`` has, if it is a part or a sum."""
+        round, slot = id.round, id.slot
+        if id.kind == Kind.AVERAGE:
+            number, is_closing = divmod(id.slot, 2)
+            round, slot = id.round - (not is_closing), number % _BASE
+        if id.kind not in (Kind.PART, Kind.AVERAGE) or not self.group(slot, round):
             return {}
         return dict(self.part(round, slot).slices())
 
     def ids(self, id: ModelId) -> list[ModelId]:
         """Return the ids of the parts in which the model ``id`` was published, or itself."""
         is_half_step = id.round > 0 and id.kind == Kind.HALF_STEP
-        group = self.group(id.slot, id.round) if is_half_step else ()
-        return [replace(id, slot=part_slot, kind=Kind.PART) for part_slot in group] or [id]
-
-
-def average_id(round: int, node: int) -> ModelId:
-    """Return the id of the average that ``node`` computes when it mixes ``round``.
-
-    It counts as a model of the next round. The node may have joined after this one had ended, and
-    its peer would say that no more models of it will come.
-    """
-    return ModelId(round + 1, 0, node, Kind.AVERAGE)
+        names = self.part_slots(id.slot, id.round) if is_half_step else ()
+        return [replace(id, slot=part_slot, kind=Kind.PART) for part_slot in names] or [id]
 
 
 def in_models(traffic: Traffic, surplus: Counter[int]) -> Traffic:

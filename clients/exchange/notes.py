@@ -23,6 +23,7 @@ from ...server_free.support.logs import brief
 from .ties import MOST_TIES, Ties
 
 ABSENT = "absent"
+FAILURES = "failures"
 FROZEN = "frozen"
 INTEGERS = "integers"
 MINORITY = "minority"
@@ -32,6 +33,7 @@ RECORDS = "records"
 ROUND = "round"
 TIED = "tied"
 UNTRAINED = "untrained"
+WITNESSES = "witnesses"
 
 MAX_NOTE = 1 << 20
 """Characters that a note may have."""
@@ -63,12 +65,16 @@ class Notes:
     """
     tied: Ties = field(default_factory=dict)
     """In a part: the ties of the whole model; see :mod:`.ties`."""
-    has_integers: bool = False
-    """In a part: whether the training has changed integers, which are in only one part."""
+    needs_whole: bool = False
+    """In a part or a sum: whether parts will not do, as for changed integers, which are in one."""
     has_records: bool = False
     """In an ordered model: whether further arrays are stored beside it."""
     missing_slots: tuple[int, ...] | None = None
-    """In the average of a part: the slots whose models are not in it, sorted; None if unknown."""
+    """In the sum of a part: the slots whose models are not in it, sorted; None if unknown."""
+    failed_slots: tuple[int, ...] = ()
+    """Those of them whose training has failed."""
+    witnesses: tuple[int, ...] = ()
+    """In the sum of a part: some slots whose models are in it, and have its names and its start."""
     is_minority: bool = False
     """In a mean: whether it lacks at least half of the models that it was to have."""
 
@@ -96,12 +102,16 @@ class Notes:
         if self.tied:
             places = {spec.name: place for place, spec in enumerate(signature)}
             texts[TIED] = ",".join(f"{places[a]}={places[b]}" for a, b in self.tied.items())
-        if self.has_integers:
+        if self.needs_whole:
             texts[INTEGERS] = "1"
         if self.has_records:
             texts[RECORDS] = "1"
         if self.missing_slots is not None:
             texts[ABSENT] = ",".join(map(str, self.missing_slots))
+        if self.failed_slots:
+            texts[FAILURES] = ",".join(map(str, self.failed_slots))
+        if self.witnesses:
+            texts[WITNESSES] = ",".join(map(str, self.witnesses))
         if self.is_minority:
             texts[MINORITY] = "1"
         return with_metadata(message, **texts) if texts else message
@@ -126,9 +136,11 @@ class Notes:
             start=texts[START][:64] if START in texts else None,
             missing=_missing(texts[MISSING], holder) if MISSING in texts else (),
             tied=_ties(texts[TIED], signature) if TIED in texts else {},
-            has_integers=INTEGERS in texts,
+            needs_whole=INTEGERS in texts,
             has_records=RECORDS in texts,
             missing_slots=_slots(texts[ABSENT]) if ABSENT in texts else None,
+            failed_slots=_slots(texts.get(FAILURES, "")) or (),
+            witnesses=_slots(texts.get(WITNESSES, "")) or (),
             is_minority=MINORITY in texts,
         )
 

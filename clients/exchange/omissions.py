@@ -9,10 +9,9 @@ In a simulation, all nodes share one copy of the unchanged arrays between their 
 limits:
 
 - Arrays of less than 64 bytes travel, and so do the records in ``travelling``.
-- In averages in parts, the parts are cut from the whole model, with the arrays that do not travel.
-  If all trained arrays lie in one part, one node averages them for all, so its line carries most of
-  the traffic. The simulated clock assumes equal parts. To spread the load, give only the trained
-  arrays as ``initial_arrays``, as ``examples/llm`` does.
+- In averages in parts, each large array is spread over all parts, but the small ones are cut
+  together, with those that do not travel. If only a few small arrays are trained, one node may
+  average them for all. The simulated clock assumes equal parts.
 - In parts, ties beyond the first 256 hold only up to rounding, and tied arrays of less than 16 kB
   may travel. In a round in which only some nodes tie a larger one, each node fetches the whole
   models.

@@ -17,7 +17,7 @@ from ...server_free.messages import FOR_ALL_NODES, ExchangeOptions, Replacement
 from ...server_free.peers.client.connect import PeerClient
 from ...server_free.peers.types import FAILED, FetchTimeouts, Missing, ModelId, Traffic
 from ...server_free.plans import VACANT, Plan, Source
-from .averaging import Mixed, SentModel
+from .averaging import Company, Mixed, SentModel
 from .fallback import Fallback, NotArrived, missing_models, report_dead_nodes
 from .fetched_sum import Sum, new_mixture
 from .fetcher import Fetcher
@@ -72,7 +72,7 @@ class SharedMean:
         """Publish a notice in its place."""
         self.whole.publish_failure(slot, round, untrained, notes)
 
-    def average(self, slot: int, round: int, trains: bool) -> Mixed:
+    def average(self, slot: int, round: int, company: Company) -> Mixed:
         """Return what :meth:`.WholeModels.average` does, except for rounding."""
         summed = self.whole.summed_slot(slot, round)
         if not self._serves(summed, round):

@@ -31,7 +31,7 @@ from ...server_free.messages import ExchangeOptions, StaleModel, replaced_by
 from ...server_free.peers.client.connect import PeerClient
 from ...server_free.peers.types import ModelId, Traffic
 from ...server_free.plans import Plan, Source, in_turn
-from .averaging import Mixed, SentModel
+from .averaging import Company, Mixed, SentModel
 from .fallback import Fallback, missing_models, report_dead_nodes
 from .fetched_sum import AnyMixture, Sum, new_mixture
 from .fetcher import Fetcher, OwnModel, free_memory, is_large
@@ -68,7 +68,7 @@ class WholeModels:
         """Publish a notice in its place."""
         self.publisher.publish_failure(slot, round, untrained, notes)
 
-    def average(self, slot: int, round: int, trains: bool) -> Mixed:
+    def average(self, slot: int, round: int, company: Company) -> Mixed:
         """Return the sum of the models that arrive, or a replacement if none does."""
         return self.sum_of(self.summed_slot(slot, round), round, reader_slot=slot)
 

@@ -9,7 +9,6 @@ import msgspec
 from flwr.app import RecordDict
 from msgspec.structs import replace
 
-from ...server_free.arrays.models import signature_bytes
 from ...server_free.compression import Codec
 from ...server_free.errors import GossipError, MailboxFull
 from ...server_free.messages import PROTOCOL, MissingModel, SegmentRequest
@@ -207,8 +206,7 @@ class SavedRounds:
         """Return the messages in which the node publishes its model of a round."""
         run = self._request.run
         own = ModelId(round, slot, self._request.node)
-        model_bytes = signature_bytes(run.signature) if run.options.in_parts else 0
-        ids = ModelParts(run.plan, run.signature, model_bytes).ids(own)
+        ids = ModelParts.of(run.plan, run.signature, run.options).ids(own)
         return [*ids, with_fields(own, kind=Kind.PRIVATE)] if run.plan.algorithm.own else ids
 
     def _with_earlier(self, traffic: Traffic) -> Traffic:

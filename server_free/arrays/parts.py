@@ -9,7 +9,7 @@ all-reduce algorithms for clusters of workstations", 2009).
 Whole models are still exchanged
 
 - by few nodes with a small model, for which parts would save less than ``MIN_SAVED_BYTES``,
-- after the last round of Gossip and Teleportation,
+- after the last round, unless the graph is complete and the run has not been stopped,
 - with ``robust``, ``travelling``, ``max_staleness``, gradient tracking or a ``choco`` codec,
 - in simulations without a simulated network, where a transfer costs nothing,
 - in the rare rounds that :mod:`...clients.exchange.all_reduce` lists.
@@ -17,16 +17,17 @@ Whole models are still exchanged
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from itertools import pairwise
+from math import inf
 
 import numpy as np
 from numpy.typing import NDArray
 
 from ..plans import Plan, has_repeats
 from . import trees
-from .models import Model, Signature, TensorSpec
+from .models import Model, Signature, TensorSpec, signature_bytes
 
 MIN_PART_BYTES = 1 << 14
 """Smaller parts are not worth their calls, so a small model has fewer."""
@@ -38,6 +39,9 @@ Their second transfer begins only after the first, and doubles the CPU time of t
 line of 20 Mbit/s sends this much in 0.16 s.
 """
 
+_MIN_STRIPE_BYTES = 1 << 16
+"""A tensor whose slices would be smaller is not cut by itself, since each slice costs time."""
+
 Array = NDArray[np.generic]
 
 
@@ -46,6 +50,9 @@ class Part:
     """Part number ``place`` of ``count`` of a model with the signature ``whole``.
 
     A part has a slice of some of the float tensors, flattened. All parts have about the same size.
+    Each large tensor is spread over all of them, so they stay equal if only some tensors travel, as
+    with a frozen backbone. Parts that are ``one_each`` (see :func:`count`) are cut from end to end.
+
     Bool and integer tensors are not averaged, so they are whole and only in one part of each model
     (``has_rest``), which the next holder of its slot reads.
     """
@@ -54,6 +61,7 @@ class Part:
     count: int
     place: int
     has_rest: bool = False
+    one_each: bool = False
 
     def number(self, slot: int, num_slots: int) -> int:
         """Return the number that selects the random bits for this part of the model of ``slot``.
@@ -64,7 +72,7 @@ class Part:
 
     def slices(self) -> tuple[tuple[str, slice], ...]:
         """Return the name of each tensor, and the slice of it when it is flattened."""
-        return _slices(self.whole, self.count)[self.place]
+        return _slices(self.whole, self.count, self.one_each)[self.place]
 
     def signature(self) -> Signature:
         """Return the names, shapes and dtypes of its tensors."""
@@ -129,24 +137,39 @@ def empty(whole: Signature) -> dict[str, Array]:
 
 
 @lru_cache(maxsize=64)
-def _slices(whole: Signature, count: int) -> tuple[tuple[tuple[str, slice], ...], ...]:
-    """Return the slices of all parts, cut where the bytes of the float tensors divide evenly."""
+def _slices(
+    whole: Signature, count: int, end_to_end: bool
+) -> tuple[tuple[tuple[str, slice], ...], ...]:
+    """Return the slices of all parts, in the order of the tensors."""
     floats = [spec for spec in whole if _is_float(spec)]
-    sizes = [int(np.prod(spec.shape, dtype=np.int64)) for spec in floats]
-    widths = [np.dtype(spec.dtype).itemsize for spec in floats]
-    total = sum(size * width for size, width in zip(sizes, widths, strict=True))
-    parts: list[list[tuple[str, slice]]] = [[] for _ in range(count)]
+    least = inf if end_to_end else count * _MIN_STRIPE_BYTES
+    cuts = _cuts([spec for spec in floats if signature_bytes((spec,)) < least], count)
+    for spec in floats:
+        if spec.name not in cuts:
+            cuts |= _cuts([spec], count)
+    return tuple(
+        tuple(
+            (spec.name, slice(*cuts[spec.name][place : place + 2]))
+            for spec in floats
+            if cuts[spec.name][place] < cuts[spec.name][place + 1]
+        )
+        for place in range(count)
+    )
+
+
+def _cuts(specs: Sequence[TensorSpec], count: int) -> dict[str, list[int]]:
+    """Return for each tensor where its parts begin, and its size; the bytes divide evenly."""
+    total = signature_bytes(tuple(specs))
+    cuts = {}
     begins = 0  # the first byte of a tensor
-    for spec, size, width in zip(floats, sizes, widths, strict=True):
-        cuts = [
+    for spec in specs:
+        size, width = int(np.prod(spec.shape, dtype=np.int64)), np.dtype(spec.dtype).itemsize
+        cuts[spec.name] = [
             min(size, max(0, -(-(total * place // count - begins) // width)))
             for place in range(count + 1)
         ]
-        for part, (start, stop) in zip(parts, pairwise(cuts), strict=True):
-            if start < stop:
-                part.append((spec.name, slice(start, stop)))
         begins += size * width
-    return tuple(map(tuple, parts))
+    return cuts
 
 
 def _is_float(spec: TensorSpec) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from math import isfinite, log2
+from math import log2
 from statistics import median_low
 
 MIN_TIMED_BYTES = 1 << 18
@@ -14,10 +14,13 @@ _USUAL = 2.0
 
 _MOST_DOUBLINGS = 4
 
+_FAST = 50e6
+"""Bytes per second from which lines count alike, since the processors are the limit then."""
+
 
 def unusual(rates: Mapping[int, float]) -> dict[int, float]:
-    """Return node -> its rate relative to the median, as a power of 2, if it differs clearly."""
-    rates = {node: rate for node, rate in rates.items() if isfinite(rate) and rate > 0}
+    """Return node -> its bytes per second over the median, as a power of 2, if far from 1."""
+    rates = {node: min(rate, _FAST) for node, rate in rates.items() if rate > 0}
     usual = median_low(rates.values()) if rates else 1.0
     return {
         node: 2.0 ** max(-_MOST_DOUBLINGS, min(_MOST_DOUBLINGS, round(log2(rate / usual))))

@@ -46,6 +46,9 @@ def journal_5_to_6(records: list[Json]) -> list[Json]:
 
 
 def journal_6_to_7(records: list[Json]) -> list[Json]:
-    """State that the stored models have the initial dtypes, and states only for guessed weights."""
+    """State that the stored models have the initial dtypes, and states only for guessed weights.
+
+    If they are in parts, there is one for each slot.
+    """
     head, *others = records
-    return [head | {"format": 7, "as_server": False}, *others]
+    return [head | {"format": 7, "as_server": False, "one_part_each": True}, *others]

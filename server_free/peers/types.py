@@ -42,9 +42,12 @@ class Kind(StrEnum):
     BASE = "base"
     """The weights from which a training began, or a part of them, for the readers of an update."""
     PART = "part"
-    """The part of the node's half-step model that the next holder of the slot averages."""
+    """A part of the node's half-step model; the slot names the part."""
     AVERAGE = "average"
-    """The average of one part, from which the round starts."""
+    """The average of one part over some or all models, from which the round starts."""
+    NEXT_STEP = "next-step"
+    """Whether the node averages some parts once more. It says so only if not all nodes read from
+    each other, and the peer then keeps parts and averages as long as whole models."""
     MIXED = "mixed"
     """The mixed model of a slot, for the node that computes the mean."""
     MEAN = "mean"
@@ -313,6 +316,7 @@ class Traffic:
     same by holder. ``indirect`` is as in :class:`RelayAccess`. ``links`` maps a holder to the
     number of models that it sent as a stream, and the seconds from when they were ready until they
     were here. ``waited_s`` is how long the client has waited for models that were not ready.
+    ``rates`` maps a holder to the bytes per second of its large messages.
     """
 
     bytes_fetched: int = 0
@@ -323,6 +327,7 @@ class Traffic:
     waited_s: float = 0.0
     relayed: Mapping[int, int] = field(default_factory=dict)
     indirect: tuple[int, ...] = ()
+    rates: Mapping[int, float] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)

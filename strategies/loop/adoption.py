@@ -77,7 +77,9 @@ class Adoption:
             self._adopt(work)
         self.checkpoint.note_caller(run.spec, run.roster.members)
         id = work.order.id if work else secrets.token_hex(8)
-        return structs.replace(order, id=id, contents=contents, live=live), work is not None
+        sharing = work.order.sharing if work else run.runtime.peer_setup(run.spec).sharing
+        order = structs.replace(order, id=id, contents=contents, live=live, sharing=sharing)
+        return order, work is not None
 
     def _count_unreported(self, saved: SavedRun, survey: Survey) -> None:
         """Tell the privacy ledger who may have published in the unfinished order, uncounted."""

@@ -105,6 +105,8 @@ class MessageCarrier:
     ) -> list[WorkRequest]:
         spec = briefing.spec
         run = self._setup(briefing, order.first, order.model, records, nodes)
+        if order.sharing:
+            run = replace(run, options=replace(run.options, sharing=order.sharing))
         segment = order.segment_in(spec.run_no) or secrets.token_hex(4)
         final_key = b""
         if order.signs_final_model:
@@ -179,6 +181,7 @@ class MessageCarrier:
             weighted_by=settings.weighted_by_key if settings.weighting == EXAMPLES else "",
             roles=spec.initial.roles,
             in_parts=peers.in_parts,
+            sharing=peers.sharing,
             silence_s=settings.peer_timeout,
             start_s=peers.start_s,
             ceiling_s=spec.timeout_s / 4,

@@ -198,6 +198,7 @@ def _specification(strategy: SegmentStrategy, arguments: StartArguments, kind: R
         adopted=order.last if order and order.last <= arguments.num_rounds else 0,
         run_no=run_no,
         whole_models=saved.head.whole_models,
+        one_part_each=saved.head.one_part_each,
     )
     return spec.reshaped(saved.state.reshaped) if saved.state.reshaped else spec
 

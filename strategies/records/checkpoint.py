@@ -120,6 +120,7 @@ class Checkpoint:
             roster=tuple(member.join_reply for member in members),
             plan=plan.to_json(),
             whole_models=spec.whole_models,
+            one_part_each=spec.one_part_each,
             as_server=spec.initial.as_server,
         )
         with self._required():

@@ -44,6 +44,8 @@ class RunHead(msgspec.Struct):
         The join replies of the nodes, by node number.
     whole_models : bool
         True if the training never exchanges models in parts.
+    one_part_each : bool
+        As in :func:`.parts.count`.
     as_server : bool
         As in :class:`.InitialModel`. It decides the dtypes of the stored models.
     """
@@ -54,6 +56,7 @@ class RunHead(msgspec.Struct):
     roster: tuple[JoinReply, ...]
     plan: str
     whole_models: bool = False
+    one_part_each: bool = False
     as_server: bool = False
     format: int = CHECKPOINT.number
 

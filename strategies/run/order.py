@@ -10,6 +10,7 @@ import msgspec
 from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 from msgspec.structs import replace
 
+from ...server_free.messages import Sharing
 from ...server_free.ordered_models import ModelOrder
 
 
@@ -92,6 +93,8 @@ class SegmentOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     """With an id, the digest of all that decides what the nodes train."""
     live: tuple[int, ...] = ()
     """With an id, the live nodes of the plan in its rounds."""
+    sharing: Sharing | None = None
+    """With an id, who adds up which parts: nodes that catch up ask those that have done it."""
 
     @staticmethod
     def after(round: int, tasks: dict[int, Task], probed: Collection[int] = ()) -> SegmentOrder:

@@ -59,6 +59,8 @@ class RunSpec:
     """The number of earlier runs of this training."""
     whole_models: bool = False
     """True if the training never exchanges models in parts."""
+    one_part_each: bool = False
+    """As in :func:`.parts.count`."""
 
     has_common_model: bool = True
     """False if the slots' models have nothing in common, so that their mean is of no use."""

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
-from ...server_free.messages import SegmentRequest, WorkRequest
+from ...server_free.messages import SegmentRequest, Sharing, WorkRequest
 from ...server_free.peers.types import MAX_HOLD_S
 from ...server_free.plans import Plan
 from ...server_free.reachability import targets
@@ -18,6 +18,7 @@ from ..live.grid import open_leases
 from ..live.lease import LeaseSite
 from ..live.terms import Terms
 from ..nodes.connections import Pair
+from ..nodes.lines import Lines
 from ..nodes.messenger import Answers
 from ..nodes.relays import Relays, open_relays
 from ..nodes.roster import Roster
@@ -44,6 +45,7 @@ class Deployment(Runtime):
         self._roster = roster
         self._may_wait = may_wait
         self._relays: Relays | None = None
+        self._lines = Lines()
         self._num_orders = 0  # of those with a SegmentRequest
 
     def begin(self, spec: RunSpec, plan: Plan) -> Outcome:
@@ -104,6 +106,7 @@ class Deployment(Runtime):
             addresses=tuple(member.join_reply.peer for member in self._roster.members),
             start_s=_start_s(spec),
             in_parts=spec.allows_parts,
+            sharing=self._sharing(spec),
             max_staleness=spec.settings.max_staleness,
             measures=True,
             server_certificate=spec.identity[1].decode(),
@@ -133,9 +136,11 @@ class Deployment(Runtime):
         return found
 
     def add_answers(self, answers: Answers, before: TrafficTotal) -> TrafficTotal:
-        """Return the run's traffic, and note which pairs need a relay."""
+        """Return the run's traffic, and note how fast the lines are and which need a relay."""
+        reports = {node: one.report for node, one in answers.reports.items()}
+        self._lines.add(reports)
         if self._relays:
-            self._relays.add_reports({node: one.report for node, one in answers.reports.items()})
+            self._relays.add_reports(reports)
         return super().add_answers(answers, before)
 
     def shorten(self, spec: RunSpec, requests: Sequence[WorkRequest]) -> int | None:
@@ -144,6 +149,15 @@ class Deployment(Runtime):
         if not isinstance(request, SegmentRequest) or request.last <= request.first + 1:
             return None
         return self._ask_to_stop(spec, request, {one.node for one in requests})
+
+    def _sharing(self, spec: RunSpec) -> Sharing:
+        live = self._roster.live
+        pairs = self._roster.connections.unreachable(live)
+        return Sharing(
+            speeds=self._lines.speeds(),
+            is_flat=any(one.relay < 0 and {one.reader, one.holder} <= live for one in pairs),
+            one_part_each=spec.one_part_each,
+        )
 
     def _hold_leases(self, spec: RunSpec, starting: Collection[int]) -> None:
         """Give leases to the nodes that have none, with the initial arrays if they are starting."""

@@ -5,10 +5,10 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from ...server_free.messages import WorkRequest
+from ...server_free.messages import Sharing, WorkRequest
 from ...server_free.options import Place
 from ...server_free.plans import Plan
 from ...server_free.simulation.network.networks import Network
@@ -37,6 +37,7 @@ class PeerSetup:
     start_s: float
     local: str = ""
     in_parts: bool = False
+    sharing: Sharing = field(default_factory=Sharing)
     max_staleness: int = 0
     measures: bool = False
     server_certificate: str = ""

@@ -52,6 +52,7 @@ NUM_BYTES = models.num_bytes(model(0))
 @pytest.fixture(autouse=True)
 def small_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(parts, "MIN_PART_BYTES", 1)
+    monkeypatch.setattr(parts, "MIN_SAVED_BYTES", 0)
 
 
 @pytest.fixture(scope="module")

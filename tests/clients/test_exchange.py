@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from flwr_gossip.clients.exchange import Exchange, HalfStep, Mixed, Notes
-from flwr_gossip.clients.exchange.averaging import Averaging
+from flwr_gossip.clients.exchange.averaging import Averaging, Company
 from flwr_gossip.server_free.arrays.models import metadata_of, signature, with_metadata
 from flwr_gossip.server_free.messages import Arrived, ExchangeOptions, MissingModel
 from flwr_gossip.server_free.peers.client.connect import connect
@@ -55,6 +55,8 @@ def test_notes_have_the_keys_and_texts_that_stores_contain() -> None:
         "tied": "1=0",
         "integers": "1",
         "absent": "2,10",
+        "failures": "10",
+        "witnesses": "3,1",
     }
     notes = Notes(
         examples=3.0,
@@ -66,7 +68,9 @@ def test_notes_have_the_keys_and_texts_that_stores_contain() -> None:
         start="abc",
         missing=(LOST,),
         tied={"b": "a"},
-        has_integers=True,
+        needs_whole=True,
+        failed_slots=(10,),
+        witnesses=(3, 1),
         missing_slots=(2, 10),
     )
     assert Notes.of(with_metadata({}, **stored), 1, SIGNATURE) == notes
@@ -131,6 +135,7 @@ def test_only_the_averaging_publishes_and_reads_half_step_models(node: Any) -> N
     exchange.mix(0, 1, trains=True)
     exchange.publish_failure(0, 2, model(1), "no data")
     exchange.mix(0, 2)
-    assert [call.args for call in averaging.average.call_args_list] == [(0, 1, True), (0, 2, False)]
+    calls = [call.args for call in averaging.average.call_args_list]
+    assert calls == [(0, 1, Company.NEXT_HOLDERS), (0, 2, Company.ALONE)]
     assert averaging.publish.call_count == averaging.publish_failure.call_count == 1
     peer.assert_not_called()

@@ -32,6 +32,8 @@ from flwr_gossip.server_free.simulation import InProcessGrid, Network
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
 from flwr_gossip.strategies.trials.rehearsal import Rehearsal
 
+pytestmark = pytest.mark.usefixtures("early_parts")
+
 NODES, ROUNDS = 4, 3
 RNG = np.random.default_rng(0)
 HEAD = {"head.weight": RNG.normal(size=(128, 160)).astype(np.float32)}

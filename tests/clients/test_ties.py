@@ -19,6 +19,8 @@ from flwr_gossip.server_free.messages import ExchangeOptions
 from flwr_gossip.server_free.peers.types import ModelId
 from flwr_gossip.strategies import Gossip
 
+pytestmark = pytest.mark.usefixtures("early_parts")
+
 NODES, ROUNDS = 4, 4
 WEIGHT = np.random.default_rng(0).normal(size=(128, 160)).astype(np.float32)
 UNTIED = {"embedding.weight": WEIGHT, "body.weight": -WEIGHT}
@@ -104,7 +106,7 @@ def test_a_note_cannot_bring_the_infinities_of_a_mask_into_the_weights():
     specs, roles = signature(model), find_roles(model, {})
     plan, options = gossip().plan(NODES, ROUNDS), ExchangeOptions(roles=roles, in_parts=True)
     in_parts, notes = ModelParts(plan, specs, num_bytes(model)), Notes(tied={"body.weight": "mask"})
-    sent = (in_parts.part(1, slot, owner=1).of(model) for slot in range(NODES))
+    sent = (in_parts.part(1, slot, of_slot=1).of(model) for slot in range(NODES))
     answers = (notes.attached_to(one, specs) for one in sent)
     link = SimpleNamespace(context=SimpleNamespace(node=0), fetch_each=lambda *_: answers)
     received = Exchange(plan, link, specs, options)._fetcher.fetch(ModelId(1, 1, 1))

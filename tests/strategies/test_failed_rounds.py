@@ -84,6 +84,7 @@ def test_failed_rounds_give_the_model_of_fedavg(
 ) -> None:
     if in_parts:
         monkeypatch.setattr(parts, "MIN_PART_BYTES", 1)
+        monkeypatch.setattr(parts, "MIN_SAVED_BYTES", 0)
     app = quadratic_app(before_train=raising(lambda n, t: t in (3, 4, 8) or (n, t) == (1, 6)))
     x0 = initial("float64")
     expected = play(FedAvg(fraction_evaluate=0.0), app, NODES, 8, x0)  # type: ignore[arg-type]
@@ -229,6 +230,7 @@ def test_no_node_pauses_if_all_have_failed(
 ) -> None:
     if in_parts:
         monkeypatch.setattr(parts, "MIN_PART_BYTES", 1)
+        monkeypatch.setattr(parts, "MIN_SAVED_BYTES", 0)
     calls = Calls()
     app = quadratic_app(calls, before_train=raising(lambda node, round: 3 <= round <= 7))
     strategy = Gossip("complete", algorithm=algorithm, rounds_per_message=9, fraction_evaluate=0.0)

@@ -38,6 +38,8 @@ from .test_reply_forms import (
     warnings_of,
 )
 
+pytestmark = pytest.mark.usefixtures("early_parts")
+
 TRAINED = {"coef": np.zeros((1, 3)), "intercept": np.zeros(1)}
 INITIALS = {
     "other shapes": {"coef": np.ones((2, 3)), "intercept": np.ones(2)},

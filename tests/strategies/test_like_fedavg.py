@@ -20,6 +20,8 @@ from flwr_gossip.server_free.backoff import PATIENCE
 from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.strategies import Gossip
 
+pytestmark = pytest.mark.usefixtures("early_parts")
+
 ROUNDS = 6
 SEEDS = range(int(os.environ.get("SEEDS", "12")))
 NAMES = {

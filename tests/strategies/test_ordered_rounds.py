@@ -25,7 +25,7 @@ from flwr_gossip.strategies import Gossip, serverless
 from flwr_gossip.strategies.loop.training_run import TrainingRun
 from flwr_gossip.strategies.run.order import SegmentOrder
 
-pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")
+pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes", "early_parts")
 
 LARGE = [np.linspace(-1.0, 1.0, 30_000), np.zeros(2)]
 """Large enough to be averaged in parts."""

@@ -271,6 +271,7 @@ def test_averages_in_parts_give_the_numbers_of_the_reference(
     strategy: Decentralized, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(parts, "MIN_PART_BYTES", 1)
+    monkeypatch.setattr(parts, "MIN_SAVED_BYTES", 0)
     calls = Calls()
     with peers(NODES) as hosts:
         result = deployed(strategy, hosts, calls, 8)
@@ -285,6 +286,7 @@ def test_averages_in_parts_give_the_numbers_of_the_reference(
 @pytest.mark.slow
 def test_a_death_in_a_group_that_averages_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(parts, "MIN_PART_BYTES", 1)
+    monkeypatch.setattr(parts, "MIN_SAVED_BYTES", 0)
     strategy = Gossip("complete", rounds_per_message=4, fraction_evaluate=0.0, peer_timeout=3.0)
     with peers(5) as hosts:
         hook = stopping(hosts[3], 3, 3)

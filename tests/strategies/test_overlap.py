@@ -68,6 +68,7 @@ def test_the_numbers_are_those_of_the_reference(topology: str, beta: float) -> N
 def test_a_failed_training_has_no_weight(in_parts: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     if in_parts:
         monkeypatch.setattr(parts, "MIN_PART_BYTES", 8)
+        monkeypatch.setattr(parts, "MIN_SAVED_BYTES", 0)
 
     def fail(node: int, round: int) -> None:
         if (node, round) == (2, 3):
@@ -196,6 +197,7 @@ def test_statistics_keep_up_with_those_of_fedavg(steps: tuple[int, ...]) -> None
 def test_codecs(codec: str, saving: float, in_parts: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     if in_parts:
         monkeypatch.setattr(parts, "MIN_PART_BYTES", 8)
+        monkeypatch.setattr(parts, "MIN_SAVED_BYTES", 0)
     x0, *targets = np.random.default_rng(0).normal(size=(5, 8192)).astype(np.float32)
     app = app_of(lambda given, node, _: {"x": given["x"] + 0.1 * (targets[node] - given["x"])})
     exact, coded = (

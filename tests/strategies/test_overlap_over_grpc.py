@@ -104,6 +104,7 @@ def test_the_whole_mixing_runs_during_the_training_with_the_numbers_of_one_proce
 ) -> None:
     if in_parts:
         monkeypatch.setattr(parts, "MIN_PART_BYTES", 8)
+        monkeypatch.setattr(parts, "MIN_SAVED_BYTES", 0)
     options = {"overlap": True, "evaluate_every": 2, **options}
     alone, calls = Calls(), Calls()
     with monkeypatch.context() as patch:  # a codec rounds parts otherwise than whole models

@@ -28,6 +28,8 @@ from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, serverless
 
+pytestmark = pytest.mark.usefixtures("early_parts")
+
 NODES = 4
 QUIET = {"fraction_evaluate": 0.0}
 LAYERS = {"head.w": np.zeros(3), "body.w": np.ones(3), "body.b": np.full(2, -1.0)}

@@ -26,6 +26,8 @@ from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, Teleportation
 from flwr_gossip.strategies.planning.codec_choice import _safe_codecs
 
+pytestmark = pytest.mark.usefixtures("early_parts")
+
 Arrays = dict[str, np.ndarray]
 Update = Callable[[Arrays, int, int], Arrays]
 

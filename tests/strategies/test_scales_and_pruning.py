@@ -18,6 +18,8 @@ from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.server_free.topologies import from_networkx
 from flwr_gossip.strategies import Gossip, serverless
 
+pytestmark = pytest.mark.usefixtures("early_parts")
+
 NODES = 4
 QUIET = {"fraction_evaluate": 0.0, "peer_timeout": 60.0}
 DIRECTED = from_networkx(nx.DiGraph([(0, 1), (1, 2), (2, 3), (3, 0), (0, 2)]))

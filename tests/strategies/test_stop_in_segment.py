@@ -155,6 +155,7 @@ def test_idle_nodes_that_wait_for_parts_end_too(
     stopped: StoppedRun, start: Any, monkeypatch
 ) -> None:
     monkeypatch.setattr(parts, "MIN_PART_BYTES", 1)
+    monkeypatch.setattr(parts, "MIN_SAVED_BYTES", 0)
     hosts = [start() for _ in range(5)]
     result = stopped.play(Teleportation, hosts, num_active=3, topology="complete")
     assert_is_reference(result, STOP_IN + 1)

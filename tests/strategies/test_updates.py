@@ -23,7 +23,7 @@ from flwr_gossip.server_free.simulation import Network, OnOff
 from flwr_gossip.strategies import Gossip, Teleportation, TeleportationSearch, serverless
 from flwr_gossip.strategies.planning.codec_choice import CodecChoice
 
-pytestmark = pytest.mark.usefixtures("whole_segments")
+pytestmark = pytest.mark.usefixtures("whole_segments", "early_parts")
 
 INT4, INT8 = "update:int4", "update:int8"
 NODES, ROUNDS = 4, 6
@@ -267,8 +267,8 @@ def test_in_parts_both_phases_send_updates_for_any_length_of_segments():
         np.testing.assert_array_equal(model, given[0, round])
     error, moved = (np.linalg.norm(final(plain) - x) for x in (final(long), start(LARGE)))
     assert error < 0.06 * moved
-    # The last round is mixed from whole models.
-    updates = (ROUNDS - 1) * 2 * (NODES - 1) + NODES * (NODES - 1)
+    # The averages of the last round are not compressed.
+    updates = (2 * ROUNDS - 1) * (NODES - 1)
     expected = updates * (LARGE // 2 + LARGE // 64) + (NODES - 1) * 8 * LARGE
     assert traffic(short) == traffic(long) == pytest.approx(expected, rel=0.05)
 

@@ -23,6 +23,8 @@ from flwr_gossip.server_free.report import read_all
 from flwr_gossip.server_free.simulation import NodeData, simulate
 from flwr_gossip.strategies import Gossip, Teleportation, TeleportationSearch
 
+pytestmark = pytest.mark.usefixtures("early_parts")
+
 SIZES = (2000, 12, 300, 1, 45)
 ROUNDS = 4
 LARGE = 12_000  # averaged in parts between peers

@@ -17,7 +17,7 @@ from flwr_gossip.strategies import Gossip, Teleportation
 
 NODES = 4
 ROUNDS = 6
-SIZE = 20_000  # large enough to be averaged in parts
+SIZE = 80_000  # large enough to be averaged in parts
 
 ALGORITHMS = ("d-sgd", "momentum", "exact-diffusion", "gradient-tracking", "push-sum")
 CODECS = (

@@ -20,7 +20,7 @@ from flwr_gossip.clients import gossip_mod
 from flwr_gossip.strategies import Gossip, serverless
 
 EXAMPLES = (40, 160, 300, 500)
-SIZE = 10_000  # enough for the sites to average in parts
+SIZE = 40_000  # enough for the sites to average in parts
 HURRY, RESULT = "hurry", "result.json"
 
 client = ClientApp(mods=[gossip_mod])

@@ -22,6 +22,7 @@ import grpc
 
 from ...arrays.models import Model
 from ...arrays.serialization import Decoder
+from ...arrays.speeds import MIN_TIMED_BYTES
 from ...errors import WireError
 from ...support.logs import brief
 from .. import peer_pb2 as pb
@@ -83,6 +84,7 @@ class TrafficMeter:
         self._bytes = 0
         self._relayed: Counter[int] = Counter()
         self._links: dict[int, tuple[int, float]] = {}
+        self._timed: dict[int, tuple[int, float]] = {}  # bytes and seconds of large messages
         self._waited_s = 0.0
         self._waited_until = 0.0
 
@@ -98,6 +100,9 @@ class TrafficMeter:
         if seconds is not None:
             number, before_s = self._links.get(node, (0, 0.0))
             self._links[node] = number + 1, before_s + seconds
+        if seconds and nbytes >= MIN_TIMED_BYTES:
+            before, before_s = self._timed.get(node, (0, 0.0))
+            self._timed[node] = before + nbytes, before_s + seconds
         if is_relayed:
             self._relayed[node] += nbytes
 
@@ -111,6 +116,7 @@ class TrafficMeter:
             links=dict(self._links),
             waited_s=self._waited_s,
             relayed=relayed,
+            rates={node: size / seconds for node, (size, seconds) in dict(self._timed).items()},
         )
 
 

@@ -416,6 +416,9 @@ class TrainingState:
         # A node may need any part of a round until it publishes or requests one of the next round.
         # The id of their average has that next round.
         finished = min(self._in_parts.values(), default=0)
+        # In a tree, nodes that have never asked here may yet do the work of one that fails.
+        if any(id.kind == Kind.NEXT_STEP for id in self._rounds.get(finished, ())):
+            finished -= 1
         last_unneeded = {Kind.PART: finished - 1, Kind.AVERAGE: finished}
         early = {round for round in self._rounds if round <= finished}.difference(rounds)
         oldest = max(self._rounds, default=0) - RETRY_ROUNDS

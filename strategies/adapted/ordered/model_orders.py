@@ -10,7 +10,6 @@ from msgspec.structs import replace
 from ....server_free.ordered_models import (
     COPIES,
     KEEPERS,
-    MOST_VACANT,
     ModelAtNodes,
     ModelOrder,
     passing_tree,
@@ -73,8 +72,7 @@ def averagers_of(run: TrainingRun, model: ModelAtNodes, last: LastRound) -> tupl
     if has_repeats(run.state.plan, model.round):
         return ()
     averagers = tuple(node if node in run.roster.live else VACANT for node in last.averagers)
-    vacant = averagers.count(VACANT)
-    return averagers if vacant <= MOST_VACANT and vacant < len(averagers) else ()
+    return averagers if set(averagers) - {VACANT} else ()
 
 
 def order_for(

@@ -87,6 +87,7 @@ def test_after_a_blackout_only_rounds_in_progress_are_trained_again(
 ) -> None:
     monkeypatch.setattr(saved_rounds, "PAGE_BYTES", 1)
     monkeypatch.setattr(parts, "MIN_PART_BYTES", 8)  # so exact means are computed in parts
+    monkeypatch.setattr(parts, "MIN_SAVED_BYTES", 0)
     make, folder = MAKERS[name], tmp_path / "run"
     with deployed_sites(NODES, stores=tmp_path) as sites:
         sites.blackout(make(checkpoint=folder), ROUNDS, active_in(name, 7), 7)

@@ -186,6 +186,7 @@ def assert_is_fedavg(trial: Trial, result: GossipResult, lacking: Collection[int
 def in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let groups average even the small model in parts."""
     monkeypatch.setattr(parts, "MIN_PART_BYTES", 1)
+    monkeypatch.setattr(parts, "MIN_SAVED_BYTES", 0)
 
 
 @pytest.fixture

@@ -1,0 +1,82 @@
+"""Brings the averages of all parts to the same models, if some lack others than the rest."""
+
+from __future__ import annotations
+
+from collections import Counter
+from functools import cache, partial
+
+from ....server_free.arrays.models import metadata_of, with_metadata
+from ....server_free.peers.types import Missing, ModelId
+from ..model_parts import Team
+from .sums import Attempt
+from .walk import Walk
+
+_MOST_ATTEMPTS = 3
+
+_NEXT = "next"
+"""The metadata that describes a node's next attempt; it is empty if there is none."""
+
+
+def agreed(walk: Walk) -> frozenset[int] | None:
+    """Go through the trees; return the slots that all averages lack, or None for whole models."""
+    team = walk.sums.team
+    attempt = Attempt(0, range(len(team.top.owners)))
+    return _in_levels(walk, attempt) if team.top.children else _in_one_cell(walk, attempt)
+
+
+def _in_one_cell(walk: Walk, attempt: Attempt) -> frozenset[int] | None:
+    """Follow the node's own average, or else the most; compute those again that differ."""
+    walk.add_up(attempt)
+    own = [notes.missing_slots for notes in walk.notes.values()]
+    if not _needs_whole(walk):  # the others see the same notes, so they want no averages either
+        walk.gather(attempt)
+    if not walk.sums.team.is_all_to_all:
+        _announce(walk, attempt, "")
+    if _needs_whole(walk):
+        return None
+    votes = Counter(own or [walk.notes[place].missing_slots for place in attempt.places])
+    missing = max(votes, key=votes.__getitem__)
+    for place in attempt.places:
+        if walk.notes[place].missing_slots != missing:
+            walk.compute_alone(place, attempt)
+        if walk.notes[place].missing_slots != missing:
+            return None
+    return None if _needs_whole(walk) else frozenset(missing or ())
+
+
+def _in_levels(walk: Walk, attempt: Attempt) -> frozenset[int] | None:
+    """Repeat the parts that have a model which others lack, with all nodes that do so too."""
+    team = walk.sums.team
+    while True:
+        walk.add_up(attempt)
+        walk.gather(attempt)
+        lacking = {place: set(one.missing_slots or ()) for place, one in walk.notes.items()}
+        missing = frozenset[int]().union(*lacking.values())
+        places = [place for place in sorted(lacking) if lacking[place] != missing]
+        # Most models must not go missing because a few owners are cut off.
+        is_hopeless = attempt.number + 1 == _MOST_ATTEMPTS or 2 * len(missing) > len(team.slots)
+        if not places or is_hopeless or _needs_whole(walk):
+            _announce(walk, attempt, "")
+            return None if places or _needs_whole(walk) else missing
+        step = repr((places, sorted(missing)))
+        _announce(walk, attempt, step)
+        takes_part = cache(partial(_takes_part, walk, team, attempt, step))
+        attempt = Attempt(attempt.number + 1, places, missing, takes_part)
+
+
+def _needs_whole(walk: Walk) -> bool:
+    return any(notes.needs_whole for notes in walk.notes.values())
+
+
+def _announce(walk: Walk, ended: Attempt, step: str) -> None:
+    id = walk.sums.team.next_step_id(walk.sums.link.context.node, ended.number)
+    walk.publish(id, with_metadata({}, **{_NEXT: step}), ())
+
+
+def _takes_part(walk: Walk, team: Team, ended: Attempt, step: str, node: int) -> bool:
+    """Return whether a node has announced the same step. One that has not may wait for this one."""
+    if not ended.takes_part(node):
+        return False
+    id: ModelId = team.next_step_id(node, ended.number)
+    answer = walk.sums.fetcher.fetch_notice(id)
+    return not isinstance(answer, Missing) and metadata_of(answer).get(_NEXT) == step

@@ -1,0 +1,189 @@
+"""Publishes a model in parts, and makes a slot's mixed model of the averages of the parts."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import islice
+from math import isclose
+
+from ....server_free.arrays import parts
+from ....server_free.arrays.mixing import mix
+from ....server_free.arrays.models import LazyModel, Model
+from ....server_free.compression import Base, Compressor
+from ....server_free.messages import ExchangeOptions, replaced_by
+from ....server_free.ordered_models import MOST_HOLDERS
+from ....server_free.peers.client.connect import PeerClient
+from ....server_free.peers.types import FAILED, Kind, Missing, ModelId, Traffic
+from ....server_free.plans import Plan, Source
+from .. import ties
+from ..averaging import Company, Mixed, SentModel
+from ..fallback import NotArrived, missing_models
+from ..fetcher import Fetcher
+from ..model_parts import ModelParts, Team, in_models
+from ..notes import NOTHING_HEARD, Heard, Notes
+from ..publisher import Outgoing, Publication, Publisher
+from ..validator import not_trained
+from ..whole_models import WholeModels
+from .agreement import agreed
+from .sums import PartSums, witnessed
+from .walk import Walk
+
+
+@dataclass(frozen=True, slots=True)
+class AllReduce:
+    """An :class:`.Averaging` in parts, for the groups that average exactly.
+
+    ``whole`` serves all other slots and nodes that mix alone, and steps in if the parts disagree.
+    """
+
+    plan: Plan
+    link: PeerClient
+    parts: ModelParts
+    options: ExchangeOptions
+    compressor: Compressor
+    fetcher: Fetcher
+    publisher: Publisher
+    whole: WholeModels
+    _surplus: Counter[int] = field(default_factory=Counter)
+
+    def publish(self, slot: int, round: int, h: Model, private: Model, notes: Notes) -> SentModel:
+        """Publish each part of the model for the node that adds it up."""
+        if not self.parts.group(slot, round):
+            return self.whole.publish(slot, round, h, private, notes)
+        return self.publisher.publish(slot, round, h, private, notes, self._encode)
+
+    def publish_failure(self, slot: int, round: int, untrained: Model, notes: Notes) -> None:
+        """Publish a notice in the place of each part."""
+        self.publisher.publish_failure(slot, round, untrained, notes)
+
+    def average(self, slot: int, round: int, company: Company) -> Mixed:
+        """Return the average of the group; the other nodes of the ``company`` must do the same."""
+        team = self._team(slot, round, company)
+        if team is None:
+            return self.whole.average(slot, round, company)
+        sums = PartSums(team, slot, self.link, self.parts, self.options, self.fetcher)
+        mixed = self._in_parts(Walk(sums, self.compressor))
+        del sums.transfers[self.link.context.node]
+        self._surplus.update({node: count - 1 for node, count in sums.transfers.items()})
+        if mixed is None:
+            mixed = self.whole.average(slot, round, Company.ALONE)
+            return replace(mixed, heard=sums.heard | mixed.heard)
+        return mixed
+
+    def counted(self, traffic: Traffic) -> Traffic:
+        """Return the traffic in which all that a holder sends in a round counts as one model."""
+        return in_models(traffic, self._surplus)
+
+    def _encode(
+        self, slot: int, round: int, h: Model, notes: Notes, bases: Mapping[int, Base]
+    ) -> Outgoing:
+        roles, signature = self.options.roles, self.parts.signature
+        node = self.link.context.node
+        handling = roles.handling(h, notes.frozen)
+        tied = ties.notable(handling.tied, signature)
+        left_out = ties.left_out(tied, signature)
+        handling = self.compressor.for_slices(handling, left_out)
+        has_integers = not all(roles.is_unchanged(n, h[n]) for n in roles.averaged_integers(h))
+        publications = []
+        decoded: dict[parts.Part, Model] = {}
+        is_rounded = False
+        for part_slot, readers in self.parts.readers(slot, round).items():
+            part = self.parts.part(round, part_slot, of_slot=slot)
+            content = {name: one for name, one in part.of(h).items() if name not in left_out}
+            number = part.number(slot, self.plan.num_slots)
+            encoded = self.compressor.encode(
+                number, round, content, whole=True, handling=handling, base=bases.get(part_slot)
+            )
+            decoded[part] = encoded.seen
+            is_rounded |= encoded.seen is not content
+            id = ModelId(round, part_slot, node, Kind.PART)
+            publications.append(Publication(id, encoded.message, readers - {node}))
+        seen = LazyModel(partial(_joined, decoded, tied)) if is_rounded else h
+        notes = replace(notes, tied=tied, needs_whole=has_integers)
+        return Outgoing(publications, notes, seen, residual={})  # such codecs need whole models
+
+    def _team(self, slot: int, round: int, company: Company) -> Team | None:
+        """Return the nodes that average the models of a slot's row in parts now, if any do."""
+        is_closing = company == Company.HOLDERS
+        row = self.plan.row(slot, round)
+        if company == Company.ALONE or not row or (is_closing and not self.plan.is_complete):
+            return None
+        if self.parts.group(slot, round):
+            return self.parts.team(slot, round, is_closing)
+        # A node that returns was no member, but wants the same average.
+        group = self.parts.group(row[0].slot, round)
+        is_plain_mean = all(isclose(source.weight * len(row), 1.0) for source in row)
+        if not is_plain_mean or group != tuple(source.slot for source in row):
+            return None
+        team = self.parts.team(group[0], round, is_closing)
+        return None if team.is_all_to_all else team  # their peers keep averages only for them
+
+    def _in_parts(self, walk: Walk) -> Mixed | None:
+        """Return the mixed model if the group can average in parts, else None."""
+        sums = walk.sums
+        slot, round, slots = sums.slot, sums.team.round, sums.team.slots
+        missing = agreed(walk)
+        if missing is None or len(missing) == len(slots):
+            return None
+        has_own = slot in slots and slot not in missing
+        others = (one for one in slots if one not in missing)
+        for source in [slot] if has_own else islice(others, MOST_HOLDERS):
+            if (rest := sums.rest_of(source)) is not None:
+                break
+        else:
+            return None
+        average = walk.model | dict(rest)
+        walk.model.clear()
+        ties.restore(average, walk.notes[0].tied)
+        is_weighted = bool(self.options.weighted_by)
+        if has_own and missing and not is_weighted:
+            # The average is over the other models. The own slot gets the weight of missing ones.
+            own = self.fetcher.fetch(ModelId(round, slot, self.plan.active(round)[slot]))
+            if isinstance(own, Missing):
+                return None
+            share = len(missing) / len(slots)
+            weights = {0: share, 1: 1.0 - share}
+            average = mix({0: own.model, 1: average}, weights, 0, self.options.roles)
+        private = self.fetcher.private(slot, round, average) if has_own else {}
+        used = replaced_by(has_own, is_exact=is_weighted)
+        listed = missing_models(self._reasons(walk, missing), self.link.context.node, slot, used)
+        return Mixed(
+            dict(private) | average,
+            round + 1,
+            missing=listed,
+            heard=self._heard(walk),
+            is_common=not private and (is_weighted or not missing),
+        )
+
+    def _reasons(self, walk: Walk, missing: frozenset[int]) -> NotArrived:
+        """Return why the models are missing, also those that only other nodes have asked for."""
+        round = walk.sums.team.round
+        failed = {slot for notes in walk.notes.values() for slot in notes.failed_slots}
+        found = []
+        for slot in sorted(missing):
+            node = self.plan.active(round)[slot]
+            id = ModelId(round, slot, node)
+            # Hearsay must not count as a further witness of a node's death.
+            told = Missing(id, "known", "a node that adds up its parts has not received them")
+            if slot in failed:
+                told = Missing(id, FAILED, not_trained(node, "so its readers say"))
+            found.append((Source(slot, node, 0.0), walk.sums.not_arrived.get(slot, told)))
+        return found
+
+    def _heard(self, walk: Walk) -> Heard:
+        round, heard = walk.sums.team.round, NOTHING_HEARD
+        for place in sorted(walk.notes):
+            heard |= witnessed(walk.notes[place], round, self.plan.active(round))
+        return heard | walk.sums.heard
+
+
+def _joined(contents: dict[parts.Part, Model], tied: ties.Ties) -> Model:
+    """Return the model that has these parts."""
+    model = parts.empty(next(iter(contents)).whole)
+    for part, content in contents.items():
+        part.write(ties.with_zeros(content, part.signature()), model)
+    ties.restore(model, tied)
+    return model

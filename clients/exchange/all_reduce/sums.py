@@ -1,0 +1,240 @@
+"""The sum of one part over the models of a cell, from those models or from the sums of its cells.
+
+A sum is the weighted mean of its models. Its notes say which ones it lacks and, since most nodes
+read few of the models themselves, what a typical one has noted.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+
+from ....server_free.arrays.models import Model, Signature
+from ....server_free.arrays.trees import Cell
+from ....server_free.messages import NO_ANSWER, ExchangeOptions
+from ....server_free.peers.client.connect import PeerClient
+from ....server_free.peers.types import FAILED, Missing, ModelId
+from ....server_free.plans import VACANT, Source, in_turn
+from .. import ties
+from ..fallback import report_dead_nodes
+from ..fetched_sum import Sum, new_mixture
+from ..fetcher import Fetcher
+from ..model_parts import ModelParts, Team
+from ..notes import NOTHING_HEARD, Heard, Notes
+from ..validator import Received, heard_in
+
+_WITNESSES = 3
+"""The typical models that a sum names. They outvote the reader's own one."""
+
+
+@dataclass(frozen=True, slots=True)
+class Attempt:
+    """One pass through the trees, for the parts in ``places`` and ``without`` some slots.
+
+    ``takes_part`` tells whether another node makes the same attempt, so that it can be waited for.
+    """
+
+    number: int
+    places: Sequence[int]
+    without: frozenset[int] = frozenset()
+    takes_part: Callable[[int], bool] = lambda node: True
+
+
+@dataclass(slots=True)
+class PartSums:
+    """Adds up parts for the node that mixes ``slot``, and remembers what it learns on the way."""
+
+    team: Team
+    slot: int
+    link: PeerClient
+    parts: ModelParts
+    options: ExchangeOptions
+    fetcher: Fetcher
+    heard: Heard = NOTHING_HEARD
+    """The notes of the models of which this node has read a part."""
+    not_arrived: dict[int, Missing] = field(default_factory=dict)
+    """Slot -> why a part of its model has not arrived here."""
+    transfers: Counter[int] = field(default_factory=Counter)
+    """Holder -> its messages that have arrived."""
+    _rest: Model | None = None  # the bool and integer tensors of the slot's own model
+
+    def over(
+        self, cell: Cell, place: int, attempt: Attempt, own: Received | None = None
+    ) -> Received:
+        """Return a part's sum over a cell; ``own`` is that over one of its children, if known."""
+        if not cell.children:
+            return self._of_models(cell, place, attempt)
+        team, node = self.team, self.link.context.node
+        owners = {child: team.owner(child, place) for child in cell.children}
+        asked = [
+            (owner, place, child)
+            for child, owner in owners.items()
+            if owner not in (VACANT, node) and attempt.takes_part(owner)
+        ]
+        answers = self.fetch(asked, attempt)
+        terms = self._new_terms()
+        for child, owner in owners.items():
+            found = own if owner == node else None
+            if (owner, place, child) in asked:
+                found, _ = next(answers)
+            found = found or self.over(child, place, attempt)
+            terms.add_sum(found, len(child.members))
+        return terms.finish(team.sum_id(node, place, cell, attempt.number))
+
+    def fetch(
+        self, wanted: Sequence[tuple[int, int, Cell]], attempt: Attempt
+    ) -> Iterator[tuple[Received | None, Model]]:
+        """Yield the valid sum and its message for each node, part and cell; else None."""
+        team = self.team
+        ids = [team.sum_id(node, place, cell, attempt.number) for node, place, cell in wanted]
+        signatures = [
+            self.parts.part(team.round, team.slots[one]).signature() for _, one, _ in wanted
+        ]
+        answers = self.fetcher.fetch_sums(ids, signatures, team.round)
+        for (node, _, cell), (answer, message) in zip(wanted, answers, strict=True):
+            if isinstance(answer, Received):
+                self.transfers[node] += 1
+                yield (answer if self._is_over(cell, answer.notes) else None), message
+                continue
+            if answer.kind in NO_ANSWER:  # else each of its sums would cost a timeout
+                report_dead_nodes(self.link, [(Source(0, node, 0.0), answer)])
+            yield None, message
+
+    def rest_of(self, slot: int) -> Model | None:
+        """Return the bool and integer tensors of a slot's model, or None if they do not arrive."""
+        if slot == self.slot and self._rest is not None:
+            return self._rest
+        round = self.team.round
+        source = Source(slot, self.parts.plan.active(round)[slot], 0.0)
+        (answer,) = self.fetcher.fetch_parts([source], round, self.parts.with_rest(slot, round))
+        self.heard |= heard_in(answer)
+        if isinstance(answer, Missing):
+            return None
+        self.transfers[source.node] += 1
+        return _without_floats(answer.model)
+
+    def _of_models(self, cell: Cell, place: int, attempt: Attempt) -> Received:
+        team, plan = self.team, self.parts.plan
+        part_slot, active = team.slots[place], plan.active(team.round)
+        slots = team.slots[cell.members.start : cell.members.stop]
+        sources = in_turn(
+            tuple(Source(slot, active[slot], 1.0 / len(slots)) for slot in slots),
+            slots[place % len(slots)],
+        )
+        wanted = [source for source in sources if source.slot not in attempt.without]
+        terms = self._new_terms()
+        terms.missing.update(attempt.without.intersection(slots))
+        not_arrived = []
+        answers = self.fetcher.fetch_parts(wanted, team.round, part_slot)
+        for source, answer in zip(wanted, answers, strict=True):
+            self.heard |= heard_in(answer)
+            terms.add_model(source, answer)
+            if isinstance(answer, Missing):
+                not_arrived.append((source, answer))
+                self.not_arrived.setdefault(source.slot, answer)
+                continue
+            self.transfers[source.node] += 1
+            is_own = source.slot == self.slot
+            if is_own and part_slot == self.parts.with_rest(self.slot, team.round):
+                self._rest = _without_floats(answer.model)
+        report_dead_nodes(self.link, not_arrived)
+        return terms.finish(team.sum_id(self.link.context.node, place, cell, attempt.number))
+
+    def _new_terms(self) -> _Terms:
+        # Without an own slot, the others share the weight of the missing models.
+        mixture = new_mixture(self.options, VACANT, is_exact=True, in_parts=True)
+        return _Terms(Sum(mixture), self.parts.signature, len(self.team.slots))
+
+    def _is_over(self, cell: Cell, notes: Notes) -> bool:
+        """Return whether the notes can be those of a sum over a cell."""
+        if notes.missing_slots is None or (self.options.weighted_by and notes.examples is None):
+            return False
+        missing = set(notes.missing_slots)
+        slots = set(self.team.slots[cell.members.start : cell.members.stop])
+        is_sorted = notes.missing_slots == tuple(sorted(missing))
+        has_witnesses = 0 < len(notes.witnesses) <= _WITNESSES
+        is_inside = missing <= slots and set(notes.witnesses) <= slots - missing
+        return is_sorted and has_witnesses and is_inside
+
+
+@dataclass(slots=True)
+class _Terms:
+    """Adds up parts of models, or sums of them, in a group of ``size`` slots."""
+
+    sum: Sum
+    signature: Signature
+    size: int
+    missing: set[int] = field(default_factory=set)
+    _failed: set[int] = field(default_factory=set)
+    _added: list[tuple[Received, int]] = field(default_factory=list)  # without arrays; its models
+
+    def add_model(self, source: Source, answer: Received | Missing) -> None:
+        if isinstance(answer, Missing):
+            self.missing.add(source.slot)
+            if answer.kind == FAILED:
+                self._failed.add(source.slot)
+        else:
+            notes = replace(answer.notes, witnesses=(source.slot,))
+            self._add(source, replace(answer, notes=notes), 1)
+
+    def add_sum(self, found: Received, num_slots: int) -> None:
+        missing = found.notes.missing_slots or ()
+        self.missing.update(missing)
+        self._failed.update(set(missing).intersection(found.notes.failed_slots))
+        if count := num_slots - len(missing):
+            self._add(Source(len(self._added), found.id.node, count / self.size), found, count)
+
+    def finish(self, id: ModelId) -> Received:
+        added = [one for one, _ in self._added]
+        tied = ties.common([one.notes.tied for one in added], self.signature)
+        left_out = {name for one in added for name in ties.left_out(one.notes.tied, self.signature)}
+        notes = replace(
+            _typical([one.notes for one in added]),
+            examples=self._mean_examples(),
+            tied=tied,
+            needs_whole=any(one.notes.needs_whole for one in added) or not left_out <= tied.keys(),
+            missing_slots=tuple(sorted(self.missing)),
+            failed_slots=tuple(sorted(self._failed)),
+        )
+        base = next((one.base for one in added if one.base), None)
+        rounded = frozenset(name for one in added for name in one.rounded)
+        return Received(id, self.sum.finish(), notes, base, rounded)
+
+    def _add(self, source: Source, term: Received, count: int) -> None:
+        floats = {name: one for name, one in term.model.items() if one.dtype.kind in "fc"}
+        self.sum.add(source, replace(term, model=floats))
+        self._added.append((replace(term, model={}), count))
+
+    def _mean_examples(self) -> float | None:
+        known = [(q, count) for one, count in self._added if (q := one.notes.examples) is not None]
+        if not known:
+            return None
+        mean = sum(q * count for q, count in known) / sum(count for _, count in known)
+        return min(mean, max(q for q, _ in known))  # rounding must not take it beyond the limit
+
+
+def witnessed(notes: Notes, round: int, holders: Sequence[int]) -> Heard:
+    """Return what the notes of a sum say about its typical models; ``holders`` is by slot."""
+    typical = Notes(
+        examples=notes.examples, is_trained=notes.is_trained, names=notes.names, start=notes.start
+    )
+    return Heard({ModelId(round, slot, holders[slot]): typical for slot in notes.witnesses})
+
+
+def _typical(terms: Sequence[Notes]) -> Notes:
+    """Return the names and the start that most trained terms have, with some of their slots."""
+    trained = [one for one in terms if one.is_trained] or terms
+    votes = Counter((one.names, one.start) for one in trained for _ in one.witnesses)
+    if not votes:
+        return Notes()
+    names, start = max(votes, key=votes.__getitem__)
+    alike = [one for one in trained if (one.names, one.start) == (names, start)]
+    alike.sort(key=lambda one: not one.examples)
+    slots = [slot for one in alike for slot in one.witnesses][:_WITNESSES]
+    return Notes(is_trained=alike[0].is_trained, names=names, start=start, witnesses=tuple(slots))
+
+
+def _without_floats(part: Model) -> Model:
+    """Return copies, since a view would keep its whole message in memory."""
+    return {name: one.copy() for name, one in part.items() if one.dtype.kind not in "fc"}

@@ -1,0 +1,146 @@
+"""One node's way through the trees: its sums on the way up, and all averages on the way down.
+
+Each node works upwards level by level, and then downwards. It waits only for steps that come
+earlier in this order, so nodes never wait for each other in a circle.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+
+from ....server_free.arrays import parts
+from ....server_free.arrays.models import Model, Signature
+from ....server_free.arrays.parts import Array
+from ....server_free.arrays.roles import Handling
+from ....server_free.arrays.trees import Cell
+from ....server_free.compression import Compressor
+from ....server_free.peers.types import ModelId
+from ....server_free.plans import VACANT
+from .. import ties
+from ..notes import Notes
+from ..validator import Received
+from .sums import Attempt, PartSums
+
+
+@dataclass(slots=True)
+class Walk:
+    """Collects the averages of all parts in ``model``, and their ``notes`` by part."""
+
+    sums: PartSums
+    compressor: Compressor
+    model: dict[str, Array] = field(init=False)
+    notes: dict[int, Notes] = field(default_factory=dict)
+    _path: list[Cell] = field(init=False)
+
+    def __post_init__(self) -> None:
+        team = self.sums.team
+        self.model = parts.empty(self.sums.parts.signature)
+        self._path = team.top.path(team.member(self.sums.slot))
+
+    def add_up(self, attempt: Attempt) -> None:
+        """Compute and publish the sums that this node owns; those of the top cell are averages."""
+        team, signature = self.sums.team, self.sums.parts.signature
+        below: dict[int, Received] = {}
+        for cell, parent in zip(self._path, [*self._path[1:], None], strict=True):
+            for place in (one for one in attempt.places if self._owns(cell, one)):
+                found = self.sums.over(cell, place, attempt, below.pop(place, None))
+                if parent is None:
+                    self._pass_down(place, attempt, *self._encoded(place, found))
+                    continue
+                if self._owns(parent, place):
+                    below[place] = found
+                # Also if it owns the next sum: others go on from this one if that one is lost.
+                message = found.notes.attached_to(_sent(found, signature), signature)
+                self.publish(found.id, message, {team.owner(parent, place)})
+
+    def gather(self, attempt: Attempt) -> None:
+        """Get the averages that others have computed, and pass on those that this node owns."""
+        for level in reversed(range(len(self._path))):  # that on which it fetches a part
+            places = [one for one in attempt.places if self._num_owned(one) == level]
+            turn = self.sums.team.member(self.sums.slot) % max(1, len(places))
+            lacking = places[turn:] + places[:turn]  # so that not all ask the same node first
+            asked: set[tuple[int, int]] = set()
+            for cell in self._path[level:]:
+                lacking = list(self._ask(cell, lacking, attempt, asked))
+            for place in lacking:
+                found = self.sums.over(self.sums.team.top, place, attempt)
+                self._pass_down(place, attempt, *self._encoded(place, found))
+
+    def compute_alone(self, place: int, attempt: Attempt) -> None:
+        """Replace the average of a part by one that this node computes for itself."""
+        found = self.sums.over(self.sums.team.top, place, attempt)
+        self._take(place, self._encoded(place, found)[0])
+
+    def publish(self, id: ModelId, message: Model, readers: Collection[int]) -> None:
+        """Publish a message for other nodes of the team."""
+        others = set(readers) - {id.node, VACANT}
+        self.sums.link.publish(id, message, others, keep=self.sums.team.is_closing)
+
+    def _ask(
+        self, cell: Cell, places: Sequence[int], attempt: Attempt, asked: set[tuple[int, int]]
+    ) -> Iterator[int]:
+        """Ask the owners in a cell for averages, and yield the parts that are still lacking."""
+        team, node = self.sums.team, self.sums.link.context.node
+        wanted = []
+        for place in places:
+            owner = team.owner(cell, place)
+            if owner in (VACANT, node) or (owner, place) in asked or not attempt.takes_part(owner):
+                yield place
+            else:
+                asked.add((owner, place))
+                wanted.append((owner, place, team.top))
+        answers = self.sums.fetch(wanted, attempt)
+        for (_, place, _), (found, message) in zip(wanted, answers, strict=True):
+            if found:
+                self._pass_down(place, attempt, found, message)
+            else:
+                yield place
+
+    def _pass_down(self, place: int, attempt: Attempt, average: Received, message: Model) -> None:
+        team = self.sums.team
+        if owned := self._path[: self._num_owned(place)]:
+            readers = {team.nodes[member] for cell in owned for member in cell.terms(place)}
+            id = team.sum_id(self.sums.link.context.node, place, team.top, attempt.number)
+            self.publish(id, message, readers)
+        self._take(place, average)
+
+    def _take(self, place: int, average: Received) -> None:
+        team = self.sums.team
+        self.notes[place] = average.notes
+        if average.notes.witnesses:  # else it has no model
+            part = self.sums.parts.part(team.round, team.slots[place])
+            part.write(ties.with_zeros(average.model, part.signature()), self.model)
+
+    def _encoded(self, place: int, average: Received) -> tuple[Received, Model]:
+        """Return an average as all nodes see it, and its message."""
+        team, signature = self.sums.team, self.sums.parts.signature
+        floats = _sent(average, signature)
+        exact = frozenset(floats)
+        # An algorithm with state would keep this error, which the other nodes cannot know. The
+        # result of a closing team is not trained again, so nothing would make up for it.
+        if not (self.sums.parts.plan.algorithm.keeps_errors or team.is_closing):
+            exact -= average.rounded
+        fragile = self.compressor.handling(floats, self.sums.options.roles).fragile
+        encoded = self.compressor.encode(
+            team.slots[place],
+            team.round,
+            floats,
+            whole=True,
+            handling=Handling(exact, fragile=fragile),
+            base=average.base,
+        )
+        message = average.notes.attached_to(encoded.message, signature)
+        return replace(average, model=encoded.seen), message
+
+    def _owns(self, cell: Cell, place: int) -> bool:
+        return self.sums.team.owner(cell, place) == self.sums.link.context.node
+
+    def _num_owned(self, place: int) -> int:
+        """Return on how many levels this node owns a part; these are the lowest ones."""
+        return sum(self._owns(cell, place) for cell in self._path)
+
+
+def _sent(found: Received, signature: Signature) -> Model:
+    left_out = ties.left_out(found.notes.tied, signature)
+    return {name: one for name, one in found.model.items() if name not in left_out}

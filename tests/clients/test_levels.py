@@ -1,0 +1,241 @@
+"""Averages along trees over real peers, with small cells so that nine nodes have several levels."""
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from itertools import count
+
+import numpy as np
+import pytest
+
+from flwr_gossip.clients.exchange import Exchange, HalfStep
+from flwr_gossip.server_free.arrays import models, parts, trees
+from flwr_gossip.server_free.messages import ExchangeOptions, Sharing
+from flwr_gossip.server_free.peers.client.connect import connect
+from flwr_gossip.server_free.peers.server.host import PeerHost
+from flwr_gossip.server_free.peers.types import Kind, RunContext
+from flwr_gossip.server_free.plans import Plan
+from flwr_gossip.server_free.schedules import AllActive, Teleport
+from flwr_gossip.server_free.topologies import from_spec
+
+NODES = 9
+SIZE = 6_000
+NAMES = count()
+
+
+def model(slot, round=1):
+    return {"w": np.random.default_rng([slot, round]).normal(size=SIZE), "steps": np.array(slot)}
+
+
+def mean(slots, round=1):
+    return np.average([model(s, round)["w"] for s in slots], 0, [s + 1 for s in slots])
+
+
+@pytest.fixture(scope="module")
+def hosts():
+    with ExitStack() as stack:
+        yield [stack.enter_context(PeerHost()) for _ in range(NODES)]
+
+
+@pytest.fixture(autouse=True)
+def cells(monkeypatch):
+    def set_size(most):
+        monkeypatch.setattr(trees, "MOST_IN_CELL", most)
+        trees.tree.cache_clear()
+
+    monkeypatch.setattr(parts, "MIN_PART_BYTES", 1)
+    monkeypatch.setattr(parts, "MIN_SAVED_BYTES", 0)
+    set_size(3)
+    yield set_size
+    trees.tree.cache_clear()
+
+
+class Crash(BaseException):
+    pass
+
+
+def die_at(link, is_fatal):
+    publish = link.publish
+
+    def until_death(id, *args, **options):
+        if is_fatal(id):
+            raise Crash
+        publish(id, *args, **options)
+
+    link.publish = until_death
+    link.publish_all = lambda several, keep: [until_death(*one, keep=keep) for one in several]
+
+
+def play(hosts, plan=None, *, dies=None, fails=(), cut=(), closes=False, rounds=1, **options):
+    """Let the nodes publish and mix; return slot -> its last ``Mixed``, and node -> its exchange.
+
+    ``dies`` is a node and a test of ids: its client ends instead of publishing such a message.
+    """
+    plan = plan or Plan(from_spec("complete", NODES), AllActive(NODES), rounds + (not closes))
+    name, addresses = f"levels {next(NAMES)}", tuple(host.address for host in hosts)
+    options = {"weighted_by": "n", "silence_s": 30.0, "ceiling_s": 120.0} | options
+    signature, exchanges, mixed = models.signature(model(0)), {}, {}
+
+    def work(node):
+        exchange = exchanges[node]
+        if dies and node == dies[0]:
+            die_at(exchange.link, dies[1])
+        try:
+            for round in range(1, rounds + 1):
+                if (slot := plan.slot(node, round)) is not None and node in fails:
+                    exchange.publish_failure(slot, round, model(slot), "no data")
+                elif slot is not None:
+                    exchange.publish(slot, round, HalfStep(model(slot, round), examples=slot + 1))
+                if (slot := plan.slot(node, round + (not closes))) is not None:
+                    mixed[slot] = exchange.mix(slot, round, trains=not closes, closes=closes)
+        except Crash:
+            exchange.link.close("it crashed")
+
+    with ExitStack() as stack:
+        for node in range(NODES):
+            others = dict.fromkeys(set(cut) - {node}, "no connection") if node in cut else {}
+            context = RunContext(
+                name, b"k" * 32, node, "s", addresses, 1, plan.num_rounds, cut=others
+            )
+            link = stack.enter_context(connect(hosts[node].local_address, context))
+            exchange_options = ExchangeOptions(in_parts=True, **options)
+            exchanges[node] = Exchange(plan, link, signature, exchange_options)
+        with ThreadPoolExecutor(NODES) as pool:
+            list(pool.map(work, range(NODES)))
+    return mixed, exchanges
+
+
+def received(exchange):
+    return exchange.link.traffic.bytes_fetched / (8 * SIZE)
+
+
+def check(mixed, slots, missing=(), round=1):
+    """Check that ``slots`` have the same bits, which are the mean without the ``missing`` ones."""
+    assert sorted(mixed) == sorted(slots)
+    present = [slot for slot in range(NODES) if slot not in missing]
+    first = mixed[min(slots)].model["w"]
+    np.testing.assert_allclose(first, mean(present, round), rtol=0, atol=1e-14)
+    for slot, one in mixed.items():
+        np.testing.assert_array_equal(one.model["w"], first)
+        assert [entry.slot for entry in one.missing] == list(missing)
+        assert one.model["steps"] == (slot if slot in present else present[0])
+
+
+@pytest.mark.parametrize(("most", "closes"), [(3, False), (2, False), (3, True), (16, True)])
+@pytest.mark.slow_but_first
+def test_all_get_the_weighted_mean_for_two_models_each(hosts, cells, most, closes):
+    cells(most)
+    mixed, exchanges = play(hosts, closes=closes)
+    check(mixed, range(NODES))
+    assert sum(map(received, exchanges.values())) == pytest.approx(2 * (NODES - 1), rel=0.02)
+    for slot, one in mixed.items():
+        assert one.notes.examples == slot + 1
+        assert one.trained_by - {slot}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("most", [3, 16])
+def test_a_slow_node_moves_one_model_and_changes_no_bit(hosts, cells, most):
+    cells(most)
+    usual, _ = play(hosts)
+    mixed, exchanges = play(hosts, sharing=Sharing(speeds={4: 0.125}))
+    check(mixed, range(NODES))
+    np.testing.assert_array_equal(mixed[4].model["w"], usual[4].model["w"])
+    assert received(exchanges[4]) == pytest.approx(1, rel=0.02)
+
+
+DEATHS = {
+    "before its model": (lambda id: True, True),
+    "amid its parts": (lambda id: id.kind == Kind.PART and id.slot == 2, True),
+    "before its sums": (lambda id: id.kind == Kind.AVERAGE, False),
+    "before it passes down": (lambda id: id.kind == Kind.AVERAGE and id.slot < 1 << 40, False),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("when", DEATHS)
+@pytest.mark.parametrize(("node", "most", "closes"), [(0, 3, False), (5, 3, True), (4, 16, False)])
+def test_the_others_do_the_work_of_a_node_that_dies(hosts, cells, when, node, most, closes):
+    cells(most)
+    is_fatal, is_missing = DEATHS[when]
+    slow = Sharing(speeds={7: 0.125})
+    mixed, exchanges = play(hosts, dies=(node, is_fatal), closes=closes, sharing=slow)
+    survivors = set(range(NODES)) - {node}
+    if most == 16 and when == "amid its parts":  # those that have the part cannot get the others
+        assert {entry.slot for one in mixed.values() for entry in one.missing} == {node}
+        for one in mixed.values():
+            np.testing.assert_allclose(one.model["w"], mean(survivors), rtol=0, atol=1e-14)
+        return
+    check(mixed, survivors, missing=[node] * is_missing)
+    assert np.mean([received(exchanges[one]) for one in survivors]) < 4
+
+
+@pytest.mark.slow
+def test_a_failed_training_is_named_by_all(hosts):
+    mixed, exchanges = play(hosts, fails=[0])
+    check(mixed, range(NODES), missing=[0])
+    assert {one.missing[0].kind for one in mixed.values()} == {"failed"}
+    assert max(map(received, exchanges.values())) < 4
+
+
+@pytest.mark.slow
+def test_a_broken_link_in_a_cell_costs_the_others_both_its_models(hosts):
+    mixed, _ = play(hosts, cut=(3, 4))
+    for slot in (3, 4):
+        one = mixed.pop(slot)
+        present = set(range(NODES)) - {entry.slot for entry in one.missing}
+        assert present >= set(range(NODES)) - {3, 4}
+        np.testing.assert_allclose(one.model["w"], mean(present), rtol=0, atol=1e-14)
+    check(mixed, set(range(NODES)) - {3, 4}, missing=[3, 4])
+
+
+@pytest.mark.slow
+def test_without_levels_it_costs_only_its_two_ends(hosts):
+    mixed, _ = play(hosts, cut=(1, 4), sharing=Sharing(is_flat=True))
+    for slot, one in mixed.items():
+        present = set(range(NODES)) - {entry.slot for entry in one.missing}
+        assert present >= set(range(NODES)) - ({1, 4} - {slot} if slot in (1, 4) else set())
+        np.testing.assert_allclose(one.model["w"], mean(present), rtol=0, atol=1e-14)
+
+
+@pytest.mark.slow
+def test_with_equal_weights_the_own_model_stands_in(hosts):
+    mixed, _ = play(hosts, fails=[2], weighted_by="")
+    total = sum(model(slot)["w"] for slot in range(NODES) if slot != 2)
+    np.testing.assert_allclose(mixed[5].model["w"], (total + model(5)["w"]) / 9, atol=1e-14)
+    np.testing.assert_allclose(mixed[2].model["w"], total / 8, atol=1e-14)
+
+
+@pytest.mark.slow
+def test_a_codec_gives_all_the_same_bits(hosts):
+    mixed, exchanges = play(hosts, codec="bf16")
+    for one in mixed.values():
+        np.testing.assert_array_equal(one.model["w"], mixed[0].model["w"])
+    np.testing.assert_allclose(mixed[0].model["w"], mean(range(NODES)), atol=0.02)
+    assert np.mean([received(one) for one in exchanges.values()]) < 0.7
+
+
+@pytest.mark.slow
+def test_sampled_nodes_hand_over_for_two_models_each(hosts):
+    plan = Plan(from_spec("complete", 7), Teleport(NODES, 7, seed=1), 2)
+    mixed, exchanges = play(hosts, plan)
+    for slot, one in mixed.items():
+        np.testing.assert_allclose(one.model["w"], mean(range(7)), rtol=0, atol=1e-14)
+        assert one.model["steps"] == slot
+    assert sum(map(received, exchanges.values())) < 2.2 * 7
+
+
+@pytest.mark.slow
+def test_a_node_that_returns_fetches_one_model(hosts):
+    plan = Plan(from_spec("complete", NODES), AllActive(NODES), 2)
+    mixed, exchanges = play(hosts, plan.with_live(1, range(8)).with_live(2, range(NODES)))
+    np.testing.assert_allclose(mixed[8].model["w"], mean(range(8)), rtol=0, atol=1e-14)
+    assert received(exchanges[8]) < 1.5
+
+
+@pytest.mark.slow
+def test_peers_do_not_fill_up_over_many_rounds(hosts):
+    mixed, exchanges = play(hosts, rounds=8)
+    check(mixed, range(NODES), round=8)
+    for host, exchange in zip(hosts, exchanges.values(), strict=True):
+        held = host.mailbox.held(exchange.link.context.training)
+        assert len({id.round for id in held if id.kind == Kind.PART}) <= 3
