@@ -19,13 +19,16 @@ a neural network needs.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from math import ceil, inf, isqrt, log, log1p
 from statistics import fmean
-from typing import Literal
+from typing import Literal, NamedTuple
 
-from ..arrays import parts
+from ..arrays import parts, trees
+from ..arrays.tree_traffic import edges
 from ..errors import PlanError
 from ..plans import Plan
 from ..schedules import AllActive
@@ -113,12 +116,12 @@ class Scenario:
         """True if the given speeds make a round take any time."""
         return bool(self.train_s or self.latency_s) or self.bytes_per_s not in (None, inf)
 
-    def round_s(self, exchanges: Sequence[Sequence[tuple[float, int]]]) -> float:
+    def round_s(self, exchanges: Sequence[Sequence[_Exchange]]) -> float:
         """Return the mean time of a round of :func:`_exchanges`; all wait for the busiest node."""
         latency_s, size = self.latency_s or 0.0, self.model_bytes or 0
         rate = self.bytes_per_s or inf
         slowest = (
-            max(steps * latency_s + models * size / rate for models, steps in nodes)
+            max(one.steps * latency_s + one.awaited * size / rate for one in nodes)
             for nodes in exchanges
         )
         return (self.train_s or 0.0) + fmean(slowest)
@@ -140,7 +143,7 @@ class Candidate:
     models_received : int
         Maximum number of models that an active node receives in a round: the degree and, for
         Teleportation, also the model of its slot. Nodes that average exactly share the work, and
-        then receive less than two (:mod:`..arrays.parts`).
+        then receive less than two on average (:mod:`..arrays.trees`).
     models_per_round : float
         Number of models that all nodes receive in a round, averaged over a period.
     bytes_received, bytes_per_round : int or None
@@ -259,8 +262,8 @@ def predicted(
     if scenario.max_degree is not None and degree > scenario.max_degree:
         raise PlanError(f"degree {degree} is above {scenario.max_degree}")
     exchanges = _exchanges(topology, teleports, model_bytes)
-    most = max(models for nodes in exchanges for models, _ in nodes)
-    total = slots * fmean(models for nodes in exchanges for models, _ in nodes)
+    most = max(one.received for nodes in exchanges for one in nodes)
+    total = slots * fmean(fmean(one.received for one in nodes) for nodes in exchanges)
     received_bytes = None if model_bytes is None else round(most * model_bytes)
     if max_bytes is not None and received_bytes is not None and received_bytes > max_bytes:
         raise PlanError(f"a node receives {received_bytes} bytes a round, above {max_bytes}")
@@ -326,25 +329,54 @@ def _fingerprint(topology: Topology) -> object:
     return phases[:1] if len(set(phases)) == 1 else phases
 
 
+class _Exchange(NamedTuple):
+    """The models that a node receives in a round, and the steps and models that it waits for."""
+
+    received: float
+    steps: int
+    awaited: float
+
+
 def _exchanges(
     topology: Topology, teleports: bool, model_bytes: int | None
-) -> list[list[tuple[float, int]]]:
-    """Return how many models each node receives, and in how many steps, for each round.
+) -> list[list[_Exchange]]:
+    """Return the exchange of each node, for each round.
 
-    The rounds are a period, or a few random draws. If all nodes are alike, there is only one.
+    The rounds are a period, or a few random draws. If all nodes are alike, there is only one, or
+    one group.
     """
     rounds, modes = range(1, (topology.period or _DRAWS) + 1), all_modes(topology) or ()
     are_alike = topology.period is not None and any(one.vertex_transitive for one in modes)
     nodes = range(1 if are_alike else topology.num_nodes)
     plan, size = Plan(topology, AllActive(topology.num_nodes), 0), model_bytes or _USUAL_BYTES
 
-    def exchange(node: int, round: int) -> tuple[float, int]:
+    def exchange(node: int, round: int) -> Sequence[_Exchange]:
         degree = topology.degree(node, round)
         # With thousands of neighbours the search takes long, and such a topology is no good choice.
-        if 1 < degree < LARGE and (group := parts.group(plan, node, round, size)):
-            return 2 - (2 - teleports) / len(group), 2
+        is_quick = degree < LARGE or plan.is_complete
+        if degree > 1 and is_quick and (group := parts.group(plan, node, round, size)):
+            members = _in_trees(len(group), parts.count(len(group), size), teleports)
+            return members if are_alike else [members[group.index(node)]]
         # In Gossip a node already has its own model. In Teleportation it also fetches its slot's.
         received = degree + teleports
-        return received, min(received, 1)
+        return [_Exchange(received, min(received, 1), received)]
 
-    return [[exchange(node, round) for node in nodes] for round in rounds]
+    return [[one for node in nodes for one in exchange(node, round)] for round in rounds]
+
+
+@lru_cache(maxsize=64)
+def _in_trees(num_slots: int, num_parts: int, teleports: bool) -> tuple[_Exchange, ...]:
+    """Return the exchange of each member of a group; each step waits for its busiest line."""
+    top = trees.tree((1.0,) * num_slots, num_parts)
+    received, sent = Counter[tuple[int, int]](), Counter[tuple[int, int]]()  # by step and member
+    for level, term, owner, count in edges(top):
+        ways = [(level, term, owner), (-1 - level, owner, term)]
+        for step, sender, reader in ways if term != owner else ways[:teleports]:
+            sent[step, sender] += count
+            received[step, reader] += count
+    busiest, by_member = Counter[int](), Counter[int]()
+    for (step, member), count in (received | sent).items():
+        busiest[step] = max(busiest[step], count)
+        by_member[member] += received[step, member]
+    awaited = busiest.total() / num_parts
+    return tuple(_Exchange(by_member[n] / num_parts, len(busiest), awaited) for n in top.members)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
@@ -40,11 +41,18 @@ class Deliveries:
     trained: dict[int, ModelId]
     before: dict[int, ModelId]
     allows_stale: bool
+    _untrained: set[int] = field(init=False)  # of the slots that have a holder
+    _gaps: dict[int, set[int]] = field(init=False)  # reader -> its missing and stale slots
     _has_gaps: bool = field(init=False)
 
     def __post_init__(self) -> None:
-        is_complete = all(self._is_trained(slot) for slot in range(self.plan.num_slots))
-        self._has_gaps = bool(self.step.missing or self.step.stale) or not is_complete
+        held = self.plan.active(self.step.round - 1)
+        untrained = [slot for slot in range(self.plan.num_slots) if not self._is_trained(slot)]
+        self._untrained = {slot for slot in untrained if held[slot] != VACANT}
+        self._gaps = defaultdict(set)
+        for reader, _, slot in (*self.step.missing, *self.step.stale):
+            self._gaps[reader].add(slot)
+        self._has_gaps = bool(self._gaps or untrained)
 
     def arrived(self, reader: int) -> Arrived | None:
         """Return how the models of a slot's row differ from the plan; None if they do not."""
@@ -52,7 +60,11 @@ class Deliveries:
             return None
         round, missing, older = self.step.round - 1, {}, {}
         row = self.plan.row(reader, round)
-        for slot in (source.slot for source in row):
+        if self.plan.is_complete and not self.allows_stale:  # its rows are long
+            slots = sorted(self._untrained.union(self._gaps.get(reader, ())))
+        else:
+            slots = [source.slot for source in row]
+        for slot in slots:
             if reason := self.step.missing.get((reader, round, slot)):
                 missing[slot] = reason
             elif used := self.step.stale.get((reader, round, slot)):

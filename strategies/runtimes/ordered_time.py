@@ -7,8 +7,8 @@ a deployment would have each model, and moves it only when a training or the Ser
 - Meeting the nodes, and each lease, costs ``message_s``.
 - An order and its report cost the latency and their records. A node's first order also has the
   initial model. Evaluations and queries cost nothing.
-- A mean costs one exchange among the nodes that trained, in parts if the model is large. Other
-  nodes that train it fetch it from those, and each passes it on to two more.
+- A mean costs one exchange among the nodes that trained, in trees unless they are few and the model
+  is small. Other nodes that train it fetch it from those, and each passes it on to two more.
 - Reading a mean at the server costs one upload; the final model is always read. A changed model
   costs two downloads, and passing it on.
 - A lost transfer of a model is repeated after 10 s. A node that reports and then stays offline for
@@ -41,8 +41,8 @@ from ...server_free.arrays import parts
 from ...server_free.errors import NoNodesLeft, PlanError
 from ...server_free.flower_internals import content_bytes, unavailable
 from ...server_free.messages import OTHER_MODELS, Measured, MissingModel
-from ...server_free.ordered_models import INITIAL_NUMBER, MOST_HOLDERS, MOST_VACANT, ModelAtNodes
-from ...server_free.plans import VACANT, Plan, has_repeats
+from ...server_free.ordered_models import INITIAL_NUMBER, MOST_HOLDERS, ModelAtNodes
+from ...server_free.plans import Plan, has_repeats
 from ...server_free.runs.devices import DeviceStates
 from ...server_free.simulation.network import order_clock
 from ...server_free.simulation.network.description import add_work
@@ -59,6 +59,7 @@ from ...server_free.simulation.network.order_clock import (
     Turn,
 )
 from ...server_free.simulation.network.server_clock import warn_of_waiting
+from ...server_free.simulation.network.tree_average import KnownSpeeds
 from ..nodes.messenger import Answers
 from ..nodes.roster import Roster
 from ..planning.codec_choice import CodecChoice
@@ -70,7 +71,7 @@ from ..run.state import RunState
 from .node_offers import NodeOffers
 from .round_costs import RoundCosts
 from .runtime import Send
-from .simulated_time import MAX_NEIGHBOURS, ClockOptions, lease_times
+from .simulated_time import ClockOptions, lease_times
 from .timekeeper import Timekeeper
 
 _THIS_MEAN, _NEXT_MEAN = -1, -2
@@ -89,6 +90,7 @@ class Whereabouts:
 
     clock: TransferClock
     leases: LeaseTimes
+    speeds: KnownSpeeds
     holders: dict[int, frozenset[int]] = field(default_factory=dict)
     at_server: set[int] = field(default_factory=set)
     started: set[int] = field(default_factory=set)
@@ -101,12 +103,12 @@ class Whereabouts:
         clock = TransferClock(self.clock.network, self.clock.num_nodes, lambda _: None)
         clock.now = self.clock.now
         copies = dict(self.holders), set(self.at_server), set(self.started)
-        return Whereabouts(clock, self.leases, *copies, self.averaging)
+        return Whereabouts(clock, self.leases, self.speeds.copy(), *copies, self.averaging)
 
     def average(self, number: int, mean: MeanWork, round: int) -> Averaged:
         """Let the nodes compute a mean."""
         self._report_averaging(round)
-        averaged = order_clock.average(self.clock, mean, round)
+        averaged = order_clock.average(self.clock, mean, self.speeds, round)
         self.holders[number] = self.averaging = averaged.holders
         return averaged
 
@@ -229,7 +231,7 @@ class OrderClock(Timekeeper):
         self.clock = TransferClock(network, num_nodes, self._traffic.add)
         self.clock.run_until(network.message_s)  # the message that asks the nodes who they are
         self._offers = NodeOffers(self.clock, roster)
-        self._where = Whereabouts(self.clock, lease_times(spec))
+        self._where = Whereabouts(self.clock, lease_times(spec), KnownSpeeds(network))
         self._costs = RoundCosts(network, spec)
         self._round = _Round()
         self._plan: Plan | None = None
@@ -335,13 +337,14 @@ class OrderClock(Timekeeper):
             lacking = {slot for slot in slots if active[slot] in averaged.missing}
             self._lacking[model.number] = lacking
             reader = min(averaged.holders)
+            reader_slot = active.index(reader)
             self._missing += [
                 MissingModel(
                     round=model.round,
                     slot=slot,
                     holder=active[slot],
                     reader=reader,
-                    reader_slot=active.index(reader),
+                    reader_slot=reader_slot,
                     kind="offline",
                     reason="simulated: sender offline",
                     used=OTHER_MODELS,
@@ -359,13 +362,11 @@ class OrderClock(Timekeeper):
         sizes: Counter[int] = Counter()
         for slot in slots:
             sizes[active[slot]] += round.sizes[slot]
-        num_slots = len(active) - active.count(VACANT)
-        is_together = spec.allows_parts and not round.is_shared
-        is_together &= num_slots - len(round.sizes) <= MOST_VACANT
-        if not is_together or has_repeats(plan, round.number):
-            return MeanWork(sizes, (), 0)
+        if round.is_shared or not spec.allows_parts or has_repeats(plan, round.number):
+            return MeanWork(sizes)
+        averagers = sorted(active[slot] for slot in round.sizes)
         group = parts.group(plan, min(slots), round.number, spec.model_bytes)
-        return MeanWork(sizes, sorted(active[slot] for slot in round.sizes), len(group))
+        return MeanWork(sizes, averagers, [active[slot] for slot in group], spec.model_bytes)
 
     def _train(
         self,
@@ -376,7 +377,6 @@ class OrderClock(Timekeeper):
     ) -> Answers:
         round = order.first
         nodes = [node for node in order.tasks if node in self._roster.live]
-        _check_count(len(nodes), round)
         self._close_rounds(round - 1)
         self._where.renew(round)
         lost = self.clock.lost_orders(nodes, round)
@@ -450,10 +450,10 @@ class OrderClock(Timekeeper):
         if not nodes:
             return number
         sizes = dict.fromkeys(nodes, max(round.sizes.values(), default=size))
-        mean = MeanWork(sizes, (), 0)
+        mean = MeanWork(sizes)
         if self.spec.allows_parts:
-            in_parts = size >= max(3, len(turns)) * parts.MIN_PART_BYTES
-            mean = MeanWork(sizes, nodes, len(turns) if in_parts else 0)
+            group = sorted(turns) if parts.count(len(turns), size) else []
+            mean = MeanWork(sizes, nodes, group, size)
         where.average(_NEXT_MEAN, mean, round.number + 1)
         return _NEXT_MEAN
 
@@ -471,12 +471,3 @@ def _report_bytes(answers: Answers, node: int) -> int:
     metrics = answers.replies[node].content.metric_records.get("metrics", MetricRecord())
     records = answers.reports[node].train_records.get(answers.last)
     return content_bytes(RecordDict({"metrics": metrics}) if records is None else records)
-
-
-def _check_count(count: int, round: int) -> None:
-    if count > MAX_NEIGHBOURS:
-        raise PlanError(
-            f"in round {round}, a node mixes {count:,} models; with a network, allowed are "
-            f"{MAX_NEIGHBOURS}, since each transfer is simulated. Let fewer nodes train, or give "
-            "serverless a sparse topology such as 'base-graph:3'."
-        )

@@ -15,7 +15,7 @@ these estimates. If they are too low, the run can end a little after ``max_secon
 What is charged:
 
 - Sizes are those after the codec, with the algorithm's state and the travelling records. Parts, the
-  differences of choco and the whole models of the last round travel as in a deployment.
+  differences of choco and the models of the last round travel as in a deployment.
 - With overlap, only the last exchange is paid in full, and an outage pauses both training and
   transfer. A node that has missed a round waits for the models once. The report's timeline shows a
   transfer during a training as training. The start of a real client's fetching process is not
@@ -27,8 +27,9 @@ What is charged:
   then goes to the server like the final one.
 - Each node gets the first model at the start of the first segment in which it is active. In the
   end, one node fetches the models of the others and uploads their mean. With many nodes that takes
-  long; ``fetch_models=16`` shortens it. This last step is in ``result.simulated_seconds`` and in
-  the traffic, but not in the time of a round in the report.
+  long; ``fetch_models=16`` shortens it. After an average in parts on a complete graph, it uploads
+  its own model instead. This last step is in ``result.simulated_seconds`` and in the traffic, but
+  not in the time of a round in the report.
 
 If not even the first round fits into ``max_seconds``, the run raises ``PlanError``. A run that
 ``max_seconds`` or ``should_stop`` ends early takes as long as one that was planned with that many
@@ -60,6 +61,7 @@ from functools import partial
 from math import ceil, inf
 
 from ...server_free import overlap_advice
+from ...server_free.arrays import parts
 from ...server_free.arrays.weighting import EXAMPLES
 from ...server_free.compression.codec import NONE
 from ...server_free.errors import NoNodesLeft, PlanError
@@ -95,7 +97,10 @@ from .round_costs import RoundCosts
 from .timekeeper import Timekeeper
 
 MAX_NEIGHBOURS = 256
-"""Limit of the models that a node mixes on average. The clock's work grows with their square."""
+"""Limit of the whole models that a node mixes on average. The work grows with their square."""
+
+MAX_WITH_FAULTS = 2048
+"""Limit of a group in trees if models can go missing, since each reader lists each of them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -257,7 +262,7 @@ class RunClock(Timekeeper):
         options: ClockOptions,
         pin: Callable[[str, frozenset[ModelId]], None],
     ) -> None:
-        _check_density(plan)
+        _check_density(plan, network, _whole_bytes(spec))
         self.network = network
         self.spec = spec
         self.totals = Totals()
@@ -528,20 +533,37 @@ def _timeline_maker(spec: RunSpec) -> Callable[..., AppTimeline]:
     return partial(
         AppTimeline,
         initial_bytes=spec.model_bytes,
-        whole_bytes=spec.model_bytes if spec.allows_parts else 0,
+        whole_bytes=_whole_bytes(spec),
         timeout_s=spec.settings.peer_timeout,
         max_staleness=spec.settings.max_staleness,
     )
 
 
-def _check_density(plan: Plan) -> None:
+def _whole_bytes(spec: RunSpec) -> int:
+    return spec.model_bytes if spec.allows_parts else 0
+
+
+def _check_density(plan: Plan, network: Network, whole_bytes: int) -> None:
     """Raise ``PlanError`` if the clock would take too long for the transfers of a round."""
+    if plan.num_slots <= MAX_NEIGHBOURS:
+        return
+    # On other graphs, the models of the last round travel whole.
+    if plan.is_complete and any(parts.group(plan, s, 1, whole_bytes) for s in held_slots(plan, 1)):
+        has_faults = network.availability is not None or network.loss_probability > 0
+        if has_faults and plan.num_slots > MAX_WITH_FAULTS:
+            raise PlanError(
+                f"{plan.num_slots:,} nodes average exactly on a network with outages or lost "
+                f"transfers; allowed are {MAX_WITH_FAULTS:,}, since each of them reports each "
+                "missing model. Use fewer active nodes, a sparse topology such as 'base-graph:3', "
+                "or a network without these faults."
+            )
+        return
     left = MAX_NEIGHBOURS * plan.num_slots
-    for slot in range(plan.num_slots if plan.num_slots > MAX_NEIGHBOURS else 0):
+    for slot in range(plan.num_slots):
         left -= (count := len(plan.row(slot, 1)))
         if left < 0:
             raise PlanError(
                 f"in the topology {plan.topology.spec!r}, a node mixes {count:,} models; with a "
-                f"network, allowed are {MAX_NEIGHBOURS} on average, since each transfer is "
-                "simulated. Use a sparse topology such as 'base-graph:3', or fewer active nodes."
+                f"network, allowed are {MAX_NEIGHBOURS} whole ones on average, since each transfer "
+                "is simulated. Use a sparse topology such as 'base-graph:3', or fewer active nodes."
             )

@@ -173,6 +173,12 @@ class Rehearsal:
     def _sequential(self) -> bool:
         return self.run.runtime.sequential
 
+    @property
+    def _whole_bytes(self) -> int:
+        """The size of a model if the nodes average in parts where they can, else 0."""
+        spec = self.run.spec
+        return spec.model_bytes if self.run.runtime.peer_setup(spec).in_parts else 0
+
     def next_policy(self, policy: Policy) -> Policy | None:
         """Return the policy after a segment, or None to end the rehearsal.
 
@@ -244,7 +250,8 @@ class Rehearsal:
 
             if advice := overlap_advice.compare(plan, total_s, switched_s):
                 savings[advice.option] = advice.saving
-        traffic = TrafficForecast(run, plan, self.arguments, self._num_computed(plan))
+        num_computed = self._num_computed(plan)
+        traffic = TrafficForecast(run, plan, self.arguments, num_computed, self._whole_bytes)
         if self.is_ordered:
             received, sent = traffic.of_orders()
         else:
@@ -363,7 +370,7 @@ class Rehearsal:
         plan, speed, policy, is_ordered = course
         arguments, runtime = self.arguments, self.run.runtime
         # With twice as many models, each takes twice as long on the same lines.
-        load = fetches_per_node(plan) / (fetches_per_node(self.run.state.plan) or 1.0)
+        load = self._models_per_node(plan) / (self._models_per_node(self.run.state.plan) or 1.0)
         speed = speed.scaled(1.0, load)
         policy = replace(policy, length=runtime.segment_length(policy.length))
         if is_ordered:
@@ -393,6 +400,12 @@ class Rehearsal:
             return share * seconds, round(share * num_messages)
         num_leases = self._num_leases(share * seconds, round(share * num_messages), plan)
         return share * seconds + (num_leases - 1) * overheads.renewal_s, num_leases
+
+    def _models_per_node(self, plan: Plan) -> float:
+        """Return the bytes that an active node receives in a round on average, in models."""
+        if group := parts.group(plan, 0, 1, self._whole_bytes):
+            return 2 - (2 - plan.has_idle_nodes) / len(group)
+        return fetches_per_node(plan)
 
     def _between_rounds_s(self, plan: Plan, speed: MeasuredSpeed, is_evaluated: bool) -> float:
         """Return the seconds of the further orders that a project's strategy gives in a round.
@@ -454,8 +467,7 @@ class Rehearsal:
                 share = compression.sizes[codec] / max(1, compression.sizes[NONE])
                 found[f'codec="{codec}"'] = course._replace(speed=course.speed.scaled(1.0, share))
         # Nodes that average in parts receive less than two models, so this would save little.
-        has_parts = self.run.runtime.peer_setup(spec).in_parts
-        in_parts = has_parts and parts.group(plan, 0, 1, spec.model_bytes)
+        in_parts = parts.group(plan, 0, 1, self._whole_bytes)
         needs_it = settings.needs_fixed_neighbours or settings.robust or settings.codec in UPDATES
         if not (needs_it or in_parts or settings.weighting == EXAMPLES):  # the graph is directed
             topology = from_spec("one-peer-exponential", plan.num_slots)

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import permutations
 
-from ...server_free.arrays import parts
+from ...server_free.arrays import parts, trees
 from ...server_free.arrays.serialization import encoded_bytes
+from ...server_free.arrays.tree_traffic import edges
 from ...server_free.forecast import Pair, fetches, holders
 from ...server_free.ordered_models import passing_tree
-from ...server_free.plans import Plan
+from ...server_free.plans import VACANT, Plan
 from ..loop.start_arguments import StartArguments
 from ..loop.training_run import TrainingRun
 from ..planning.mean_model import is_shared
@@ -32,6 +33,8 @@ class TrafficForecast:
     arguments: StartArguments
     num_computed: int
     """The rounds that are counted one by one; the others have the same traffic on average."""
+    whole_bytes: int
+    """The size of a model if the nodes average in parts where they can, else 0."""
 
     @property
     def _share(self) -> float:
@@ -44,18 +47,28 @@ class TrafficForecast:
         spec = self.run.spec
         return encoded_bytes(spec.signature) - spec.model_bytes + self.run.state.sent_bytes(spec)
 
+    @property
+    def _coded_bytes(self) -> int:
+        return self.run.codecs.sizes[self.run.codecs.current]
+
     def of_plan(self, half_step: float) -> NodeBytes:
-        """Return the traffic of nodes that mix by the plan; a model has ``half_step`` bytes."""
+        """Return the traffic of nodes that mix by the plan; a model has ``half_step`` bytes.
+
+        If they average in parts, that is the size of some parts, so the codec's size counts.
+        """
+        if self._group(self.run.state.plan, 0, 1):
+            half_step = self._coded_bytes
         return _by_node(self._planned(half_step))
 
     def of_orders(self) -> NodeBytes:
         """Return the traffic of a strategy that orders each step, and trains the plan's nodes."""
-        transfers = [
-            (pairs, self._share * nbytes)
-            for round in range(1, self.num_computed)
-            for pairs, nbytes in self._ordered(round)
-        ]
+        rounds = range(1, self.num_computed)
+        transfers = [one for t in rounds for one in _times(self._share, self._ordered(t))]
         return _by_node([*transfers, *self._ordered(self.plan.num_rounds)])
+
+    def _group(self, plan: Plan, slot: int, round: int) -> tuple[int, ...]:
+        """Return the slots that average in parts with ``slot``."""
+        return parts.group(plan, slot, round, self.whole_bytes)
 
     def _planned(self, half_step: float) -> Iterator[Transfers]:
         plan, arguments, run = self.plan, self.arguments, self.run
@@ -63,16 +76,16 @@ class TrafficForecast:
         share, mean = self._share, self._mean_bytes
         evaluations = run.evaluations
         for t in range(1, self.num_computed):
-            yield fetches(plan, t, holders(plan, t + 1)), share * half_step
+            yield from _times(share, self._mixing(t, half_step, closes=False))
             if not every or t % every:
                 continue
             if arguments.evaluate_fn or arguments.should_stop:
-                yield fetches(plan, t, holders(plan, t)), share * half_step
+                yield from _times(share, self._mixing(t, half_step, closes=True))
             if arguments.evaluate_fn:
                 yield self._averaged(t)[1], share * mean
             if arguments.should_stop:
                 yield fetches(plan, t, evaluations.evaluators.sample(plan, t)), share * half_step
-        yield fetches(plan, last, holders(plan, last)), half_step
+        yield from self._mixing(last, half_step, closes=True)
         mean_holder, averaged = self._averaged(last)
         yield averaged, mean
         evaluators = evaluations.evaluators.sample(plan, last) if evaluations.enabled else {}
@@ -86,6 +99,46 @@ class TrafficForecast:
         else:
             yield fetches(plan, last, evaluators), half_step
 
+    def _mixing(self, round: int, half_step: float, closes: bool) -> Iterator[Transfers]:
+        """Yield the transfers of the next holders, or of the round's own if it ``closes``."""
+        plan, active = self.plan, self.plan.active(round)
+        slots = holders(plan, round if closes else round + 1)
+        readers = {slot: node for node, slot in slots.items()}
+        is_exact = closes or plan.algorithm.keeps_errors
+        # Only on a complete graph do the round's own holders share the work.
+        left = set(readers) if plan.is_complete or not closes else set()
+        while left:
+            group = self._group(plan, left.pop(), round)
+            if group:
+                left.difference_update(group)
+                own = {s: readers.pop(s) for s in group if s in readers}
+                yield from self._in_trees(group, active, own, is_exact)
+                moved = Counter((node, active[s]) for s, node in own.items() if node != active[s])
+                yield moved, len(plan.algorithm.own) * self._mean_bytes
+        yield fetches(plan, round, {node: slot for slot, node in readers.items()}), half_step
+
+    def _in_trees(
+        self,
+        group: Sequence[int],
+        active: Sequence[int],
+        readers: Mapping[int, int],
+        is_exact: bool,
+    ) -> Iterator[Transfers]:
+        """Yield the parts, the sums and the averages of a group; ``readers`` is slot -> node."""
+        nodes = [readers.get(slot, VACANT) for slot in group]
+        count = parts.count(len(group), self.run.spec.model_bytes)
+        top = trees.tree(tuple(float(node != VACANT) for node in nodes), count)
+        models, sums, averages = Counter[Pair](), Counter[Pair](), Counter[Pair]()
+        for level, term, owner, num_parts in edges(top):
+            sender = nodes[term] if level else active[group[term]]
+            if sender != nodes[owner]:
+                (sums if level else models)[nodes[owner], sender] += num_parts
+            if term != owner and nodes[term] != VACANT:
+                averages[nodes[term], nodes[owner]] += num_parts
+        yield models, self._coded_bytes / count
+        yield sums, self._mean_bytes / count
+        yield averages, (self._mean_bytes if is_exact else self._coded_bytes) / count
+
     def _averaged(self, round: int) -> tuple[int, Counter[Pair]]:
         """Return the node that computes the mean model after ``round``, and what it fetches."""
         run, active = self.run, self.plan.active(round)
@@ -95,6 +148,8 @@ class TrafficForecast:
         reader = run.planner.averagers(able)[0]
         if self.plan.robust:
             serving = []  # the server gets them all
+        elif self.plan.is_complete and self._group(self.plan, slots[0], round):
+            serving = []  # each has the mean
         return reader, Counter((reader, holder) for holder in serving if holder != reader)
 
     def _ordered(self, round: int) -> Iterator[Transfers]:
@@ -105,19 +160,26 @@ class TrafficForecast:
         is_evaluated = run.evaluations.enabled and (is_last or (every and round % every == 0))
         evaluators = set(range(plan.num_nodes)) if is_evaluated else set()
         followers = set(run.roster.saving if is_last else holders(plan, round + 1))
-        size = run.codecs.sizes[run.codecs.current]
+        size = self._coded_bytes
         if not run.runtime.deployed:  # one node computes the mean, and each order fetches it anew
             first, *others = trainers
             yield Counter((first, other) for other in others), size
             for nodes in (evaluators, followers):
                 yield Counter((node, first) for node in nodes - {first}), self._mean_bytes
             return
-        in_parts = run.spec.allows_parts and parts.group(plan, 0, round, run.spec.model_bytes)
-        yield Counter(permutations(trainers, 2)), size * (2 / len(trainers) if in_parts else 1)
+        if group := self._group(plan, 0, round):
+            # The slots of an order are in the order of its nodes.
+            yield from self._in_trees(range(len(group)), trainers, dict(enumerate(trainers)), False)
+        else:
+            yield Counter(permutations(trainers, 2)), size
         readers = sorted((evaluators | followers).difference(trainers))
         sources = {node: trainers[node % len(trainers)] for node in readers}
         sources |= passing_tree(trainers, readers, has_it=True)
         yield Counter(sources.items()), self._mean_bytes
+
+
+def _times(factor: float, transfers: Iterable[Transfers]) -> Iterator[Transfers]:
+    return ((pairs, factor * nbytes) for pairs, nbytes in transfers)
 
 
 def _by_node(transfers: Iterable[Transfers]) -> NodeBytes:

@@ -166,10 +166,10 @@ class Clock:
             for transfer in following.inputs:
                 if transfer.offered:
                     self.fetch(transfer)
-            self._input_settled(following)
+            self.count_down(following)
         self._on_job_end(job)
 
-    def _input_settled(self, job: Job) -> None:
+    def count_down(self, job: Job) -> None:
         """Count down what a job waits for, and make it due when nothing is left."""
         job.pending -= 1
         if not job.pending:
@@ -203,13 +203,20 @@ class Clock:
         """Give a model to its reader."""
         transfer.arrived = self.now
         if transfer.reader.trained is None:
-            self._input_settled(transfer.reader)
+            self._settle(transfer)
 
     def mark_missing(self, transfer: Transfer, reason: str) -> None:
         """Let a reader go on without a model."""
         if transfer.reader.trained is None:
             transfer.reason = reason
-            self._input_settled(transfer.reader)
+            self._settle(transfer)
+
+    def _settle(self, transfer: Transfer) -> None:
+        then, transfer.then = transfer.then, None
+        if then:
+            then(transfer)
+        else:
+            self.count_down(transfer.reader)
 
 
 class Nodes:

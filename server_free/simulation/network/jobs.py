@@ -2,7 +2,7 @@
 
 A *job* is the training of a slot in a round. A *transfer* brings one of the models that a job mixes
 before it begins. :mod:`.timeline` creates both, and :mod:`.clock` runs them. If nodes average in
-parts, the averaging of a part is a job too, which takes no time. It comes before the training.
+parts, :mod:`.tree_average` creates the transfers.
 
 Each node divides its upload rate equally among its running uploads, and its download rate among its
 downloads. A transfer runs at the smaller of its two shares. Max-min fairness would also give the
@@ -14,6 +14,7 @@ bottleneck, as is common in Gossip and Teleportation.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from itertools import count
@@ -150,6 +151,8 @@ class Transfer:
         Whether the model is trained, so that the reader can fetch it.
     fails : bool
         Whether the connection breaks just before the last byte.
+    then : callable, optional
+        Gets the transfer when it has ended or failed. By default the reader counts it down.
     began, arrived : float
         Times of the request and of the arrival; NaN if there was none.
     reason : str
@@ -168,6 +171,7 @@ class Transfer:
     latency: float = 0.0
     offered: bool = False
     fails: bool = False
+    then: Callable[[Transfer], None] | None = None
     began: float = nan
     arrived: float = nan
     reason: str = ""
@@ -197,8 +201,6 @@ class Round:
 
     Attributes
     ----------
-    averaging : dict of int to Job
-        The slots for which nodes average a part of the earlier round's models before they train.
     unfinished, trained : int
         Number of jobs that have not ended, and of those that ended with a model.
     ended_at : float
@@ -207,7 +209,6 @@ class Round:
 
     number: int
     jobs: dict[int, Job] = field(default_factory=dict)
-    averaging: dict[int, Job] = field(default_factory=dict)
     unfinished: int = 0
     trained: int = 0
     ended_at: float = 0.0
@@ -221,8 +222,7 @@ class Round:
     @property
     def transfers(self) -> list[Transfer]:
         """All transfers that bring models or averages to the jobs of this round."""
-        jobs = (*self.averaging.values(), *self.jobs.values())
-        return [transfer for job in jobs for transfer in job.inputs]
+        return [transfer for job in self.jobs.values() for transfer in job.inputs]
 
 
 class Flows:
@@ -316,7 +316,10 @@ class Flows:
         uploads = [transfer for node in self._up for transfer in node.out]
         downloads = [transfer for node in self._down for transfer in node.into]
         self._update_shares()
-        for transfer in (*uploads, *downloads):
+        self._update_rates((*uploads, *downloads), now)
+
+    def _update_rates(self, transfers: Iterable[Transfer], now: float) -> None:
+        for transfer in transfers:
             up, down = transfer.sender.up_share, transfer.receiver.down_share
             if (rate := up if up < down else down) != transfer.rate:
                 self._update_left(transfer, now)

@@ -11,24 +11,24 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from math import ceil, inf, isnan
-from statistics import fmean
+from statistics import fmean, mode
 from typing import NamedTuple
 
 import numpy as np
 
+from ...arrays import parts
 from ...errors import NoNodesLeft
 from ...ordered_models import COPIES, KEEPERS, MOST_HOLDERS, passing_tree
 from .jobs import Job, Node, Round, Transfer
 from .networks import Network
 from .server_clock import LOST_MESSAGE, LOST_REPLY, OFFLINE, WaitingClock
+from .server_link import ServerFlows
+from .tree_average import DRAWS_PER_STEP, DRAWS_PER_TRY, Group, KnownSpeeds, Member, TreeAverage
 
 SERVER = -1
 
 _MAX_TRIES = 20
 """Limit of the attempts at a transfer, and at a step whose nodes all go offline."""
-
-_DRAWS_PER_TRY, _DRAWS_PER_STEP = 1 << 26, 1 << 20
-"""Added to a round, so that repeated transfers and its other steps get other random numbers."""
 
 
 class Move(NamedTuple):
@@ -56,13 +56,16 @@ class MeanWork(NamedTuple):
         The trained models that count, with their bytes.
     averagers : sequence of int
         The nodes that share the work; empty if one node does it all.
-    num_parts : int
-        The parts of a model, also those of nodes that have failed; 0 if models are sent whole.
+    group : sequence of int
+        The nodes of all slots, also those that have failed; empty if models are sent whole.
+    whole_bytes : int
+        The size of a model without a codec.
     """
 
     sizes: Mapping[int, int]
-    averagers: Sequence[int]
-    num_parts: int
+    averagers: Sequence[int] = ()
+    group: Sequence[int] = ()
+    whole_bytes: int = 0
 
 
 class Averaged(NamedTuple):
@@ -97,7 +100,7 @@ class TransferClock(WaitingClock):
     ) -> None:
         super().__init__(network, num_nodes, inf, self._job_ended)
         self._on_end = on_end
-        self._waiting: dict[Job, Callable[[Transfer], None]] = {}  # by the reader of a transfer
+        self.flows = ServerFlows(self._server)
         self._working: dict[Job, Callable[[bool], None]] = {}
 
     def move(
@@ -117,7 +120,7 @@ class TransferClock(WaitingClock):
         if not moves:
             return
         senders, receivers, _ = np.array(moves, np.int64).T
-        draw = round + tries * _DRAWS_PER_TRY
+        draw = round + tries * DRAWS_PER_TRY
         latency = np.zeros(len(moves))
         direct = np.minimum(senders, receivers) != SERVER
         latency[direct] = self.network.latency(senders[direct], receivers[direct], draw)
@@ -134,11 +137,12 @@ class TransferClock(WaitingClock):
                 then(move, transfer)
 
         for move, seconds, fails in zip(moves, latency.tolist(), lost.tolist(), strict=True):
-            sender, receiver = self._node(move.sender), self._node(move.receiver)
-            reader = Job(self.rounds[0], 0, receiver, 0.0)
+            reader = self.reader(move.receiver)
             size = move.size + self.network.overhead_bytes
-            self._waiting[reader] = partial(ended, move)
-            self.fetch(Transfer(sender, receiver, size, reader, 0, latency=seconds, fails=fails))
+            transfer = Transfer(self.node(move.sender), reader.node, size, reader, 0)
+            transfer.latency, transfer.fails = seconds, fails
+            transfer.then = partial(ended, move)
+            self.fetch(transfer)
 
     def lost_orders(self, nodes: Sequence[int], round: int) -> set[int]:
         """Return the nodes whose orders to train in a round will be lost."""
@@ -174,20 +178,17 @@ class TransferClock(WaitingClock):
             online, until = self.network.online(indices, self.now)
         return indices[online].tolist()  # type: ignore[no-any-return]
 
-    def arrive(self, transfer: Transfer) -> None:
-        """End a transfer."""
-        transfer.arrived = self.now
-        self._on_end(transfer)
-        self._waiting.pop(transfer.reader)(transfer)
-
-    def mark_missing(self, transfer: Transfer, reason: str) -> None:
-        """End a transfer that has failed."""
-        transfer.reason = reason
-        self._on_end(transfer)
-        self._waiting.pop(transfer.reader)(transfer)
-
-    def _node(self, index: int) -> Node:
+    def node(self, index: int) -> Node:
+        """Return a device, or the server."""
         return self._server if index == SERVER else self._devices[index]
+
+    def reader(self, index: int) -> Job:
+        """Return a job that only receives transfers."""
+        return Job(self.rounds[0], index, self.node(index), 0.0)
+
+    def _settle(self, transfer: Transfer) -> None:
+        self._on_end(transfer)
+        super()._settle(transfer)
 
     def _job_ended(self, job: Job) -> None:
         self._on_end(job)
@@ -200,37 +201,59 @@ def signal(clock: TransferClock, nodes: Collection[int], round: int) -> None:
     clock.run_until(clock.now + float(latency.max(initial=0.0)))
 
 
-def average(clock: TransferClock, mean: MeanWork, round: int) -> Averaged:
+def average(clock: TransferClock, mean: MeanWork, speeds: KnownSpeeds, round: int) -> Averaged:
     """Order the mean of a round's models, and play until nodes have it."""
     for _ in range(_MAX_TRIES):
         online = clock.await_any(mean.sizes, f"a model of round {round}")
         averagers = mean.averagers or online[:1]
         signal(clock, averagers, round)
-        averaged = _average_once(clock, mean._replace(averagers=averagers), round)
+        if mean.group:
+            averaged = _average_in_parts(clock, mean, speeds, round)
+        else:
+            averaged = _average_whole(clock, mean.sizes, averagers, round)
         if averaged.holders and len(averaged.missing) < len(mean.sizes):
             return averaged
     raise NoNodesLeft(f"the nodes never stay online long enough to average round {round}.")
 
 
-def _average_once(clock: TransferClock, mean: MeanWork, round: int) -> Averaged:
-    parts = {node: ceil(size / (mean.num_parts or 1)) for node, size in mean.sizes.items()}
-    moves = (Move(node, to, size) for node, size in parts.items() for to in mean.averagers)
-    first = clock.move_all(moves, round)
-    gone = _at_fault(first)
-    holders = [node for node in mean.averagers if node not in gone]
-    second: dict[Move, Transfer] = {}
-    if mean.num_parts:
-        # Each node averages the parts of failed ones itself, from all models.
-        num_vacant = mean.num_parts - len(holders)
-        sizes = {node: num_vacant * size for node, size in parts.items() if node not in gone}
-        averages = ceil(fmean(parts.values()))
-        sizes |= {node: sizes.get(node, 0) + averages for node in holders}
-        moves = (Move(node, to, size) for node, size in sizes.items() if size for to in holders)
-        second = clock.move_all(moves, round + _DRAWS_PER_STEP)
+def _average_whole(
+    clock: TransferClock, sizes: Mapping[int, int], averagers: Sequence[int], round: int
+) -> Averaged:
+    moves = (Move(node, to, size) for node, size in sizes.items() for to in averagers)
+    ended = clock.move_all(moves, round)
+    gone = _at_fault(ended)
+    return Averaged(frozenset(averagers) - gone, frozenset(gone & sizes.keys()), _usual_s(ended))
+
+
+def _average_in_parts(
+    clock: TransferClock, mean: MeanWork, speeds: KnownSpeeds, round: int
+) -> Averaged:
+    """Play the trees. Here a member's slot is its node, since no node has two."""
+    readers = {node: clock.reader(node) for node in mean.averagers}
+    holders = {node: clock.node(node) for node in mean.sizes}
+    members = [
+        Member(node, holders.get(node), readers.get(node), mean.sizes.get(node, 0))
+        for node in mean.group
+    ]
+    num_parts = parts.count(len(members), mean.whole_bytes)
+    group = Group(members, num_parts, mean.whole_bytes, ceil(fmean(mean.sizes.values())))
+    speeds.begin_order(round)
+    top = speeds.tree(group, round)
+    speeds.add(group)
+    ended: list[Job] = []
+    trees = TreeAverage(clock, clock.network, group, top, round, ended.append, _MAX_TRIES)
+    for node in holders:
+        trees.offer(node, is_trained=True)
+    for node in readers:
+        trees.begin(node)
+    clock.run_until(inf, lambda: len(ended) == len(readers))
+    # If nodes have gone offline and come back, a few may have another mean than most.
+    lacking = {node: trees.lacking(node) for node in readers if trees.has_average(node)}
+    usual = mode(lacking.values()) if lacking else frozenset()
     return Averaged(
-        holders=frozenset(holders) - _at_fault(second),
-        missing=frozenset(gone & parts.keys()),
-        transfer_s=_usual_s(first) + _usual_s(second),
+        holders=frozenset(node for node, one in lacking.items() if one == usual),
+        missing=frozenset(mean.group[place] for place in usual),
+        transfer_s=trees.transfer_s(),
     )
 
 
@@ -238,7 +261,7 @@ def collect(clock: TransferClock, holders: Collection[int], size: int, round: in
     """Play until the server has a model from one of its holders, which have the order for it."""
     for tries in range(_MAX_TRIES):
         sender = clock.await_any(holders, f"the model after round {round}")[0]
-        draw = round + (tries + 1) * _DRAWS_PER_STEP
+        draw = round + (tries + 1) * DRAWS_PER_STEP
         if not _at_fault(clock.move_all([Move(sender, SERVER, size)], draw)):
             return
     raise NoNodesLeft(f"no node stays online long enough to send the model of round {round}.")
@@ -248,7 +271,7 @@ def upload(clock: TransferClock, nodes: Collection[int], size: int, round: int) 
     """Play until some of these nodes have a model from the server and have said so; return them."""
     for tries in range(_MAX_TRIES):
         asked = clock.await_any(nodes, f"a turn in round {round}")[:COPIES]
-        draw = round + (tries + 1) * _DRAWS_PER_STEP
+        draw = round + (tries + 1) * DRAWS_PER_STEP
         ended = clock.move_all([Move(SERVER, node, size) for node in asked], draw)
         receivers = sorted(move.receiver for move, one in ended.items() if not one.reason)
         if receivers:
@@ -275,7 +298,8 @@ class TrainingOrder:
     _children: dict[int, list[int]] = field(default_factory=dict)  # they wait for this node
 
     def __post_init__(self) -> None:
-        others = sorted(self.turns.keys() - set(self.holders)) if self.holders else []
+        self._holders = frozenset(self.holders)
+        others = sorted(self.turns.keys() - self._holders) if self.holders else []
         self._parents = passing_tree(list(self.holders), others, has_it=True)
 
     def play(self, timeout_s: float, is_briefed: bool) -> TrainingEnd:
@@ -300,7 +324,7 @@ class TrainingOrder:
         parent = self._parents.get(node, SERVER)
         if transfer.reason:
             self._fail(node, LOST_MESSAGE if transfer.reason == "lost" else OFFLINE)
-        elif not self.holders or node in self.holders:
+        elif not self.holders or node in self._holders:
             self._train(node)
         elif parent in self.turns and parent not in self._got and parent not in self._failures:
             self._children.setdefault(parent, []).append(node)
@@ -309,8 +333,8 @@ class TrainingOrder:
 
     def _sources(self, node: int) -> list[int]:
         """Return the nodes that ``node`` asks for the model, in the order of a real client."""
-        turn = node % len(self.holders)
-        sources = [*self.holders[turn:], *self.holders[:turn]][:MOST_HOLDERS]
+        count = len(self.holders)
+        sources = [self.holders[(node + turn) % count] for turn in range(min(count, MOST_HOLDERS))]
         parent = self._parents.get(node)
         return [parent, *sources] if parent in self._got else sources
 
@@ -326,7 +350,7 @@ class TrainingOrder:
                 self._fail(node, "the nodes that have the model are offline")
 
         move = Move(sources[0], node, self.model_bytes)
-        self.clock.move([move], self.round + 2 * _DRAWS_PER_STEP, ended)
+        self.clock.move([move], self.round + 2 * DRAWS_PER_STEP, ended)
 
     def _train(self, node: int) -> None:
         self._got.add(node)

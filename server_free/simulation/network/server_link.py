@@ -87,7 +87,7 @@ class _Direction:
 
 
 class ServerFlows(Flows):
-    """:class:`.Flows` for transfers that all have the ``server``, which is online, at one end."""
+    """:class:`.Flows` with a ``server``, which is online and may have thousands of transfers."""
 
     def __init__(self, server: Node) -> None:
         super().__init__()
@@ -117,11 +117,15 @@ class ServerFlows(Flows):
                 done[-1].left = 0.0
         return done
 
+    def _has_server(self, transfer: Transfer) -> bool:
+        return transfer.sender is self._server or transfer.receiver is self._server
+
     def _direction(self, transfer: Transfer) -> _Direction:
         return self._out if transfer.sender is self._server else self._into
 
     def _remove(self, transfer: Transfer, now: float) -> None:
-        self._direction(transfer).remove(transfer, now)
+        if self._has_server(transfer):
+            self._direction(transfer).remove(transfer, now)
         super()._remove(transfer, now)
 
     def _divide_bandwidth(self, now: float) -> None:
@@ -129,6 +133,8 @@ class ServerFlows(Flows):
         changed = [one for node in self._up if node is not server for one in node.out]
         changed += [one for node in self._down if node is not server for one in node.into]
         self._update_shares()
+        self._update_rates([one for one in changed if not self._has_server(one)], now)
+        changed = [one for one in changed if self._has_server(one)]
         changed += self._out.change_share(server.up_share, now)
         changed += self._into.change_share(server.down_share, now)
         for transfer in changed:

@@ -6,9 +6,9 @@ that are still being trained. It trains when all have arrived or are given up. A
 latency, and then the time for its bytes at the rate that :mod:`.jobs` determines. Transfers within
 a node take no time. :mod:`.clock` describes the effect of offline nodes.
 
-Nodes that average exactly share the work, as in a deployment (:mod:`...arrays.parts`): each first
-fetches one part of all models, and then the averages of the other parts. If models are missing,
-real nodes send some parts again, which is not simulated.
+Nodes that average exactly share the work, as in a deployment; see :mod:`.tree_average`. After the
+last round, they do so only on a complete graph. They divide the work by the speeds of their lines
+from the segment after the first exchange with large parts.
 
 With overlap, a node that has published its model of round t - 1 begins to train round t at once,
 or at the start of the segment. It fetches as above meanwhile, and publishes when both are done.
@@ -20,10 +20,11 @@ Other nodes see no difference to a shorter training after the transfers, so it i
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from math import ceil, inf, isnan, nan
+from statistics import fmean
 from typing import NamedTuple
 
 import numpy as np
@@ -42,6 +43,7 @@ from .distributions import Floats
 from .jobs import Job, Round, Transfer
 from .networks import Network
 from .staleness import StaleFetcher
+from .tree_average import Group, KnownSpeeds, Member, TreeAverage
 
 MissingEdge = tuple[int, int, int]
 """(receiving slot, round t, sending slot): a model of round t that a slot had to mix without."""
@@ -65,7 +67,8 @@ class Step(OldStep):
     seconds : float
         Time at which the last slot of this round finished or was given up.
     arrivals : mapping of (receiving slot, sending slot) to float
-        Times at which the models of round t - 1 arrived. Empty in round 1.
+        Times at which the models of round t - 1 arrived. Empty in round 1. If a group averages in
+        parts, it has the pairs of slots between which a part went, with the time of the last one.
     missing : mapping of (receiving slot, t - 1, sending slot) to str
         The models that slots had to mix without, and the reason: "lost" (the transfer failed),
         "sender offline", "receiver offline" or "untrained" (nobody trained the sending slot in
@@ -136,8 +139,8 @@ def untrained_edges(step: Step) -> frozenset[MissingEdge]:
     topology, own_round = step.plan.topology_in(min(step.round, step.plan.num_rounds))
     return frozenset(
         (reader, step.round, slot)
-        for reader, slots in enumerate(_sources(topology, topology.phase(own_round)))
-        for slot in slots
+        for reader in range(topology.num_nodes)
+        for slot in _sources(topology, topology.phase(own_round), reader)
         if step.active[slot] == VACANT
     )
 
@@ -253,7 +256,9 @@ class Timeline:
         self._segment_s = segment_s
         self._last = 0
         self._played = 0
-        self._sources = lru_cache(maxsize=64)(_sources)
+        self._sources = lru_cache(maxsize=64)(lambda *_: {})  # topology, phase -> slot -> sources
+        self._speeds = KnownSpeeds(network)
+        self._averages: dict[int, dict[int, TreeAverage]] = {}  # by the readers' round, and slot
         timeout_s = timeout_s if plan.num_nodes > 1 else inf
         self._clock = Clock(network, timeout_s, self._on_job_end)
         self._rounds = self._clock.rounds
@@ -311,6 +316,7 @@ class Timeline:
             self._clock.advance()
         self._played = round
         current.ended_at = max(current.ended_at, self._rounds.pop(round - 1).ended_at)
+        self._averages.pop(round - 1, None)
         if self.states:
             add_work(self.states, current.jobs.values(), current.transfers)
         return self._step(current)
@@ -322,6 +328,7 @@ class Timeline:
         time_s = self._ordered_at(first, before.ended_at)
         self._clock.advance_to(self._replan(first, time_s) if self._replans else time_s)
         self._last = self._segment_end(first)
+        self._speeds.begin_order(first)
         if self._last >= self._plan.num_rounds:
             self._last = self._plan.num_rounds + 1  # the final exchange
         self._stale_fetcher.begin_segment(last=min(self._last, self._plan.num_rounds))
@@ -377,19 +384,16 @@ class Timeline:
         held = {slot: node for slot, node in active if node != VACANT}
         seconds = np.zeros(len(held)) if is_final else self._seconds(held, number)
         nodes = dict(zip(held, self._clock.nodes.get(list(held.values())), strict=True))
-        exchange = Round(number - 1)
-        for slot, node in nodes.items() if number > 1 and not is_final else ():
-            if parts.group(self._plan, slot, number - 1, self._whole_bytes):
-                exchange.add(slot, node, 0.0)
-        round.averaging = exchange.jobs
         for (slot, node), needed in zip(nodes.items(), seconds.tolist(), strict=True):
             round.add(slot, node, needed)
         self._add_inputs(round)
-        for job in (*round.averaging.values(), *round.jobs.values()):
+        for job in round.jobs.values():
             if not job.pending:
                 self._clock.schedule(job)
             elif self.max_staleness and job.is_next:
                 self._stale_fetcher.begin(job)
+            elif job.is_next and (average := self._average_of(number, job.slot)):
+                average.begin(job.slot)
         return round
 
     def _seconds(self, held: Mapping[int, int], round: int) -> Floats:
@@ -411,18 +415,20 @@ class Timeline:
             return
         before = self._rounds[round.number - 1]
         sizes = self._sizes(before.number)
-        # An algorithm with state would keep a codec's error, so its averages are exact.
-        averages = sizes.exact if self._plan.algorithm.keeps_errors else sizes.model
+        averages = self._averages[round.number] = {}
         topology, own_round = self._plan.topology_in(before.number)
-        sources = self._sources(topology, topology.phase(own_round))
-        for job in round.jobs.values():
-            reader, count = round.averaging.get(job.slot, job), 1
-            own_bytes = sizes.own[job.slot]
-            if reader is not job:
-                group = self._plan.group(job.slot, before.number)
-                count = len(group)
-                self._connect(round.averaging, group, job, averages, count, own_bytes)
-            self._connect(before.jobs, sources[job.slot], reader, sizes.model, count, own_bytes)
+        phase = topology.phase(own_round)
+        sources = self._sources(topology, phase)
+        for slot in round.jobs:
+            if slot not in averages and (slots := self._group(slot, before.number)):
+                averages |= self._in_parts(slots, before, round, sizes)
+        for slot, job in round.jobs.items():
+            if slot in averages:
+                job.pending += 1
+                continue
+            if slot not in sources:
+                sources[slot] = _sources(topology, phase, slot)
+            self._connect(before.jobs, sources[slot], job, sizes)
         transfers = round.transfers
         remote = [one for one in transfers if one.sender is not one.receiver]
         senders = np.array([one.sender.node for one in remote], dtype=np.int64)
@@ -432,21 +438,51 @@ class Timeline:
         for transfer, seconds, fails in zip(remote, latency, failures, strict=True):
             transfer.latency, transfer.fails = seconds, fails
 
+    def _group(self, slot: int, round: int) -> tuple[int, ...]:
+        """Return the slots whose models of ``round`` are averaged in parts with that of a slot."""
+        if round == self._plan.num_rounds and not self._plan.is_complete:
+            return ()
+        return parts.group(self._plan, slot, round, self._whole_bytes)
+
+    def _in_parts(
+        self, slots: Sequence[int], before: Round, round: Round, sizes: SlotBytes
+    ) -> dict[int, TreeAverage]:
+        """Return slot -> the exchange of a group, whose readers are the jobs of ``round``."""
+        plan = self._plan
+        members = [
+            Member(s, before.jobs[s].node, round.jobs.get(s), sizes.model[s], sizes.own[s])
+            for s in slots
+        ]
+        exact = max(sizes.exact[slot] for slot in slots)
+        sent = ceil(fmean([one.model_bytes for one in members if one.model_bytes] or [0]))
+        # An algorithm with state would keep a codec's error, and so would the final model.
+        is_exact = plan.algorithm.keeps_errors or round.number > plan.num_rounds
+        num_parts = parts.count(len(slots), self._whole_bytes)
+        group = Group(members, num_parts, exact, average_bytes=exact if is_exact else sent)
+        top = self._speeds.tree(group, min(round.number, plan.num_rounds))
+        self._speeds.add(group)
+        # Nodes that return fetch the averages too, unless peers keep those only for the owners.
+        readers = {place for place, member in enumerate(members) if member.reader}
+        if plan.is_complete and (top.children or not readers <= set(top.owners)):
+            returned = (job for slot, job in round.jobs.items() if slot not in before.jobs)
+            group = group._replace(guests=[Member(job.slot, None, job, 0) for job in returned])
+        clock = self._clock
+        average = TreeAverage(clock, self.network, group, top, before.number, clock.count_down)
+        return {member.slot: average for member in (*members, *group.guests)}
+
+    def _average_of(self, round: int, slot: int) -> TreeAverage | None:
+        """Return the exchange in parts before ``round`` in which a slot is a member."""
+        return self._averages.get(round, {}).get(slot)
+
     def _connect(
-        self,
-        jobs: Mapping[int, Job],
-        slots: Iterable[int],
-        reader: Job,
-        sizes: Sequence[int],
-        num_parts: int,
-        slot_bytes: int,
+        self, jobs: Mapping[int, Job], slots: Sequence[int], reader: Job, sizes: SlotBytes
     ) -> None:
-        """Add the transfers of the parts that ``reader`` gets from the jobs of these slots."""
+        """Add the transfers of the models that ``reader`` gets from the jobs of these slots."""
         for slot in slots:
             if (source := jobs.get(slot)) is not None:
-                size = ceil(sizes[slot] / num_parts)
-                extra = self.network.overhead_bytes + slot_bytes * (slot == reader.slot)
-                transfer = Transfer(source.node, reader.node, size + extra, reader, slot)
+                size = sizes.model[slot] + sizes.own[slot] * (slot == reader.slot)
+                size += self.network.overhead_bytes
+                transfer = Transfer(source.node, reader.node, size, reader, slot)
                 reader.inputs.append(transfer)
                 if not self.max_staleness:  # with it, readers ask for the newest model instead
                     source.outputs.append(transfer)
@@ -455,16 +491,23 @@ class Timeline:
     def _on_job_end(self, job: Job) -> None:
         if self.max_staleness:
             self._stale_fetcher.on_job_end(job)
+        if average := self._average_of(job.round.number, job.slot):
+            average.give_up(job.slot)
         if job.round.number < self._last:
             self._round(job.round.number + 1)
             self._publish(job)
+        following = next(iter(job.node.jobs), None)
+        if following and (average := self._average_of(following.round.number, following.slot)):
+            average.begin(following.slot)
 
     def _publish(self, job: Job) -> None:
         """Offer a job's model. With overlap, the node has all that it needs to train again."""
         self._clock.publish(job)
+        if average := self._average_of(job.round.number + 1, job.slot):
+            average.offer(job.slot, bool(job.trained))
         if self._overlaps and job.trained and job.round.number < self._plan.num_rounds:
             following = self._rounds[job.round.number + 1]
-            if job.slot in following.jobs and job is not following.averaging.get(job.slot):
+            if job.slot in following.jobs:
                 following.jobs[job.slot].early_start = self._clock.now
 
     # --- the outcome --------------------------------------------------------------------------
@@ -472,9 +515,7 @@ class Timeline:
     def _step(self, round: Round) -> Step:
         jobs = map(round.jobs.get, range(self._plan.num_slots))
         trained = [job if job and job.trained else None for job in jobs]
-        readers = [
-            round.averaging.get(slot, job) for slot, job in round.jobs.items() if job.trained
-        ]
+        readers = [job for job in round.jobs.values() if job.trained]
         needed = [one for reader in readers for one in reader.inputs]
         given_up = [job for job in round.jobs.values() if not (job.trained or job.skipped)]
         offline = {job.node.node for job in given_up}
@@ -495,14 +536,13 @@ class Timeline:
             start=start,
             finish=finish,
             seconds=round.ended_at,
-            # A node that returns after its group has given it up gets the average from the others.
             arrivals={
                 (one.reader.slot, one.slot): one.arrived for one in needed if not isnan(one.arrived)
             },
             missing={
-                (one.reader.slot, round.number - 1, one.slot): one.reason
-                for one in needed
-                if one.reason
+                (reader.slot, round.number - 1, slot): reason
+                for reader in readers
+                for slot, reason in self._missing(reader).items()
             },
             sent=sent,
             received=received,
@@ -511,8 +551,13 @@ class Timeline:
             mixed=mixed if self._overlaps else None,
         )
 
+    def _missing(self, reader: Job) -> dict[int, str]:
+        """Return slot -> the reason, for the models that a job has mixed without."""
+        if average := self._average_of(reader.round.number, reader.slot):
+            return average.missing(reader.slot)
+        return {one.slot: one.reason for one in reader.inputs if one.reason}
 
-def _sources(topology: Topology, phase: int) -> list[list[int]]:
-    """Return for each slot the sorted slots whose h it reads; its own is always among them."""
-    slots = range(topology.num_nodes)
-    return [sorted({slot} | topology.weights(slot, phase + 1).keys()) for slot in slots]
+
+def _sources(topology: Topology, phase: int, slot: int) -> list[int]:
+    """Return the sorted slots whose h a slot reads; its own is always among them."""
+    return sorted({slot} | topology.weights(slot, phase + 1).keys())

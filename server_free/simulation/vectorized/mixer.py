@@ -158,7 +158,7 @@ class Compression:
         if whole := by_size.pop(0, None):  # these slots are in no group
             self._compress(h, whole, round, [None], [whole])
         for size, rows in by_size.items():
-            in_parts = [Part(self._whole, size, place) for place in range(size)]
+            in_parts = self._parts(size)
             numbers = [[part.number(slot, plan.num_slots) for slot in rows] for part in in_parts]
             self._compress(h, rows, round, in_parts, numbers)
 
@@ -173,11 +173,16 @@ class Compression:
         for group in sorted(found - {()}):
             by_size[len(group)].append(group)
         for size, groups in by_size.items():
-            in_parts = [Part(self._whole, size, place) for place in range(size)]
-            numbers = list(zip(*groups, strict=True))
+            in_parts = self._parts(size)
+            numbers = list(zip(*groups, strict=True))[: len(in_parts)]
             self._compress(z, numbers[0], round, in_parts, numbers)
             for group in groups:
                 z[list(group)] = z[group[0]].clone()
+
+    def _parts(self, num_slots: int) -> list[Part]:
+        """Return the parts in which a group of this size averages."""
+        count = parts.count(num_slots, self._whole_bytes)
+        return [Part(self._whole, count, place) for place in range(count)]
 
     def _compress(
         self,

@@ -1,0 +1,352 @@
+"""An exact average in parts on a simulated clock, for planned runs and for ordered ones.
+
+:mod:`.tree_steps` says what each member fetches. There is no barrier between these steps. All parts
+that a step gets from one node are one transfer, and partial sums travel without a codec. A member
+that is given up while it fetches does no further work.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from math import ceil, isnan
+from statistics import fmean
+from typing import NamedTuple
+
+import numpy as np
+
+from ...arrays import speeds, trees
+from ...arrays.tree_traffic import edges
+from ...arrays.trees import NOBODY, Cell
+from .clock import Clock
+from .jobs import Job, Node, Transfer
+from .networks import Network
+from .tree_steps import MODEL, NONE, Lacking, TreeSteps, Work
+
+DRAWS_PER_TRY, DRAWS_PER_STEP = 1 << 26, 1 << 20
+"""Added to a round, so that repeated transfers and its other steps get other random numbers."""
+
+_OWN = -1
+"""In the place of a part: the arrays that only the next holder of a slot fetches."""
+
+_KEPT_ORDERS = 3
+"""A timeline is at most this many orders ahead of a round whose exchange is played again."""
+
+
+class Member(NamedTuple):
+    """A slot of a group.
+
+    Attributes
+    ----------
+    holder : Node, optional
+        The node that has its model; None if that model does not count.
+    reader : Job, optional
+        The job that needs the average; None if the slot is vacant or its node has failed.
+    model_bytes, own_bytes : int
+        The size of its model as it is sent, and of the arrays that only the reader fetches.
+    """
+
+    slot: int
+    holder: Node | None
+    reader: Job | None
+    model_bytes: int
+    own_bytes: int = 0
+
+
+class Group(NamedTuple):
+    """The members in the order of their slots, and the bytes of all parts of a sum or average.
+
+    The ``guests`` have no place in the trees, and only fetch the averages.
+    """
+
+    members: Sequence[Member]
+    num_parts: int
+    sum_bytes: int
+    average_bytes: int
+    guests: Sequence[Member] = ()
+
+
+@dataclass(slots=True)
+class KnownSpeeds:
+    """The speeds of the lines as the ServerApp knows them from the reports of earlier orders."""
+
+    network: Network
+    _timed: set[int] = field(default_factory=set)
+    _orders: tuple[tuple[int, dict[int, float]], ...] = ((0, {}),)  # by their first round
+
+    def copy(self) -> KnownSpeeds:
+        """Return a copy, to try out further steps."""
+        return KnownSpeeds(self.network, set(self._timed), self._orders)
+
+    def add(self, group: Group) -> None:
+        """Note an exchange, in which the nodes time their lines if its parts are large enough."""
+        if group.average_bytes >= group.num_parts * speeds.MIN_TIMED_BYTES:
+            self._timed.update(one.reader.node.node for one in group.members if one.reader)
+
+    def begin_order(self, first: int) -> None:
+        """Use all exchanges so far from round ``first`` on."""
+        if not self._timed:
+            return
+        nodes = sorted(self._timed)
+        rates = np.minimum(*self.network.rates(np.array(nodes, np.int64))).tolist()
+        known = speeds.unusual(dict(zip(nodes, rates, strict=True)))
+        earlier = [order for order in self._orders if order[0] < first]
+        self._orders = (*earlier[-_KEPT_ORDERS:], (first, known))
+
+    def tree(self, group: Group, round: int) -> Cell:
+        """Return the trees of a group that averages in the order that has ``round``."""
+        known = next((one for first, one in reversed(self._orders) if first <= round), {})
+        readers = (member.reader for member in group.members)
+        of_members = tuple(known.get(job.node.node, 1.0) if job else 0.0 for job in readers)
+        return trees.tree(of_members, group.num_parts)
+
+
+@dataclass(slots=True, eq=False)
+class _Fetch:
+    """The parts that a member fetches at once, and how many transfers it still waits for."""
+
+    place: int
+    answers: list[Lacking | None]
+    pending: int
+
+
+class _Request(NamedTuple):
+    """One transfer of a fetch; ``parts`` is part -> its place among the answers."""
+
+    fetch: _Fetch
+    step: int
+    source: int
+    parts: dict[int, int]
+
+
+class TreeAverage:
+    """Plays the exchange of one group. Its transfers become ``inputs`` of the readers' jobs.
+
+    Parameters
+    ----------
+    top : Cell
+        The trees of the group.
+    round : int
+        Selects the random numbers.
+    on_end : callable
+        Gets each reader when it has the average, or has gone offline.
+    repeats : int (default: 0)
+        How often a lost transfer is repeated.
+    """
+
+    def __init__(
+        self,
+        clock: Clock,
+        network: Network,
+        group: Group,
+        top: Cell,
+        round: int,
+        on_end: Callable[[Job], None],
+        repeats: int = 0,
+    ) -> None:
+        self._clock = clock
+        self._network = network
+        self._group = group
+        self._round = round
+        self._on_end = on_end
+        self._repeats = repeats
+        # A member is known by its place in this list.
+        self._members = members = [*group.members, *group.guests]
+        self._places = {one.slot: place for place, one in enumerate(members)}
+        self._holders = {place: one.holder for place, one in enumerate(members) if one.holder}
+        self._readers = {place: one.reader for place, one in enumerate(members) if one.reader}
+        self._steps = TreeSteps(top, self._holders, self._publish)
+        self._working: dict[int, Work[Lacking]] = {}
+        self._ended: dict[int, Lacking | None] = {}  # None if it has no average
+        self._trained: dict[int, bool] = {}
+        self._published: dict[tuple[int, int], dict[int, Lacking]] = {}  # by member and step
+        self._waiting = defaultdict[tuple[int, int], list[_Request]](list)  # the same
+        self._reasons: dict[tuple[int, int], str] = {}  # by reader, or NOBODY for any, and source
+        self._times = defaultdict[int, list[float]](list)  # of the transfers, by step
+        self._links: dict[tuple[int, int, int], tuple[float, bool]] = {}
+        self._draw_planned_links(top)
+
+    def offer(self, slot: int, is_trained: bool) -> None:
+        """Let the readers fetch the model of a slot, or tell them that there is none."""
+        place = self._places[slot]
+        self._trained[place] = is_trained
+        self._serve_waiting(place, MODEL)
+
+    def begin(self, slot: int) -> None:
+        """Let the reader of a slot begin its work, unless it has."""
+        place, members = self._places[slot], self._group.members
+        if place in self._working or place in self._ended:
+            return
+        beside = min(bisect_left(members, slot, key=lambda one: one.slot), len(members) - 1)
+        has_own = self._members[place].own_bytes and place in self._holders
+        self._working[place] = self._steps.of(place, beside, [(MODEL, place, _OWN)] * bool(has_own))
+        self._continue(place, None)
+
+    def give_up(self, slot: int) -> None:
+        """End the work of a reader whose job has ended, if it still has any."""
+        if self._places[slot] not in self._ended:
+            self._end(self._places[slot], None)
+
+    def has_average(self, slot: int) -> bool:
+        """Return whether the reader of a slot has done all its work."""
+        return self._ended.get(self._places[slot]) is not None
+
+    def lacking(self, slot: int) -> Lacking:
+        """Return the members whose models the reader of a slot has to do without."""
+        place = self._places[slot]
+        if (lacking := self._ended.get(place)) is not None:
+            return lacking
+        node, holders = self._readers[place].node, self._holders
+        return frozenset(n for n in holders if holders[n] is not node or not self._trained.get(n))
+
+    def missing(self, slot: int) -> dict[int, str]:
+        """Return slot -> the reason, for the models that the reader of a slot does without."""
+        place, found = self._places[slot], {}
+        reader = NOBODY if self.has_average(slot) else place
+        for source in sorted(self.lacking(slot)):
+            reason = self._reasons.get((place, source)) or self._reasons.get((reader, source))
+            if self._trained.get(source) is False:
+                reason = "untrained"
+            found[self._members[source].slot] = reason or "receiver offline"
+        return found
+
+    def transfer_s(self) -> float:
+        """Return the sum of the steps' mean times for a transfer."""
+        return sum(map(fmean, self._times.values()))
+
+    # --- the members on the clock ---------------------------------------------------------------
+
+    def _continue(self, place: int, answers: list[Lacking | None] | None) -> None:
+        """Let a member work until it needs further parts, and ask for them."""
+        if place in self._ended:
+            return
+        work = self._working[place]
+        try:
+            asks = next(work) if answers is None else work.send(answers)
+        except StopIteration as end:
+            lacks_own = self._members[place].own_bytes and (place, place) in self._reasons
+            self._end(place, end.value | {place} if lacks_own else end.value)
+            self._on_end(self._readers[place])
+            return
+        by_source = defaultdict[tuple[int, int], dict[int, int]](dict)
+        for index, (step, source, part) in enumerate(asks):
+            by_source[step, source][part] = index
+        fetch = _Fetch(place, [None] * len(asks), pending=len(by_source) + 1)
+        for (step, source), parts in by_source.items():
+            request = _Request(fetch, step, source, parts)
+            if self._is_decided(source, step):
+                self._serve(request)
+            else:
+                self._waiting[source, step].append(request)
+        self._settle(fetch)
+
+    def _settle(self, fetch: _Fetch) -> None:
+        fetch.pending -= 1
+        if not fetch.pending:  # as an event, since the member may be in the middle of a step
+            self._clock.at(self._clock.now, partial(self._continue, fetch.place), fetch.answers)
+
+    def _is_decided(self, source: int, step: int) -> bool:
+        if step == MODEL:
+            return source in self._trained
+        return source == NOBODY or source in self._ended or (source, step) in self._published
+
+    def _publish(self, place: int, step: int, parts: dict[int, Lacking]) -> None:
+        self._published[place, step] = parts
+        self._serve_waiting(place, step)
+
+    def _end(self, place: int, lacking: Lacking | None) -> None:
+        self._ended[place] = lacking
+        self._working.pop(place, None)
+        for step in self._steps.all:  # it will not do these steps any more
+            self._serve_waiting(place, step)
+
+    def _serve_waiting(self, place: int, step: int) -> None:
+        for request in self._waiting.pop((place, step), ()):
+            self._serve(request)
+
+    def _serve(self, request: _Request, tries: int = 0) -> None:
+        """Begin the transfer of those requested parts that the source has."""
+        fetch, step, source, parts = request
+        if fetch.place in self._ended:
+            return
+        if step != MODEL:
+            there = self._published.get((source, step), {})
+        elif self._trained[source] and (fetch.place, source) not in self._reasons:
+            there = dict.fromkeys(parts, NONE)
+        else:
+            there = {}
+        sent = {part: there[part] for part in parts if part in there}
+        if not sent:
+            self._settle(fetch)
+            return
+        reader, member = self._readers[fetch.place], self._members[source]
+        sender = self._holders[source] if step == MODEL else self._readers[source].node
+        size = self._size(member, step, sent) + self._network.overhead_bytes
+        transfer = Transfer(sender, reader.node, size, reader, member.slot)
+        if sender is reader.node:
+            self._ended_transfer(request, sent, tries, transfer)
+            return
+        link = (sender.node, reader.node.node, self._draw(self._steps.is_average(step), tries))
+        if link not in self._links:
+            self._draw_links([link[:2]], link[2])
+        transfer.latency, transfer.fails = self._links[link]
+        transfer.then = partial(self._ended_transfer, request, sent, tries)
+        reader.inputs.append(transfer)
+        self._clock.fetch(transfer)
+
+    def _ended_transfer(
+        self, request: _Request, sent: dict[int, Lacking], tries: int, transfer: Transfer
+    ) -> None:
+        fetch, step, source, parts = request
+        if fetch.place in self._ended:
+            return
+        if transfer.reason == "receiver offline":
+            self._end(fetch.place, None)
+            self._on_end(transfer.reader)
+            return
+        if transfer.reason == "lost" and tries < self._repeats:
+            self._serve(request, tries + 1)
+            return
+        if not transfer.reason:
+            for part, lacking in sent.items():
+                fetch.answers[parts[part]] = lacking
+            if not isnan(transfer.began):
+                self._times[step].append(transfer.arrived - transfer.began)
+        elif step == MODEL:
+            self._reasons[fetch.place, source] = self._reasons[NOBODY, source] = transfer.reason
+        self._settle(fetch)
+
+    def _size(self, source: Member, step: int, parts: dict[int, Lacking]) -> int:
+        group = self._group
+        whole = group.average_bytes if self._steps.is_average(step) else group.sum_bytes
+        part_bytes = ceil((source.model_bytes if step == MODEL else whole) / group.num_parts)
+        return sum(source.own_bytes if part == _OWN else part_bytes for part in parts)
+
+    # --- random numbers -------------------------------------------------------------------------
+
+    def _draw(self, is_average: bool, tries: int) -> int:
+        # Unless transfers are repeated, a loss cuts a link for the round, as with whole models.
+        is_later = is_average and self._repeats > 0
+        return self._round + is_later * DRAWS_PER_STEP + tries * DRAWS_PER_TRY
+
+    def _draw_planned_links(self, top: Cell) -> None:
+        """Draw the numbers of all edges at once, which is much faster than one at a time."""
+        nodes = {place: job.node for place, job in self._readers.items()}
+        up, down = [], []
+        for level, term, owner, _ in edges(top):
+            if sender := (nodes if level else self._holders).get(term):
+                up.append((sender.node, nodes[owner].node))
+            if term in nodes:
+                down.append((nodes[owner].node, nodes[term].node))
+        self._draw_links(up, self._draw(False, 0))
+        self._draw_links(down, self._draw(True, 0))
+
+    def _draw_links(self, pairs: Iterable[tuple[int, int]], draw: int) -> None:
+        links = [(sender, receiver, draw) for sender, receiver in pairs if sender != receiver]
+        senders, receivers, _ = np.array(links, np.int64).reshape(-1, 3).T
+        latency = self._network.latency(senders, receivers, draw).tolist()
+        lost = self._network.lost(senders, receivers, draw).tolist()
+        self._links.update(zip(links, zip(latency, lost, strict=True), strict=True))
