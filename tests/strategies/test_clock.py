@@ -44,6 +44,7 @@ from flwr_gossip.strategies import (
     TeleportationSearch,
     serverless,
 )
+from flwr_gossip.strategies.runtimes import simulated_time
 
 BYTES = 8 * SIZE
 X0 = to_vector(initial("float64"))
@@ -521,7 +522,20 @@ def test_the_vectorized_runtime_refuses_the_costs_of_an_app() -> None:
 @pytest.mark.slow
 def test_a_dense_topology_of_many_nodes_is_refused() -> None:
     with pytest.raises(PlanError, match="a node mixes 300 models; with a network, allowed are 256"):
-        run(Gossip("complete"), Network(), 300, 1)
+        run(Gossip("complete", max_staleness=1), Network(), 300, 1)
+
+
+@pytest.mark.slow
+def test_an_exact_average_is_limited_only_if_models_can_go_missing(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(simulated_time, "MAX_NEIGHBOURS", 8)
+    monkeypatch.setattr(simulated_time, "MAX_WITH_FAULTS", 16)
+    result = run(Gossip("complete"), Network(server_bytes_per_s=1e6), 17, 2)
+    # The last round goes through the trees too, and the mean needs no further models.
+    assert result.traffic.bytes_between_clients == 2 * 2 * 16 * BYTES
+    with pytest.raises(PlanError, match="17 nodes average exactly on a network with outages"):
+        run(Gossip("complete"), ROUGH, 17, 1)
 
 
 def test_staleness_sends_whole_models() -> None:

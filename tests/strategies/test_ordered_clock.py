@@ -17,9 +17,9 @@ from flwr_gossip.server_free.runs.reader import read_run
 from flwr_gossip.server_free.simulation import LogNormal, Network, OnlineTrace, OnOff
 from flwr_gossip.strategies import serverless
 
-LARGE = [np.linspace(-1.0, 1.0, 30_000)]
+LARGE = [np.linspace(-1.0, 1.0, 40_000)]
 """Large enough to be averaged in parts."""
-BYTES = 240_000
+BYTES = 320_000
 ALWAYS = [(0, np.inf)]
 
 
@@ -87,6 +87,43 @@ def test_a_round_costs_the_order_the_training_the_report_and_the_parts():
     assert result.simulated_seconds == pytest.approx(wanted, abs=0.01)
     assert result.traffic.bytes_between_clients == 3 * 6 * BYTES
     assert result.traffic.bytes_through_server == pytest.approx(5 * BYTES, rel=0.01)
+
+
+def test_many_nodes_average_in_levels():
+    # The times are those of test_tree_average.py: the last nodes have the mean after 11 s.
+    network = Network(upload_bytes_per_s=8000)
+    result, _ = run(serverless(Own()), network, num_nodes=17, rounds=1, initial=[np.ones(1000)])
+    assert result.simulated_seconds == pytest.approx(1 + 11 + 1, abs=0.1)
+    assert result.traffic.bytes_between_clients == 2 * 16 * 8000
+
+
+@pytest.mark.slow
+def test_a_slow_node_sends_one_model_once_it_was_timed():
+    initial = [np.ones(1 << 17)]  # four parts of the size that is timed
+    network = Network(upload_bytes_per_s=[4e7] * 3 + [initial[0].nbytes / 100])
+    result, _ = run(serverless(Own()), network, rounds=2, initial=initial)
+    assert result.simulated_seconds == pytest.approx((1 + 150) + (1 + 100), abs=0.2)
+
+
+@pytest.mark.slow
+def test_nodes_that_fail_own_no_part():
+    trace = OnlineTrace({node: [(0, 0.5)] if node < 3 else ALWAYS for node in range(8)})
+    network = Network(availability=trace)
+    result, _ = run(serverless(Own()), network, num_nodes=8, rounds=1, initial=LARGE)
+    assert result.simulated_seconds == 0.5 + 10
+    assert result.traffic.bytes_between_clients == 2 * 4 * BYTES
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("running_clock", "patient_probes")
+def test_the_traffic_in_levels_is_that_of_real_peers():
+    def traffic(**project):
+        project = Project(num_nodes=17, rounds=2, initial=[np.ones(6000)], **project)
+        result = project.start(serverless(Own(fraction_evaluate=0.0)))
+        return result.traffic.bytes_between_clients
+
+    simulated = traffic(simulated={"network": Network()})
+    assert simulated == pytest.approx(traffic(over_peers=True), rel=0.05)
 
 
 def test_a_mean_that_code_reads_costs_its_way_to_the_server():

@@ -215,6 +215,20 @@ def test_the_traffic_of_a_strategy_that_orders_each_step(fraction: float, over_p
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("running_clock", "patient_probes")
+@pytest.mark.parametrize("num_active", [5, 4])
+def test_the_traffic_of_a_plan_in_parts(num_active: int) -> None:
+    def run(**options: Any) -> Any:
+        project = Project(num_nodes=5, rounds=4, initial=[np.ones(50_000)], over_peers=True)
+        options |= {"topology": "complete", "fraction_evaluate": 0.0}
+        strategy = Gossip(**options) if num_active == 5 else Teleportation(num_active, **options)
+        return project.start(strategy)
+
+    sent = sum(site.bytes_sent for site in run(rehearsal=True).forecast.sites)
+    assert sent == pytest.approx(run().traffic.bytes_between_clients, rel=0.02)
+
+
+@pytest.mark.slow
 def test_the_nodes_that_train_alone_get_no_order_for_each_round() -> None:
     def messages(compare: str) -> int:
         strategy = serverless(FedAvg(), rehearsal=True, compare=compare)

@@ -222,7 +222,7 @@ def test_bad_input() -> None:
 
 
 def test_averages_in_parts_are_not_compressed_with_momentum() -> None:
-    size, nodes = 16_384, 4
+    size, nodes = 65_536, 4
     data = [(np.zeros((1, 1), "f4"), np.ones((1, size), "f4"))] * nodes
 
     def sent(**options: Any) -> int:

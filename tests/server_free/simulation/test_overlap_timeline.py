@@ -51,7 +51,7 @@ def test_both_phases_of_parts_are_hidden(training_s: float, beta: float, exchang
     network = Network(compute_s=training_s, upload_bytes_per_s=SIZE / 2)
     steps = played(network, overlapping("complete", 4, 4, beta), SIZE // 2, whole_bytes=SIZE)
     assert steps[3].seconds == pytest.approx(training_s + 3 * max(training_s, exchange_s))
-    assert steps[4].seconds == pytest.approx(steps[3].seconds + 3.0)  # three whole models
+    assert steps[4].seconds == pytest.approx(steps[3].seconds + 0.75 + 1.5)  # an exact average
 
 
 def test_a_segment_begins_with_both_the_training_and_the_transfers() -> None:

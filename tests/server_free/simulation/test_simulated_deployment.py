@@ -62,7 +62,8 @@ INT8 = "block-int8:lossy"
 def test_averages_in_parts_and_momentum_with_a_codec(
     strategy: Decentralized, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(parts, "MIN_PART_BYTES", 1)
+    monkeypatch.setattr(parts, "MIN_PART_BYTES", X0.nbytes // 4)  # four parts, also for six nodes
+    monkeypatch.setattr(parts, "MIN_SAVED_BYTES", 1)
     data = [(np.zeros((1, 1)), target[None]) for target in TARGETS]
     simulated = simulate(
         Point(**tensors(X0)),

@@ -111,7 +111,7 @@ def test_traffic_is_counted_in_models_and_bytes() -> None:
     }
     assert counted["Gossip", "ring"] == (2, 2, 50)
     assert counted["Gossip", "star"] == (24, 24, 48)  # the sum of degrees, not n times the largest
-    assert counted["Gossip", "complete"] == (24, 24, 600)
+    assert counted["Gossip", "complete"] == (24, 4 + 4, 48)  # the top owner, in cells of five
     assert counted["Gossip", "alone"] == (0, 0, 0)
     assert counted["Teleportation", "ring"] == (2, 3, 12)  # k(1 + degree)
     assert counted["Teleportation", "one-peer-exponential"] == (1, 2, 8)
@@ -177,7 +177,7 @@ def test_what_more_neighbours_would_bring_is_said() -> None:
     found = recommend(100)
     assert found.best.degree <= 7
     (note,) = (note for note in found.notes if "No limit was given" in note)
-    assert 'Gossip(topology="complete"), needs about 1 round, and a node receives 99 models' in note
+    assert 'Gossip(topology="complete"), needs about 1 round, and a node receives 3 models' in note
     assert "% more than the fastest, but the least traffic" in recommend(32).why
     assert recommend(100, max_degree=99).best.code == 'Gossip(topology="complete")'
 
@@ -432,6 +432,14 @@ def test_nodes_that_average_exactly_share_the_work(strategy: str, models: float)
     assert one.round_s == 1.0 + 2 * 0.5 + models * 4  # the parts, and then the averages
     small = recommend(8, candidates=["complete"], num_active=[8], model_bytes=1000).candidates
     assert {one.models_received for one in small} == {7, 8}
+
+
+def test_each_level_of_an_average_waits_for_its_busiest_line() -> None:
+    # One part, and cells of five: an owner gets four terms on each level, and sends four averages.
+    speed = {"train_s": 1.0, "latency_s": 0.5, "bytes_per_s": 1000}
+    found = recommend(25, candidates=["complete"], num_active=[4], model_bytes=1000, **speed)
+    (one,) = (one for one in found.candidates if one.strategy == "Gossip")
+    assert one.round_s == 1.0 + 4 * (0.5 + 4)
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,178 @@
+"""Measure the traffic and the simulated time of an exact average, and the CPU time of its clock.
+
+``traffic``
+    The models that a node sends in a round on ``home`` links, on average and at most, once the
+    speeds are known. The timeline counts them without any arrays, so 100 MB need no memory. The
+    other side is the former rule: a part for each node if it has 16 kB, else whole models.
+``time``
+    The simulated seconds of ``serverless(FedAvg())`` and of FedAvg with a server of 1 Gbit/s, for a
+    model of 308 kB and trainings of 1 s. Both have an ``evaluate_fn``, so the mean goes to the
+    server in each round. The last column is without it.
+``cpu``
+    The CPU seconds of a whole ordered run with a tiny model, without and with a network.
+
+    python benchmarks/exact_average.py [--tables traffic time cpu] [--rounds 5] [--seeds 1]
+"""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import os
+import random
+import sys
+import time
+from collections.abc import Sequence
+from itertools import product
+from statistics import fmean
+from tempfile import TemporaryDirectory
+from unittest.mock import patch
+
+import numpy as np
+from flwr.app import ArrayRecord, Context, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
+from flwr.serverapp.strategy import FedAvg
+from rich.console import Console
+from rich.table import Table
+
+from flwr_gossip.clients import gossip_mod
+from flwr_gossip.server_free.arrays import parts
+from flwr_gossip.server_free.simulation import InProcessGrid, Network, Timeline
+from flwr_gossip.server_free.support.logs import size_text
+from flwr_gossip.strategies import Gossip, serverless
+
+TABLES = ("traffic", "time", "cpu")
+NETWORKS = {"home": Network.home, "mobile": Network.mobile}
+SERVER_BYTES_PER_S = 125e6
+MODEL_BYTES, TINY_BYTES = 308_000, 40
+MOST_MODELS = 2.2
+
+CASES = ((50, 50, 1.5), (500, 20, 1.5), (500, 500, 1.0))
+"""The devices, the active ones, and the aim for the ratio of the times."""
+
+
+def models_sent(nodes: int, model_bytes: int) -> tuple[float, float]:
+    """Return the models that a node sends in a round, on average and at most."""
+    plan = Gossip("complete").plan(nodes, 4)
+    timeline = Timeline(Network.home(), plan, model_bytes, whole_bytes=model_bytes, replan_every=2)
+    *_, step = (timeline.play(round) for round in (1, 2, 3))
+    return step.bytes / nodes / model_bytes, max(step.sent.values()) / model_bytes
+
+
+def models_sent_before(nodes: int, model_bytes: int) -> float:
+    """Return the models that each node sends with one part for each, or else with whole models."""
+    return 2 * (nodes - 1) / nodes if parts.count(nodes, model_bytes, one_each=True) else nodes - 1
+
+
+def simulated_s(
+    network: Network | None,
+    nodes: int,
+    active: int,
+    rounds: int,
+    *,
+    has_server: bool = False,
+    reads_mean: bool = True,
+    model_bytes: int = MODEL_BYTES,
+) -> float:
+    """Run FedAvg, with or without a server, and return the simulated seconds."""
+    app = ClientApp(mods=[gossip_mod])
+
+    @app.train()
+    def train(message: Message, context: Context) -> Message:
+        (weights,) = message.content.array_records["arrays"].to_numpy_ndarrays()
+        arrays = ArrayRecord([weights + np.float32(1.0)])
+        metrics = MetricRecord({"num-examples": 10})
+        return Message(RecordDict({"arrays": arrays, "metrics": metrics}), reply_to=message)
+
+    fedavg = FedAvg(fraction_train=active / nodes, fraction_evaluate=0.0)
+    strategy = fedavg if has_server else serverless(fedavg)
+    initial = ArrayRecord([np.zeros(model_bytes // 4, np.float32)])
+    evaluate_fn = _first_weight if reads_mean else None
+    random.seed(0)
+    with (
+        TemporaryDirectory() as runs,
+        patch.dict(os.environ, FLWR_GOSSIP_RUNS=runs),
+        InProcessGrid(app, num_nodes=nodes, network=network) as grid,
+    ):
+        result = strategy.start(grid, initial, num_rounds=rounds, evaluate_fn=evaluate_fn)
+        return (grid if has_server else result).simulated_seconds or 0.0
+
+
+def _first_weight(round: int, arrays: ArrayRecord) -> MetricRecord:
+    """Read the mean; otherwise ``serverless`` would not fetch it."""
+    return MetricRecord({"first": float(arrays.to_numpy_ndarrays()[0][0])})
+
+
+def cpu_s(network: Network | None, nodes: int, rounds: int) -> float:
+    """Return the CPU seconds of an ordered run with a tiny model."""
+    began = time.process_time()
+    simulated_s(network, nodes, nodes, rounds, model_bytes=TINY_BYTES)
+    return time.process_time() - began
+
+
+def traffic_table() -> tuple[Table, list[str]]:
+    """Return the table, and the cases that miss the aim."""
+    table, missed = Table("nodes", "model", "before", "in trees", "busiest node"), []
+    for nodes, size in product((8, 50, 200, 1000), (10**5, 10**6, 10**7, 10**8)):
+        mean, most = models_sent(nodes, size)
+        figures = (models_sent_before(nodes, size), mean, most)
+        table.add_row(f"{nodes:,}", size_text(size), *(f"{one:.2f}" for one in figures))
+        if mean > MOST_MODELS:
+            missed.append(f"{nodes} nodes send {mean:.2f} models of {size_text(size)}")
+    return table, missed
+
+
+def time_table(rounds: int, seeds: int) -> tuple[Table, list[str]]:
+    """Return the table with the means over the networks' seeds, and the cases that miss the aim."""
+    table = Table("network", "active", "FedAvg", "serverless", "ratio", "aim", "without reading")
+    missed = []
+    for (name, preset), (nodes, active, aim) in product(NETWORKS.items(), CASES):
+        networks = [preset(server_bytes_per_s=SERVER_BYTES_PER_S, seed=n) for n in range(seeds)]
+        theirs, ours, planned = (
+            fmean(simulated_s(network, nodes, active, rounds, **side) for network in networks)
+            for side in ({"has_server": True}, {}, {"reads_mean": False})
+        )
+        case, ratio = f"{active} of {nodes}", ours / theirs
+        figures = f"{theirs:.1f}", f"{ours:.1f}", f"{ratio:.2f}", f"{aim:g}"
+        table.add_row(name, case, *figures, f"{planned:.1f} ({planned / theirs:.2f})")
+        if ratio > aim:
+            missed.append(f"{case} devices on {name} take {ratio:.2f} times as long as FedAvg")
+    return table, missed
+
+
+def cpu_table(sizes: Sequence[int]) -> tuple[Table, list[str]]:
+    """Return the table for two rounds, in which the devices stay online."""
+    network = Network.mobile(availability=None, server_bytes_per_s=SERVER_BYTES_PER_S)
+    table = Table("devices", "CPU s", "with clock", "ms for each device")
+    cpu_s(network, 20, 2)  # the imports
+    for nodes in sizes:
+        plain, timed = cpu_s(None, nodes, 2), cpu_s(network, nodes, 2)
+        table.add_row(f"{nodes:,}", f"{plain:.1f}", f"{timed:.1f}", f"{1e3 * timed / nodes:.1f}")
+    return table, []
+
+
+def main() -> None:
+    """Print the tables, and fail if an aim is missed."""
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("--tables", nargs="+", choices=TABLES, default=TABLES)
+    parser.add_argument("--rounds", type=int, default=5, help="for the simulated time")
+    parser.add_argument("--seeds", type=int, default=1, help="draws of each network")
+    parser.add_argument("--devices", nargs="+", type=int, default=(500, 2000, 10_000))
+    options = parser.parse_args()
+    logging.getLogger("flwr").setLevel(logging.ERROR)
+    tables = {
+        "traffic": traffic_table,
+        "time": lambda: time_table(options.rounds, options.seeds),
+        "cpu": lambda: cpu_table(options.devices),
+    }
+    all_missed = []
+    for name in options.tables:
+        table, missed = tables[name]()
+        Console().print(table)
+        all_missed += missed
+    if all_missed:
+        sys.exit("Aims that are missed:\n" + "\n".join(all_missed))
+
+
+if __name__ == "__main__":
+    main()

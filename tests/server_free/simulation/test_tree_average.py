@@ -1,0 +1,143 @@
+"""Exact averages in trees on the timeline, with times that are worked out by hand.
+
+With 17 nodes and one part, the cells are 0-2, 3-5, 6-9, 10-12 and 13-16, and their first nodes own
+the part. Node 0 owns it in the top cell too.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from itertools import pairwise
+from math import inf
+from typing import Any
+
+import pytest
+
+from flwr_gossip.server_free import topologies
+from flwr_gossip.server_free.arrays import parts, trees
+from flwr_gossip.server_free.arrays.speeds import MIN_TIMED_BYTES
+from flwr_gossip.server_free.arrays.tree_traffic import edges
+from flwr_gossip.server_free.plans import VACANT, Plan
+from flwr_gossip.server_free.schedules import AllActive, Teleport
+from flwr_gossip.server_free.simulation import Network, OnlineTrace, OnOff, Timeline
+from flwr_gossip.server_free.simulation.network.timeline import Step
+
+SIZE, TWO_PARTS = 100, 2 * parts.MIN_PART_BYTES
+
+
+def complete(nodes: int, rounds: int = 2) -> Plan:
+    return Plan(topologies.complete(nodes), AllActive(nodes), rounds)
+
+
+def played(network: Network, plan: Plan, size: int = SIZE, **options: Any) -> list[Step]:
+    timeline = Timeline(network, plan, size, **{"whole_bytes": size, "timeout_s": 5.0, **options})
+    return [*map(timeline.play, range(1, plan.num_rounds + 1)), timeline.finish()]
+
+
+def leaving(node: int, at_s: float, nodes: int = 17) -> Network:
+    """Return a network in which each transfer takes 1 s, and one node leaves for good."""
+    online = {one: [(0.0, at_s if one == node else inf)] for one in range(nodes)}
+    return Network(latency_s=0.5, availability=OnlineTrace(online))
+
+
+def test_each_step_waits_only_for_its_inputs() -> None:
+    # All models reach their owners at 2 s, and four sums reach node 0 at 3 s. It sends the average
+    # to four owners and two members in 6 s. The other owners have two or three members.
+    _, second, _ = played(Network(upload_bytes_per_s=SIZE), complete(17))
+    assert second.start.tolist() == [3, 9, 9, 9, 11, 11, 9, 12, 12, 12, 9, 11, 11, 9, 12, 12, 12]
+    assert second.bytes == 2 * 16 * SIZE
+    assert (second.sent[0], second.sent[1], second.received[1]) == (6 * SIZE, SIZE, SIZE)
+
+
+def test_sums_and_the_last_average_travel_without_the_codec() -> None:
+    _, second, last = played(Network(), complete(17), SIZE // 2, whole_bytes=SIZE)
+    assert second.bytes == 12 * 50 + 4 * 100 + 16 * 50
+    assert last.bytes == 12 * 50 + 4 * 100 + 16 * 100
+
+
+def test_the_last_models_travel_whole_if_the_graph_is_not_complete() -> None:
+    plan = Plan(topologies.from_spec("groups:4", 16), AllActive(16), 2)
+    _, second, last = played(Network(), plan, 10**6)
+    assert (second.bytes, last.bytes) == (16 * 1.5e6, 16 * 3e6)
+
+
+@pytest.mark.parametrize(("nodes", "num_parts"), [(16, 3), (40, 16), (300, 2)])
+@pytest.mark.slow_but_first
+def test_the_clock_plays_the_edges_that_forecasts_count(nodes: int, num_parts: int) -> None:
+    sent = Counter[int]()
+    for _, term, owner, count in edges(trees.tree((1.0,) * nodes, num_parts)):
+        sent.update([term, owner] * count * (term != owner))
+    size = num_parts * parts.MIN_PART_BYTES
+    _, last = played(Network.home(), complete(nodes, 1), size)
+    assert last.sent == {node: count * parts.MIN_PART_BYTES for node, count in sent.items()}
+    assert last.bytes == 2 * (nodes - 1) * size
+
+
+def test_a_parent_does_the_work_of_an_owner_that_leaves() -> None:
+    # Node 3 has its sum at 2 s, and is given up at 3 + 5 s. Node 0 has the models of 4 and 5 at
+    # 9 s, and the other owners have the average at 10 s. Node 3 fails to get it then, so
+    # its members ask node 0.
+    _, second, _ = played(leaving(3, 2.5), complete(17))
+    assert second.start[[0, 1, 6, 7]].tolist() == [9, 10, 10, 11]
+    assert second.start[[4, 5]].tolist() == [11, 11]
+    assert second.missing == {(s, 1, 3): "sender offline" for s in range(17) if s != 3}
+
+
+def test_the_children_of_a_top_owner_that_leaves_compute_the_average() -> None:
+    # Node 0 has the average at 3 s, leaves while it trains, and is given up at 3.5 + 5 s. Its
+    # children then fetch the sums in 1 s, and the models of its cell in 1 s more.
+    _, second, _ = played(leaving(0, 3.5), complete(17))
+    assert second.start[[1, 2, 3, 4]].tolist() == [10.5, 10.5, 10.5, 11.5]
+    assert second.missing.keys() == {(slot, 1, 0) for slot in range(1, 17)}
+
+
+def test_a_model_that_one_part_lacks_is_left_out_of_all() -> None:
+    # Node 0 owns part 0 of node 2, and node 1 its part 1, but is busy until node 2 has left.
+    online = {node: [(0.0, 2.5 if node == 2 else inf)] for node in range(17)}
+    network = Network(compute_s=[1, 3] + [1] * 15, latency_s=0.5, availability=OnlineTrace(online))
+    _, second, _ = played(network, complete(17), TWO_PARTS)
+    assert second.missing.keys() == {(slot, 1, 2) for slot in range(17) if slot != 2}
+    # Node 2 has sent one part. The others go through both trees, and again through that of part 0.
+    assert second.bytes == (1 + 3 * 2 * 15) * TWO_PARTS // 2
+
+
+def test_in_one_cell_only_the_reader_of_a_lost_transfer_does_without_the_model() -> None:
+    network, plan = Network(loss_probability=0.1), complete(8)
+    _, in_parts, _ = played(network, plan, 10**6)
+    _, whole, _ = played(network, plan, 10**6, whole_bytes=0)
+    assert in_parts.missing == whole.missing != {}
+
+
+def test_a_node_that_returns_fetches_only_the_average() -> None:
+    plan = complete(18).with_live(1, range(17)).with_live(2, range(18))
+    _, second, _ = played(Network(latency_s=0.5), plan)
+    assert (second.received[17], second.start[17], second.missing) == (SIZE, 5, {})
+
+
+def test_the_models_of_a_cell_without_next_holders_count() -> None:
+    _, second, _ = played(Network(), complete(17).with_live(2, range(3, 17)))
+    assert not second.missing
+    assert [second.sent[node] for node in range(3)] == [SIZE] * 3
+
+
+@pytest.mark.parametrize(("part_bytes", "later"), [(MIN_TIMED_BYTES, 1.0), (1 << 16, 1.875)])
+def test_a_slow_node_owns_nothing_once_it_was_timed(part_bytes: int, later: float) -> None:
+    size = 16 * part_bytes
+    network = Network(upload_bytes_per_s=[1e5] + [1e6] * 15)
+    steps = played(network, complete(16, 3), size, replan_every=2)
+    assert [step.sent[0] / size for step in steps[1:3]] == [1.875, later]
+
+
+@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.slow_but_first
+def test_every_round_ends_on_a_rough_network(seed: int) -> None:
+    network = Network.mobile(availability=OnOff(20, 8), loss_probability=0.03, seed=seed)
+    schedule = Teleport(30, 20, seed=seed) if seed % 2 else AllActive(20)
+    plan = Plan(topologies.complete(20), schedule, 6)
+    steps = played(network, plan, 3 * parts.MIN_PART_BYTES, slot_bytes=10, replan_every=2)
+    assert any(step.missing for step in steps)
+    for before, step in pairwise(steps):
+        held = step.plan.active(before.round)
+        untrained = [s for s, node in enumerate(before.active) if node == VACANT != held[s]]
+        readers = [slot for slot, node in enumerate(step.active) if node != VACANT]
+        assert {(r, before.round, s) for r in readers for s in untrained} <= step.missing.keys()
