@@ -33,6 +33,7 @@ from ..server_free.plans import Plan
 from ..server_free.reachability import Probed
 from ..server_free.support.logs import log
 from .exchange import Exchange, Mixed, Notes, Ordered
+from .exchange.model_parts import ModelParts
 from .lease.pauses import pausing
 from .outcomes import Usage
 from .user.records import record_of, split
@@ -225,7 +226,8 @@ def _readers_before(segment: SegmentRequest) -> frozenset[int]:
     may_ask_further = run.has_returns and not (run.plan.is_complete or run.plan.has_idle_nodes)
     if run.local or segment.first == 1 or reads_more or may_ask_further:
         return frozenset()
-    return frozenset({segment.node, *run.plan.readers(segment.node, segment.first - 1)})
+    parts = ModelParts.of(run.plan, run.signature, run.options)
+    return frozenset({segment.node, *parts.awaited(segment.node, segment.first - 1)})
 
 
 def _check_unchanged(request: Request, info: PeerInfo) -> None:

@@ -14,9 +14,6 @@ KEEPERS = 3
 COPIES = 2
 """Nodes of a deployment that store a model which they cannot compute, so that one may die."""
 
-MOST_VACANT = 2
-"""Each node averages the parts of failed ones itself, which costs it one model for each."""
-
 MOST_HOLDERS = 4
 """Nodes that are asked for an ordered model before it counts as lost."""
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import Counter
+from collections.abc import Collection
 from dataclasses import dataclass, field, replace
 
 from ...server_free.arrays import parts, trees
@@ -63,11 +64,17 @@ class Team:
 
     @property
     def _id_round(self) -> int:
-        """The last round that the nodes work on, so that a peer knows if a message may still come.
+        """The round in the ids of its messages, which must be one of the nodes' own segment.
 
-        A next holder may have joined after the round of the models had ended.
+        For any other round, a peer cannot tell a reader whether the message may still come.
         """
         return self.round + (not self.is_closing)
+
+    @staticmethod
+    def part_in(id: ModelId) -> tuple[int, int]:
+        """Return the round of the models in a :meth:`sum_id`, and the slot that names its part."""
+        number, is_closing = divmod(id.slot, 2)
+        return id.round - (not is_closing), number % _BASE
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,12 +137,19 @@ class ModelParts:
         found[self.with_rest(slot, round)].add(team.nodes[member])
         return {part_slot: nodes - {VACANT} for part_slot, nodes in found.items()}
 
+    def awaited(self, node: int, round: int) -> Collection[int]:
+        """Return the nodes for which a peer keeps all that ``node`` has published in a round.
+
+        It would wait in vain for most nodes of a tree, since they never ask it.
+        """
+        slot = self.plan.slot(node, round)
+        if slot is None or not self.group(slot, round) or self.team(slot, round).is_all_to_all:
+            return self.plan.readers(node, round)
+        return set[int]().union(*self.readers(slot, round).values()) - {node}
+
     def slices(self, id: ModelId) -> dict[str, slice]:
         """Return the slices of the arrays that the message ``id`` has, if it is a part or a sum."""
-        round, slot = id.round, id.slot
-        if id.kind == Kind.AVERAGE:
-            number, is_closing = divmod(id.slot, 2)
-            round, slot = id.round - (not is_closing), number % _BASE
+        round, slot = Team.part_in(id) if id.kind == Kind.AVERAGE else (id.round, id.slot)
         if id.kind not in (Kind.PART, Kind.AVERAGE) or not self.group(slot, round):
             return {}
         return dict(self.part(round, slot).slices())

@@ -99,7 +99,7 @@ class Publisher:
         is_last = round == link.context.last
         # That may be this node: a peer that it shares with faster ones must not drop these early.
         next_holders = {self.plan.next_holder(slot, round)} - {VACANT}
-        readers = next_holders.union(self.plan.readers(own.node, round))
+        readers = next_holders.union(self.parts.awaited(own.node, round))
         self.bases.publish(slot, round, untrained)  # to which the others' updates are added
         # It keeps the weight that it had in the mean of all slots.
         untrained = Notes(examples=notes.examples).attached_to(untrained, signature)

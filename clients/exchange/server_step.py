@@ -98,7 +98,11 @@ class ServerStep:
         row = in_turn(self.plan.row(slot, round), slot)
         holders = [one for one in row if one.node in starts or one.slot not in missing]
         holders.sort(
-            key=lambda one: (starts.get(one.node, common) != common, one.node != self.node)
+            key=lambda one: (
+                starts.get(one.node, common) != common,
+                one.node != self.node,
+                one.node not in starts,
+            )
         )
         names = self.optimizer.own
         for holder in holders:

@@ -1,4 +1,4 @@
-"""Who adds up which part of an exact average: a tree for each part.
+"""The trees along which the parts of an exact average are added up, one for each part.
 
 The *members* of a group are divided into *cells* of at most 16. In each cell, every part has an
 *owner*, who fetches that part from the members and adds it up. A larger group has further levels:

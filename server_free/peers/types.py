@@ -46,8 +46,8 @@ class Kind(StrEnum):
     AVERAGE = "average"
     """The average of one part over some or all models, from which the round starts."""
     NEXT_STEP = "next-step"
-    """Whether the node averages some parts once more. It says so only if not all nodes read from
-    each other, and the peer then keeps parts and averages as long as whole models."""
+    """A notice of the parts that the node averages once more, if any. It is published only if not
+    all nodes read from each other, and the peer then keeps the parts of the newest two rounds."""
     MIXED = "mixed"
     """The mixed model of a slot, for the node that computes the mean."""
     MEAN = "mean"

@@ -18,7 +18,7 @@ _RELAYED = 0.6
 
 @dataclass(slots=True)
 class Lines:
-    """Keeps the latest rate of each pair. One slow or lying node changes no other one's median."""
+    """Keeps the latest rate of each pair. A node's speed is the median of its pairs."""
 
     _rates: dict[Pair, float] = field(default_factory=dict)
     _relayed: dict[int, frozenset[int]] = field(default_factory=dict)  # reader -> holders

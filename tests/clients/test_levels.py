@@ -1,5 +1,6 @@
 """Averages along trees over real peers, with small cells so that nine nodes have several levels."""
 
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from itertools import count
@@ -7,7 +8,8 @@ from itertools import count
 import numpy as np
 import pytest
 
-from flwr_gossip.clients.exchange import Exchange, HalfStep
+from flwr_gossip.clients.exchange import Exchange, HalfStep, Notes
+from flwr_gossip.clients.exchange.model_parts import ModelParts
 from flwr_gossip.server_free.arrays import models, parts, trees
 from flwr_gossip.server_free.messages import ExchangeOptions, Sharing
 from flwr_gossip.server_free.peers.client.connect import connect
@@ -69,6 +71,7 @@ def play(hosts, plan=None, *, dies=None, fails=(), cut=(), closes=False, rounds=
     """Let the nodes publish and mix; return slot -> its last ``Mixed``, and node -> its exchange.
 
     ``dies`` is a node and a test of ids: its client ends instead of publishing such a message.
+    ``cut`` has the readers and holders that cannot connect.
     """
     plan = plan or Plan(from_spec("complete", NODES), AllActive(NODES), rounds + (not closes))
     name, addresses = f"levels {next(NAMES)}", tuple(host.address for host in hosts)
@@ -92,7 +95,7 @@ def play(hosts, plan=None, *, dies=None, fails=(), cut=(), closes=False, rounds=
 
     with ExitStack() as stack:
         for node in range(NODES):
-            others = dict.fromkeys(set(cut) - {node}, "no connection") if node in cut else {}
+            others = {holder: "no connection" for reader, holder in cut if reader == node}
             context = RunContext(
                 name, b"k" * 32, node, "s", addresses, 1, plan.num_rounds, cut=others
             )
@@ -130,6 +133,7 @@ def test_all_get_the_weighted_mean_for_two_models_each(hosts, cells, most, close
     for slot, one in mixed.items():
         assert one.notes.examples == slot + 1
         assert one.trained_by - {slot}
+        assert one.is_common
 
 
 @pytest.mark.slow
@@ -179,7 +183,7 @@ def test_a_failed_training_is_named_by_all(hosts):
 
 @pytest.mark.slow
 def test_a_broken_link_in_a_cell_costs_the_others_both_its_models(hosts):
-    mixed, _ = play(hosts, cut=(3, 4))
+    mixed, _ = play(hosts, cut=[(3, 4), (4, 3)])
     for slot in (3, 4):
         one = mixed.pop(slot)
         present = set(range(NODES)) - {entry.slot for entry in one.missing}
@@ -190,7 +194,7 @@ def test_a_broken_link_in_a_cell_costs_the_others_both_its_models(hosts):
 
 @pytest.mark.slow
 def test_without_levels_it_costs_only_its_two_ends(hosts):
-    mixed, _ = play(hosts, cut=(1, 4), sharing=Sharing(is_flat=True))
+    mixed, _ = play(hosts, cut=[(1, 4), (4, 1)], sharing=Sharing(is_flat=True))
     for slot, one in mixed.items():
         present = set(range(NODES)) - {entry.slot for entry in one.missing}
         assert present >= set(range(NODES)) - ({1, 4} - {slot} if slot in (1, 4) else set())
@@ -239,3 +243,37 @@ def test_peers_do_not_fill_up_over_many_rounds(hosts):
     for host, exchange in zip(hosts, exchanges.values(), strict=True):
         held = host.mailbox.held(exchange.link.context.training)
         assert len({id.round for id in held if id.kind == Kind.PART}) <= 3
+
+
+@pytest.mark.slow
+def test_other_cells_keep_their_parts_for_a_node_that_does_the_work_of_the_top(hosts):
+    _, exchanges = play(hosts, cut=[(6, 0)], rounds=2)
+    assert {one.slot for exchange in exchanges.values() for one in exchange.missing} <= {0}
+
+
+@pytest.mark.slow
+def test_a_model_that_lacks_a_trained_one_is_not_taken_for_that_of_all(hosts, cells):
+    cells(16)
+    mixed, _ = play(hosts, cut=[(0, 3)], closes=True)
+    assert [slot for slot, one in sorted(mixed.items()) if not one.is_common] == [0]
+
+
+def test_a_peer_waits_only_for_the_nodes_that_will_ask_it():
+    plan = Plan(from_spec("complete", NODES), AllActive(NODES), 2)
+    in_levels = ModelParts(plan, models.signature(model(0)), 8 * SIZE)
+    assert in_levels.awaited(4, 1) == {3, 5}
+
+
+@pytest.mark.slow
+def test_all_nodes_find_the_same_majority_of_starts(hosts, monkeypatch):
+    """A server optimizer goes on from that state, so a cell must not follow its own."""
+    publish = Exchange.publish
+
+    def with_start(exchange, slot, round, half):
+        return publish(exchange, slot, round, half, Notes(start="odd" if slot < 3 else "usual"))
+
+    monkeypatch.setattr(Exchange, "publish", with_start)
+    mixed, _ = play(hosts)
+    for one in mixed.values():
+        votes = Counter(one.heard.starts(1).values())
+        assert votes["usual"] > votes["odd"]

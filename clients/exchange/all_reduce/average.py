@@ -23,7 +23,7 @@ from ..averaging import Company, Mixed, SentModel
 from ..fallback import NotArrived, missing_models
 from ..fetcher import Fetcher
 from ..model_parts import ModelParts, Team, in_models
-from ..notes import NOTHING_HEARD, Heard, Notes
+from ..notes import Heard, Notes
 from ..publisher import Outgoing, Publication, Publisher
 from ..validator import not_trained
 from ..whole_models import WholeModels
@@ -128,6 +128,8 @@ class AllReduce:
         missing = agreed(walk)
         if missing is None or len(missing) == len(slots):
             return None
+        if (tied := self._ties(walk)) is None:
+            return None
         has_own = slot in slots and slot not in missing
         others = (one for one in slots if one not in missing)
         for source in [slot] if has_own else islice(others, MOST_HOLDERS):
@@ -137,7 +139,7 @@ class AllReduce:
             return None
         average = walk.model | dict(rest)
         walk.model.clear()
-        ties.restore(average, walk.notes[0].tied)
+        ties.restore(average, tied)
         is_weighted = bool(self.options.weighted_by)
         if has_own and missing and not is_weighted:
             # The average is over the other models. The own slot gets the weight of missing ones.
@@ -150,12 +152,14 @@ class AllReduce:
         private = self.fetcher.private(slot, round, average) if has_own else {}
         used = replaced_by(has_own, is_exact=is_weighted)
         listed = missing_models(self._reasons(walk, missing), self.link.context.node, slot, used)
+        # Any other model may be missing only here.
+        lacks_only_failed = is_weighted and all(one.kind == FAILED for one in listed)
         return Mixed(
             dict(private) | average,
             round + 1,
             missing=listed,
             heard=self._heard(walk),
-            is_common=not private and (is_weighted or not missing),
+            is_common=not private and (lacks_only_failed or not missing),
         )
 
     def _reasons(self, walk: Walk, missing: frozenset[int]) -> NotArrived:
@@ -173,11 +177,29 @@ class AllReduce:
             found.append((Source(slot, node, 0.0), walk.sums.not_arrived.get(slot, told)))
         return found
 
+    def _ties(self, walk: Walk) -> ties.Ties | None:
+        """Return the ties that all averages note; None if one leaves out any other array."""
+        signature, noted = self.parts.signature, [notes.tied for notes in walk.notes.values()]
+        # The values were valid under their own names, and only some arrays may have infinities.
+        infinite = self.options.roles.infinities
+        common = ties.common(noted, signature)
+        tied = {name: first for name, first in common.items() if first not in infinite}
+        is_whole = all(ties.left_out(one, signature) <= tied.keys() for one in noted)
+        return tied if is_whole else None
+
     def _heard(self, walk: Walk) -> Heard:
-        round, heard = walk.sums.team.round, NOTHING_HEARD
-        for place in sorted(walk.notes):
-            heard |= witnessed(walk.notes[place], round, self.plan.active(round))
-        return heard | walk.sums.heard
+        """Return the notes of the models that were read here, and of some that the others name.
+
+        All nodes must find the same majority of starts, so those of the own cell are left out.
+        """
+        sums, team = walk.sums, walk.sums.team
+        if team.is_all_to_all:
+            return sums.heard
+        found = dict(witnessed(walk.notes[0], team.round, self.plan.active(team.round)).notes)
+        for id, notes in sums.heard.notes.items():
+            start = found[id].start if id in found else None
+            found[id] = notes if id.slot == sums.slot else replace(notes, start=start)
+        return Heard(found)
 
 
 def _joined(contents: dict[parts.Part, Model], tied: ties.Ties) -> Model:

@@ -25,7 +25,7 @@ from ..notes import NOTHING_HEARD, Heard, Notes
 from ..validator import Received, heard_in
 
 _WITNESSES = 3
-"""The typical models that a sum names. They outvote the reader's own one."""
+"""The typical models that a sum names: several, so that a reader whose own differs is outvoted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -202,7 +202,9 @@ class _Terms:
         return Received(id, self.sum.finish(), notes, base, rounded)
 
     def _add(self, source: Source, term: Received, count: int) -> None:
-        floats = {name: one for name, one in term.model.items() if one.dtype.kind in "fc"}
+        # Only the arrays of the signature were validated, and a part has no others.
+        names = (spec.name for spec in self.signature if spec.name in term.model)
+        floats = {name: term.model[name] for name in names if term.model[name].dtype.kind in "fc"}
         self.sum.add(source, replace(term, model=floats))
         self._added.append((replace(term, model={}), count))
 

@@ -33,6 +33,7 @@ class StoredModel:
 
 KEPT_ROUNDS = 2
 """Number of newest rounds whose models stay, even if all readers have them."""
+_SUMS = (Kind.AVERAGE, Kind.NEXT_STEP)
 KEPT_SEGMENTS = 2
 """Number of latest segments whose readers are waited for."""
 RETRY_ROUNDS = 64
@@ -412,7 +413,10 @@ class TrainingState:
         of a model that is about to be stored; it counts as one of the newest two rounds. Returns
         the ids of the dropped models.
         """
-        rounds = sorted({*self._rounds, incoming} if incoming else self._rounds)[:-KEPT_ROUNDS]
+        # A sum does not begin a round here: it may come before other nodes have ended the last one.
+        begun = {t for t, held in self._rounds.items() if any(id.kind not in _SUMS for id in held)}
+        kept = sorted({*begun, incoming} if incoming else begun)[-KEPT_ROUNDS:]
+        rounds = [round for round in self._rounds if round < min(kept, default=0)]
         # A node may need any part of a round until it publishes or requests one of the next round.
         # The id of their average has that next round.
         finished = min(self._in_parts.values(), default=0)
