@@ -1,9 +1,10 @@
 """The simulated clock: plays jobs and transfers in order of time, with timeouts for offline nodes.
 
 A node that goes offline pauses: its training stops, and its transfers stall until it is back. Its
-timeout starts as soon as it is needed, because a job is due on it or one of its transfers stalls.
-After ``timeout_s`` seconds the other nodes give it up until it is back. Then its job ends without a
-model, transfers from and to it count as missing, and later rounds do not wait for it again.
+timeout starts as soon as it is needed, because a job is due on it, one of its transfers stalls or
+others wait for its sum. After ``timeout_s`` seconds the other nodes give it up until it is back.
+Then its job ends without a model, transfers from and to it count as missing, and later rounds do
+not wait for it again.
 """
 
 from __future__ import annotations
@@ -285,8 +286,17 @@ class Nodes:
             node.next_check = node.next_change
             self._clock.at(node.next_change, self._check, node)
 
+    def watch(self, node: Node, on_give_up: Callable[[], None]) -> None:
+        """Count a node as needed until its ``on_give_up`` is called or removed."""
+        node.on_give_up = on_give_up
+        self.monitor(node)
+        if node.given_up:
+            self._clock.at(self._clock.now, _tell_watcher, node)
+        elif not node.online:
+            self.start_timeout(node)
+
     def _check(self, node: Node) -> None:
-        if node.job is not None or node.busy:
+        if node.job is not None or node.busy or node.on_give_up:
             self.monitor(node)
 
     def _go_offline(self, node: Node) -> None:
@@ -296,7 +306,7 @@ class Nodes:
             job = None  # a job that ends at the very moment the node leaves counts as done
         if job is not None and not isnan(job.start):
             job.seconds, job.finish = job.finish - self._clock.now, nan
-        if job is not None or node.stalled:
+        if job is not None or node.stalled or node.on_give_up:
             self.start_timeout(node)
 
     def _go_online(self, node: Node) -> None:
@@ -323,6 +333,7 @@ class Nodes:
         for transfer in tuple(node.stalled):
             self._clock.flows.stop(transfer, self._clock.now)
             self._clock.mark_missing(transfer, _offline_end(transfer))
+        _tell_watcher(node)
         if node.job is not None:
             self._clock.end_job(node.job, trained=False)
         for job in tuple(node.jobs):
@@ -338,6 +349,11 @@ class Nodes:
         now = self._clock.now
         kept += [n for n in self._nodes.values() if not n.online and n.next_change > now]
         self._nodes = {node.node: node for node in kept}
+
+
+def _tell_watcher(node: Node) -> None:
+    if node.on_give_up and node.given_up:
+        node.on_give_up()
 
 
 def _offline_end(transfer: Transfer) -> str:

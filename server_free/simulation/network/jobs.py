@@ -52,6 +52,8 @@ class Node:
         The latest round that it has trained.
     awaited : list of Transfer
         With ``max_staleness``: the transfers that wait for a newer model of this node.
+    on_give_up : callable, optional
+        Set while others wait for its next step in an exact average, and called if it is given up.
     """
 
     node: int
@@ -72,6 +74,7 @@ class Node:
     timeout_used: bool = False
     newest: int = 0
     awaited: list[Transfer] = field(default_factory=list)
+    on_give_up: Callable[[], None] | None = None
 
     @property
     def busy(self) -> bool:

@@ -246,6 +246,7 @@ def _average_in_parts(
         trees.offer(node, is_trained=True)
     for node in readers:
         trees.begin(node)
+        trees.watch(node)  # the ServerApp waits for it
     clock.run_until(inf, lambda: len(ended) == len(readers))
     # If nodes have gone offline and come back, a few may have another mean than most.
     lacking = {node: trees.lacking(node) for node in readers if trees.has_average(node)}

@@ -2,7 +2,7 @@
 
 :mod:`.tree_steps` says what each member fetches. There is no barrier between these steps. All parts
 that a step gets from one node are one transfer, and partial sums travel without a codec. A member
-that is given up while it fetches does no further work.
+that is given up while it fetches, or while others wait for it, does no further work.
 """
 
 from __future__ import annotations
@@ -183,7 +183,15 @@ class TreeAverage:
         beside = min(bisect_left(members, slot, key=lambda one: one.slot), len(members) - 1)
         has_own = self._members[place].own_bytes and place in self._holders
         self._working[place] = self._steps.of(place, beside, [(MODEL, place, _OWN)] * bool(has_own))
+        if any((place, step) in self._waiting for step in self._steps.all):
+            self.watch(slot)
         self._continue(place, None)
+
+    def watch(self, slot: int) -> None:
+        """Let the timeout of a working reader run whenever it is offline, since others wait."""
+        place = self._places[slot]
+        if place in self._working and not self._readers[place].node.on_give_up:
+            self._clock.nodes.watch(self._readers[place].node, partial(self._fail, place))
 
     def give_up(self, slot: int) -> None:
         """End the work of a reader whose job has ended, if it still has any."""
@@ -241,6 +249,8 @@ class TreeAverage:
                 self._serve(request)
             else:
                 self._waiting[source, step].append(request)
+                if step != MODEL:
+                    self.watch(self._members[source].slot)
         self._settle(fetch)
 
     def _settle(self, fetch: _Fetch) -> None:
@@ -259,9 +269,14 @@ class TreeAverage:
 
     def _end(self, place: int, lacking: Lacking | None) -> None:
         self._ended[place] = lacking
-        self._working.pop(place, None)
+        if self._working.pop(place, None):
+            self._readers[place].node.on_give_up = None
         for step in self._steps.all:  # it will not do these steps any more
             self._serve_waiting(place, step)
+
+    def _fail(self, place: int) -> None:
+        self._end(place, None)
+        self._on_end(self._readers[place])
 
     def _serve_waiting(self, place: int, step: int) -> None:
         for request in self._waiting.pop((place, step), ()):
@@ -304,8 +319,7 @@ class TreeAverage:
         if fetch.place in self._ended:
             return
         if transfer.reason == "receiver offline":
-            self._end(fetch.place, None)
-            self._on_end(transfer.reader)
+            self._fail(fetch.place)
             return
         if transfer.reason == "lost" and tries < self._repeats:
             self._serve(request, tries + 1)

@@ -10,6 +10,7 @@ import pytest
 
 from flwr_gossip.server_free.simulation import LogNormal, Network, OnOff
 from flwr_gossip.server_free.simulation.network.jobs import Flows
+from flwr_gossip.server_free.simulation.network.order_clock import SERVER, Move, TransferClock
 from flwr_gossip.server_free.simulation.network.server_clock import RoundTrip, ServerClock
 
 
@@ -51,3 +52,18 @@ def test_the_work_is_linear_in_the_nodes():
     with patch.object(Flows, "_update_left", autospec=True, side_effect=Flows._update_left) as spy:
         play(network, 200)
     assert spy.call_count < 10 * 4 * 200  # for each of four transfers; plain flows need over 200
+
+
+@pytest.mark.parametrize("availability", [None, OnOff(20, 8)])
+def test_transfers_between_devices_share_their_lines_with_those_of_the_server(availability):
+    network = Network.home(server_bytes_per_s=5e6, availability=availability)
+    pairs = [(SERVER, n) for n in range(8)] + [(n, SERVER) for n in range(8)]
+    pairs += [(n, (n + step) % 8) for n in range(8) for step in (1, 3)]
+    moves = [Move(*pair, 10**6 * (1 + place % 7)) for place, pair in enumerate(pairs)]
+
+    def ends(flows=None):
+        clock = TransferClock(network, 8, lambda _: None)
+        clock.flows = flows or clock.flows
+        return {move: one.since for move, one in clock.move_all(moves, 1).items()}
+
+    assert ends() == pytest.approx(ends(Flows()))

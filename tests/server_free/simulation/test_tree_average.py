@@ -74,12 +74,11 @@ def test_the_clock_plays_the_edges_that_forecasts_count(nodes: int, num_parts: i
 
 
 def test_a_parent_does_the_work_of_an_owner_that_leaves() -> None:
-    # Node 3 has its sum at 2 s, and is given up at 3 + 5 s. Node 0 has the models of 4 and 5 at
-    # 9 s, and the other owners have the average at 10 s. Node 3 fails to get it then, so
-    # its members ask node 0.
+    # Node 3 has its sum at 2 s, leaves while its members wait, and is given up at 2.5 + 5 s. Node 0
+    # has the models of 4 and 5 after 1 s, and they and the other owners have the average 1 s later.
     _, second, _ = played(leaving(3, 2.5), complete(17))
-    assert second.start[[0, 1, 6, 7]].tolist() == [9, 10, 10, 11]
-    assert second.start[[4, 5]].tolist() == [11, 11]
+    assert second.start[[0, 1, 6, 7]].tolist() == [8.5, 9.5, 9.5, 10.5]
+    assert second.start[[4, 5]].tolist() == [9.5, 9.5]
     assert second.missing == {(s, 1, 3): "sender offline" for s in range(17) if s != 3}
 
 
