@@ -141,8 +141,8 @@ def time_table(rounds: int, seeds: int) -> tuple[Table, list[str]]:
 
 
 def cpu_table(sizes: Sequence[int]) -> tuple[Table, list[str]]:
-    """Return the table for two rounds, in which the devices stay online."""
-    network = Network.mobile(availability=None, server_bytes_per_s=SERVER_BYTES_PER_S)
+    """Return the table for two rounds on ``mobile``."""
+    network = Network.mobile(server_bytes_per_s=SERVER_BYTES_PER_S)
     table = Table("devices", "CPU s", "with clock", "ms for each device")
     cpu_s(network, 20, 2)  # the imports
     for nodes in sizes:

@@ -99,8 +99,8 @@ from .timekeeper import Timekeeper
 MAX_NEIGHBOURS = 256
 """Limit of the whole models that a node mixes on average. The work grows with their square."""
 
-MAX_WITH_FAULTS = 2048
-"""Limit of a group in trees if models can go missing, since each reader lists each of them."""
+MAX_WITH_FAULTS = 512
+"""Limit of a group in trees if models can go missing: each simulated client then adds up all."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -553,8 +553,8 @@ def _check_density(plan: Plan, network: Network, whole_bytes: int) -> None:
         if has_faults and plan.num_slots > MAX_WITH_FAULTS:
             raise PlanError(
                 f"{plan.num_slots:,} nodes average exactly on a network with outages or lost "
-                f"transfers; allowed are {MAX_WITH_FAULTS:,}, since each of them reports each "
-                "missing model. Use fewer active nodes, a sparse topology such as 'base-graph:3', "
+                f"transfers; allowed are {MAX_WITH_FAULTS:,}, since each is simulated with its own "
+                "missing models. Use fewer active nodes, a sparse topology such as 'base-graph:3', "
                 "or a network without these faults."
             )
         return
