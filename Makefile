@@ -17,9 +17,10 @@ INSTALL := $(PIP) install -qq --disable-pip-version-check
 NEW_ENOUGH := 'import sys; sys.exit(sys.version_info < (3, 11))'
 ARGS ?=
 
-BENCHMARKS := codecs deployment edge_crossover edge_scale faults fuzz_peer fuzz_relay hospitals \
-    hostile import_time in_process late_updates peer_throughput relay robust segment_round \
-    simulator site_memory soak stragglers topology_scale typical_app typical_simulation
+BENCHMARKS := codecs deployment edge_crossover edge_scale exact_average faults fuzz_peer \
+    fuzz_relay hospitals hostile import_time in_process late_updates peer_throughput relay robust \
+    segment_round simulator site_memory soak stragglers topology_scale typical_app \
+    typical_simulation
 
 # More processes than two cores, since many tests wait. tests/conftest.py groups and orders them.
 PYTEST := -m pytest -q --durations=10 -n 4 --dist loadgroup --no-loadscope-reorder
