@@ -56,7 +56,7 @@ SCENARIOS = {
     "travelling": lambda **k: Gossip("ring", travelling=["velocity"], **k),
     "failure": lambda **k: Teleportation(3, "complete", codec="fp16", **k),
     "deployed-ring": lambda **k: Gossip("ring", **k),
-    "deployed-large": lambda **k: Gossip("complete", **k),  # large enough to be sent in parts
+    "deployed-large": lambda **k: Gossip("complete", **k),  # up to 0.8, it was sent in parts
     "noise": lambda **k: Gossip("ring", **k),
     "momentum": lambda **k: Teleportation(2, "ring", momentum=0.5, **k),
     "diffusion": lambda **k: Gossip("ring", algorithm="exact-diffusion", **k),

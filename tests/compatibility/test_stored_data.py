@@ -135,7 +135,9 @@ def opened(store, num_slots=NODES):
 )
 def test_old_ids_get_the_kinds_that_this_version_writes(store, num_slots, kinds, tmp_path):
     held, last = {}, ROUNDS if store.startswith("finished/") else SAVED + 2
-    for version in ("0.1.0+12380d0", list(VERSIONS)[-1]):
+    # New trainings have other parts since then, but a resumed one keeps these.
+    later = "0.8.0+42b278d" if Kind.PART in kinds else list(VERSIONS)[-1]
+    for version in ("0.1.0+12380d0", later):
         unpack(version, tmp_path, f"{store}/")
         with opened(tmp_path / store, num_slots) as (box, name):
             # Which older models are left depends on who was faster.
