@@ -29,7 +29,7 @@ from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import RunContext
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.schedules import AllActive
-from flwr_gossip.strategies.nodes.lines import Lines
+from flwr_gossip.strategies.nodes.line_speeds import LineSpeeds
 from harness.machines import Link, as_script, machines
 
 PORT, ROUNDS, SLOW = 9400, 1000, 2
@@ -75,7 +75,7 @@ def measure(options: argparse.Namespace) -> dict[bool, tuple[float, float, dict[
             with machine.inside():
                 worker = Worker(Site, number, addresses, options.parameters)
             sites.append(stack.enter_context(worker))
-        lines, found = Lines(), {}
+        lines, found = LineSpeeds(), {}
         seconds: dict[bool, list[float]] = {False: [], True: []}
         for round in range(1, 2 * options.repeat + 2):
             follows = round % 2 == 0

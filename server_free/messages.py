@@ -175,7 +175,7 @@ class JoinRequest(Payload, frozen=True, kw_only=True):
 
 
 class Sharing(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """How the nodes of one order divide the work of an exact average; see :mod:`.arrays.trees`.
+    """The division of the work of an exact average in one order; see :mod:`.arrays.trees`.
 
     Attributes
     ----------

@@ -73,6 +73,9 @@ EXPIRING, RELEASED = -2, -3
 """Instead of a checkpoint's round: from now on the training counts as one without a checkpoint.
 With the second, the clients' saved states go at once."""
 
+SUM_KINDS = (Kind.AVERAGE, Kind.NEXT_STEP)
+"""The kinds that a node publishes while it averages parts, before it begins their round."""
+
 OWN_KINDS = (Kind.ACCOUNT, Kind.STATE, Kind.INVENTORY)
 """The kinds that a peer serves only to the clients on its own machine."""
 

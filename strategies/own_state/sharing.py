@@ -40,7 +40,7 @@ _SETS = ("set", "frozenset")
 _SEQUENCES = ("list", "tuple", "deque")
 
 
-class Reading(NamedTuple):
+class FirstReading(NamedTuple):
     """A variable's tree without labels, and its mutable objects with theirs, inner ones first."""
 
     tree: Tree
@@ -53,7 +53,7 @@ class Originals:
     ``readings`` are those of the variables that can be stored. Their trees get the labels.
     """
 
-    def __init__(self, variables: Mapping[str, Any], readings: Mapping[str, Reading]) -> None:
+    def __init__(self, variables: Mapping[str, Any], readings: Mapping[str, FirstReading]) -> None:
         self._variables = set(variables)
         self._labels: dict[int, str] = {}
         self._objects: dict[str, Any] = {}  # by label, as all that follows

@@ -18,7 +18,7 @@ from ...server_free.errors import CheckpointError, one_line
 from ...server_free.support.generators import global_generators
 from ...server_free.support.logs import listed, log, warn_once
 from ..records.checkpoint import Checkpoint
-from .sharing import Labeller, Originals, Reading, SharedObjects
+from .sharing import FirstReading, Labeller, Originals, SharedObjects
 from .state_files import StateFiles, StoredState, StoredValue
 from .values import (
     Mark,
@@ -197,14 +197,16 @@ class OwnState:
             for name, value in values.items()
         }
 
-    def _reading(self, value: Any) -> Reading:
+    def _reading(self, value: Any) -> FirstReading:
         parts: list[tuple[Any, Tree]] = []
 
         def note(part: Any, tree: Tree) -> Tree:
             parts.append((part, tree))
             return tree
 
-        return Reading(ValueWriter(None, self._max_bytes, _FIRST_ITEMS, note).whole(value), parts)
+        return FirstReading(
+            ValueWriter(None, self._max_bytes, _FIRST_ITEMS, note).whole(value), parts
+        )
 
     def _change(self, name: str, value: Any, mark: Mark) -> _Change | None:
         """Return a variable if it has changed; raises ``Unstorable``."""

@@ -18,7 +18,7 @@ from ..live.grid import open_leases
 from ..live.lease import LeaseSite
 from ..live.terms import Terms
 from ..nodes.connections import Pair
-from ..nodes.lines import Lines
+from ..nodes.line_speeds import LineSpeeds
 from ..nodes.messenger import Answers
 from ..nodes.relays import Relays, open_relays
 from ..nodes.roster import Roster
@@ -45,7 +45,7 @@ class Deployment(Runtime):
         self._roster = roster
         self._may_wait = may_wait
         self._relays: Relays | None = None
-        self._lines = Lines()
+        self._lines = LineSpeeds()
         self._num_orders = 0  # of those with a SegmentRequest
 
     def begin(self, spec: RunSpec, plan: Plan) -> Outcome:

@@ -8,7 +8,7 @@ from functools import cache, partial
 from ....server_free.arrays.models import metadata_of, with_metadata
 from ....server_free.peers.types import Missing, ModelId
 from ..model_parts import Team
-from .sums import Attempt
+from .part_sums import Attempt
 from .walk import Walk
 
 _MOST_ATTEMPTS = 3

@@ -28,7 +28,7 @@ from ..publisher import Outgoing, Publication, Publisher
 from ..validator import not_trained
 from ..whole_models import WholeModels
 from .agreement import agreed
-from .sums import PartSums, witnessed
+from .part_sums import PartSums, witnessed
 from .walk import Walk
 
 

@@ -20,7 +20,7 @@ from ....server_free.plans import VACANT
 from .. import ties
 from ..notes import Notes
 from ..validator import Received
-from .sums import Attempt, PartSums
+from .part_sums import Attempt, PartSums
 
 
 @dataclass(slots=True)

@@ -26,6 +26,7 @@ from ...reachability import Unreachable
 from ..event_loop import ForkSafeLoop, LoopThread, suspend_during_forks
 from ..pauses.fetches import PausingFetches
 from ..types import (
+    SUM_KINDS,
     FetchTimeouts,
     Kind,
     Missing,
@@ -235,7 +236,7 @@ class GrpcPeerClient(PeerClient):
         """Raise ``SegmentEnded`` if ``id`` is for a training after an early end of the segment."""
         with suppress(PeerError):  # the next publish reports a problem with the own peer
             self.begin(0)
-        needed_in = id.round if id.kind in (Kind.AVERAGE, Kind.NEXT_STEP) else id.round + 1
+        needed_in = id.round if id.kind in SUM_KINDS else id.round + 1
         ends_early = self.context.last < self._planned_last
         if ends_early and needed_in > self.context.last:
             raise SegmentEnded

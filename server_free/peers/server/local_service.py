@@ -27,7 +27,7 @@ from ..event_loop import in_thread
 from ..own_keys import name_of
 from ..peer_pb2_grpc import LocalPeerServicer
 from ..shared_memory import SharedFiles
-from ..types import KEY_BYTES, Kind, PeerInfo, Unregistered
+from ..types import KEY_BYTES, SUM_KINDS, Kind, PeerInfo, Unregistered
 from ..wire import parse, unpack
 from .mailbox import Attachment, Mailbox
 from .network_service import RelayPairs
@@ -293,7 +293,8 @@ class LocalService(LocalPeerServicer):
             state = self._trainings.state(header.training, header.run)
             state.announce(id)
             # A mixed model is the start of the next round.
-            dropped = state.drop_read(id.round + (id.kind == Kind.MIXED))
+            begun = 0 if id.kind in SUM_KINDS else id.round + (id.kind == Kind.MIXED)
+            dropped = state.drop_read(begun)
             if id.kind == Kind.FINAL:  # nobody computes a mean any more
                 dropped += state.drop(lambda old: (old.node, old.kind) == (id.node, Kind.MIXED))
             self._trainings.disk.remove(header.training, dropped)

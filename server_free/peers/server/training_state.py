@@ -17,7 +17,7 @@ from ...arrays.serialization import EncodedModel, ModelBuffer, encode
 from ...errors import PeerError
 from ...membership import NO_MEMBERS, Membership
 from ..inventory import to_inventory
-from ..types import Answer, Kind, ModelId, NotComing, NotReady, Ready
+from ..types import SUM_KINDS, Answer, Kind, ModelId, NotComing, NotReady, Ready
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +33,6 @@ class StoredModel:
 
 KEPT_ROUNDS = 2
 """Number of newest rounds whose models stay, even if all readers have them."""
-_SUMS = (Kind.AVERAGE, Kind.NEXT_STEP)
 KEPT_SEGMENTS = 2
 """Number of latest segments whose readers are waited for."""
 RETRY_ROUNDS = 64
@@ -414,7 +413,9 @@ class TrainingState:
         the ids of the dropped models.
         """
         # A sum does not begin a round here: it may come before other nodes have ended the last one.
-        begun = {t for t, held in self._rounds.items() if any(id.kind not in _SUMS for id in held)}
+        begun = {
+            t for t, held in self._rounds.items() if any(id.kind not in SUM_KINDS for id in held)
+        }
         kept = sorted({*begun, incoming} if incoming else begun)[-KEPT_ROUNDS:]
         rounds = [round for round in self._rounds if round < min(kept, default=0)]
         # A node may need any part of a round until it publishes or requests one of the next round.

@@ -19,8 +19,9 @@ from .clock import Clock
 from .distributions import Floats
 from .jobs import Job, Round, Transfer
 from .networks import Network
+from .planned_averages import SlotBytes
 from .server_link import simultaneous_s
-from .timeline import SlotBytes, Step, Timeline
+from .timeline import Step, Timeline
 from .tree_average import KnownSpeeds
 
 _MAX_TRIES = 100
@@ -179,7 +180,7 @@ class AppTimeline(Timeline):
         self._reset(step, step.seconds)
         self._started = {node: t for node, t in earlier._started.items() if t <= step.round}
         self.states = earlier.states
-        self._speeds = earlier._speeds
+        self._averages = self._averages.emptied(earlier._averages.speeds)
 
     def stop_recording(self) -> None:
         """Drop the states of the devices, since another timeline has more exact ones."""
@@ -209,10 +210,9 @@ class AppTimeline(Timeline):
             received.update(pause.exchange.received)
         self._before = step = replace(step, sent=sent, received=received)
         spans = (step.finish - step.start).tolist()
-        averages = self._averages.get(current.number, {})
-        in_parts_s = {one: one.transfer_s() for one in set(averages.values())}
+        in_parts_s = self._averages.transfer_s(current.number)
         times = [
-            (spans[slot], in_parts_s[averages[slot]] if slot in averages else _transfer_s(job))
+            (spans[slot], in_parts_s[slot] if slot in in_parts_s else _transfer_s(job))
             for slot, job in current.jobs.items()
             if job.trained
         ]
@@ -223,11 +223,11 @@ class AppTimeline(Timeline):
 
     def ending(self, step: Step) -> Played:
         """Return the exchange that would follow if ``step`` were the last round."""
-        return self._ending(step, self._speeds.copy())
+        return self._ending(step, self._averages.speeds.copy())
 
     def _ending(self, step: Step, speeds: KnownSpeeds) -> Played:
         other = copy(self)
-        other._speeds = speeds
+        other._averages = self._averages.emptied(speeds)
         other._plan = replace(step.plan, num_rounds=step.round)
         other.states, other._model_bytes, other._arrives, other._server_bytes = None, {}, {}, 0
         other._pause = None
@@ -277,7 +277,7 @@ class AppTimeline(Timeline):
         network, size = self.network, self._initial_bytes
         if network.server_bytes_per_s is None or not holders:
             return 0.0, 0, 0
-        if self._plan.is_complete and self._has_trees(round):
+        if self._plan.is_complete and self._averages.has_parts(self._plan, round):
             holders = holders[:1]
         nodes = np.array(holders, np.int64)
         (up, down), others = network.rates(nodes), nodes[1:]
@@ -286,10 +286,6 @@ class AppTimeline(Timeline):
         upload_s = size / min(up[0], network.server_bytes_per_s)
         seconds = mean_s + network.server_latency(nodes[:1], round)[0] + upload_s
         return float(seconds), sent * len(others), size
-
-    def _has_trees(self, round: int) -> bool:
-        held = (slot for slot, node in enumerate(self._plan.active(round)) if node != VACANT)
-        return any(self._group(slot, round) for slot in held)
 
     def _open_next(self) -> None:
         if self._played >= self._last:
@@ -300,7 +296,7 @@ class AppTimeline(Timeline):
         """Drop all work after ``step``, and let the next segment begin at this time."""
         self._clock = clock = Clock(self.network, self._clock.nodes.timeout_s, self._on_job_end)
         self._rounds, self._before = clock.rounds, step
-        self._averages = {}
+        self._averages = self._averages.emptied(self._averages.speeds)
         self._played = self._last = number = step.round if step else 0
         self._rounds[number] = round = Round(number, ended_at=time_s)
         self._stale_fetcher = self._stale_fetcher.on(clock)
@@ -339,7 +335,7 @@ class AppTimeline(Timeline):
 
     def _paused(self, before: Step, segment: Segment, latency_s: float) -> Pause:
         """Return the pause after a round, which ends as the run would if it were the last."""
-        exchange = self._ending(before, self._speeds).step
+        exchange = self._ending(before, self._averages.speeds).step
         if segment.serving is None:
             return Pause(exchange.mixed_s + latency_s, exchange)
         sizes = self._costs.of(before.round, before.plan.active(before.round))[:, 3]

@@ -23,7 +23,14 @@ from .jobs import Job, Node, Round, Transfer
 from .networks import Network
 from .server_clock import LOST_MESSAGE, LOST_REPLY, OFFLINE, WaitingClock
 from .server_link import ServerFlows
-from .tree_average import DRAWS_PER_STEP, DRAWS_PER_TRY, Group, KnownSpeeds, Member, TreeAverage
+from .tree_average import (
+    DRAWS_PER_STEP,
+    DRAWS_PER_TRY,
+    Group,
+    GroupMember,
+    KnownSpeeds,
+    TreeAverage,
+)
 
 SERVER = -1
 
@@ -232,7 +239,7 @@ def _average_in_parts(
     readers = {node: clock.reader(node) for node in mean.averagers}
     holders = {node: clock.node(node) for node in mean.sizes}
     members = [
-        Member(node, holders.get(node), readers.get(node), mean.sizes.get(node, 0))
+        GroupMember(node, holders.get(node), readers.get(node), mean.sizes.get(node, 0))
         for node in mean.group
     ]
     num_parts = parts.count(len(members), mean.whole_bytes)

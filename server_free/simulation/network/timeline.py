@@ -23,14 +23,11 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
-from math import ceil, inf, isnan, nan
-from statistics import fmean
-from typing import NamedTuple
+from math import inf, isnan, nan
 
 import numpy as np
 from numpy.typing import NDArray
 
-from ...arrays import parts
 from ...compat.members import OldStep
 from ...errors import NoNodesLeft, PlanError
 from ...plans import VACANT, Plan
@@ -42,8 +39,9 @@ from .description import add_work
 from .distributions import Floats
 from .jobs import Job, Round, Transfer
 from .networks import Network
+from .planned_averages import PlannedAverages, SlotBytes
 from .staleness import StaleFetcher
-from .tree_average import Group, KnownSpeeds, Member, TreeAverage
+from .tree_average import KnownSpeeds
 
 MissingEdge = tuple[int, int, int]
 """(receiving slot, round t, sending slot): a model of round t that a slot had to mix without."""
@@ -156,17 +154,6 @@ class NodeUsage:
     received: int = 0
 
 
-class SlotBytes(NamedTuple):
-    """The bytes that the slots publish in a round; each field is slot -> its size."""
-
-    model: Sequence[int]
-    """The model as it is sent."""
-    own: Sequence[int]
-    """The arrays that only the slot's next holder fetches."""
-    exact: Sequence[int]
-    """The model without a codec."""
-
-
 class Timeline:
     """Plays a plan on a simulated network, round by round.
 
@@ -257,8 +244,7 @@ class Timeline:
         self._last = 0
         self._played = 0
         self._sources = lru_cache(maxsize=64)(lambda *_: {})  # topology, phase -> slot -> sources
-        self._speeds = KnownSpeeds(network)
-        self._averages: dict[int, dict[int, TreeAverage]] = {}  # by the readers' round, and slot
+        self._averages = PlannedAverages(network, self._whole_bytes, KnownSpeeds(network))
         timeout_s = timeout_s if plan.num_nodes > 1 else inf
         self._clock = Clock(network, timeout_s, self._on_job_end)
         self._rounds = self._clock.rounds
@@ -316,7 +302,7 @@ class Timeline:
             self._clock.advance()
         self._played = round
         current.ended_at = max(current.ended_at, self._rounds.pop(round - 1).ended_at)
-        self._averages.pop(round - 1, None)
+        self._averages.forget(round - 1)
         if self.states:
             add_work(self.states, current.jobs.values(), current.transfers)
         return self._step(current)
@@ -328,7 +314,7 @@ class Timeline:
         time_s = self._ordered_at(first, before.ended_at)
         self._clock.advance_to(self._replan(first, time_s) if self._replans else time_s)
         self._last = self._segment_end(first)
-        self._speeds.begin_order(first)
+        self._averages.speeds.begin_order(first)
         if self._last >= self._plan.num_rounds:
             self._last = self._plan.num_rounds + 1  # the final exchange
         self._stale_fetcher.begin_segment(last=min(self._last, self._plan.num_rounds))
@@ -392,7 +378,7 @@ class Timeline:
                 self._clock.schedule(job)
             elif self.max_staleness and job.is_next:
                 self._stale_fetcher.begin(job)
-            elif job.is_next and (average := self._average_of(number, job.slot)):
+            elif job.is_next and (average := self._averages.of(number, job.slot)):
                 average.begin(job.slot)
         return round
 
@@ -415,13 +401,10 @@ class Timeline:
             return
         before = self._rounds[round.number - 1]
         sizes = self._sizes(before.number)
-        averages = self._averages[round.number] = {}
+        averages = self._averages.add(self._plan, self._clock, before, round, sizes)
         topology, own_round = self._plan.topology_in(before.number)
         phase = topology.phase(own_round)
         sources = self._sources(topology, phase)
-        for slot in round.jobs:
-            if slot not in averages and (slots := self._group(slot, before.number)):
-                averages |= self._in_parts(slots, before, round, sizes)
         for slot, job in round.jobs.items():
             if slot in averages:
                 job.pending += 1
@@ -437,42 +420,6 @@ class Timeline:
         failures = self.network.lost(senders, receivers, before.number).tolist()
         for transfer, seconds, fails in zip(remote, latency, failures, strict=True):
             transfer.latency, transfer.fails = seconds, fails
-
-    def _group(self, slot: int, round: int) -> tuple[int, ...]:
-        """Return the slots whose models of ``round`` are averaged in parts with that of a slot."""
-        if round == self._plan.num_rounds and not self._plan.is_complete:
-            return ()
-        return parts.group(self._plan, slot, round, self._whole_bytes)
-
-    def _in_parts(
-        self, slots: Sequence[int], before: Round, round: Round, sizes: SlotBytes
-    ) -> dict[int, TreeAverage]:
-        """Return slot -> the exchange of a group, whose readers are the jobs of ``round``."""
-        plan = self._plan
-        members = [
-            Member(s, before.jobs[s].node, round.jobs.get(s), sizes.model[s], sizes.own[s])
-            for s in slots
-        ]
-        exact = max(sizes.exact[slot] for slot in slots)
-        sent = ceil(fmean([one.model_bytes for one in members if one.model_bytes] or [0]))
-        # An algorithm with state would keep a codec's error, and so would the final model.
-        is_exact = plan.algorithm.keeps_errors or round.number > plan.num_rounds
-        num_parts = parts.count(len(slots), self._whole_bytes)
-        group = Group(members, num_parts, exact, average_bytes=exact if is_exact else sent)
-        top = self._speeds.tree(group, min(round.number, plan.num_rounds))
-        self._speeds.add(group)
-        # Nodes that return fetch the averages too, unless peers keep those only for the owners.
-        readers = {place for place, member in enumerate(members) if member.reader}
-        if plan.is_complete and (top.children or not readers <= set(top.owners)):
-            returned = (job for slot, job in round.jobs.items() if slot not in before.jobs)
-            group = group._replace(guests=[Member(job.slot, None, job, 0) for job in returned])
-        clock = self._clock
-        average = TreeAverage(clock, self.network, group, top, before.number, clock.count_down)
-        return {member.slot: average for member in (*members, *group.guests)}
-
-    def _average_of(self, round: int, slot: int) -> TreeAverage | None:
-        """Return the exchange in parts before ``round`` in which a slot is a member."""
-        return self._averages.get(round, {}).get(slot)
 
     def _connect(
         self, jobs: Mapping[int, Job], slots: Sequence[int], reader: Job, sizes: SlotBytes
@@ -491,19 +438,19 @@ class Timeline:
     def _on_job_end(self, job: Job) -> None:
         if self.max_staleness:
             self._stale_fetcher.on_job_end(job)
-        if average := self._average_of(job.round.number, job.slot):
+        if average := self._averages.of(job.round.number, job.slot):
             average.give_up(job.slot)
         if job.round.number < self._last:
             self._round(job.round.number + 1)
             self._publish(job)
         following = next(iter(job.node.jobs), None)
-        if following and (average := self._average_of(following.round.number, following.slot)):
+        if following and (average := self._averages.of(following.round.number, following.slot)):
             average.begin(following.slot)
 
     def _publish(self, job: Job) -> None:
         """Offer a job's model. With overlap, the node has all that it needs to train again."""
         self._clock.publish(job)
-        if average := self._average_of(job.round.number + 1, job.slot):
+        if average := self._averages.of(job.round.number + 1, job.slot):
             average.offer(job.slot, bool(job.trained))
         if self._overlaps and job.trained and job.round.number < self._plan.num_rounds:
             following = self._rounds[job.round.number + 1]
@@ -542,7 +489,7 @@ class Timeline:
             missing={
                 (reader.slot, round.number - 1, slot): reason
                 for reader in readers
-                for slot, reason in self._missing(reader).items()
+                for slot, reason in self._averages.missing(reader).items()
             },
             sent=sent,
             received=received,
@@ -550,12 +497,6 @@ class Timeline:
             stale=self._stale_fetcher.take(round.number),
             mixed=mixed if self._overlaps else None,
         )
-
-    def _missing(self, reader: Job) -> dict[int, str]:
-        """Return slot -> the reason, for the models that a job has mixed without."""
-        if average := self._average_of(reader.round.number, reader.slot):
-            return average.missing(reader.slot)
-        return {one.slot: one.reason for one in reader.inputs if one.reason}
 
 
 def _sources(topology: Topology, phase: int, slot: int) -> list[int]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from math import ceil, isnan
@@ -36,7 +36,7 @@ _KEPT_ORDERS = 3
 """A timeline is at most this many orders ahead of a round whose exchange is played again."""
 
 
-class Member(NamedTuple):
+class GroupMember(NamedTuple):
     """A slot of a group.
 
     Attributes
@@ -62,11 +62,11 @@ class Group(NamedTuple):
     The ``guests`` have no place in the trees, and only fetch the averages.
     """
 
-    members: Sequence[Member]
+    members: Sequence[GroupMember]
     num_parts: int
     sum_bytes: int
     average_bytes: int
-    guests: Sequence[Member] = ()
+    guests: Sequence[GroupMember] = ()
 
 
 @dataclass(slots=True)
@@ -150,7 +150,6 @@ class TreeAverage:
         self._clock = clock
         self._network = network
         self._group = group
-        self._round = round
         self._on_end = on_end
         self._repeats = repeats
         # A member is known by its place in this list.
@@ -166,8 +165,9 @@ class TreeAverage:
         self._waiting = defaultdict[tuple[int, int], list[_Request]](list)  # the same
         self._reasons: dict[tuple[int, int], str] = {}  # by reader, or NOBODY for any, and source
         self._times = defaultdict[int, list[float]](list)  # of the transfers, by step
-        self._links: dict[tuple[int, int, int], tuple[float, bool]] = {}
-        self._draw_planned_links(top)
+        self._links = _Links(network, round, is_repeated=repeats > 0)
+        nodes = {place: job.node for place, job in self._readers.items()}
+        self._links.draw_edges(top, self._holders, nodes)
 
     def offer(self, slot: int, is_trained: bool) -> None:
         """Let the readers fetch the model of a slot, or tell them that there is none."""
@@ -304,10 +304,8 @@ class TreeAverage:
         if sender is reader.node:
             self._ended_transfer(request, sent, tries, transfer)
             return
-        link = (sender.node, reader.node.node, self._draw(self._steps.is_average(step), tries))
-        if link not in self._links:
-            self._draw_links([link[:2]], link[2])
-        transfer.latency, transfer.fails = self._links[link]
+        link = (sender.node, reader.node.node, self._steps.is_average(step), tries)
+        transfer.latency, transfer.fails = self._links.of(*link)
         transfer.then = partial(self._ended_transfer, request, sent, tries)
         reader.inputs.append(transfer)
         self._clock.fetch(transfer)
@@ -333,34 +331,48 @@ class TreeAverage:
             self._reasons[fetch.place, source] = self._reasons[NOBODY, source] = transfer.reason
         self._settle(fetch)
 
-    def _size(self, source: Member, step: int, parts: dict[int, Lacking]) -> int:
+    def _size(self, source: GroupMember, step: int, parts: dict[int, Lacking]) -> int:
         group = self._group
         whole = group.average_bytes if self._steps.is_average(step) else group.sum_bytes
         part_bytes = ceil((source.model_bytes if step == MODEL else whole) / group.num_parts)
         return sum(source.own_bytes if part == _OWN else part_bytes for part in parts)
 
-    # --- random numbers -------------------------------------------------------------------------
 
-    def _draw(self, is_average: bool, tries: int) -> int:
-        # Unless transfers are repeated, a loss cuts a link for the round, as with whole models.
-        is_later = is_average and self._repeats > 0
-        return self._round + is_later * DRAWS_PER_STEP + tries * DRAWS_PER_TRY
+@dataclass(slots=True)
+class _Links:
+    """The latency of each transfer of a round's exchange, and whether it is lost."""
 
-    def _draw_planned_links(self, top: Cell) -> None:
+    network: Network
+    round: int
+    is_repeated: bool
+    _drawn: dict[tuple[int, int, int], tuple[float, bool]] = field(default_factory=dict)
+
+    def draw_edges(self, top: Cell, holders: Mapping[int, Node], nodes: Mapping[int, Node]) -> None:
         """Draw the numbers of all edges at once, which is much faster than one at a time."""
-        nodes = {place: job.node for place, job in self._readers.items()}
         up, down = [], []
         for level, term, owner, _ in edges(top):
-            if sender := (nodes if level else self._holders).get(term):
+            if sender := (nodes if level else holders).get(term):
                 up.append((sender.node, nodes[owner].node))
             if term in nodes:
                 down.append((nodes[owner].node, nodes[term].node))
-        self._draw_links(up, self._draw(False, 0))
-        self._draw_links(down, self._draw(True, 0))
+        self._draw(up, self._number(False, 0))
+        self._draw(down, self._number(True, 0))
 
-    def _draw_links(self, pairs: Iterable[tuple[int, int]], draw: int) -> None:
-        links = [(sender, receiver, draw) for sender, receiver in pairs if sender != receiver]
+    def of(self, sender: int, receiver: int, is_average: bool, tries: int) -> tuple[float, bool]:
+        """Return the latency of a transfer, and whether it fails."""
+        number = self._number(is_average, tries)
+        if (sender, receiver, number) not in self._drawn:
+            self._draw([(sender, receiver)], number)
+        return self._drawn[sender, receiver, number]
+
+    def _number(self, is_average: bool, tries: int) -> int:
+        # Unless transfers are repeated, a loss cuts a link for the round, as with whole models.
+        is_later = is_average and self.is_repeated
+        return self.round + is_later * DRAWS_PER_STEP + tries * DRAWS_PER_TRY
+
+    def _draw(self, pairs: Iterable[tuple[int, int]], number: int) -> None:
+        links = [(sender, receiver, number) for sender, receiver in pairs if sender != receiver]
         senders, receivers, _ = np.array(links, np.int64).reshape(-1, 3).T
-        latency = self._network.latency(senders, receivers, draw).tolist()
-        lost = self._network.lost(senders, receivers, draw).tolist()
-        self._links.update(zip(links, zip(latency, lost, strict=True), strict=True))
+        latency = self.network.latency(senders, receivers, number).tolist()
+        lost = self.network.lost(senders, receivers, number).tolist()
+        self._drawn.update(zip(links, zip(latency, lost, strict=True), strict=True))

@@ -150,3 +150,15 @@ def test_an_average_goes_with_its_parts(host, monkeypatch):
             assert np.array_equal(reader.fetch([id], PATIENT)[0]["w"], MODEL["w"])
         link.publish(ModelId(2, 0, 0, Kind.PART), MODEL, [])
     assert held(host) == {(2, Kind.PART)}
+
+
+def test_parts_of_a_tree_stay_until_the_node_has_trained_two_further_rounds(host):
+    """Its sums of the next round can be ready while another cell still repairs this one."""
+    with link_to(host) as link:
+        for round in (1, 2):
+            link.publish(ModelId(round, 0, 0, Kind.PART), MODEL, [])
+            link.publish(ModelId(round + 1, 0, 0, Kind.AVERAGE), MODEL, [])
+            link.publish(ModelId(round + 1, 0, 0, Kind.NEXT_STEP), {}, [])
+        assert (1, Kind.PART) in held(host)
+        link.publish(ModelId(3, 0, 0, Kind.PART), MODEL, [])
+        assert {round for round, kind in held(host) if kind == Kind.PART} == {2, 3}

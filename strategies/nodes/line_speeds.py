@@ -17,7 +17,7 @@ _RELAYED = 0.6
 
 
 @dataclass(slots=True)
-class Lines:
+class LineSpeeds:
     """Keeps the latest rate of each pair. A node's speed is the median of its pairs."""
 
     _rates: dict[Pair, float] = field(default_factory=dict)

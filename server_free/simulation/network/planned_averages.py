@@ -1,0 +1,110 @@
+"""The averages in parts that the rounds of a timeline begin with."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from math import ceil
+from statistics import fmean
+from typing import NamedTuple
+
+from ...arrays import parts
+from ...plans import VACANT, Plan
+from .clock import Clock
+from .jobs import Job, Round
+from .networks import Network
+from .tree_average import Group, GroupMember, KnownSpeeds, TreeAverage
+
+
+class SlotBytes(NamedTuple):
+    """The bytes that the slots publish in a round; each field is slot -> its size."""
+
+    model: Sequence[int]
+    """The model as it is sent."""
+    own: Sequence[int]
+    """The arrays that only the slot's next holder fetches."""
+    exact: Sequence[int]
+    """The model without a codec."""
+
+
+@dataclass(slots=True)
+class PlannedAverages:
+    """The exchanges of the rounds in progress; ``whole_bytes`` is as in :class:`.Timeline`."""
+
+    network: Network
+    whole_bytes: int
+    speeds: KnownSpeeds
+    _by_round: dict[int, dict[int, TreeAverage]] = field(default_factory=dict)  # then by slot
+
+    def emptied(self, speeds: KnownSpeeds) -> PlannedAverages:
+        """Return a copy without any exchange, which uses these ``speeds``."""
+        return PlannedAverages(self.network, self.whole_bytes, speeds)
+
+    def add(
+        self, plan: Plan, clock: Clock, before: Round, round: Round, sizes: SlotBytes
+    ) -> dict[int, TreeAverage]:
+        """Create the exchanges whose readers are the jobs of ``round``, and return them by slot."""
+        averages = self._by_round[round.number] = {}
+        for slot in round.jobs:
+            if slot not in averages and (slots := self._group(plan, slot, before.number)):
+                averages |= self._of_group(plan, clock, slots, before, round, sizes)
+        return averages
+
+    def forget(self, round: int) -> None:
+        """Drop the exchanges before a round."""
+        self._by_round.pop(round, None)
+
+    def of(self, round: int, slot: int) -> TreeAverage | None:
+        """Return the exchange before ``round`` in which a slot is a member."""
+        return self._by_round.get(round, {}).get(slot)
+
+    def transfer_s(self, round: int) -> dict[int, float]:
+        """Return slot -> :meth:`.TreeAverage.transfer_s` of its exchange before ``round``."""
+        averages = self._by_round.get(round, {})
+        seconds = {one: one.transfer_s() for one in set(averages.values())}
+        return {slot: seconds[one] for slot, one in averages.items()}
+
+    def missing(self, reader: Job) -> dict[int, str]:
+        """Return slot -> the reason, for the models that a job has mixed without."""
+        if average := self.of(reader.round.number, reader.slot):
+            return average.missing(reader.slot)
+        return {one.slot: one.reason for one in reader.inputs if one.reason}
+
+    def has_parts(self, plan: Plan, round: int) -> bool:
+        """Return whether any models of a round are averaged in parts."""
+        held = (slot for slot, node in enumerate(plan.active(round)) if node != VACANT)
+        return any(self._group(plan, slot, round) for slot in held)
+
+    def _group(self, plan: Plan, slot: int, round: int) -> tuple[int, ...]:
+        if round == plan.num_rounds and not plan.is_complete:
+            return ()
+        return parts.group(plan, slot, round, self.whole_bytes)
+
+    def _of_group(
+        self,
+        plan: Plan,
+        clock: Clock,
+        slots: Sequence[int],
+        before: Round,
+        round: Round,
+        sizes: SlotBytes,
+    ) -> dict[int, TreeAverage]:
+        members = [
+            GroupMember(s, before.jobs[s].node, round.jobs.get(s), sizes.model[s], sizes.own[s])
+            for s in slots
+        ]
+        exact = max(sizes.exact[slot] for slot in slots)
+        sent = ceil(fmean([one.model_bytes for one in members if one.model_bytes] or [0]))
+        # An algorithm with state would keep a codec's error, and so would the final model.
+        is_exact = plan.algorithm.keeps_errors or round.number > plan.num_rounds
+        num_parts = parts.count(len(slots), self.whole_bytes)
+        group = Group(members, num_parts, exact, average_bytes=exact if is_exact else sent)
+        top = self.speeds.tree(group, min(round.number, plan.num_rounds))
+        self.speeds.add(group)
+        # Nodes that return fetch the averages too, unless peers keep those only for the owners.
+        readers = {place for place, member in enumerate(members) if member.reader}
+        if plan.is_complete and (top.children or not readers <= set(top.owners)):
+            returned = (job for slot, job in round.jobs.items() if slot not in before.jobs)
+            group = group._replace(guests=[GroupMember(job.slot, None, job, 0) for job in returned])
+        average = TreeAverage(clock, self.network, group, top, before.number, clock.count_down)
+        return {member.slot: average for member in (*members, *group.guests)}
