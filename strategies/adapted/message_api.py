@@ -246,7 +246,7 @@ class _ForFlowersLoop(Strategy):
         if metrics is not None:
             self.result.train_metrics_clientapp[server_round] = metrics
             round = self.grid.round_of(server_round)  # the strategy may have trained again
-            driven.run.state.apply(Outcome(train_metrics={round: metrics}))
+            driven.run.remember(Outcome(train_metrics={round: metrics}))
         return arrays, metrics
 
     def configure_evaluate(self, server_round: int, *args: Any) -> list[Message]:
@@ -262,8 +262,8 @@ class _ForFlowersLoop(Strategy):
         metrics = self.strategy.aggregate_evaluate(server_round, replies) if is_due else None
         if metrics is not None:
             self.result.evaluate_metrics_clientapp[server_round] = metrics
-            # Only for should_stop and on_round: the run folder has the nodes' own means.
-            driven.run.state.apply(Outcome(evaluate_metrics={round: metrics}))
+            # The run folder has the nodes' own means.
+            driven.run.remember(Outcome(evaluate_metrics={round: metrics}))
         if self.evaluate_fn is None:
             driven.end_round(self.grid.round_of(server_round))
         return metrics

@@ -75,6 +75,12 @@ class TrainingRun:
         for record in self.records:  # the log, the run folder, the checkpoint
             record.add(outcome)
 
+    def remember(self, outcome: Outcome) -> None:
+        """Apply an outcome that a resumed run must have too, but the log and the run folder not."""
+        self.state.apply(outcome)
+        if self.checkpoint:
+            self.checkpoint.add(outcome)
+
     def train(
         self,
         order: SegmentOrder,

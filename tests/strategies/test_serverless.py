@@ -417,6 +417,14 @@ def test_a_resumed_run_calls_the_code_only_for_its_own_rounds(fraction, tmp_path
     assert list(resumed.train_metrics_clientapp) == [1, 2, 3, 4, 5]
 
 
+@pytest.mark.parametrize("evaluate_fn", [None, total])
+def test_a_resumed_run_has_the_strategys_metrics_of_earlier_rounds(evaluate_fn, tmp_path):
+    first = serverless(FedAvg(), checkpoint=tmp_path)
+    Project(rounds=3).start(first, evaluate_fn=evaluate_fn)
+    ours = Project().start(serverless(FedAvg(), resume=tmp_path), evaluate_fn=evaluate_fn)
+    assert_same(ours, Project().start(FedAvg(), evaluate_fn=evaluate_fn))
+
+
 @EVERYWHERE
 def test_the_options_work_as_usual(over_peers):
     rounds = []
