@@ -180,14 +180,16 @@ def _mix_last_round(
     collected: dict[str, np.ndarray] | None = None
     sketches: dict[int, bytes] = {}
     findings: Findings = frozenset()
-    averaged = request.average
     if request.slot >= 0:
         closes = request.first <= last
         model, notes, findings, is_common = session.mixed_model(request.slot, last, closes)
-        if is_common and request.slot in averaged:  # the others have the same model
-            averaged = [request.slot]
         if request.sketch:
             sketches[last] = session.sketch(model)
+        if is_common and request.slot in request.average:  # so it is the mean of all
+            if request.offer:
+                exchange.offer_as_mean(model, last)
+            outcome = LastMixing(sketches, findings=findings, traffic=exchange.traffic)
+            return replace(outcome, averaged=[request.slot]), dict(model)
         if request.collect:
             collected = dict(model)
         if request.offer:
@@ -196,7 +198,7 @@ def _mix_last_round(
     outcome = LastMixing(sketches, findings=findings, traffic=exchange.traffic)
     if not request.average:
         return outcome, collected
-    mean = exchange.compute_mean(averaged, last, request.offer)
+    mean = exchange.compute_mean(request.average, last, request.offer)
     return replace(outcome, averaged=mean.slots), dict(mean.model)
 
 

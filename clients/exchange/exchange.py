@@ -208,6 +208,11 @@ class Exchange:
         self._fetcher.remember(None)  # the own peer has it too
         self._mean.offer(slot, round, model, notes)
 
+    def offer_as_mean(self, model: Model, round: int) -> None:
+        """See :meth:`.MeanExchange.offer_as_mean`."""
+        self._fetcher.remember(None)
+        self._mean.offer_as_mean(model, round)
+
     def compute_mean(self, slots: Sequence[int], round: int, offer: bool) -> Mean:
         """See :meth:`.MeanExchange.compute`."""
         self._fetcher.remember(None)

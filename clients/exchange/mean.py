@@ -51,6 +51,10 @@ class MeanExchange:
         notes = Notes(examples=notes.examples, frozen=notes.frozen)
         self._store(slot, round, Kind.MIXED, notes.attached_to(model, self.signature))
 
+    def offer_as_mean(self, model: Model, round: int) -> None:
+        """Store a model that all slots have, in the place of the result of :meth:`compute`."""
+        self._store(0, round, Kind.MEAN, model)
+
     def compute(self, slots: Sequence[int], round: int, offer: bool) -> Mean:
         """Return the mean of those mixed models of ``slots`` that arrive.
 
