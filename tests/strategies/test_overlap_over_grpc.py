@@ -70,11 +70,11 @@ def await_mixing(monkeypatch: pytest.MonkeyPatch) -> Callable[[int, int], None]:
     mix, keys = Exchange.mix, [(node, t) for node in range(NODES) for t in range(2, ROUNDS + 1)]
     begun, mixed = ({key: threading.Event() for key in keys} for _ in range(2))
 
-    def mix_in_training(self: Exchange, slot: int, round: int, *, trains: bool = False) -> Any:
-        if not (trains and round):
-            return mix(self, slot, round, trains=trains)
+    def mix_in_training(self: Exchange, slot: int, round: int, **options: bool) -> Any:
+        if not (options.get("trains") and round):
+            return mix(self, slot, round, **options)
         assert begun[slot, round + 1].wait(WAIT_S)
-        result = mix(self, slot, round, trains=trains)
+        result = mix(self, slot, round, **options)
         mixed[slot, round + 1].set()
         return result
 
