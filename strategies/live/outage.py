@@ -169,11 +169,18 @@ class OutageHistory:
         with self._lock:
             return self._stood_s + (self.current.seconds if self.current else 0.0)
 
-    def take_events(self, round: int) -> tuple[Event, ...]:
-        """Return the outages that have begun or ended since the last call, ahead of ``round``."""
+    def take_events(self, round: int, is_last: bool = False) -> tuple[Event, ...]:
+        """Return the outages that have begun or ended since the last call, ahead of ``round``.
+
+        A run can have all its replies before the nodes count as back. So if this call ``is_last``,
+        the current outage ends with the run.
+        """
         with self._lock:
             news, self._news = self._news, []
-            return tuple(outage.event(round) for outage in news)
+            events = tuple(outage.event(round) for outage in news)
+            if is_last and self.current:
+                return (*events, self.current.event(round).over())
+            return events
 
 
 def _longest_s(has_lines: bool) -> float:

@@ -161,6 +161,7 @@ def open_run(
             try:
                 with strategy._working_on(run), stamping(run):
                     yield run
+                run.record_outages(is_last=True)
             except NoNodesLeft as error:
                 if runtime.deployed and (checkpoint or run.planner.retries.has_trained):
                     error.args = (f"{error}\n{way_to_resume(checkpoint)}",)

@@ -123,7 +123,7 @@ class TrainingRun:
         early_end = EarlyEnd(partial(self.runtime.shorten, self.spec), is_calm)
 
         def meanwhile(underway: Underway) -> int | None:
-            self._record_outages()
+            self.record_outages()
             try:
                 if underway.ended:
                     add_rounds(underway.ended)
@@ -146,7 +146,7 @@ class TrainingRun:
         briefing = Briefing(self.spec, self.state.plan, layout, self.codecs.current, saved)
         send = partial(self.carrier.carry_out, briefing=briefing, meanwhile=meanwhile)
         answers = self.runtime.carry_out(self.state.plan, order, records, send)
-        self._record_outages()
+        self.record_outages()
         self._add_events(arbiter.close() if arbiter else ())
         self.answers = answers
         self.collected = self.collected.after(order, answers)
@@ -185,9 +185,10 @@ class TrainingRun:
             self.checkpoint = None
         return self.checkpoint is None
 
-    def _record_outages(self) -> None:
+    def record_outages(self, is_last: bool = False) -> None:
+        """Pass on the outages; see :meth:`.OutageHistory.take_events`."""
         leases, round = self.runtime.leases, max(self.state.last, self.state.reached.round) + 1
-        self._add_events(leases.contact.outages.take_events(round) if leases else ())
+        self._add_events(leases.contact.outages.take_events(round, is_last) if leases else ())
 
     def _add_events(self, events: Sequence[Event]) -> None:
         if events:

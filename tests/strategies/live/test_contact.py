@@ -11,6 +11,7 @@ import pytest
 
 from flwr_gossip.server_free.errors import NoNodesLeft
 from flwr_gossip.strategies.live.contact import ATTRIBUTE, Contact, LineState, Stopwatch
+from flwr_gossip.strategies.live.outage import Outage, OutageHistory
 
 SILENCE_S = 10.0
 NODES = [3, 0, 2, 1]
@@ -184,3 +185,11 @@ def test_the_log_repeats_itself_ever_less_often_until_the_run_gives_up(run: Run,
     after = [line.partition(" after ")[2].partition(",")[0] for line in later]
     assert after[:4] == ["60 s", "2 minutes", "4 minutes", "8 minutes"]
     assert len(later) == 9
+
+
+def test_an_outage_that_lasts_until_a_run_is_complete_ends_with_it():
+    history = OutageHistory()
+    history.begin(Outage(time.monotonic(), "no node is heard", has_lines=True))
+    assert [one.ended for one in history.take_events(3)] == [None]
+    (event,) = history.take_events(5, is_last=True)
+    assert event.round == 3 and event.ended >= event.began
