@@ -1,7 +1,7 @@
 """The parts in which half-step models are published, their ids, and the nodes that average them.
 
 All nodes derive the parts from the plan and the size of the model, so nothing has to be agreed on.
-A part is named after a slot: the first one after the first slot of the group, and so on.
+In ids, a slot stands for a part: the group's first slot for the first part, and so on.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from ...server_free.peers.types import Kind, ModelId, Traffic
 from ...server_free.plans import VACANT, Plan
 
 _BASE = 1 << 20
-"""The slot in the id of a sum has four numbers: its part, cell, level and attempt."""
+"""More than any slot. The id of a sum packs its attempt, level, cell and part into one number."""
 
 _LEVELS = 16
 

@@ -66,7 +66,7 @@ class Notes:
     tied: Ties = field(default_factory=dict)
     """In a part: the ties of the whole model; see :mod:`.ties`."""
     needs_whole: bool = False
-    """In a part or a sum: whether parts will not do, as for changed integers, which are in one."""
+    """In a part or a sum: whether changed integers or unequal ties call for whole models."""
     has_records: bool = False
     """In an ordered model: whether further arrays are stored beside it."""
     missing_slots: tuple[int, ...] | None = None

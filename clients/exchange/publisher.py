@@ -13,7 +13,7 @@ from ...server_free.algorithms.weights_only import for_clients
 from ...server_free.arrays.models import Model
 from ...server_free.arrays.roles import Roles
 from ...server_free.compression import Base
-from ...server_free.peers.client.interface import Publication as Publication
+from ...server_free.peers.client.interface import Publication
 from ...server_free.peers.types import Kind, ModelId
 from ...server_free.plans import VACANT, Plan
 from ..user.records import join, split

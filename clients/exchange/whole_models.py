@@ -29,6 +29,7 @@ from ...server_free.arrays.models import Model, Signature
 from ...server_free.compression import Base, Compressor
 from ...server_free.messages import ExchangeOptions, StaleModel, replaced_by
 from ...server_free.peers.client.connect import PeerClient
+from ...server_free.peers.client.interface import Publication
 from ...server_free.peers.types import ModelId, Traffic
 from ...server_free.plans import Plan, Source, in_turn
 from .averaging import Company, Mixed, SentModel
@@ -37,7 +38,7 @@ from .fetched_sum import AnyMixture, Sum, new_mixture
 from .fetcher import Fetcher, OwnModel, free_memory, is_large
 from .frozen import frozen_in, only_rounded
 from .notes import Notes
-from .publisher import Outgoing, Publication, Publisher
+from .publisher import Outgoing, Publisher
 from .validator import Received
 
 

@@ -19,7 +19,10 @@ _FAST = 50e6
 
 
 def unusual(rates: Mapping[int, float]) -> dict[int, float]:
-    """Return node -> its bytes per second over the median, as a power of 2, if far from 1."""
+    """Return node -> its speed, for the nodes whose bytes per second are far from the median.
+
+    A speed is the ratio to that median, rounded to a power of 2.
+    """
     rates = {node: min(rate, _FAST) for node, rate in rates.items() if rate > 0}
     usual = median_low(rates.values()) if rates else 1.0
     return {

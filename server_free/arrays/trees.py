@@ -9,15 +9,18 @@ So each part crosses each edge once in each direction, and g members send 2 (g -
 A member that owns nothing sends one model and receives one, as it would with a server. Its calls
 do not grow with the group, and those of an owner grow with the number of levels.
 
-The cells depend only on the size of the group. Speeds decide who computes a sum, but not its bits.
+The cells depend only on the size of the group. Speeds decide who computes a sum, but not the order
+of its terms.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import count, pairwise
+from typing import NamedTuple
 
 MOST_IN_CELL = 16
 
@@ -72,6 +75,31 @@ def tree(speeds: tuple[float, ...], num_parts: int, is_flat: bool = False) -> Ce
     return _cell(range(size), depth - 1, speeds, num_parts, sent=[num_parts] * size)
 
 
+class Edge(NamedTuple):
+    """The parts that go up from a member to an owner, and whose averages come back.
+
+    On level 0 they are parts of the member's model, and above it sums.
+    """
+
+    level: int
+    term: int
+    owner: int
+    num_parts: int
+
+
+def edges(top: Cell) -> Iterator[Edge]:
+    """Yield the edges of all trees: the transfers of an average in which nothing fails.
+
+    On level 0, those from an owner to itself are among them: another node may have its model.
+    """
+    for cell in top.cells():
+        owned = [(part, owner) for part, owner in enumerate(cell.owners) if owner != NOBODY]
+        pairs = Counter((term, owner) for part, owner in owned for term in cell.terms(part))
+        for (term, owner), num_parts in pairs.items():
+            if term != owner or not cell.level:
+                yield Edge(cell.level, term, owner, num_parts)
+
+
 def _cell(
     members: range, level: int, speeds: Sequence[float], num_parts: int, sent: list[int]
 ) -> Cell:
@@ -84,10 +112,10 @@ def _cell(
             _cell(members[start:stop], level - 1, speeds, num_parts, sent)
             for start, stop in pairwise(cuts)
         )
-    vacant = Cell(members, (), children, level)
+    unowned = Cell(members, (), children, level)
     owners = []
     for part in range(num_parts):
-        terms = vacant.terms(part)
+        terms = unowned.terms(part)
         work = len(terms) - 1
         turn = part % max(1, len(terms))  # among equals, each gets one in turn
         able = [member for member in (*terms[turn:], *terms[:turn]) if speeds[member]]

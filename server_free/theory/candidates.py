@@ -28,7 +28,7 @@ from statistics import fmean
 from typing import Literal, NamedTuple
 
 from ..arrays import parts, trees
-from ..arrays.tree_traffic import edges
+from ..arrays.trees import edges
 from ..errors import PlanError
 from ..plans import Plan
 from ..schedules import AllActive

@@ -76,7 +76,7 @@ class TrainingRun:
             record.add(outcome)
 
     def remember(self, outcome: Outcome) -> None:
-        """Apply an outcome that a resumed run must have too, but the log and the run folder not."""
+        """Apply an outcome and save it in the checkpoint, but not in the log or the run folder."""
         self.state.apply(outcome)
         if self.checkpoint:
             self.checkpoint.add(outcome)

@@ -94,7 +94,7 @@ class SegmentOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     live: tuple[int, ...] = ()
     """With an id, the live nodes of the plan in its rounds."""
     sharing: Sharing | None = None
-    """With an id, who adds up which parts: nodes that catch up ask those that have done it."""
+    """With an id, the division of work. A resumed run keeps it, since some sums exist already."""
 
     @staticmethod
     def after(round: int, tasks: dict[int, Task], probed: Collection[int] = ()) -> SegmentOrder:

@@ -9,7 +9,7 @@ from itertools import permutations
 
 from ...server_free.arrays import parts, trees
 from ...server_free.arrays.serialization import encoded_bytes
-from ...server_free.arrays.tree_traffic import edges
+from ...server_free.arrays.trees import edges
 from ...server_free.forecast import Pair, fetches, holders
 from ...server_free.ordered_models import passing_tree
 from ...server_free.plans import VACANT, Plan

@@ -1,13 +1,12 @@
-"""Brings the averages of all parts to the same models, if some lack others than the rest."""
+"""Makes sure that the averages of all parts are over the same models."""
 
 from __future__ import annotations
 
-from collections import Counter
 from functools import cache, partial
+from statistics import mode
 
 from ....server_free.arrays.models import metadata_of, with_metadata
-from ....server_free.peers.types import Missing, ModelId
-from ..model_parts import Team
+from ....server_free.peers.types import Missing
 from .part_sums import Attempt
 from .walk import Walk
 
@@ -25,7 +24,7 @@ def agreed(walk: Walk) -> frozenset[int] | None:
 
 
 def _in_one_cell(walk: Walk, attempt: Attempt) -> frozenset[int] | None:
-    """Follow the node's own average, or else the most; compute those again that differ."""
+    """Recompute the averages that lack other models than the node's own, or than most averages."""
     walk.add_up(attempt)
     own = [notes.missing_slots for notes in walk.notes.values()]
     if not _needs_whole(walk):  # the others see the same notes, so they want no averages either
@@ -34,8 +33,7 @@ def _in_one_cell(walk: Walk, attempt: Attempt) -> frozenset[int] | None:
         _announce(walk, attempt, "")
     if _needs_whole(walk):
         return None
-    votes = Counter(own or [walk.notes[place].missing_slots for place in attempt.places])
-    missing = max(votes, key=votes.__getitem__)
+    missing = mode(own or [walk.notes[place].missing_slots for place in attempt.places])
     for place in attempt.places:
         if walk.notes[place].missing_slots != missing:
             walk.compute_alone(place, attempt)
@@ -60,7 +58,7 @@ def _in_levels(walk: Walk, attempt: Attempt) -> frozenset[int] | None:
             return None if places or _needs_whole(walk) else missing
         step = repr((places, sorted(missing)))
         _announce(walk, attempt, step)
-        takes_part = cache(partial(_takes_part, walk, team, attempt, step))
+        takes_part = cache(partial(_takes_part, walk, attempt, step))
         attempt = Attempt(attempt.number + 1, places, missing, takes_part)
 
 
@@ -73,10 +71,10 @@ def _announce(walk: Walk, ended: Attempt, step: str) -> None:
     walk.publish(id, with_metadata({}, **{_NEXT: step}), ())
 
 
-def _takes_part(walk: Walk, team: Team, ended: Attempt, step: str, node: int) -> bool:
+def _takes_part(walk: Walk, ended: Attempt, step: str, node: int) -> bool:
     """Return whether a node has announced the same step. One that has not may wait for this one."""
     if not ended.takes_part(node):
         return False
-    id: ModelId = team.next_step_id(node, ended.number)
+    id = walk.sums.team.next_step_id(node, ended.number)
     answer = walk.sums.fetcher.fetch_notice(id)
     return not isinstance(answer, Missing) and metadata_of(answer).get(_NEXT) == step

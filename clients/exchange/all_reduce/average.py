@@ -1,4 +1,4 @@
-"""Publishes a model in parts, and makes a slot's mixed model of the averages of the parts."""
+"""Publishes a model in parts, and joins the averages of the parts into a slot's mixed model."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from ....server_free.compression import Base, Compressor
 from ....server_free.messages import ExchangeOptions, replaced_by
 from ....server_free.ordered_models import MOST_HOLDERS
 from ....server_free.peers.client.connect import PeerClient
+from ....server_free.peers.client.interface import Publication
 from ....server_free.peers.types import FAILED, Kind, Missing, ModelId, Traffic
 from ....server_free.plans import Plan, Source
 from .. import ties
@@ -24,7 +25,7 @@ from ..fallback import NotArrived, missing_models
 from ..fetcher import Fetcher
 from ..model_parts import ModelParts, Team, in_models
 from ..notes import Heard, Notes
-from ..publisher import Outgoing, Publication, Publisher
+from ..publisher import Outgoing, Publisher
 from ..validator import not_trained
 from ..whole_models import WholeModels
 from .agreement import agreed
@@ -66,8 +67,9 @@ class AllReduce:
             return self.whole.average(slot, round, company)
         sums = PartSums(team, slot, self.link, self.parts, self.options, self.fetcher)
         mixed = self._in_parts(Walk(sums, self.compressor))
-        del sums.transfers[self.link.context.node]
-        self._surplus.update({node: count - 1 for node, count in sums.transfers.items()})
+        for node, count in sums.transfers.items():
+            if node != self.link.context.node:
+                self._surplus[node] += count - 1
         if mixed is None:
             mixed = self.whole.average(slot, round, Company.ALONE)
             return replace(mixed, heard=sums.heard | mixed.heard)
@@ -119,7 +121,7 @@ class AllReduce:
         if not is_plain_mean or group != tuple(source.slot for source in row):
             return None
         team = self.parts.team(group[0], round, is_closing)
-        return None if team.is_all_to_all else team  # their peers keep averages only for them
+        return None if team.is_all_to_all else team  # such peers would drop the averages too early
 
     def _in_parts(self, walk: Walk) -> Mixed | None:
         """Return the mixed model if the group can average in parts, else None."""
@@ -137,8 +139,7 @@ class AllReduce:
                 break
         else:
             return None
-        average = walk.model | dict(rest)
-        walk.model.clear()
+        average = walk.finish() | dict(rest)
         ties.restore(average, tied)
         is_weighted = bool(self.options.weighted_by)
         if has_own and missing and not is_weighted:
@@ -152,7 +153,7 @@ class AllReduce:
         private = self.fetcher.private(slot, round, average) if has_own else {}
         used = replaced_by(has_own, is_exact=is_weighted)
         listed = missing_models(self._reasons(walk, missing), self.link.context.node, slot, used)
-        # Any other model may be missing only here.
+        # A failed training is missing at all nodes, but any other model perhaps only at this one.
         lacks_only_failed = is_weighted and all(one.kind == FAILED for one in listed)
         return Mixed(
             dict(private) | average,
@@ -170,7 +171,7 @@ class AllReduce:
         for slot in sorted(missing):
             node = self.plan.active(round)[slot]
             id = ModelId(round, slot, node)
-            # Hearsay must not count as a further witness of a node's death.
+            # As "known", since this node has not asked, and must not confirm another one's report.
             told = Missing(id, "known", "a node that adds up its parts has not received them")
             if slot in failed:
                 told = Missing(id, FAILED, not_trained(node, "so its readers say"))
@@ -184,8 +185,8 @@ class AllReduce:
         infinite = self.options.roles.infinities
         common = ties.common(noted, signature)
         tied = {name: first for name, first in common.items() if first not in infinite}
-        is_whole = all(ties.left_out(one, signature) <= tied.keys() for one in noted)
-        return tied if is_whole else None
+        is_restorable = all(ties.left_out(one, signature) <= tied.keys() for one in noted)
+        return tied if is_restorable else None
 
     def _heard(self, walk: Walk) -> Heard:
         """Return the notes of the models that were read here, and of some that the others name.

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from statistics import mode
 
 from ....server_free.arrays.models import Model, Signature
 from ....server_free.arrays.trees import Cell
@@ -167,7 +168,8 @@ class _Terms:
     size: int
     missing: set[int] = field(default_factory=set)
     _failed: set[int] = field(default_factory=set)
-    _added: list[tuple[Received, int]] = field(default_factory=list)  # without arrays; its models
+    _added: list[tuple[Received, int]] = field(default_factory=list)
+    """Each term without its arrays, and the number of models in it."""
 
     def add_model(self, source: Source, answer: Received | Missing) -> None:
         if isinstance(answer, Missing):
@@ -227,10 +229,10 @@ def witnessed(notes: Notes, round: int, holders: Sequence[int]) -> Heard:
 def _typical(terms: Sequence[Notes]) -> Notes:
     """Return the names and the start that most trained terms have, with some of their slots."""
     trained = [one for one in terms if one.is_trained] or terms
-    votes = Counter((one.names, one.start) for one in trained for _ in one.witnesses)
+    votes = [(one.names, one.start) for one in trained for _ in one.witnesses]
     if not votes:
         return Notes()
-    names, start = max(votes, key=votes.__getitem__)
+    names, start = mode(votes)
     alike = [one for one in trained if (one.names, one.start) == (names, start)]
     alike.sort(key=lambda one: not one.examples)
     slots = [slot for one in alike for slot in one.witnesses][:_WITNESSES]

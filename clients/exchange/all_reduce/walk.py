@@ -25,17 +25,17 @@ from .part_sums import Attempt, PartSums
 
 @dataclass(slots=True)
 class Walk:
-    """Collects the averages of all parts in ``model``, and their ``notes`` by part."""
+    """Collects the averages of all parts; ``notes`` has their notes, by part."""
 
     sums: PartSums
     compressor: Compressor
-    model: dict[str, Array] = field(init=False)
     notes: dict[int, Notes] = field(default_factory=dict)
+    _model: dict[str, Array] = field(init=False)
     _path: list[Cell] = field(init=False)
 
     def __post_init__(self) -> None:
         team = self.sums.team
-        self.model = parts.empty(self.sums.parts.signature)
+        self._model = parts.empty(self.sums.parts.signature)
         self._path = team.top.path(team.member(self.sums.slot))
 
     def add_up(self, attempt: Attempt) -> None:
@@ -50,13 +50,14 @@ class Walk:
                     continue
                 if self._owns(parent, place):
                     below[place] = found
-                # Also if it owns the next sum: others go on from this one if that one is lost.
+                # Even for itself, since others need this sum if the node fails on the next level.
                 message = found.notes.attached_to(_sent(found, signature), signature)
                 self.publish(found.id, message, {team.owner(parent, place)})
 
     def gather(self, attempt: Attempt) -> None:
         """Get the averages that others have computed, and pass on those that this node owns."""
-        for level in reversed(range(len(self._path))):  # that on which it fetches a part
+        for level in reversed(range(len(self._path))):
+            # It fetches an average on the lowest level on which it does not own the part.
             places = [one for one in attempt.places if self._num_owned(one) == level]
             turn = self.sums.team.member(self.sums.slot) % max(1, len(places))
             lacking = places[turn:] + places[:turn]  # so that not all ask the same node first
@@ -71,6 +72,11 @@ class Walk:
         """Replace the average of a part by one that this node computes for itself."""
         found = self.sums.over(self.sums.team.top, place, attempt)
         self._take(place, self._encoded(place, found)[0])
+
+    def finish(self) -> dict[str, Array]:
+        """Return the model of all averages; can be called only once, so that it can be freed."""
+        model, self._model = self._model, {}
+        return model
 
     def publish(self, id: ModelId, message: Model, readers: Collection[int]) -> None:
         """Publish a message for other nodes of the team."""
@@ -110,7 +116,7 @@ class Walk:
         self.notes[place] = average.notes
         if average.notes.witnesses:  # else it has no model
             part = self.sums.parts.part(team.round, team.slots[place])
-            part.write(ties.with_zeros(average.model, part.signature()), self.model)
+            part.write(ties.with_zeros(average.model, part.signature()), self._model)
 
     def _encoded(self, place: int, average: Received) -> tuple[Received, Model]:
         """Return an average as all nodes see it, and its message."""

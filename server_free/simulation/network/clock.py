@@ -287,13 +287,17 @@ class Nodes:
             self._clock.at(node.next_change, self._check, node)
 
     def watch(self, node: Node, on_give_up: Callable[[], None]) -> None:
-        """Count a node as needed until its ``on_give_up`` is called or removed."""
+        """Count a node as needed until :meth:`unwatch`, or until ``on_give_up`` is called."""
         node.on_give_up = on_give_up
         self.monitor(node)
         if node.given_up:
             self._clock.at(self._clock.now, _tell_watcher, node)
         elif not node.online:
             self.start_timeout(node)
+
+    def unwatch(self, node: Node) -> None:
+        """Take note that nobody waits for a node's next step any more."""
+        node.on_give_up = None
 
     def _check(self, node: Node) -> None:
         if node.job is not None or node.busy or node.on_give_up:

@@ -243,7 +243,7 @@ class Timeline:
         self._segment_s = segment_s
         self._last = 0
         self._played = 0
-        self._sources = lru_cache(maxsize=64)(lambda *_: {})  # topology, phase -> slot -> sources
+        self._sources = lru_cache(maxsize=64 * plan.num_slots)(_sources)
         self._averages = PlannedAverages(network, self._whole_bytes, KnownSpeeds(network))
         timeout_s = timeout_s if plan.num_nodes > 1 else inf
         self._clock = Clock(network, timeout_s, self._on_job_end)
@@ -404,14 +404,11 @@ class Timeline:
         averages = self._averages.add(self._plan, self._clock, before, round, sizes)
         topology, own_round = self._plan.topology_in(before.number)
         phase = topology.phase(own_round)
-        sources = self._sources(topology, phase)
         for slot, job in round.jobs.items():
             if slot in averages:
                 job.pending += 1
-                continue
-            if slot not in sources:
-                sources[slot] = _sources(topology, phase, slot)
-            self._connect(before.jobs, sources[slot], job, sizes)
+            else:
+                self._connect(before.jobs, self._sources(topology, phase, slot), job, sizes)
         transfers = round.transfers
         remote = [one for one in transfers if one.sender is not one.receiver]
         senders = np.array([one.sender.node for one in remote], dtype=np.int64)

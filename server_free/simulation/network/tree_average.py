@@ -19,8 +19,7 @@ from typing import NamedTuple
 import numpy as np
 
 from ...arrays import speeds, trees
-from ...arrays.tree_traffic import edges
-from ...arrays.trees import NOBODY, Cell
+from ...arrays.trees import NOBODY, Cell, edges
 from .clock import Clock
 from .jobs import Job, Node, Transfer
 from .networks import Network
@@ -270,7 +269,7 @@ class TreeAverage:
     def _end(self, place: int, lacking: Lacking | None) -> None:
         self._ended[place] = lacking
         if self._working.pop(place, None):
-            self._readers[place].node.on_give_up = None
+            self._clock.nodes.unwatch(self._readers[place].node)
         for step in self._steps.all:  # it will not do these steps any more
             self._serve_waiting(place, step)
 

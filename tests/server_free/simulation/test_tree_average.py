@@ -16,7 +16,7 @@ import pytest
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.arrays import parts, trees
 from flwr_gossip.server_free.arrays.speeds import MIN_TIMED_BYTES
-from flwr_gossip.server_free.arrays.tree_traffic import edges
+from flwr_gossip.server_free.arrays.trees import edges
 from flwr_gossip.server_free.plans import VACANT, Plan
 from flwr_gossip.server_free.schedules import AllActive, Teleport
 from flwr_gossip.server_free.simulation import Network, OnlineTrace, OnOff, Timeline
