@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from math import ceil
+from math import ceil, isnan
 from statistics import fmean
 from typing import NamedTuple
 
@@ -13,6 +13,7 @@ from ...plans import VACANT, Plan
 from .clock import Clock
 from .jobs import Job, Round
 from .networks import Network
+from .pairs import Arrivals, Pair
 from .tree_average import Group, GroupMember, KnownSpeeds, TreeAverage
 
 
@@ -63,6 +64,19 @@ class PlannedAverages:
         averages = self._by_round.get(round, {})
         seconds = {one: one.transfer_s() for one in set(averages.values())}
         return {slot: seconds[one] for slot, one in averages.items()}
+
+    def arrivals(self, round: int, readers: Sequence[Job]) -> Mapping[Pair, float]:
+        """Return ``Step.arrivals`` for these jobs of a round."""
+        by_slot = self._by_round.get(round, {})
+        whole = (one for job in readers if job.slot not in by_slot for one in job.inputs)
+        direct = {(one.reader.slot, one.slot): one.arrived for one in whole}
+        direct = {pair: seconds for pair, seconds in direct.items() if not isnan(seconds)}
+        if not by_slot:
+            return direct
+        averages = {j.slot: by_slot[j.slot].average(j.slot) for j in readers if j.slot in by_slot}
+        for group in dict.fromkeys(by_slot.values()):
+            direct |= {pair: at for pair, at in group.direct.items() if pair[0] in averages}
+        return Arrivals(direct, averages)
 
     def missing(self, reader: Job) -> dict[int, str]:
         """Return slot -> the reason, for the models that a job has mixed without."""

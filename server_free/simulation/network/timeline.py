@@ -66,7 +66,7 @@ class Step(OldStep):
         Time at which the last slot of this round finished or was given up.
     arrivals : mapping of (receiving slot, sending slot) to float
         Times at which the models of round t - 1 arrived. Empty in round 1. If a group averages in
-        parts, it has the pairs of slots between which a part went, with the time of the last one.
+        parts, it is the time of the reader's parts of that model, or else that of the average.
     missing : mapping of (receiving slot, t - 1, sending slot) to str
         The models that slots had to mix without, and the reason: "lost" (the transfer failed),
         "sender offline", "receiver offline" or "untrained" (nobody trained the sending slot in
@@ -480,9 +480,7 @@ class Timeline:
             start=start,
             finish=finish,
             seconds=round.ended_at,
-            arrivals={
-                (one.reader.slot, one.slot): one.arrived for one in needed if not isnan(one.arrived)
-            },
+            arrivals=self._averages.arrivals(round.number, readers),
             missing={
                 (reader.slot, round.number - 1, slot): reason
                 for reader in readers

@@ -23,6 +23,7 @@ from ...arrays.trees import NOBODY, Cell, edges
 from .clock import Clock
 from .jobs import Job, Node, Transfer
 from .networks import Network
+from .pairs import Average, Pair
 from .tree_steps import MODEL, NONE, Lacking, TreeSteps, Work
 
 DRAWS_PER_TRY, DRAWS_PER_STEP = 1 << 26, 1 << 20
@@ -159,6 +160,10 @@ class TreeAverage:
         self._steps = TreeSteps(top, self._holders, self._publish)
         self._working: dict[int, Work[Lacking]] = {}
         self._ended: dict[int, Lacking | None] = {}  # None if it has no average
+        self._ended_at: dict[int, float] = {}
+        self._present: dict[Lacking, frozenset[int]] = {}  # the slots that an average has
+        self.direct: dict[Pair, float] = {}
+        """When a reader had parts of a slot's own model, if it has fetched any."""
         self._trained: dict[int, bool] = {}
         self._published: dict[tuple[int, int], dict[int, Lacking]] = {}  # by member and step
         self._waiting = defaultdict[tuple[int, int], list[_Request]](list)  # the same
@@ -208,6 +213,14 @@ class TreeAverage:
             return lacking
         node, holders = self._readers[place].node, self._holders
         return frozenset(n for n in holders if holders[n] is not node or not self._trained.get(n))
+
+    def average(self, slot: int) -> Average:
+        """Return the average that the reader of a slot has got."""
+        lacking = self.lacking(slot)
+        if lacking not in self._present:  # one set for all readers
+            places = self._holders.keys() - lacking
+            self._present[lacking] = frozenset(self._members[place].slot for place in places)
+        return Average(self._ended_at[self._places[slot]], self._present[lacking])
 
     def missing(self, slot: int) -> dict[int, str]:
         """Return slot -> the reason, for the models that the reader of a slot does without."""
@@ -268,6 +281,7 @@ class TreeAverage:
 
     def _end(self, place: int, lacking: Lacking | None) -> None:
         self._ended[place] = lacking
+        self._ended_at[place] = self._clock.now
         if self._working.pop(place, None):
             self._clock.nodes.unwatch(self._readers[place].node)
         for step in self._steps.all:  # it will not do these steps any more
@@ -324,6 +338,9 @@ class TreeAverage:
         if not transfer.reason:
             for part, lacking in sent.items():
                 fetch.answers[parts[part]] = lacking
+            if step == MODEL:
+                pair = (self._members[fetch.place].slot, transfer.slot)
+                self.direct.setdefault(pair, self._clock.now)
             if not isnan(transfer.began):
                 self._times[step].append(transfer.arrived - transfer.began)
         elif step == MODEL:

@@ -7,7 +7,7 @@ the part. Node 0 owns it in the top cell too.
 from __future__ import annotations
 
 from collections import Counter
-from itertools import pairwise
+from itertools import pairwise, product
 from math import inf
 from typing import Any
 
@@ -49,6 +49,14 @@ def test_each_step_waits_only_for_its_inputs() -> None:
     assert (second.sent[0], second.sent[1], second.received[1]) == (6 * SIZE, SIZE, SIZE)
 
 
+def test_each_model_of_an_average_has_a_time_of_arrival() -> None:
+    _, second, _ = played(Network(upload_bytes_per_s=SIZE), complete(17))
+    assert list(second.arrivals) == list(product(range(17), repeat=2))
+    assert len(second.arrivals) == 17 * 17
+    assert [second.arrivals[3, source] for source in (3, 4, 16)] == [1, 2, 9]
+    assert (3, 17) not in second.arrivals
+
+
 def test_sums_and_the_last_average_travel_without_the_codec() -> None:
     _, second, last = played(Network(), complete(17), SIZE // 2, whole_bytes=SIZE)
     assert second.bytes == 12 * 50 + 4 * 100 + 16 * 50
@@ -80,6 +88,7 @@ def test_a_parent_does_the_work_of_an_owner_that_leaves() -> None:
     assert second.start[[0, 1, 6, 7]].tolist() == [8.5, 9.5, 9.5, 10.5]
     assert second.start[[4, 5]].tolist() == [9.5, 9.5]
     assert second.missing == {(s, 1, 3): "sender offline" for s in range(17) if s != 3}
+    assert second.arrivals.keys() == set(product(set(range(17)) - {3}, repeat=2))
 
 
 def test_the_children_of_a_top_owner_that_leaves_compute_the_average() -> None:

@@ -1,0 +1,43 @@
+"""Mappings over pairs of slots, which stay small if thousands of nodes average the same models."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Set
+from dataclasses import dataclass
+from typing import NamedTuple
+
+Pair = tuple[int, int]
+"""(receiving slot, sending slot)."""
+
+
+class Average(NamedTuple):
+    """The time at which a slot had an average, and the slots whose models are in it."""
+
+    seconds: float
+    slots: Set[int]
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Arrivals(Mapping[Pair, float]):
+    """``Step.arrivals``: a model that has not come ``direct`` has come in the reader's average."""
+
+    direct: Mapping[Pair, float]
+    averages: Mapping[int, Average]
+
+    def __getitem__(self, pair: Pair) -> float:
+        match pair:
+            case (reader, source) if reader in self.averages:
+                average = self.averages[reader]
+                if source not in average.slots:
+                    raise KeyError(pair)
+                return self.direct.get(pair, average.seconds)
+        return self.direct[pair]
+
+    def __iter__(self) -> Iterator[Pair]:
+        yield from (pair for pair in self.direct if pair[0] not in self.averages)
+        for reader, average in self.averages.items():
+            yield from ((reader, source) for source in sorted(average.slots))
+
+    def __len__(self) -> int:
+        whole = sum(reader not in self.averages for reader, _ in self.direct)
+        return whole + sum(len(average.slots) for average in self.averages.values())
