@@ -8,7 +8,7 @@ feature looks up what it needs when it runs (:mod:`.lookup`), and fails alone if
 - ``gossip_mod`` leans on how a ``ClientApp`` keeps and wraps its mods, in whichever module. Without
   that it fails, since their order and noise could not be checked.
 - ``serverless`` leans on the mapping inside an ``ArrayRecord``, and on the order in which Flower's
-  loops call a strategy.
+  loops call a strategy. After a resume, it also knows their log's headers.
 - Strategies of the old API and scripts need ``flwr.server``, ``flwr.common`` and ``flwr.client``,
   or their successors in ``flwr.compat``.
 - ``InProcessGrid`` needs ``TaskIdentity`` and the id of a message.
@@ -28,6 +28,7 @@ from .endings import is_exit_of_flower, is_flowers_handler, is_from_superlink, i
 from .error_replies import ErrorCode, unavailable
 from .grids import announced_replies, empty_run, is_simulation, set_message_id, set_task_identity
 from .lookup import find_function, is_flowers, missing, warn_missing
+from .loop_log import QuietRounds
 from .mods import (
     LOCAL_DP_MODS,
     ClientAppCallable,
@@ -49,6 +50,7 @@ from .old_server import (
     old_evaluation,
     old_loops,
     old_metrics_of,
+    running_history,
     running_server,
     start_grid,
     workflow_tensors,
@@ -65,6 +67,7 @@ __all__ = [
     "ErrorCode",
     "Mod",
     "Placement",
+    "QuietRounds",
     "after_fit",
     "announced_replies",
     "app_files",
@@ -99,6 +102,7 @@ __all__ = [
     "pack",
     "parse_config_args",
     "record_with",
+    "running_history",
     "running_server",
     "set_message_id",
     "set_task_identity",

@@ -109,6 +109,16 @@ def running_server() -> tuple[Any, Any, Grid] | None:
     return None
 
 
+def running_history() -> Any | None:
+    """Return the ``History`` in the ``fit`` that has called an old strategy, if that has one."""
+    for frame, _ in islice(walk_stack(sys._getframe(1)), _MAX_DEPTH):
+        if frame.f_code.co_name == "fit":
+            for value in frame.f_locals.values():
+                if issubclass(type(value), old.History):
+                    return value
+    return None
+
+
 def is_serving(thread_id: int) -> bool:
     """Return whether a ``Server`` is still at work in a thread."""
     # A collection inside this call can deadlock CPython 3.11 (python/cpython#106883).

@@ -14,6 +14,7 @@ from flwr.app import MetricRecord
 from flwr.serverapp import Grid
 
 from ...server_free.errors import GossipError, PlanError
+from ...server_free.flower_internals import QuietRounds
 from ...server_free.plans import VACANT
 from ...server_free.schedules import Teleport
 from ...server_free.support.logs import counted, log, size_text, warn_once
@@ -52,11 +53,14 @@ class DrivenRun:
     """The last one whose replies the strategy has got."""
     _loop: SegmentLoop = field(init=False)
     _num_rounds: int = 0
+    _unevaluated: int | None = None
+    """The round of the checkpoint, if its evaluation is part of the next segment."""
 
     def __post_init__(self) -> None:
         self.refusals = Refusals(self.strategy.traits.name)
         self._stack = ExitStack()
         self._run_stack = ExitStack()
+        self._quiet = QuietRounds(0)
 
     def open(
         self, grid: Grid, initial: Any, methods: Mapping[tuple[type, str], Method], **start: Any
@@ -73,6 +77,8 @@ class DrivenRun:
         self.arguments = arguments
         self._num_rounds = arguments.num_rounds
         self._stack.enter_context(self._run_stack)
+        self._quiet = QuietRounds(arguments.saved.state.last if arguments.saved else 0)
+        self._stack.callback(self._quiet.end)
 
         def saved_model() -> Any:
             saved = arguments.saved
@@ -105,7 +111,8 @@ class DrivenRun:
             ordered = self.rounds = OrderedRounds(strategy, loop, self.refusals, initial)
             self._begin_own_state(lambda: ordered.held)
         else:
-            self.rounds = PlannedRounds(strategy, loop, self.refusals)
+            planned = self.rounds = PlannedRounds(strategy, loop, self.refusals)
+            self._unevaluated = planned.unevaluated
             self._begin_own_state(lambda: None)
         self.is_open = True
 
@@ -117,6 +124,10 @@ class DrivenRun:
         if self.arguments.saved and self.strategy.traits.setting.has_own_server:
             text = "The checkpoint lacks the state of the app's own Server or ClientManager."
             log(WARNING, "%s", text)
+
+    def skip_earlier_log(self) -> None:
+        """Leave out what Flower's loop is about to log of the rounds before the checkpoint."""
+        self._quiet.begin()
 
     @contextmanager
     def guarded(self) -> Iterator[None]:
@@ -160,12 +171,16 @@ class DrivenRun:
     def is_due(self, round: int, evaluating: bool = False) -> bool:
         """Return whether the strategy's code is to run for a round, or for its evaluation.
 
-        It does not for the rounds before a checkpoint, nor for those after an early stop. Asking
-        about a new round completes the previous one, since that may stop the run.
+        It does not for the rounds that a checkpoint has in full, nor for those after an early stop.
+        Asking about a new round completes the previous one, since that may stop the run.
         """
         self.refusals.check()
-        if not self.is_open or 0 < self.run.spec.resumed >= round:
+        if not self.is_open:
             return False
+        if 0 < self.run.spec.resumed >= round:
+            return round == self._unevaluated
+        if round:
+            self._quiet.end()  # a loop of the project may log no header
         state = self.run.state
         if round > state.last:
             self._end_last_round()
@@ -256,7 +271,7 @@ class DrivenRun:
 
     def train(self, round: int, sent: Sequence[Sent], timeout_s: float) -> list[Reply | None]:
         """Return the replies to the messages of a round."""
-        if round <= self.round:
+        if round <= self.round and round != self._unevaluated:
             remedy = "Send all train messages of a round together; a node may get several."
             self.refusals.refuse("lets nodes train a second time", round, remedy)
         self.round = round

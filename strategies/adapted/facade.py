@@ -167,8 +167,8 @@ class Serverless(Decentralized):
         if self.orders_models(plan):
             log(INFO, "The nodes do what %s decides in each round.", self.traits.name)
         else:
-            inner = self._inner(count)
-            log(INFO, "It runs as %s: %s", type(inner).__name__, inner.describe())
+            text = "The nodes mix their models by a fixed plan: %s."
+            log(INFO, text, self._inner(count).describe())
             if plan.has_idle_nodes and self.traits.setting.has_network and not self.is_seeded:
                 text = "With %s on a simulated network, a seed draws the nodes instead of %s."
                 log(INFO, text, self.planned_by, self.traits.name)

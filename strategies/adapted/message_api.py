@@ -19,14 +19,16 @@ from ...server_free.flower_internals import content_of, record_with
 from ...server_free.support.logs import log
 from ..loop.evaluating import EvaluateFn
 from ..loop.start_arguments import OnRound, ShouldStop
-from ..results import METRICS
+from ..results import METRICS, GossipResult
 from ..run.outcome import Outcome
 from .arrays.stand_ins import Method
 from .driven_run import DrivenRun
+from .earlier_rounds import earlier_metrics
 from .facade import Facade
 from .strategy_grid import StrategyGrid, model_key
 from .traits import Setting
 
+_TRAIN, _EVALUATE, _SERVER = METRICS
 _START = [*signature(Strategy.start).parameters][1:]
 _FIRST_ARGUMENTS: tuple[Callable[[object], bool], ...] = (
     lambda grid: hasattr(grid, "get_node_ids"),
@@ -94,7 +96,7 @@ class MessageApiStrategy(Facade):
             content = content_of(initial) if isinstance(initial, ArrayRecord) else None
             driven.open(real, content, methods, **start)
             if not driven.is_open:
-                return driven.close()
+                return _without_rounds(driven)
             theirs = _call_with(swaps, strategy.start, args, kwargs)
             has_own = isinstance(theirs, Result) and "start" in traits.overridden and theirs.arrays
         result = driven.close(content_of(theirs.arrays) if has_own else None)
@@ -102,12 +104,8 @@ class MessageApiStrategy(Facade):
             return theirs
         if has_own:
             result.arrays = record_with(dict(theirs.arrays.items()))
-        resumed = driven.run.spec.resumed
         for name in METRICS:
-            earlier = {
-                t: one for t, one in getattr(result, name).items() if resumed and t <= resumed
-            }
-            setattr(result, name, earlier | getattr(theirs, name))
+            setattr(result, name, dict(getattr(theirs, name)))
         return result
 
     def _only_in_start(self, *_: Any, **__: Any) -> NoReturn:
@@ -119,6 +117,15 @@ class MessageApiStrategy(Facade):
         )
 
     configure_train = configure_evaluate = _only_in_start
+
+
+def _without_rounds(driven: DrivenRun) -> GossipResult:
+    """Return the result of a rehearsal, or that of a checkpoint whose run was complete."""
+    result = driven.close()
+    if driven.arguments.saved:
+        for name, by_round in earlier_metrics(driven.arguments.saved).items():
+            setattr(result, name, by_round)
+    return result
 
 
 def _has_own_should_stop(strategy: Strategy) -> bool:
@@ -222,6 +229,9 @@ class _ForFlowersLoop(Strategy):
     evaluate_fn: EvaluateFn | None
     result: Result = field(default_factory=Result)  # that of the loop, in case it is left early
 
+    def __post_init__(self) -> None:
+        self._saved_metrics = earlier_metrics(self.driven.arguments.saved)
+
     def configure_train(self, server_round: int, *args: Any) -> list[Message]:
         """Return the strategy's train messages."""
         driven, round = self.driven, self.grid.round_of(server_round)
@@ -236,6 +246,8 @@ class _ForFlowersLoop(Strategy):
     def aggregate_train(self, server_round: int, replies: Iterable[Message]) -> Any:
         """Return the next model and the strategy's metrics."""
         driven, round = self.driven, self.grid.round_of(server_round)
+        if round <= driven.run.spec.resumed:
+            return None, self._earlier(_TRAIN, round)
         if not driven.is_due(round):
             return None, None
         arrays, metrics = self.strategy.aggregate_train(server_round, replies)
@@ -243,9 +255,11 @@ class _ForFlowersLoop(Strategy):
         if content is not None:
             arrays = record_with(content) if arrays is None else _with_content(arrays, content)
             self.result.arrays = arrays
-        if metrics is not None:
+        round = self.grid.round_of(server_round)  # the strategy may have trained again
+        if metrics is None:
+            self._leave_out(_TRAIN, round)
+        else:
             self.result.train_metrics_clientapp[server_round] = metrics
-            round = self.grid.round_of(server_round)  # the strategy may have trained again
             driven.run.remember(Outcome(train_metrics={round: metrics}))
         return arrays, metrics
 
@@ -259,8 +273,12 @@ class _ForFlowersLoop(Strategy):
         """Return the strategy's metrics."""
         driven, round = self.driven, self.grid.round_of(server_round)
         is_due = driven.is_due(round, evaluating=True)
+        if not is_due and round <= driven.run.spec.resumed:
+            return self._earlier(_EVALUATE, round)
         metrics = self.strategy.aggregate_evaluate(server_round, replies) if is_due else None
-        if metrics is not None:
+        if metrics is None:
+            self._leave_out(_EVALUATE, round)
+        else:
             self.result.evaluate_metrics_clientapp[server_round] = metrics
             # The run folder has the nodes' own means.
             driven.run.remember(Outcome(evaluate_metrics={round: metrics}))
@@ -272,6 +290,8 @@ class _ForFlowersLoop(Strategy):
         """Return the metrics of ``evaluate_fn``, which the loop calls last in each round."""
         if self.evaluate_fn is None:
             return None
+        if 0 < self.driven.run.spec.resumed >= server_round:
+            return self._earlier(_SERVER, server_round)
         metrics = self.evaluate_fn(server_round, _handed(self.driven, arrays))
         if metrics is not None:
             self.result.evaluate_metrics_serverapp[server_round] = metrics
@@ -279,8 +299,21 @@ class _ForFlowersLoop(Strategy):
         return metrics
 
     def summary(self) -> None:
-        """Log the strategy's summary."""
+        """Log the strategy's summary, after which the loop begins with its rounds."""
         self.strategy.summary()
+        self.driven.skip_earlier_log()
+
+    def _earlier(self, name: str, round: int) -> MetricRecord | None:
+        """Return the metrics of a round before the checkpoint, by their field in the result."""
+        metrics = self._saved_metrics[name].get(round)
+        if metrics is not None:
+            getattr(self.result, name)[round] = metrics
+        return metrics
+
+    def _leave_out(self, name: str, round: int) -> None:
+        """Keep a resumed run from taking the nodes' own means for metrics of the strategy."""
+        if round in getattr(self.driven.result, name):
+            self.driven.run.remember(Outcome(unaggregated=((name, round),)))
 
     def _configure(self, method: Any, round: int, arrays: ArrayRecord, *args: Any) -> list[Message]:
         driven = self.driven

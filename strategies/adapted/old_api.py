@@ -17,15 +17,20 @@ from ...server_free.flower_internals import (
     is_serving,
     old,
     old_evaluation,
+    running_history,
     running_server,
 )
 from ...server_free.messages import OLD_METRICS, OLD_RESULT
+from ...server_free.support.logs import warn_once
 from ...server_free.topologies import Topology
+from ..own_state.values import Unstorable
 from ..results import GossipResult
 from ..run.order import Header
+from ..run.outcome import HistoryMethod, Outcome
 from ..settings import Options
 from .arrays.stand_ins import Method
 from .driven_run import DrivenRun
+from .earlier_rounds import fill_history, history_entry
 from .facade import Facade
 from .rounds import Reply, Sent
 from .traits import Setting
@@ -90,12 +95,9 @@ class OldApiStrategy(Facade, old.Strategy):  # type: ignore[misc, name-defined]
 
     def aggregate_evaluate(self, server_round: int, results: Any, failures: Any) -> Any:
         """Return the strategy's loss and metrics."""
-        driven = self._running(None).driven
-        with driven.guarded():
-            results, failures = _as_sent(results), _in_order(failures)
-            found = self._strategy.aggregate_evaluate(server_round, results, failures)
-            driven.end_round(server_round)
-        return found
+        run = self._running(None)
+        with run.driven.guarded():
+            return run.aggregate_evaluate(server_round, _as_sent(results), _in_order(failures))
 
     def _running(self, parameters: Any) -> _Run:
         """Return the run of the server that calls. Its first call with a model begins that run."""
@@ -229,6 +231,8 @@ class _Run:
         )
         if not driven.is_open and driven.result.arrays:  # the run to resume was complete
             self.server.parameters = _parameters(driven.result.arrays)
+        self._restore_history()
+        driven.skip_earlier_log()
         after_fit(self.server, close)  # not after the last round: a Server may stop earlier
         driven.end_with(self.grid, partial(is_serving, get_ident()))
 
@@ -253,6 +257,8 @@ class _Run:
             self.driven.rounds.aggregated(parameters.tensors)  # it may have other tensors now
         if found is not None:
             self.driven.add_server_metrics(round, MetricRecord(old_evaluation(*found)))
+            self._remember(round, "loss_centralized", found[0])
+            self._remember(round, "metrics_centralized", found[1])
         return found
 
     def ask(self, round: int, parameters: Any, manager: Any, evaluating: bool) -> list[Any]:
@@ -281,7 +287,39 @@ class _Run:
     def aggregate_fit(self, round: int, results: list[Any], failures: list[Any]) -> Any:
         """Return the next model for Flower's server, and the strategy's metrics."""
         parameters, metrics = self.strategy.aggregate_fit(round, results, failures)
+        self._remember(round, "metrics_distributed_fit", metrics)
         return self._next_model(parameters), metrics
+
+    def aggregate_evaluate(self, round: int, results: list[Any], failures: list[Any]) -> Any:
+        """Return the strategy's loss and metrics, and end the round."""
+        found = self.strategy.aggregate_evaluate(round, results, failures)
+        if found and found[0] is not None:  # else Flower's server drops the metrics too
+            self._remember(round, "loss_distributed", found[0])
+            self._remember(round, "metrics_distributed", found[1])
+        self.driven.end_round(round)
+        return found
+
+    def _remember(self, round: int, method: HistoryMethod, value: Any) -> None:
+        """Put a value into the checkpoint that Flower's server is about to add to its history."""
+        run = self.driven.run
+        if run.checkpoint is None or (isinstance(value, dict | None) and not value):
+            return
+        try:
+            run.remember(Outcome(history=(history_entry(round, method, value),)))
+        except Unstorable as reason:
+            text = "The History of a resumed run will lack the %s of round %d (%s)."
+            warn_once(self.driven.arguments.warned, method, text, method, round, reason)
+
+    def _restore_history(self) -> None:
+        saved = self.driven.arguments.saved
+        history = running_history() if saved else None
+        if saved is None or history is None:
+            return
+        try:
+            fill_history(history, saved.outcome.history)
+        except Unstorable as reason:
+            text = "The History lacks rounds before the checkpoint: %s."
+            warn_once(self.driven.arguments.warned, "history", text, reason)
 
     def _next_model(self, parameters: Any) -> Any:
         rounds = self.driven.rounds

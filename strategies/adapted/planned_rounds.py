@@ -143,9 +143,18 @@ class PlannedRounds:
         """The rounds after which the ServerApp has got a model."""
         return self._means.fetched
 
+    @property
+    def unevaluated(self) -> int | None:
+        """The last round that was trained, if the nodes evaluate it in the next segment."""
+        run, last = self._run, self._run.state.last
+        return last if run.evaluations.last_complete(run.state, self._policy, last) < last else None
+
     def train(self, round: int, sent: Sequence[Sent], timeout_s: float) -> list[Reply | None]:
         """Return the replies of a round, which is trained now unless a segment has done so."""
         written = self._by_node(sent)
+        if round == self._run.spec.resumed:  # its evaluation starts a segment, which needs a config
+            self._keep_config(written)
+            return [None] * len(sent)
         if self._trained:
             self._trained.close()
         self._means.next_round(round)
@@ -282,9 +291,12 @@ class PlannedRounds:
         """Return the records for a segment, which may go on beyond the round that was written."""
         if self._policy.by_round:
             return records_of(written)
+        self._keep_config(written)
+        return UserRecords(self._config)
+
+    def _keep_config(self, written: Mapping[int, Sent]) -> None:
         if one := next(iter(written.values()), None):  # Flower's classes write the same to all
             self._config = one.records.config_records.get(one.keys[1], ConfigRecord())
-        return UserRecords(self._config)
 
 
 def policy_for(strategy: Serverless, plan: Plan, arguments: StartArguments) -> Policy:

@@ -26,7 +26,7 @@ from ...server_free.runs.verdict import Verdict
 from ...server_free.schedules import Turns
 from ..results import METRICS, NodeEvaluation, TrafficTotal, storable
 from ..run.order import SegmentOrder, Task
-from ..run.outcome import Contributions, Members, Outcome, SegmentEnd, ServedModel
+from ..run.outcome import Contributions, HistoryEntry, Members, Outcome, SegmentEnd, ServedModel
 from ..run.spec import Reshaped
 from ..settings import Settings
 
@@ -117,6 +117,8 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
     turns: Turns = ()
     """The active sets that a project's strategy has chosen since the line before."""
     current: ModelAtNodes | None = None
+    unaggregated: tuple[tuple[str, int], ...] = ()
+    history: tuple[HistoryEntry, ...] = ()
 
     @staticmethod
     def of(last: int, outcome: Outcome, plan: str, turns: Turns = ()) -> SavedSegment:
@@ -155,6 +157,8 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
             reshaped=outcome.reshaped,
             turns=turns,
             current=outcome.current,
+            unaggregated=outcome.unaggregated,
+            history=outcome.history,
         )
 
     def outcome(self) -> Outcome:
@@ -190,6 +194,8 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
             names=self.names,
             reshaped=self.reshaped,
             current=self.current,
+            unaggregated=self.unaggregated,
+            history=self.history,
         )
 
 

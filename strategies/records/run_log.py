@@ -87,12 +87,18 @@ class RunLog:
         """
         if self._trained_s is None:  # the passes of a search share one clock
             self._began = time.monotonic()
-        self._before = (0, 0.0, 0)
         self._shows_evaluations = shows_evaluations
         self._counts_idle = counts_idle
         self._resumed = earlier.last or 0
         self._state = RunState(plan, GossipResult())
         self._state.apply(earlier)
+        # Traffic counts from the first round of the training, and time from the resume.
+        self._before = (self._resumed, 0.0, self._state.result.traffic.bytes_between_clients)
+        if self._resumed:
+            result = self._state.result
+            evaluated = {*result.evaluate_metrics_clientapp, *result.evaluate_metrics_serverapp}
+            # The nodes may evaluate the last of these rounds only in the next segment.
+            self._last = self._resumed if self._resumed in evaluated else self._resumed - 1
 
     def add(self, outcome: Outcome) -> None:
         """Take the outcome of a step, and add rows once its rounds are evaluated."""
@@ -170,10 +176,10 @@ class RunLog:
         evaluated: list[int] = []
         num_silent = 0
         if self._shows_evaluations:
-            rounds = range(max(self._last + 1, self._resumed), done + 1)
+            rounds = range(self._last + 1, done + 1)
             evaluated = [round for round in rounds if round in nodes or round in server]
             num_silent = done - self._last
-            if self._counts_idle and self._evaluates_early and not self._before[0]:
+            if self._counts_idle and self._evaluates_early and self._before[0] == self._resumed:
                 log(INFO, "Idle nodes count in the metrics too, with their older models.")
         for round in evaluated:
             cells = _evaluation_cells(nodes.get(round, {}), storable(server.get(round)))

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, fields
-from typing import Any, Protocol
+from typing import Any, Literal, Protocol
 
 import msgspec
 from flwr.app import ArrayRecord, MetricRecord
@@ -45,6 +45,25 @@ class Contributions(msgspec.Struct, frozen=True, omit_defaults=True):
     """Round, node and its number of examples from then on, if models are weighted by these."""
     weights: dict[int, dict[int, float]] = {}
     """Round -> slot -> its weight in the last mean that a project's strategy has asked for."""
+
+
+HistoryMethod = Literal[
+    "metrics_distributed_fit",
+    "loss_centralized",
+    "metrics_centralized",
+    "loss_distributed",
+    "metrics_distributed",
+]
+
+
+class HistoryEntry(msgspec.Struct, frozen=True, array_like=True):
+    """A loss or the metrics that a strategy of the old API has returned for Flower's history."""
+
+    round: int
+    method: HistoryMethod
+    """That of ``History``, without "add_"."""
+    value: Any
+    """As JSON; see :mod:`..adapted.earlier_rounds`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,6 +170,9 @@ class Outcome:
     """Round -> node -> the metrics of which ``evaluate_metrics`` are the mean."""
     idle_rounds: dict[int, dict[int, int]] = field(default_factory=dict)
     """Round -> idle node -> the round of the older model that it has evaluated."""
+    unaggregated: tuple[tuple[str, int], ...] = ()
+    """Field of the result and round, if a project's strategy has made nothing of these metrics."""
+    history: tuple[HistoryEntry, ...] = ()
 
     # Metrics, by node
     node_evaluations: dict[int, NodeEvaluation | None] = field(default_factory=dict)

@@ -417,12 +417,24 @@ def test_a_resumed_run_calls_the_code_only_for_its_own_rounds(fraction, tmp_path
     assert list(resumed.train_metrics_clientapp) == [1, 2, 3, 4, 5]
 
 
-@pytest.mark.parametrize("evaluate_fn", [None, total])
-def test_a_resumed_run_has_the_strategys_metrics_of_earlier_rounds(evaluate_fn, tmp_path):
-    first = serverless(FedAvg(), checkpoint=tmp_path)
-    Project(rounds=3).start(first, evaluate_fn=evaluate_fn)
-    ours = Project().start(serverless(FedAvg(), resume=tmp_path), evaluate_fn=evaluate_fn)
-    assert_same(ours, Project().start(FedAvg(), evaluate_fn=evaluate_fn))
+class Forgetful(FedAvg):
+    def aggregate_train(self, server_round, replies):
+        arrays, metrics = super().aggregate_train(server_round, replies)
+        return arrays, None if server_round == 2 else metrics
+
+    def aggregate_evaluate(self, server_round, replies):
+        return None if server_round == 1 else super().aggregate_evaluate(server_round, replies)
+
+
+@pytest.mark.parametrize(
+    ("kind", "evaluate_fn"), [(FedAvg, None), (FedAvg, total), (Forgetful, None)]
+)
+def test_a_resumed_run_has_the_strategys_metrics_of_earlier_rounds(kind, evaluate_fn, tmp_path):
+    Project(rounds=3).start(serverless(kind(), checkpoint=tmp_path), evaluate_fn=evaluate_fn)
+    theirs = Project().start(kind(), evaluate_fn=evaluate_fn)
+    for _ in ("unfinished", "complete"):
+        ours = Project().start(serverless(kind(), resume=tmp_path), evaluate_fn=evaluate_fn)
+        assert_same(ours, theirs)
 
 
 @EVERYWHERE
