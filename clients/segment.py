@@ -114,7 +114,7 @@ def _work(
     rounds: list[RoundOutcome] = []
     progress = Progress(request.run.layout)
     last_mixing, collected, fault = LastMixing(), None, None
-    reporter = InterimReporter(request, node.code.metadata, session.exchange)
+    reporter = InterimReporter(request, node.code.metadata, session.exchange, saved)
     place = ""
     failed_round = 0
     save = saved.before_publishing if saved else unsaved

@@ -16,6 +16,7 @@ from .serving import has_lease, send_interim
 
 if TYPE_CHECKING:
     from ..exchange import Exchange
+    from ..saved import SavedRounds
 
 INTERVAL_S = 0.1
 """Least time between two reports. Quicker rounds are reported together."""
@@ -27,10 +28,17 @@ class InterimReporter:
     The reply at the end has all rounds again, so nothing depends on these reports.
     """
 
-    def __init__(self, request: SegmentRequest, metadata: Metadata, exchange: Exchange) -> None:
+    def __init__(
+        self,
+        request: SegmentRequest,
+        metadata: Metadata,
+        exchange: Exchange,
+        saved: SavedRounds | None = None,
+    ) -> None:
         self._last = request.last if has_lease(metadata) else 0
         self._metadata = metadata
         self._exchange = exchange
+        self._saved = saved
         self._lock = threading.Lock()  # guards the rest against the timer
         self._unsent: list[RoundOutcome] = []
         self._usage = Usage()
@@ -44,6 +52,8 @@ class InterimReporter:
         if outcome.round >= self._last:
             return
         usage = Usage(self._exchange.traffic, self._exchange.missing)
+        if self._saved:
+            usage = self._saved.added_to(usage, outcome.round)
         with self._lock:
             self._unsent.append(outcome)
             self._usage = usage

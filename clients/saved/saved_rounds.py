@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from contextlib import suppress
 from dataclasses import replace as with_fields
+from math import inf
 
 import msgspec
 from flwr.app import RecordDict
@@ -116,12 +118,13 @@ class SavedRounds:
             return None  # a simulated node without a state then needs no context
         return replace(bookmark, warning="")  # the report on this request has it
 
-    def added_to(self, usage: Usage) -> Usage:
-        """Return the usage of this message, with that of the replayed rounds."""
-        if not self._earlier:
+    def added_to(self, usage: Usage, last: float = inf) -> Usage:
+        """Return the usage of this message, with that of the replayed rounds up to ``last``."""
+        earlier = self._earlier[: bisect_right(self._earlier, last, key=_round_of)]
+        if not earlier:
             return usage
-        missing = [one for saved in self._earlier for one in saved.missing]
-        traffic = self._with_earlier(usage.traffic)
+        missing = [one for saved in earlier for one in saved.missing]
+        traffic = _with_earlier(usage.traffic, earlier)
         return with_fields(usage, traffic=traffic, missing=[*missing, *usage.missing])
 
     def progress(self) -> SiteProgress:
@@ -182,7 +185,7 @@ class SavedRounds:
         saved = _SavedRound(
             outcome=plain,
             missing=exchange.missing[self._num_missing :],
-            traffic=self._with_earlier(exchange.traffic),
+            traffic=_with_earlier(exchange.traffic, self._earlier),
             is_last=outcome.round == self._session.link.context.last,
         )
         try:
@@ -209,18 +212,23 @@ class SavedRounds:
         ids = ModelParts.of(run.plan, run.signature, run.options).ids(own)
         return [*ids, with_fields(own, kind=Kind.PRIVATE)] if run.plan.algorithm.own else ids
 
-    def _with_earlier(self, traffic: Traffic) -> Traffic:
-        if not self._earlier:
-            return traffic
-        earlier = self._earlier[-1].traffic
-        holders = traffic.relayed.keys() | earlier.relayed.keys()
-        return with_fields(
-            traffic,
-            bytes_fetched=traffic.bytes_fetched + earlier.bytes_fetched,
-            bytes_published=traffic.bytes_published + earlier.bytes_published,
-            bytes_relayed=traffic.bytes_relayed + earlier.bytes_relayed,
-            relayed={n: traffic.relayed.get(n, 0) + earlier.relayed.get(n, 0) for n in holders},
-        )
+
+def _round_of(saved: _SavedRound) -> int:
+    return saved.outcome.round
+
+
+def _with_earlier(traffic: Traffic, rounds: list[_SavedRound]) -> Traffic:
+    if not rounds:
+        return traffic
+    earlier = rounds[-1].traffic
+    holders = traffic.relayed.keys() | earlier.relayed.keys()
+    return with_fields(
+        traffic,
+        bytes_fetched=traffic.bytes_fetched + earlier.bytes_fetched,
+        bytes_published=traffic.bytes_published + earlier.bytes_published,
+        bytes_relayed=traffic.bytes_relayed + earlier.bytes_relayed,
+        relayed={n: traffic.relayed.get(n, 0) + earlier.relayed.get(n, 0) for n in holders},
+    )
 
 
 def _release() -> str:

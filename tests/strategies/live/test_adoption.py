@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections import Counter
 from collections.abc import Callable
@@ -97,6 +98,21 @@ def test_after_a_blackout_only_rounds_in_progress_are_trained_again(
     assert_same(result, unbroken(name))
     for node, round in finished & sites.trained:  # it died before it could publish that model
         assert round == max(t for other, t in finished if other == node) > 4
+
+
+def test_the_log_has_the_traffic_of_adopted_rounds(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    with deployed_sites(NODES, stores=tmp_path) as sites:
+        sites.blackout(ring(checkpoint=tmp_path / "run"), ROUNDS, 0, 7)
+    caplog.clear()
+    with deployed_sites(NODES, stores=tmp_path) as sites, caplog.at_level("INFO", "flwr"):
+        sites.start(ring(resume=tmp_path / "run"), ROUNDS)
+    rows = re.findall(r" (\d)/8 .* ([\d.]+) kB ", caplog.text)
+    kilobytes = {int(round): float(text) for round, text in rows}
+    assert list(kilobytes) == [4, 6, 8]
+    # All rounds but the first fetch the same amount, so the ratio is at least 5 to 3.
+    assert 1.65 * kilobytes[4] < kilobytes[6] < kilobytes[8]
 
 
 def test_a_resumed_run_may_die_in_the_same_order(tmp_path: Path) -> None:
