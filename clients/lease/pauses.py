@@ -15,7 +15,7 @@ from ...server_free.peers.client.connect import Pausing
 from ...server_free.peers.types import LeftBehind
 from ...server_free.quorum import PauseState
 from ...server_free.support.logs import duration_text, log, node_list
-from .serving import has_lease, is_dismissed, is_hung_up, send_interim, told
+from .serving import expect_call, has_lease, is_dismissed, is_hung_up, send_interim, told
 
 REMINDER_S = 300.0
 """Seconds between two log lines about one pause."""
@@ -88,6 +88,7 @@ class _PauseReporter:
         # A relay that dies closes the ServerApp's connection too.
         if pause is None or pause.lacks_relay or not is_hung_up(self._metadata):
             self._abandoned_at = math.inf
+            expect_call(self._metadata)  # at each look, since an error may end the pause
             return
         now = time.monotonic()
         self._abandoned_at = min(self._abandoned_at, now)

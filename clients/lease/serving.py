@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from logging import ERROR, WARNING
@@ -37,6 +39,9 @@ _in_work: dict[str, tuple[Desk, int]] = {}
 _left_to_do: dict[str, Callable[[], None]] = {}
 """Message id -> the work of :func:`if_server_is_silent`, until that message is answered."""
 
+_paused_at: dict[str, float] = {}
+"""Message id -> the time of the latest :func:`expect_call`, until that message is answered."""
+
 
 def has_lease(metadata: Metadata) -> bool:
     """Return whether the message that is being handled has come over a lease."""
@@ -62,6 +67,16 @@ def if_server_is_silent(metadata: Metadata, work: Callable[[], None]) -> None:
     """Do ``work`` after the reply to a message, if the ServerApp is silent instead of going on."""
     if has_lease(metadata):
         _left_to_do[metadata.message_id] = work
+
+
+def expect_call(metadata: Metadata) -> None:
+    """Keep the lease of a paused site for a little longer, so that the ServerApp can call again.
+
+    A site that was left behind ends its message as soon as it reaches its neighbours. By then its
+    lease has been silent for the whole pause, and a return without it takes two Flower messages.
+    """
+    if has_lease(metadata):
+        _paused_at[metadata.message_id] = time.monotonic()
 
 
 def is_hung_up(metadata: Metadata) -> bool:
@@ -116,6 +131,7 @@ class _Lease:
     _taken: int = 0
     _reply: bytes = b""  # the last one, until the ServerApp has it
     _if_silent: Callable[[], None] | None = None
+    _paused_at: float = -math.inf
 
     def serve(self) -> LeaseReply:
         from ...server_free.peers.orders.desk import LeaseEnded
@@ -148,6 +164,8 @@ class _Lease:
     def _waits(self) -> bool:
         """Do what was left for a silence, and return whether to wait for further messages."""
         silent_s, patience_s = self.desk.silent_s, self._patience_s()
+        if time.monotonic() < self._paused_at + self.request.hung_up_s:
+            return True
         if self._if_silent is None or silent_s < min(self.request.call_s, patience_s):
             return silent_s < patience_s
         work, self._if_silent = self._if_silent, None
@@ -178,6 +196,7 @@ class _Lease:
         finally:
             del _in_work[message.metadata.message_id]
             self._if_silent = _left_to_do.pop(message.metadata.message_id, None)
+            self._paused_at = _paused_at.pop(message.metadata.message_id, -math.inf)
         self.desk.report(number, self._reply)
         return True
 

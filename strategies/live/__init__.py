@@ -12,7 +12,7 @@ function with its mods and its ``Context``. A lease ends
   code has let a minute pass without a round or an evaluation.
 - on one node, 20 s after the ServerApp has closed its connection, as it does when it is killed;
   after two minutes of mere silence; or if its own peer is gone for ``peer_timeout``. After an
-  outage, a new lease follows.
+  outage, a new lease follows. A node whose pause has just ended waits 20 s for another call.
 
 A node always finishes the message that it is working on. The app's ``lifespan`` is entered once for
 each lease. If the process crashes, the message gets Flower's error reply, and the node a new lease.

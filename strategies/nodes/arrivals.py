@@ -72,8 +72,9 @@ from .pending_messages import PendingMessages
 from .relays import check_routes
 from .roster import Roster
 
-_REPEAT_S = 10.0
-"""Seconds until an unanswered join request is first repeated."""
+_REPEAT_S = 30.0
+"""Seconds until an unanswered join request is first repeated. A Flower message takes 6 to 10 s, and
+more at a busy site. Each needless repetition holds up the node's first order, and so the run."""
 
 _REFUSED_S = (5.0, 60.0)
 """The first and the longest wait before a node whose reply was in vain gets another chance."""
@@ -232,7 +233,7 @@ class Arrivals:
         return {node for node, one in members if one.identity in named} - self.roster.removed
 
     def _replies(self, ask: bool) -> list[Member]:
-        """Return the nodes that have sent a valid reply, in an order that does not vary."""
+        """Return the nodes that have sent a valid reply and are still there, in a fixed order."""
         self._add_roll_call()
         if ask and self.admits:
             send_join_requests(self.requests, self._seen | self._arrived.keys())
@@ -242,7 +243,11 @@ class Arrivals:
             self._add_replies(replies)
             if not (ask and self.admits and new & self.requests.node_ids):
                 break
-        members, self._arrived = self._arrived.values(), {}
+        arrived, self._arrived = self._arrived, {}
+        # A reply may be as old as the segment. The others would wait in vain for a node that has
+        # died since, so it is asked again when it is back.
+        online = set(self.roster.grid.get_node_ids()) if arrived else set()
+        members = [member for node_id, member in arrived.items() if node_id in online]
         return sorted(members, key=lambda m: (m.join_reply.name, m.join_reply.partition))
 
     def _add_replies(self, replies: Iterable[Message]) -> None:

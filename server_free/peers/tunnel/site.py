@@ -4,8 +4,9 @@ For each run it stays registered at the relays, answers their calls by connectin
 port, and offers a gateway through which the site's client reaches the other nodes.
 
 The gateway listens on loopback, with a random password for each run. A hash of the pair chooses
-among several relays. A site dials a relay that is away at least every two seconds. If it hears
-nothing from one for five seconds, it registers anew, and prefers the others meanwhile.
+among several relays. A site dials a relay that refuses it at least every two seconds, and one that
+is silent every seven. If it hears nothing from one for five seconds, it registers anew, and prefers
+the others meanwhile.
 """
 
 from __future__ import annotations
@@ -15,11 +16,13 @@ import base64
 import hashlib
 import hmac
 import logging
+import math
 import os
 import re
 import secrets
 import socket
 import ssl
+import time
 from collections.abc import Sequence
 from contextlib import ExitStack, closing, suppress
 from http import HTTPStatus
@@ -27,7 +30,7 @@ from http import HTTPStatus
 from ...support.logs import RateLimitedLog, brief, log
 from ..addresses import HostPort, parse_host_port
 from ..event_loop import Tasks
-from .connection import Connection, cancel, forward, serve
+from .connection import Connection, cancel, forward, race, serve
 from .protocol import (
     FAULTS,
     REDIAL_S,
@@ -43,12 +46,16 @@ from .protocol import (
     receive,
     send,
 )
-from .proxies import ConnectRequest, find_proxy
+from .proxies import ConnectRequest, Proxy, find_proxy
 from .tickets import Ticket
 
 HOLDER_WAIT_S = 30.0
 """Sites get their messages at different times, so a holder that is not registered is waited for."""
 DIAL_S = 20.0
+KNOCK_S = 7.0
+"""Another request for a connection is made so often beside those without an answer. TCP repeats one
+at doubling intervals, so it would notice the end of an outage up to 8 s late. More of them would
+fill a proxy, which may go on with each for two minutes."""
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.1, 2.0
 MAX_ANSWERS = 1024
 """Tunnels that other nodes of a run may have to this site at a time."""
@@ -158,6 +165,7 @@ class _Run:
         listening: list[asyncio.Task[None]] = []
         try:
             while True:
+                dialled_at = time.monotonic()
                 try:
                     connection = await _dial(Hold(self.tickets[relay]))
                 except TunnelError as error:
@@ -175,7 +183,8 @@ class _Run:
                     self._connected.add(relay)
                     await is_lost.wait()
                     self._connected.discard(relay)
-                await asyncio.sleep(pause_s)
+                    dialled_at = time.monotonic()
+                await asyncio.sleep(dialled_at + pause_s - time.monotonic())
                 pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
         finally:
             self._connected.discard(relay)
@@ -285,10 +294,8 @@ async def _dial(hello: Hold | Read | Answer) -> Connection:
             async with asyncio.timeout(DIAL_S):
                 if proxy := find_proxy(relay):
                     where += f" through the proxy {proxy.address}"
-                connection = await Connection.open(proxy.address if proxy else relay)
+                connection = await _knock(relay, proxy)
                 on_failure.callback(connection.close)
-                if proxy:
-                    await proxy.connect(connection, relay)
                 certificate = await connection.start_tls(context, relay.host)
                 if hashlib.sha256(certificate or b"").digest() != ticket.pin:
                     raise TunnelError(
@@ -305,6 +312,28 @@ async def _dial(hello: Hold | Read | Answer) -> Connection:
             return connection
     except (*FAULTS, UnicodeError) as error:  # the latter for a host name that is not valid
         raise TunnelError(f"{where}: {_in_words(error)}") from None
+
+
+async def _knock(relay: HostPort, proxy: Proxy | None) -> Connection:
+    """Return the first connection to ``relay`` that opens, or raise the first error."""
+    opened: list[Connection] = []
+
+    async def attempt(after_s: float) -> None:
+        await asyncio.sleep(after_s)
+        with ExitStack() as on_failure:
+            connection = await Connection.open(proxy.address if proxy else relay)
+            on_failure.callback(connection.close)
+            if proxy:
+                await proxy.connect(connection, relay)
+            on_failure.pop_all()
+        opened.append(connection)
+
+    try:
+        await race(*(attempt(place * KNOCK_S) for place in range(math.ceil(DIAL_S / KNOCK_S))))
+        return opened.pop(0)
+    finally:
+        for spare in opened:
+            spare.close()
 
 
 def _in_words(error: Exception) -> str:

@@ -194,6 +194,28 @@ async def test_a_relay_can_be_restarted(tmp_path: Path) -> None:
             assert await meanwhile == 1
 
 
+@in_loop
+async def test_a_site_does_not_wait_for_tcp_to_repeat_a_lost_request(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    open_connection, requests, given_up = connection.Connection.open, [], []
+
+    async def losing_the_first(address: HostPort) -> connection.Connection:
+        requests.append(address)
+        if len(requests) > 1:
+            return await open_connection(address)
+        try:
+            return await asyncio.Future()
+        finally:
+            given_up.append(address)
+
+    async with running_relay(tmp_path) as relay:
+        monkeypatch.setattr(connection.Connection, "open", losing_the_first)
+        monkeypatch.setattr(site, "KNOCK_S", 0.2)
+        assert await site.try_relays([Hold(relay.ticket(0))]) is None
+    assert given_up == requests[:1]
+
+
 @pytest.fixture
 def quick_pings(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the time to notice a forgotten connection, and no other: nothing else must help."""

@@ -36,12 +36,14 @@ from flwr_gossip.server_free.arrays import parts
 from flwr_gossip.server_free.errors import NoNodesLeft
 from flwr_gossip.server_free.peers.client.node_peers import NodePeers
 from flwr_gossip.server_free.peers.client.probe import NOT_INTRODUCED
+from flwr_gossip.server_free.peers.orders.desk import Desk
 from flwr_gossip.server_free.peers.pauses import fetches
 from flwr_gossip.server_free.peers.pauses.headcount import HeadCounter
 from flwr_gossip.server_free.reachability import Unreachable
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
+from flwr_gossip.strategies.live.terms import Terms
 from flwr_gossip.strategies.nodes import arrivals
 from flwr_gossip.strategies.runtimes.deployment import Deployment
 from split_network import SERVER, SplitNetwork, split_network
@@ -273,6 +275,35 @@ def test_a_site_that_was_cut_off_rejoins_within_two_rounds(
     missing = {(one.holder, one.round) for one in result.missing_models}
     assert missing == {(3, round) for round in range(CUT, 9)}
     assert list(result.failures) == [3]
+    assert_is_reference(trial, result)
+
+
+def test_a_site_keeps_its_lease_if_the_server_app_calls_again_after_its_long_pause(
+    shortened: Event, monkeypatch: Any, caplog: Any
+) -> None:
+    """The site finds its neighbours first, and is then idle with a lease that is long silent."""
+    looks, silent_s, is_uncalled = [], Desk.silent_s, Event()
+
+    def for_hours(desk: Desk) -> float:
+        if not is_uncalled.is_set():
+            return silent_s.fget(desk)
+        looks.append(desk)
+        return 1e4
+
+    monkeypatch.setattr(Desk, "silent_s", property(for_hours))
+    monkeypatch.setattr(Terms, "hung_up_s", PATIENCE_S)
+    with falling_apart(Gossip("complete", **QUICK), 4, {0, 1, 2, SERVER}, holds=[7]) as trial:
+        wait_until(lambda: trial.held >= {(0, 7), (1, 7), (2, 7)})
+        wait_until(lambda: "pausing and dialling again" in caplog.text)
+        is_uncalled.set()
+        trial.network.heal(only=range(4))
+        wait_until(lambda: len(looks) > 1 or "the lease ends" in caplog.text)
+        is_uncalled.clear()
+        trial.network.heal()
+        assert "the lease ends" not in caplog.text
+        assert shortened.wait(PATIENCE_S)
+        result = trial.result()
+    assert trial.rounds_of(3) == [1, 2, 3, 9, 10]
     assert_is_reference(trial, result)
 
 
