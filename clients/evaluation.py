@@ -86,6 +86,10 @@ def _fetch(session: Session, request: EvaluationRequest) -> _Fetched:
     exchange, layout = session.exchange, request.run.layout
     mean = exchange.fetch_mean(request.holders, request.round, request.digest, layout)
     findings: Findings = frozenset()
+    if mean is None and request.is_offered:
+        own = exchange.offered(request.slot, request.round)
+        if own is not None:
+            return _Fetched(own, bool(request.holders))
     if mean is None:
         mean, _, findings, _ = session.mixed_model(request.slot, request.round)
         if not request.run.ordered:

@@ -16,7 +16,7 @@ from flwr.app import ArrayRecord, Message, RecordDict
 
 from ..server_free.errors import PlanMismatch, one_line
 from ..server_free.flower_internals import to_record
-from ..server_free.messages import BUDGET_RECORD, Findings, SegmentRequest
+from ..server_free.messages import BUDGET_RECORD, Findings, MeanTeam, SegmentRequest
 from ..server_free.peers.client.connect import PeerClient
 from ..server_free.peers.late_models import AwaitedModel, awaited_path
 from ..server_free.peers.types import SegmentEnded
@@ -180,14 +180,14 @@ def _mix_last_round(
     collected: dict[str, np.ndarray] | None = None
     sketches: dict[int, bytes] = {}
     findings: Findings = frozenset()
+    is_common = False
     if request.slot >= 0:
-        closes = request.first <= last
-        model, notes, findings, is_common = session.mixed_model(request.slot, last, closes)
+        model, notes, findings, is_common = session.mixed_model(request.slot, last, request.closes)
         if request.sketch:
             sketches[last] = session.sketch(model)
         if is_common and request.slot in request.average:  # so it is the mean of all
             if request.offer:
-                exchange.offer_as_mean(model, last)
+                exchange.offer_as_mean(request.slot, last, model)
             outcome = LastMixing(sketches, findings=findings, traffic=exchange.traffic)
             return replace(outcome, averaged=[request.slot]), dict(model)
         if request.collect:
@@ -197,8 +197,11 @@ def _mix_last_round(
         del model  # the mean needs the memory
     outcome = LastMixing(sketches, findings=findings, traffic=exchange.traffic)
     if not request.average:
+        if request.team:
+            exchange.add_to_mean(request.team, last, is_common)
         return outcome, collected
-    mean = exchange.compute_mean(request.average, last, request.offer)
+    team = request.team or MeanTeam(request.average, adders=[])
+    mean = exchange.compute_mean(team, last, request.offer)
     return replace(outcome, averaged=mean.slots), dict(mean.model)
 
 

@@ -192,6 +192,13 @@ class Sharing(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     one_part_each: bool = False
 
 
+class MeanTeam(msgspec.Struct, frozen=True):
+    """The ``slots`` whose mixed models go into a mean, and the nodes that may add up its parts."""
+
+    slots: list[Count]
+    adders: list[Count]
+
+
 class ExchangeOptions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The options of a run that decide how its clients exchange models.
 
@@ -209,6 +216,8 @@ class ExchangeOptions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
         Whether nodes that average exactly exchange large models in parts.
     sharing : Sharing
         Who adds up these parts.
+    mean_in_parts : bool
+        Whether large mixed models are offered in parts, so that nodes can share the work of a mean.
     silence_s, start_s, ceiling_s : float
         Timeouts in seconds; see ``FetchTimeouts``.
     """
@@ -221,6 +230,7 @@ class ExchangeOptions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     roles: Roles = BY_NAME
     in_parts: bool = False
     sharing: Sharing = Sharing()
+    mean_in_parts: bool = False
     silence_s: float = 10.0
     start_s: float = 120.0
     ceiling_s: float = 900.0
@@ -363,10 +373,12 @@ class SegmentRequest(Request, frozen=True, kw_only=True):
     of them, or returns a count-sketch of it, before it trains that model in the next round. It
     evaluates those of ``evaluate_idle`` after that training: it is idle then, so nobody waits.
 
-    If ``slot`` is set, the client mixes once more after the last round, for this slot. It returns a
-    count-sketch of the mixed model (``sketch``) or the model itself (``collect``), or offers it to
-    the node that computes the mean (``offer``). That node gets the slots in ``average`` and returns
-    the mean of their models. With ``offer``, it also offers the mean to all others.
+    If ``slot`` is set, the client mixes once more after the last round, for this slot; if it
+    ``closes``, together with all holders of that round. It returns a count-sketch of the mixed
+    model (``sketch``) or the model itself (``collect``), or stores it for others (``offer``).
+
+    The node that gets slots in ``average`` returns the mean of their models. With ``offer``, it
+    also offers the mean to all others. The nodes that get a ``team`` share the work.
 
     A node that ``sits_out`` does not train, and its readers do without its models. One that holds
     several slots in a round gets a request for each, which names it in ``trains_slot``.
@@ -394,6 +406,8 @@ class SegmentRequest(Request, frozen=True, kw_only=True):
     collect: bool = False
     offer: bool = False
     average: list[int] = []
+    closes: bool = False
+    team: MeanTeam | None = None
     sits_out: bool = False
     trains_slot: int = -1
     max_epsilon: float = 0.0
@@ -409,7 +423,8 @@ class EvaluationRequest(Request, frozen=True, kw_only=True):
 
     This is the mean model, from the first of the nodes ``holders`` that has it. The last of them
     computed it. ``digest`` is its ``content_digest``, and ``final_signature`` that of
-    :func:`.late_models.signed_text`. If none has it, it is the mixed model of ``slot``.
+    :func:`.late_models.signed_text`. If none has it, it is the mixed model of ``slot``. The client
+    computes that one, unless it ``is_offered`` by the slot's holder.
 
     After the last round, ``save_as`` is the name of the strategy. If its peer names a folder, the
     client then saves the model there. Without ``evaluate`` it does nothing else. With ``collect``,
@@ -421,6 +436,7 @@ class EvaluationRequest(Request, frozen=True, kw_only=True):
     round: int
     slot: int
     holders: list[int] = []
+    is_offered: bool = False
     digest: str = ""
     final_signature: bytes = b""
     evaluate: bool = True
@@ -552,7 +568,7 @@ class Measured(msgspec.Struct, frozen=True, kw_only=True):
         Holder -> the number of models that it sent as a stream, and the seconds that this took from
         the moment when they were ready. Empty if the models stay in one process.
     rates : dict of int to float
-        Holder -> the bytes per second of its large messages.
+        Holder -> the bytes per second of the parts that it has sent, as far as they were timed.
     fetches, bytes_fetched : int
         The number and size of all models that were fetched from other nodes for mixing.
     memory, peer_memory : int

@@ -304,6 +304,36 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
             unless=Place.CLOCK,
         ),
     ),
+    "wait_for": (
+        Refused(
+            Option("topology", 'other than "complete"', lambda c: _is_sparse(c, "topology")),
+            "a late node's update needs one exact average: use topology='complete', or "
+            "max_staleness.",
+        ),
+        Refused(_SERVER_STEP, f"its momentum makes old updates unstable: {_ONE_OUT}"),
+        Refused(Option("algorithm"), f"its state needs the models of all rounds: {_ONE_OUT}"),
+        Refused(Option("momentum"), f"momentum makes old updates unstable: {_ONE_OUT}"),
+        Refused(Option("overlap"), f"its rule is made for a delay of one round: {_ONE_OUT}"),
+        Refused(Option("robust"), f"nothing would clip a liar's old update: {_ONE_OUT}"),
+        Refused(Option("max_staleness"), f"both decide what replaces a late model: {_ONE_OUT}"),
+        Refused(Option("codec"), f"the updates of late nodes are not compressed: {_ONE_OUT}"),
+        Refused(
+            Option("travelling"),
+            f"a late node's update lacks those records: {_ONE_OUT} A node can keep its "
+            "optimizer's state in context.state.",
+        ),
+        Refused(
+            _TELEPORTATION,
+            "continues from each slot's model, so it has to wait for it; use "
+            "serverless(FedAvg(fraction_train=...)).",
+        ),
+        Refused(_SIMULATE, f"waits for all nodes. {_USE_GRID}"),
+        Limited(
+            _SHARED_PEER,
+            "waits for all nodes. Try it with a simulated network, or in a deployment.",
+            unless=Place.CLOCK,
+        ),
+    ),
     "codec": (
         Refused(_SERVER_STEP, "its step would amplify the rounding errors: leave codec out."),
         Refused(_TELEPORTATION, f"has other holders in each round. {_USE_FIXED}", _CHOCO),

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
 import msgspec
 
 from .arrays.layouts import Names
@@ -18,6 +21,18 @@ MOST_HOLDERS = 4
 """Nodes that are asked for an ordered model before it counts as lost."""
 
 
+class Update(msgspec.Struct, frozen=True, kw_only=True):
+    """The change that a node's training has made to its model, as kept for ``wait_for``."""
+
+    round: int
+    """That of the training."""
+    arrived: int
+    """The round in which the node has replied."""
+    place: int
+    """Which of the two updates at the node's peer it is."""
+    examples: float
+
+
 class ModelAtNodes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A model that the nodes have, or can compute. The default is the initial model."""
 
@@ -32,6 +47,10 @@ class ModelAtNodes(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     """The round under which they have stored it."""
     names: Names = ()
     """Those of its :class:`.ArrayLayout`."""
+    stand_ins: dict[int, Update | None] = {}
+    """In a mean: the slot of each late node -> the update that stands in for its model, if any."""
+    start: ModelAtNodes | None = None
+    """With ``stand_ins``: the model from which ``round`` began, to which these are added."""
 
 
 class ModelOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -46,6 +65,8 @@ class ModelOrder(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """They store the model under the last round of the order."""
     upload: int = 0
     """If set, the arrays in the message replace the model's, and the result has this number."""
+    update_places: dict[int, int] = {}
+    """Node -> the :attr:`Update.place` for the update of its training, if it is to keep that."""
 
     @property
     def is_initial(self) -> bool:
@@ -58,3 +79,23 @@ def passing_tree(sources: list[int], others: list[int], has_it: bool) -> dict[in
     senders = [*sources, *others]
     direct = 2 * len(sources) if has_it else 0
     return {node: senders[place // 2] for place, node in enumerate(others) if place >= direct}
+
+
+class Holders(NamedTuple):
+    """The nodes that have a model: those that share the sending, and those on slow lines."""
+
+    usual: list[int]
+    slow: list[int]
+
+    @staticmethod
+    def of(nodes: Sequence[int], speeds: Mapping[int, float]) -> Holders:
+        """Return the holders with the fastest first; ``speeds`` is that of :class:`.Sharing`."""
+        ranked = sorted(nodes, key=lambda node: -speeds.get(node, 1.0))
+        num_usual = sum(speeds.get(node, 1.0) >= 1 for node in nodes) or len(nodes)
+        return Holders(ranked[:num_usual], ranked[num_usual:])
+
+    def asked_by(self, turn: int) -> list[int]:
+        """Return those that a reader asks one after another. Readers take turns by their slots."""
+        usual = self.usual
+        asked = [usual[(turn + n) % len(usual)] for n in range(min(len(usual), MOST_HOLDERS))]
+        return (asked + self.slow[:MOST_HOLDERS])[:MOST_HOLDERS]

@@ -13,7 +13,7 @@ from ..server_free.arrays.weighting import EXAMPLES
 from ..server_free.errors import PlanError
 from ..server_free.options import refuse
 from ..server_free.plans import Plan
-from ..server_free.schedules import AllActive
+from ..server_free.schedules import AllActive, Chosen
 from ..server_free.topologies import Topology
 from .settings import DefaultSpec, Options, check_topology, topology_for
 from .strategy import Decentralized
@@ -33,8 +33,8 @@ class Gossip(Decentralized):
         exponential graph, which is more accurate than a ring and sends half as much. It is a ring
         if another option needs fixed neighbours, and with ``robust`` a random graph with enough
         neighbours. With ``weighting="examples"`` it is "complete", which is FedAvg, and above 32
-        nodes "base-graph:3". With a codec "update:..." it is always "complete", as it is with
-        ``overlap`` in place of a ring. With ``resume``, it is the topology of the checkpoint.
+        nodes "base-graph:3". With a codec "update:..." or ``wait_for`` it is always "complete", as
+        it is with ``overlap`` in place of a ring. With ``resume``, it is that of the checkpoint.
     **options
         See :class:`flwr_gossip.strategies.Settings`.
 
@@ -49,11 +49,14 @@ class Gossip(Decentralized):
     def __init__(self, topology: str | Topology = "auto", **options: Unpack[Options]) -> None:
         super().__init__(**options)
         self._is_auto = topology == "auto"
+        self._is_ordered = self.settings.wait_for < 1 and not self.settings.rehearsal
         self.topology = check_topology(self._default() if self._is_auto else topology)
         spec = self.topology if isinstance(self.topology, str) else self.topology.spec
         refuse({**self.settings.changed(), "topology": spec})
 
     def _default(self) -> str:
+        if self.settings.wait_for < 1:
+            return "complete"
         if self.settings.robust:
             return _robust_spec(self.settings.robust)
         if self.settings.needs_fixed_neighbours:
@@ -63,8 +66,14 @@ class Gossip(Decentralized):
         return _WEIGHTED if self.settings.weighting == EXAMPLES else "one-peer-exponential"
 
     def _follow(self, earlier: Plan) -> None:
+        self._is_ordered = isinstance(earlier.schedule, Chosen)
+        if self.settings.wait_for < 1 and not self._is_ordered:
+            raise PlanError(
+                f"wait_for is {self.settings.wait_for!r}, but the checkpoint is of a run without "
+                "it: leave wait_for out, or start a new run."
+            )
         # The default may have been another one when the checkpoint was written.
-        if self._is_auto and not earlier.has_idle_nodes:
+        if self._is_auto and (self._is_ordered or not earlier.has_idle_nodes):
             topology = earlier.topology
             self.topology = topology if topology.payload else topology.spec
 
@@ -79,7 +88,8 @@ class Gossip(Decentralized):
         refuse({**self.settings.changed(), "topology": topology})
         if robust:
             _check_degrees(topology, robust)
-        return Plan(topology, AllActive(num_nodes), num_rounds, algorithm=algorithm, robust=robust)
+        schedule = Chosen(num_nodes, num_nodes) if self._is_ordered else AllActive(num_nodes)
+        return Plan(topology, schedule, num_rounds, algorithm=algorithm, robust=robust)
 
     def describe(self) -> str:
         """Return one line about the active nodes and the topology."""

@@ -69,6 +69,29 @@ class NodeEvaluation:
     metrics: dict[str, Any]
 
 
+@dataclass(frozen=True, slots=True)
+class LateUpdate:
+    """A node that a round has not waited for, and the update that took the place of its model.
+
+    Attributes
+    ----------
+    round, node : int
+        The mean after ``round`` has no model that ``node`` has trained in that round.
+    trained : int, optional
+        The round in which the node began the training of the update. None if it was left out.
+    arrived : int, optional
+        The round in which that training ended.
+    examples : float
+        The weight of the update.
+    """
+
+    round: int
+    node: int
+    trained: int | None
+    arrived: int | None
+    examples: float
+
+
 @old_result_fields
 @dataclass(repr=False)
 class GossipResult(Result, OldResult):
@@ -100,6 +123,8 @@ class GossipResult(Result, OldResult):
     stale_models : list of StaleModel
         With the option ``max_staleness``: every model of another round that was mixed, with its
         reader and its slot.
+    late_updates : list of LateUpdate
+        With the option ``wait_for``: each node that was late in a round, and what stood in for it.
     codecs : dict of int to str
         With ``codec="auto"``: round -> the codec of the models from this round on, for each change.
         The first models are not compressed.
@@ -152,6 +177,7 @@ class GossipResult(Result, OldResult):
     verdict: Verdict = field(default_factory=Verdict, kw_only=True)
     relayed: Counter[tuple[int, int]] = field(default_factory=Counter, kw_only=True)
     simulated_seconds: float | None = field(default=None, kw_only=True)
+    late_updates: list[LateUpdate] = field(default_factory=list, kw_only=True)
 
     @property
     def epsilon(self) -> dict[str, dict[int, float]]:
@@ -169,7 +195,7 @@ class GossipResult(Result, OldResult):
         return vars(self) | {"plan": plan}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(state)
+        vars(self).update({"late_updates": []} | state)
         # What cloudpickle stored with an earlier release has the plan itself.
         if isinstance(state["plan"], tuple):
             self.plan = Plan.from_json(*state["plan"])

@@ -119,6 +119,7 @@ class Options(TypedDict, total=False):
     overlap: bool
     robust: int
     max_staleness: int
+    wait_for: float
     codec: str
     unreachable: str
     relay: str | Sequence[str] | None
@@ -169,7 +170,7 @@ class Settings:
         than half of ``timeout``, since its last models are not waited for much longer.
     fetch_models : int, optional
         Number of slots whose models are averaged. The mean is the final model and the one that
-        ``evaluate_fn`` gets. Default: all slots. One node fetches their models and sends
+        ``evaluate_fn`` gets. Default: all slots. The nodes add up their models, and send
         only the mean to the server. With ``robust`` the server gets the models themselves, and the
         default is at most 16. Fewer slots than all are evenly spaced.
     final_average : bool (default: True)
@@ -206,6 +207,13 @@ class Settings:
         nodes mix the newest model that a slow neighbour has, instead of waiting for the next one. A
         node that has fallen behind skips rounds. Its data therefore count less. 0 waits for every
         model. Only for :class:`Gossip`, in a deployment or in :func:`simulate` on a network.
+    wait_for : float (default: 1.0)
+        The share of the nodes that a round waits for, rounded down and at least one. The others get
+        a quarter of that time more. A late node goes on training, and its newest update stands in
+        for it until 20 rounds after that update's arrival; statistics such as BatchNorm's come from
+        the nodes that were on time. If the strategy samples, late nodes are left out. Evaluations
+        close by the same rule, except the last one. Each peer holds three more models. Only for
+        exact averages; see docs/go-faster.md.
     codec : str (default: "none")
         Compression of the models that clients exchange. "none" sends them unchanged, "fp16" and
         "bf16" use two bytes per number, and "block-int8:lossy" uses one. The last one leaves an
@@ -300,6 +308,7 @@ class Settings:
     overlap: bool = False
     robust: int = 0
     max_staleness: int = 0
+    wait_for: float = 1.0
     codec: str = "none"
     unreachable: str = "report"
     relay: str | Sequence[str] | None = None
@@ -327,6 +336,7 @@ class Settings:
                 count = check_int(name, value, advice=", or None")
                 object.__setattr__(self, name, count)
         check_number("fraction_evaluate", self.fraction_evaluate, 0.0, 1.0)
+        check_number("wait_for", self.wait_for, most=1.0, above=0.0)
         for name in ("peer_timeout", "join_timeout"):
             check_number(name, getattr(self, name), 1e-3)
         if self.max_epsilon is not None:
@@ -432,7 +442,13 @@ class _UnknownOption(GossipError, TypeError):
 def without_exchange(settings: Settings) -> Settings:
     """Return the settings for nodes that train alone: no model is sent, clipped or compared."""
     return replace(
-        settings, codec="none", robust=0, compare="none", admit_new_nodes=False, overlap=False
+        settings,
+        codec="none",
+        robust=0,
+        compare="none",
+        admit_new_nodes=False,
+        overlap=False,
+        wait_for=1.0,
     )
 
 

@@ -37,11 +37,12 @@ from .loop.evaluating import EvaluateFn, evaluate_at_server
 from .loop.flower_stop import surviving_flwr_stop
 from .loop.segments import run_segments
 from .loop.start_arguments import OnRound, ShouldStop, StartArguments
-from .loop.startup import default_policy, open_run
+from .loop.startup import RunKind, default_policy, open_run
 from .loop.stop_requests import stop_requests
 from .loop.training_run import TrainingRun
 from .loop.wrap_up import wrap_up
 from .nodes.roster import Roster
+from .ordered.exact_gossip import ExactGossip
 from .own_state.snapshots import OwnState
 from .own_state.values import Models
 from .planning.budgets import lacks_quorum
@@ -311,11 +312,17 @@ class Decentralized(SegmentStrategy):
         if self.settings.rehearsal:
             return rehearse(self, roster, plan, arguments)
         policy = default_policy(self, arguments)
-        with open_run(self, roster, plan, arguments, policy) as run:
+        is_ordered = isinstance(plan.schedule, Chosen)
+        policy = policy.round_by_round() if is_ordered else policy
+        kind = RunKind(counts_idle=not is_ordered, orders_models=is_ordered)
+        with open_run(self, roster, plan, arguments, policy, kind) as run:
             if run.state.last == 0:  # the initial arrays
                 evaluate_at_server(run, arguments.evaluate_fn, is_due=False)
             with stop_requests(run.runtime, arguments.recording.written) as is_stop_requested:
-                run_segments(self, run, arguments, policy, is_stop_requested=is_stop_requested)
+                if is_ordered:
+                    ExactGossip(self, run, arguments, policy, is_stop_requested).run()
+                else:
+                    run_segments(self, run, arguments, policy, is_stop_requested=is_stop_requested)
                 is_stopped = is_stop_requested()
         if not is_stopped:
             self._compare(run, arguments)

@@ -54,6 +54,7 @@ CASES: list[tuple[str, Any]] = [
     ("overlap", True),
     ("robust", 1),
     ("max_staleness", 2),
+    ("wait_for", 0.5),
     ("codec", "bf16"),
     ("codec", "choco:bf16"),
     ("codec", "update:int4"),
@@ -86,13 +87,20 @@ BESIDE: dict[str, dict[str, Any]] = {
     "join_timeout": {"min_available_nodes": NODES + 1, "join_timeout": 0.01},
     "overlap": {"topology": "complete"},
     "robust": {"topology": "complete"},
+    "wait_for": {"topology": "complete"},
     "codec=update:int4": {"topology": "complete"},
     "tensorboard": {"folder": "mine"},
 }
 """Further options without which one of ``CASES`` would make no difference."""
 
-NEEDS_A_SLOW_NODE = [("peer_timeout", 60.0), ("max_staleness", 2), ("codec", "auto")]
-"""With Flower clients, their effect is tested in test_concurrent, test_over_grpc, test_codecs."""
+NEEDS_A_SLOW_NODE = [
+    ("peer_timeout", 60.0),
+    ("max_staleness", 2),
+    ("codec", "auto"),
+    ("wait_for", 0.5),
+]
+"""With Flower clients, their effect is tested in test_concurrent, test_over_grpc, test_codecs and
+test_wait_for."""
 
 NEEDS_A_PARTIAL_REPLY = ("unreturned", "drop")
 """Its effect is tested in test_reply_forms."""

@@ -5,7 +5,8 @@ from __future__ import annotations
 from .averaging import HalfStep, Mixed, Published
 from .exchange import Exchange
 from .frozen import frozen_arrays
-from .mean import Mean, Ordered
+from .mean import Ordered
+from .mean_sums import Mean
 from .notes import Notes
 
 __all__ = [

@@ -22,7 +22,7 @@ class Company(Enum):
 
     NEXT_HOLDERS = auto()
     HOLDERS = auto()
-    """Those of the round itself, at the end of their segment."""
+    """Those of the round itself, after their segment."""
     ALONE = auto()
 
 

@@ -7,11 +7,13 @@ from dataclasses import replace
 from functools import partial
 from typing import cast
 
+from msgspec import structs
+
 from ...server_free.algorithms.server_optimizers import ServerOptimizer
 from ...server_free.arrays.layouts import ArrayLayout
 from ...server_free.arrays.models import Model, Signature
 from ...server_free.compression import Codec, compressor_for
-from ...server_free.messages import OTHER_SHAPES, Arrived, ExchangeOptions, MissingModel
+from ...server_free.messages import OTHER_SHAPES, Arrived, ExchangeOptions, MeanTeam, MissingModel
 from ...server_free.peers.client.connect import PeerClient
 from ...server_free.peers.types import FetchTimeouts, Traffic
 from ...server_free.plans import Plan
@@ -21,7 +23,8 @@ from .averaging import Averaging, Company, HalfStep, Mixed, Published
 from .bases import Bases
 from .fallback import Fallback
 from .fetcher import Fetcher, free_memory, initial_arrays
-from .mean import Mean, MeanExchange, Ordered, OrderedExchange
+from .mean import MeanExchange, Ordered, OrderedExchange
+from .mean_sums import Mean
 from .model_parts import ModelParts
 from .notes import NO_NOTES, Notes
 from .omissions import OmittingLink
@@ -29,6 +32,8 @@ from .publisher import Publisher
 from .server_step import ServerStep
 from .shared_mean import SharedMean
 from .simulated_link import WITHHELD, SimulatedLink
+from .stand_ins import StandInLink
+from .updates import UpdatePublisher
 from .validator import ModelValidator
 from .whole_models import WholeModels
 
@@ -66,6 +71,8 @@ class Exchange:
         arrived: Arrived | None = None,
         ordered: Ordered | None = None,
     ) -> None:
+        if ordered and not options.weighted_by:  # the order has the weights, so no metric is read
+            options = structs.replace(options, weighted_by="order")
         self._plan = plan
         self._options = options
         self._log_context = log_context
@@ -93,11 +100,21 @@ class Exchange:
             signature, compressor, roles, is_weighted, self._bases.named, mean
         )
         self._validator = validator
-        self._fetcher = fetcher = Fetcher(plan, node, link, timeouts, validator, parts, self._log)
+        self._stand_ins = None
+        if mean and mean.weights and mean.stand_ins:
+            self._stand_ins = StandInLink(link, mean, parts, validator, timeouts)
+        source = self._stand_ins or link
+        self._fetcher = fetcher = Fetcher(plan, node, source, timeouts, validator, parts, self._log)
+        self._updates = None
+        self._start: Model = {}  # of the training, if its update is published
+        if ordered and node in ordered.order.update_places:
+            self._updates = UpdatePublisher(link, parts, roles, ordered.order.update_places[node])
         self._mean = MeanExchange(plan, link, timeouts, signature, options, fetcher, self._log)
         self._ordered = None
         if ordered:
-            self._ordered = OrderedExchange(ordered, plan, link, timeouts, fetcher, self._log)
+            self._ordered = OrderedExchange(
+                ordered, plan, link, timeouts, fetcher, self._log, options.sharing.speeds
+            )
 
         publisher = Publisher(plan, link, self._bases, parts, roles)
         fallback = Fallback(plan, link, timeouts, fetcher, arrived)
@@ -146,16 +163,17 @@ class Exchange:
         """Return the mixed model of ``slot``, from the half-step models of ``round``.
 
         Round 0 stands for the initial arrays. ``trains`` says that this node trains the slot next,
-        and ``closes`` that all holders of the round mix it now, at the end of their segment.
+        and ``closes`` that all holders of the round mix it now.
         """
         if self._ordered:
-            mixed = self._ordered.model(round, trains, partial(self._computed, trains=True))
+            mixed = self._ordered.model(round, trains, closes, partial(self._computed, trains=True))
         else:
             company = Company.HOLDERS if closes else Company.ALONE
             mixed = self._computed(slot, round, Company.NEXT_HOLDERS if trains else company, trains)
         if trains:
             self._fetcher.remember(None)  # it is in the mixed model, and the training needs memory
             self._bases.begin(mixed.model if self._compressor.needs_base else None)
+            self._start = dict(mixed.model) if self._updates else {}
             if round > 0:
                 self._free_memory()
         # The ServerApp knows the models that it has withheld itself.
@@ -188,6 +206,10 @@ class Exchange:
             start=notes.start,
             missing=notes.missing,
         )
+        if self._updates:
+            z, self._start = self._start, {}
+            self._updates.publish(slot, round, z, h, notes)
+            del z
         published, latest = self._averaging.publish(slot, round, h, half.private, notes)
         self._fetcher.remember(latest)
         return published
@@ -204,19 +226,27 @@ class Exchange:
         self._averaging.publish_failure(slot, round, untrained, notes)
 
     def offer(self, slot: int, round: int, model: Model, notes: Notes) -> None:
-        """Store a mixed model with its ``notes``, for the node that computes the mean."""
+        """Store a mixed model with its ``notes``, for a mean or an evaluation."""
         self._fetcher.remember(None)  # the own peer has it too
         self._mean.offer(slot, round, model, notes)
 
-    def offer_as_mean(self, model: Model, round: int) -> None:
+    def offer_as_mean(self, slot: int, round: int, model: Model) -> None:
         """See :meth:`.MeanExchange.offer_as_mean`."""
         self._fetcher.remember(None)
-        self._mean.offer_as_mean(model, round)
+        self._mean.offer_as_mean(slot, round, model)
 
-    def compute_mean(self, slots: Sequence[int], round: int, offer: bool) -> Mean:
+    def offered(self, slot: int, round: int) -> Model | None:
+        """See :meth:`.MeanExchange.offered`."""
+        return self._mean.offered(slot, round)
+
+    def add_to_mean(self, team: MeanTeam, round: int, is_common: bool) -> None:
+        """See :meth:`.MeanExchange.add_up`."""
+        self._mean.add_up(team, round, is_common)
+
+    def compute_mean(self, team: MeanTeam, round: int, offer: bool) -> Mean:
         """See :meth:`.MeanExchange.compute`."""
         self._fetcher.remember(None)
-        return self._mean.compute(slots, round, offer)
+        return self._mean.compute(team, round, offer)
 
     def fetch_mean(
         self, holders: Sequence[int], round: int, digest: str, layout: ArrayLayout
@@ -240,7 +270,7 @@ class Exchange:
         """Mix a round. The ``company`` mixes only the ``shared`` one, not those before it."""
         mixed = self._averaging.average(slot, round, company if round == shared else Company.ALONE)
         self._missing += mixed.heard.missing
-        return mixed
+        return self._stand_ins.completed(mixed) if self._stand_ins else mixed
 
     def _report(self, missing: Sequence[MissingModel]) -> None:
         """Log the models that this node has missed, and list them for the ServerApp."""

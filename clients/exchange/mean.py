@@ -8,30 +8,25 @@ from typing import NamedTuple
 
 from ...server_free.arrays.layouts import ArrayLayout
 from ...server_free.arrays.models import Model, Signature, content_digest, with_metadata
+from ...server_free.compression import Direct
 from ...server_free.errors import PeerError
-from ...server_free.messages import ExchangeOptions
-from ...server_free.ordered_models import INITIAL_NUMBER, MOST_HOLDERS, ModelOrder
+from ...server_free.messages import ExchangeOptions, MeanTeam
+from ...server_free.ordered_models import INITIAL_NUMBER, MOST_HOLDERS, Holders, ModelOrder
 from ...server_free.peers.client.connect import PeerClient
 from ...server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId, final_id
-from ...server_free.plans import VACANT, Plan, Source
+from ...server_free.plans import Plan
 from ...server_free.support.logs import RateLimitedLog, brief, node_list
 from ..user.records import travels_alone
 from .averaging import Company, Mixed
-from .fetched_sum import Sum, new_mixture
 from .fetcher import Fetcher, free_memory, without_waiting
-from .frozen import frozen_in, only_rounded
+from .mean_sums import Mean, MeanSums
 from .notes import Notes
-from .validator import Received
+from .offers import Offers
+from .omissions import OmittingLink
+from .validator import ModelValidator, Received
 
 Compute = Callable[[int, int, Company], Mixed]
 """Mixes for a slot and a round."""
-
-
-class Mean(NamedTuple):
-    """The mean of the mixed models of some slots."""
-
-    model: Model
-    slots: list[int]
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +34,7 @@ class MeanExchange:
     """A node's share in computing the mean model, and in passing it on."""
 
     plan: Plan
-    link: PeerClient
+    link: OmittingLink
     timeouts: FetchTimeouts
     signature: Signature
     options: ExchangeOptions
@@ -47,40 +42,44 @@ class MeanExchange:
     log: RateLimitedLog
 
     def offer(self, slot: int, round: int, model: Model, notes: Notes) -> None:
-        """Store the mixed model of ``slot`` for the node that computes the mean."""
-        notes = Notes(examples=notes.examples, frozen=notes.frozen)
-        self._store(slot, round, Kind.MIXED, notes.attached_to(model, self.signature))
+        """Store the mixed model of ``slot`` for a mean or an evaluation."""
+        self._offers(round).offer(slot, model, notes)
 
-    def offer_as_mean(self, model: Model, round: int) -> None:
+    def offer_as_mean(self, slot: int, round: int, model: Model) -> None:
         """Store a model that all slots have, in the place of the result of :meth:`compute`."""
-        self._store(0, round, Kind.MEAN, model)
+        self._store(round, model)
+        offers = self._offers(round)
+        offers.decline([offers.id(slot, place) for place in offers.places])
 
-    def compute(self, slots: Sequence[int], round: int, offer: bool) -> Mean:
-        """Return the mean of those mixed models of ``slots`` that arrive.
+    def offered(self, slot: int, round: int) -> Model | None:
+        """Return the mixed model that the holder of ``slot`` has stored, if it arrives."""
+        answer = self._offers(round).model(slot)
+        return None if isinstance(answer, Missing) else answer
 
-        Bool and integer tensors are those of the lowest one. With ``offer``, the mean is stored for
-        other nodes.
+    def add_up(self, team: MeanTeam, round: int, is_common: bool) -> None:
+        """Do this node's share of a mean that another one computes.
+
+        If its own model ``is_common``, that node almost always has the mean already.
+        """
+        sums = MeanSums(team, self._offers(round), self.options)
+        if is_common:
+            sums.decline()
+        else:
+            sums.add_up()
+
+    def compute(self, team: MeanTeam, round: int, offer: bool) -> Mean:
+        """Return the mean of those mixed models of the team's slots that arrive.
+
+        With ``offer``, the mean is stored for other nodes.
         """
         free_memory(self.link, self.signature)
-        active = self.plan.active(round)
-        terms = Sum(new_mixture(self.options, VACANT, is_exact=True))
-        averaged = []
-        frozen: Model = {}
-        wanted = [ModelId(round, slot, active[slot], Kind.MIXED) for slot in slots]
-        answers = self.fetcher.fetch_each(wanted)
-        for slot in slots:
-            source = Source(slot, active[slot], 1.0 / len(slots))
-            answer = next(answers)
-            if terms.add(source, answer) and isinstance(answer, Received):
-                averaged.append(slot)
-                frozen = frozen or frozen_in(answer)
-            del answer  # before the next model is received
-        mean = terms.finish()
-        mean |= only_rounded(frozen, mean)
-        if offer and mean:
-            notes = Notes(is_minority=2 * len(averaged) <= len(slots))
-            self._store(0, round, Kind.MEAN, notes.attached_to(mean, self.signature))
-        return Mean(mean, averaged)
+        sums = MeanSums(team, self._offers(round), self.options)
+        sums.add_up()
+        mean = sums.mean()
+        if offer and mean.model:
+            notes = Notes(is_minority=2 * len(mean.slots) <= len(team.slots))
+            self._store(round, notes.attached_to(mean.model, self.signature))
+        return mean
 
     def fetch(
         self, holders: Sequence[int], round: int, digest: str, layout: ArrayLayout
@@ -123,9 +122,15 @@ class MeanExchange:
         except PeerError as error:  # this node has the model, and others may get it elsewhere
             self.log.warning(f"gossip: the final model is not passed on: {error}")
 
-    def _store(self, slot: int, round: int, kind: Kind, message: Model) -> None:
+    def _offers(self, round: int) -> Offers:
+        options, is_weighted = self.options, bool(self.options.weighted_by)
+        # They are never compressed, and a codec with feedback would keep a copy of each.
+        validator = ModelValidator(self.signature, Direct(), options.roles, is_weighted)
+        return Offers(self.plan, round, options.mean_in_parts, self.link, self.timeouts, validator)
+
+    def _store(self, round: int, message: Model) -> None:
         free_memory(self.link, self.signature)  # the own peer is about to hold the most models
-        id = ModelId(round, slot, self.link.context.node, kind)
+        id = ModelId(round, 0, self.link.context.node, Kind.MEAN)
         self.link.publish(id, message, (), keep=True)
 
 
@@ -146,13 +151,16 @@ class OrderedExchange:
     timeouts: FetchTimeouts
     fetcher: Fetcher
     log: RateLimitedLog
+    speeds: Mapping[int, float]
 
-    def model(self, round: int, trains: bool, compute: Compute) -> Mixed:
+    def model(self, round: int, trains: bool, closes: bool, compute: Compute) -> Mixed:
         """Return the model for the work after ``round``; raises ``PeerError`` if it is lost."""
         order, upload = self.ordered
         is_keeper = self.link.context.node in order.keepers
         last = round + trains  # of the order
-        mixed = self._fetched(last, with_records=trains or is_keeper) or self._computed(compute)
+        mixed = self._fetched(last, with_records=trains or is_keeper)
+        if mixed is None:
+            mixed = self._computed(compute, Company.HOLDERS if closes else Company.NEXT_HOLDERS)
         mixed = replace(mixed, model={**mixed.model, **upload}, next_round=round + 1)
         if is_keeper:
             self._store(mixed, order.upload or order.model.number, last)
@@ -162,8 +170,9 @@ class OrderedExchange:
         """Return the model from the first node that delivers it."""
         order, node = self.ordered.order, self.link.context.node
         model, at_once = order.model, without_waiting(self.timeouts)
-        turn = node % max(1, len(model.holders))  # so that not all nodes ask the same one
-        holders = sorted(model.holders[turn:] + model.holders[:turn], key=lambda one: one != node)
+        slot = self.plan.slot(node, last) if last else None
+        others = Holders.of([one for one in model.holders if one != node], self.speeds)
+        holders = [node] * (node in model.holders) + others.asked_by(node if slot is None else slot)
         sources = [(model.stored, holder, at_once) for holder in holders[:MOST_HOLDERS]]
         if node in order.parents:
             sources.insert(0, (last, order.parents[node], self.timeouts))
@@ -186,7 +195,7 @@ class OrderedExchange:
             return beside
         return Mixed({**main.model, **beside}, next_round=0, notes=Notes(start=main.notes.start))
 
-    def _computed(self, compute: Compute) -> Mixed:
+    def _computed(self, compute: Compute, company: Company) -> Mixed:
         order, node = self.ordered.order, self.link.context.node
         model = order.model
         if model.number == INITIAL_NUMBER:
@@ -198,9 +207,10 @@ class OrderedExchange:
             )
         own = self.plan.slot(node, model.round)
         if node in order.averagers:
-            mixed = compute(order.averagers.index(node), model.round, Company.NEXT_HOLDERS)
+            mixed = compute(order.averagers.index(node), model.round, company)
         else:
-            slot = own if own in model.weights else min(model.weights)
+            timely = model.weights.keys() - model.stand_ins.keys() or model.weights.keys()
+            slot = own if own is not None and own in timely else min(timely)
             mixed = compute(slot, model.round, Company.ALONE)
         missing = {one.slot: one for one in mixed.missing if one.round == model.round}
         if mixed.is_average and model.weights.keys() <= missing.keys():

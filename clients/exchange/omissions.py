@@ -145,6 +145,16 @@ class OmittingLink:
         short = [Publication(id, self._message(id, one), to) for id, one, to in publications]
         self._link.publish_all(short, keep=keep)
 
+    def publish_parts(
+        self, publications: Sequence[Publication], slices: Sequence[Mapping[str, slice]]
+    ) -> None:
+        """Publish and keep messages whose ids do not tell which ``slices`` of arrays they have."""
+        short = [
+            Publication(id, self._shortened(message, its), readers)
+            for (id, message, readers), its in zip(publications, slices, strict=True)
+        ]
+        self._link.publish_all(short, keep=True)
+
     def fetch(self, wants: Sequence[ModelId], timeouts: FetchTimeouts) -> list[Model | Missing]:
         """Return the messages with all their arrays."""
         return list(map(self._restored, self._link.fetch(wants, timeouts), wants))

@@ -37,7 +37,7 @@ def adapter_for(placement: Placement, run: RunSetup) -> Adapter:
     growing = frozenset(run.options.roles.growing)
     if placement.legacy:
         return ClientFnAdapter(run.as_sent, growing)
-    as_sent = run.ordered is not None  # else one config may serve many rounds
+    as_sent = run.as_sent and run.ordered is not None  # else one config may serve many rounds
     travelling = run.options.travelling
     return MessageApiAdapter(run.arrays_key, run.config_key, travelling, growing, as_sent)
 

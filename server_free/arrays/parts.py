@@ -9,7 +9,7 @@ all-reduce algorithms for clusters of workstations", 2009).
 Whole models are still exchanged
 
 - by few nodes with a small model, for which parts would save less than ``MIN_SAVED_BYTES``,
-- after the last round, unless the graph is complete and the run has not been stopped,
+- after the last round, unless the graph is complete,
 - with ``robust``, ``travelling``, ``max_staleness``, gradient tracking or a ``choco`` codec,
 - in simulations without a simulated network, where a transfer costs nothing,
 - in the rare rounds that :mod:`...clients.exchange.all_reduce` lists.

@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Mapping
 from math import log2
-from statistics import median_low
+from statistics import median_high, median_low
 
-MIN_TIMED_BYTES = 1 << 18
-"""The time of a smaller part tells more about latency and busy processors than about a line."""
+from .trees import MOST_IN_CELL
+
+MIN_STREAMED_BYTES = 1 << 18
+"""A part of this size is timed from its header on. A smaller one arrives with its header, so it is
+timed from the request on, and only if it was ready then."""
+
+MIN_TIMED_S = 0.1
+"""Small parts that take less count alike: their times tell more about processors than lines."""
 
 _USUAL = 2.0
 """A line within this factor of the median counts as a usual one, since measurements are rough."""
@@ -16,6 +23,26 @@ _MOST_DOUBLINGS = 4
 
 _FAST = 50e6
 """Bytes per second from which lines count alike, since the processors are the limit then."""
+
+
+def of_lines(rates: Mapping[int, Mapping[int, float]]) -> dict[int, float]:
+    """Return node -> the bytes per second of its line, in the slower direction.
+
+    ``rates`` is reader -> holder -> the rate of its parts. A single reader cannot tell whose line
+    is the limit, so the result is empty then.
+    """
+    received: dict[int, float] = {}
+    sent: defaultdict[int, list[float]] = defaultdict(list)
+    for reader, by_holder in rates.items():
+        at_once = min(len(by_holder), MOST_IN_CELL - 1)  # they have shared the reader's line
+        for holder, rate in by_holder.items():
+            sent[holder].append(at_once * rate)
+            # Uploads are usually the limit, so only the fastest transfer tells about a download.
+            received[reader] = max(received.get(reader, 0.0), at_once * rate)
+    if len(received) < 2:
+        return {}
+    uploads = {node: median_high(one) for node, one in sent.items()}
+    return received | {node: min(one, received.get(node, one)) for node, one in uploads.items()}
 
 
 def unusual(rates: Mapping[int, float]) -> dict[int, float]:

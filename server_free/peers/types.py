@@ -56,6 +56,9 @@ class Kind(StrEnum):
     """A model that the ServerApp's orders refer to; the slot is its number."""
     BESIDE = "beside"
     """The records that travel with such a model, and the state of a server optimizer."""
+    UPDATE = "update"
+    """A piece of a node's update for ``wait_for``, with round 0. The node keeps two updates, and
+    each training replaces the older one."""
     FINAL = "final"
     """The final model. It has round 0, so it does not become outdated, and absent nodes can
     ask for it without knowing after which round the run has ended."""
@@ -319,7 +322,7 @@ class Traffic:
     same by holder. ``indirect`` is as in :class:`RelayAccess`. ``links`` maps a holder to the
     number of models that it sent as a stream, and the seconds from when they were ready until they
     were here. ``waited_s`` is how long the client has waited for models that were not ready.
-    ``rates`` maps a holder to the bytes per second of its large messages.
+    ``rates`` maps a holder to the bytes per second of the parts that were timed.
     """
 
     bytes_fetched: int = 0

@@ -88,7 +88,8 @@ class Serverless(Decentralized):
             given |= {name: getattr(strategy, name) for name in _KEYS}
         self.planned_by = _why_planned(topology, Settings.of(given))
         is_planned = _why_planned(topology, replace(Settings.of(given), rehearsal=False))
-        self._orders_each_step = not is_planned and _decides(traits, "seed" in given)
+        _check_wait_for(Settings.of(given), traits, is_planned, bool(optimizer))
+        self._orders_each_step = not is_planned and _decides(traits, given)
         # A subclass may use the optimizer's state, but only the nodes can keep it in a checkpoint.
         needs_nodes = self.planned_by or options.get("checkpoint") or options.get("resume")
         self.optimizer = optimizer if needs_nodes or not traits.overridden else None
@@ -201,12 +202,13 @@ class Serverless(Decentralized):
         self._earlier = earlier
         if not isinstance(earlier.schedule, Chosen):
             self.planned_by = self.planned_by or "a checkpoint that was written in segments"
+            _check_wait_for(self.settings, self.traits, self.planned_by, has_steps=False)
 
     def _is_ordered(self) -> bool:
         """Return whether the strategy gives an order for each step, and no plan does."""
         if self.planned_by or self._earlier:
             return not self.planned_by
-        return _decides(self.traits, self.is_seeded)
+        return _decides(self.traits, self._options)
 
     def _inner(self, num_nodes: int) -> Decentralized:
         """Return the strategy that plans the run.
@@ -225,14 +227,27 @@ class Serverless(Decentralized):
                 f"{num_active} of {num_nodes} nodes in a round. Overlap needs all nodes to train: "
                 f"set {fraction}=1.0, or leave overlap out."
             )
-        return Teleportation(num_active, self._gossip.topology, **self._options)
+        options: Options = {**self._options, "wait_for": 1.0}  # only a rehearsal can have it here
+        return Teleportation(num_active, self._gossip.topology, **options)
 
 
-def _decides(traits: Traits, is_seeded: bool) -> bool:
+def _decides(traits: Traits, options: Options) -> bool:
     """Return whether the rounds of a strategy cannot be known in advance."""
-    is_drawn_anew = traits.samples and not (is_seeded and traits.num_trained(1 << 30))
+    is_drawn_anew = traits.samples and not ("seed" in options and traits.num_trained(1 << 30))
     has_code = traits.steers_training or traits.steers_evaluation
-    return has_code or is_drawn_anew or traits.may_discard
+    return has_code or is_drawn_anew or traits.may_discard or options.get("wait_for", 1) < 1
+
+
+def _check_wait_for(settings: Settings, traits: Traits, planned_by: str, has_steps: bool) -> None:
+    """Raise ``PlanError`` if ``wait_for`` cannot work with the strategy, or with a plan."""
+    option = f"wait_for is {settings.wait_for!r}"
+    if settings.wait_for < 1 and has_steps:
+        raise PlanError(
+            f"{option}, but the momentum of {traits.name} makes the old updates of late nodes "
+            "unstable: leave wait_for out, or use FedAvg."
+        )
+    if settings.wait_for < 1 and planned_by:
+        raise PlanError(f"{option}, which does not work with {planned_by}: leave one of them out.")
 
 
 def _why_planned(topology: str | Topology, settings: Settings) -> str:

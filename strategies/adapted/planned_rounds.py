@@ -129,7 +129,7 @@ class PlannedRounds:
         self._loop = loop
         self._refusals = refusals
         self._means = PlannedMeans(run, strategy, refusals)
-        self._policy = _round_by_round(loop.policy) if run.runtime.sequential else loop.policy
+        self._policy = loop.policy.round_by_round() if run.runtime.sequential else loop.policy
         self._config = loop.arguments.train  # the latest one for the training
         self._is_complete = True
         self._is_saved = False  # the nodes were asked to save the final model
@@ -266,7 +266,7 @@ class PlannedRounds:
             if self._policy.by_round and not written.keys() <= set(plan.active(round)) - {VACANT}:
                 self._means.refuse("replaces nodes that Flower's code has sampled by others")
         elif len(written) < plan.num_nodes:
-            self._policy = _round_by_round(self._policy)
+            self._policy = self._policy.round_by_round()
 
     def _advance(self, written: Mapping[int, Sent]) -> None:
         """Train the next segment, and keep the replies of its rounds."""
@@ -307,7 +307,7 @@ def policy_for(strategy: Serverless, plan: Plan, arguments: StartArguments) -> P
             text = "max_staleness gains nothing, since %s has a say in each round."
             log(WARNING, text, traits.name)
         # That code may also begin to evaluate in a later round.
-        return _round_by_round(Policy(evaluate_every=settings.evaluate_every or 1))
+        return Policy(evaluate_every=settings.evaluate_every or 1).round_by_round()
     # Within a segment, all nodes evaluate, and only those that train next have the model.
     waits = traits.steers_evaluation or (traits.evaluates and plan.has_idle_nodes)
     return Policy(
@@ -322,11 +322,6 @@ def _loses_only_round_trips(run: TrainingRun) -> bool:
     """Return whether an order for each round costs no more than its way to the peers and back."""
     settings = run.spec.settings
     return run.runtime.all_live and not (settings.overlap or settings.max_staleness)
-
-
-def _round_by_round(policy: Policy) -> Policy:
-    """Return the policy under which the strategy is asked before each round."""
-    return replace(policy, by_round=True, pauses=False, waits_for_metrics=True)
 
 
 def _replies_to(
@@ -352,8 +347,9 @@ def _evaluate(
     run: TrainingRun, evaluators: Mapping[int, int], written: Mapping[int, Sent]
 ) -> Evaluated:
     """Let the ``evaluators``, node -> slot, evaluate; after the last round, nodes also save."""
-    holder = run.collected.holder
-    order = run.planner.evaluation_order(run.spec, run.state, evaluators, holder, "Serverless")
+    offered, holder = run.collected.offered, run.collected.holder
+    spec, state = run.spec, run.state
+    order = run.planner.evaluation_order(spec, state, evaluators, offered, holder, "Serverless")
     return evaluate_at_nodes(run, order, records_of({node: written[node] for node in evaluators}))
 
 

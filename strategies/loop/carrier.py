@@ -85,7 +85,7 @@ class MessageCarrier:
         by_node = {request.node: request for request in requests}
         interims = Interims(plan, range(first, last + 1), by_node, self.runtime.has_lease)
         answers = self.messenger.exchange(
-            outgoing, last, interims, expected_s, meanwhile, records.timeout_s
+            outgoing, last, interims, expected_s, meanwhile, records.timeout_s, records.closing
         )
         if first <= last:
             self._finished = frozenset(self.roster.live)
@@ -182,6 +182,7 @@ class MessageCarrier:
             roles=spec.initial.roles,
             in_parts=peers.in_parts,
             sharing=peers.sharing,
+            mean_in_parts=self.runtime.deployed and not spec.whole_models,
             silence_s=settings.peer_timeout,
             start_s=peers.start_s,
             ceiling_s=spec.timeout_s / 4,

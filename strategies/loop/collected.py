@@ -31,7 +31,7 @@ class Collected:
     holder: int | None = None
     """The node that has computed that mean."""
     offered: tuple[int, ...] = ()
-    """The slots whose mixed models the nodes offer to the one that computes the mean."""
+    """The slots whose mixed models their holders have stored for others."""
     sketches: Mapping[int, Mapping[int, NDArray[Any]]] = field(default_factory=dict)
     """Round -> node -> the sketch of its mixed model."""
 
@@ -41,7 +41,7 @@ class Collected:
             return self
         offered = self.offered
         if mixing := [task for task in order.tasks.values() if task.slot >= 0]:
-            offered = tuple(sorted(task.slot for task in mixing if task.offer or task.collect))
+            offered = tuple(sorted(task.slot for task in mixing if task.offer))
         models, holder = dict(self.models), self.holder
         sketches = {round: dict(by_node) for round, by_node in self.sketches.items()}
         for node, reported in sorted(answers.reports.items()):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from ..planning import mean_model
 from ..planning.mean_model import held_slots
 from ..run.order import Task
 from ..run.outcome import Outcome
@@ -46,19 +47,21 @@ def collect_mean(run: TrainingRun, slots: Sequence[int], is_candidate: bool = Fa
     The mean of a search's candidate is offered to all nodes. One of its own holders computes it,
     since a node can offer only one mean of a round.
     """
-    plan, live = run.state.plan, run.roster.live
-    active = plan.active(run.state.last)
+    plan, last = run.state.plan, run.state.last
+    active = plan.active(last)
     wanted = run.planner.serving(run.spec, slots)
     run.discard_models()
-    if list(run.collected.offered) != wanted:
-        is_robust = plan.robust > 0
-        run.request(
-            {active[s]: Task(slot=s, collect=is_robust, offer=not is_robust) for s in wanted}
-        )
+    if plan.robust:
+        run.request({active[slot]: Task(slot=slot, collect=True) for slot in wanted})
+        return
+    if not set(wanted).issubset(run.collected.offered):
+        run.request({active[slot]: Task(slot=slot, offer=True) for slot in wanted})
     # The others get the mean after the last round, and this round may turn out to be the last.
-    task = Task(average=wanted, offer=run.spec.has_common_model or is_candidate)
+    task = Task(offer=run.spec.has_common_model or is_candidate)
+    live = run.roster.live
     nodes = live & {active[slot] for slot in slots} if is_candidate else live
     for node in run.planner.averagers(list(nodes))[:_MAX_TRIES]:
         if run.collected.models:
             return
-        run.request({node: task})
+        team = run.planner.mean_team(run.spec, plan, last, wanted)
+        run.request(mean_model.with_mean({node: task}, team, node))

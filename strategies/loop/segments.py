@@ -336,7 +336,8 @@ def _evaluate(hooks: Hooks, policy: Policy) -> None:
         evaluations = run.evaluations
         nodes = evaluations.evaluators.sample(state.plan, state.last) if evaluations.enabled else {}
         name = type(hooks.strategy).__name__
-        order = run.planner.evaluation_order(run.spec, state, nodes, run.collected.holder, name)
+        offered, holder = run.collected.offered, run.collected.holder
+        order = run.planner.evaluation_order(run.spec, state, nodes, offered, holder, name)
         records = hooks.evaluate_records(order)
         if order.tasks:
             evaluated = evaluate_at_nodes(run, order, records)

@@ -15,6 +15,7 @@ from flwr.app import Message
 from msgspec.structs import replace
 
 from ...server_free.arrays.models import Signature
+from ...server_free.closing import Closing, StillWorking
 from ...server_free.errors import GossipError, ModError, PlanError
 from ...server_free.flower_internals import content_bytes
 from ...server_free.flower_strategies import why_unsupported
@@ -32,6 +33,7 @@ from .client_errors import lacks_evaluate, reason_of
 from .first_shapes import agreed_shapes, may_change_shapes
 from .interims import EndedRounds, Interims
 from .joining import OFFLINE
+from .late_orders import ClosingWait, LateOrder
 from .pending_messages import PendingMessages
 from .replies import ByRound, Reported, read_reply, records_by_round
 from .roster import Roster
@@ -85,6 +87,8 @@ class Answers:
     bytes_through_server: int = 0
     shapes: Signature = ()
     """Those of the first training, if they are not the initial ones. No report counts then."""
+    working: StillWorking = field(default_factory=StillWorking)
+    """After an order that may close early. Its ``replies`` may then be to earlier trainings too."""
 
     @property
     def rounds_s(self) -> float:
@@ -110,6 +114,7 @@ class Messenger:
     """The missing models that were reported already, possibly by another node."""
     given_timeout_s: float | None = None
     """The user's ``timeout``, if ``timeout_s`` adds the time in which neighbours wait."""
+    _late: Mapping[int, LateOrder] = field(default_factory=dict)
 
     def exchange(
         self,
@@ -119,30 +124,38 @@ class Messenger:
         expected_s: float,
         meanwhile: Meanwhile,
         own_timeout_s: float | None = None,
+        closing: Closing | None = None,
     ) -> Answers:
         """Send messages about the rounds up to ``last``, each with its request.
 
         A node that does not reply is absent from then on, unless it has only missed the
-        ``own_timeout_s`` of a project's strategy. The log says nothing of a wait until
-        ``expected_s`` have passed.
+        ``own_timeout_s`` of a project's strategy, or is late for a ``closing`` order. The log says
+        nothing of a wait until ``expected_s`` have passed.
         """
         roster = self.roster
-        requests = {request.node: request for request, _ in outgoing}
+        asked = {request.node: request for request, _ in outgoing}
         messages = [message for _, message in outgoing]
-        inbox = _Inbox(roster, requests, last, interims, self.known_missing)
         sent_bytes = sum(content_bytes(message.content) for message in messages)
         timeout_s = self.timeout_s if own_timeout_s is None else own_timeout_s
         named_s = (self.given_timeout_s or timeout_s) if own_timeout_s is None else own_timeout_s
         too_late = f"no reply within timeout={named_s:g} s"
-        why_silent = dict.fromkeys(requests, too_late)
         pending = PendingMessages(roster.grid)
-        for message in pending.push(messages):
-            why_silent[roster.node_of(message.metadata.dst_node_id)] = _REFUSED
-        self._wait(pending, inbox, timeout_s, expected_s, meanwhile)
+        early = ClosingWait(closing, roster, pending, self._late, timeout_s) if closing else None
+        requests = asked | early.earlier if early else asked
+        inbox = _Inbox(roster, requests, last, interims, self.known_missing)
+        refused = set()
+        if early:
+            early.begin(outgoing)
+        else:
+            refused = {roster.node_of(one.metadata.dst_node_id) for one in pending.push(messages)}
+        self._wait(pending, inbox, timeout_s, expected_s, meanwhile, early)
         shapes = inbox.close()
         dead = roster.reported_dead()
-        for node in (one for one in requests if one not in inbox.replies):
-            reason = dead.get(node, why_silent[node])
+        failed, working = requests.keys() - inbox.replies.keys(), StillWorking()
+        if early:
+            self._late, working, failed = early.end(failed)
+        for node in [*(one for one in requests if one in failed), *sorted(failed - set(requests))]:
+            reason = dead.get(node, _REFUSED if node in refused else too_late)
             if own_timeout_s is not None and reason == too_late:
                 roster.record_failure(node, reason)
             else:
@@ -150,13 +163,14 @@ class Messenger:
         roster.log_exchange()
         return Answers(
             last=inbox.last,
-            asked=tuple(requests),
+            asked=tuple(asked),
             replies=dict(sorted(inbox.replies.items())),
             reports=inbox.reports,
             reasons=tuple(inbox.reasons),
             missing=tuple(roster.missing),
             bytes_through_server=sent_bytes + inbox.num_bytes,
             shapes=shapes,
+            working=working,
         )
 
     def _wait(
@@ -166,6 +180,7 @@ class Messenger:
         timeout_s: float,
         expected_s: float,
         meanwhile: Meanwhile,
+        early: ClosingWait | None,
     ) -> None:
         """Pass replies to the ``inbox`` until all are there, or no more can be expected."""
         waiting = WaitLog(expected_s)
@@ -173,6 +188,8 @@ class Messenger:
         give_up_at = math.inf
 
         def silent_nodes() -> set[int]:
+            if early:  # some may not have got their messages yet
+                return inbox.requests.keys() - inbox.replies.keys()
             return {self.roster.node_of(node_id) for node_id in pending.node_ids}
 
         def deadline() -> float:
@@ -181,10 +198,12 @@ class Messenger:
         for replies in pending.poll_until(deadline):
             for interim in pending.take_interim():
                 inbox.add_interim(interim)
-            for reply in replies:
-                inbox.add(reply)
+            for reply in [*replies, *(early.advance() if early else ())]:
+                node = inbox.add(reply)
                 waiting.restart()
-            if not pending.messages:
+                if early:
+                    early.add(node, inbox.is_ready(node))
+            if not silent_nodes() or (early and early.is_closed and inbox.knows_shapes):
                 return
             underway = inbox.underway()
             if underway.ended:
@@ -210,9 +229,11 @@ class Messenger:
     ) -> ByRound:
         """Return the metrics of the trainings or evaluations in ``replies``, in the nodes' order.
 
-        Nodes with invalid metrics are left out, and the failure is recorded.
+        Nodes with invalid metrics are left out, and the failure is recorded. The training of an
+        earlier order counts for the round in which its reply has come.
         """
         found: ByRound = {}
+        asked = set(answers.asked)
         for reply in replies:
             node = self.roster.node_of(reply.metadata.src_node_id)
             if node not in answers.reports or reply.has_error():
@@ -223,7 +244,7 @@ class Messenger:
                 self.roster.record_failure(node, f"metrics of node {node}: {error}")
                 continue
             for round, records in by_round.items():
-                found.setdefault(round, {})[node] = records
+                found.setdefault(round if node in asked else answers.last, {})[node] = records
         return {round: dict(sorted(found[round].items())) for round in sorted(found)}
 
 
@@ -283,13 +304,24 @@ class _Inbox:
             self._holds_back = False
             self._accept_held()
 
-    def add(self, reply: Message) -> None:
-        """Validate a reply, and pass its report or its failure on to the roster."""
+    @property
+    def knows_shapes(self) -> bool:
+        """False while the segment may have to begin again with other shapes."""
+        return not self._holds_back
+
+    def is_ready(self, node: int) -> bool:
+        """Return whether a node has replied with a valid report of work that has succeeded."""
+        held = (one for one in self._held if one.request.node == node)
+        found = self.reports.get(node) or next(held, None)
+        return found is not None and not (found.report.failure or found.report.failed_rounds)
+
+    def add(self, reply: Message) -> int:
+        """Validate a reply, pass its report or failure on to the roster, and return its node."""
         node_id = reply.metadata.src_node_id
         node = self._roster.node_of(node_id)
         if node not in self.requests:
             log(WARNING, "Ignored a reply from Flower node %d: it was asked nothing.", node_id)
-            return
+            return node
         self.replies[node] = reply
         request = self.requests[node]
         try:
@@ -300,13 +332,14 @@ class _Inbox:
         except GossipError as error:
             self.interims.add_reply(node, None)
             self._fail(node, str(error), evaluating=isinstance(request, EvaluationRequest))
-            return
+            return node
         self.interims.add_reply(node, reported.report)
         self._held.append(reported)
         if reported.report.returned is not None:
             self._holds_back = False
         if not self._holds_back:
             self._accept_held()
+        return node
 
     def close(self) -> Signature:
         """Return the new shapes that the nodes agree on; without any, all reports count."""

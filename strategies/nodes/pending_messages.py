@@ -53,6 +53,10 @@ class PendingMessages:
                 refused.append(message)
         return refused
 
+    def add(self, message: Message) -> None:
+        """Wait for the reply to a message that was sent earlier."""
+        self.messages[message.metadata.message_id] = message
+
     def forget(self, node_id: int) -> None:
         """Stop waiting for the replies of a node."""
         pending = self.messages.items()

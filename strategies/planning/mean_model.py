@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 
+from msgspec.structs import replace
+
+from ...server_free.arrays import parts
+from ...server_free.messages import MeanTeam
 from ...server_free.plans import VACANT, Plan
 from ...server_free.topologies import num_parts
 from ..nodes.roster import Roster
@@ -23,6 +27,17 @@ def is_shared(spec: RunSpec, plan: Plan) -> bool:
     if not spec.has_common_model or not spec.settings.final_average:
         return False
     return num_parts(plan.topology, range(plan.num_slots)) == 1
+
+
+def is_common(plan: Plan, round: int, whole_bytes: int) -> bool:
+    """Return whether a holder that mixes all models of ``round`` has their mean, and knows it.
+
+    ``whole_bytes`` is the size of a model if the nodes average in parts where they can, else 0.
+    """
+    algorithm = plan.algorithm
+    if not plan.is_complete or (algorithm.own and not algorithm.steps_after_mixing):
+        return False
+    return any(parts.group(plan, slot, round, whole_bytes) for slot in held_slots(plan, round)[:1])
 
 
 def held_slots(plan: Plan, round: int) -> list[int]:
@@ -45,27 +60,31 @@ def by_fitness(nodes: Iterable[int], roster: Roster, leaving: set[int]) -> list[
     return sorted(nodes, key=lambda node: (node in leaving, lacking[node], node))
 
 
-def mixing_tasks(
-    plan: Plan, round: int, serving: list[int], averager: int | None
-) -> dict[int, Task]:
-    """Return holder -> task: all mix again and report a sketch.
+def mixing_tasks(plan: Plan, round: int, serving: list[int], all_offer: bool) -> dict[int, Task]:
+    """Return holder -> task: all mix again together, and report a sketch.
 
-    The node ``averager`` also returns the mean of the mixed models of the slots ``serving``. If
-    models may be false, the server gets the models themselves instead, since a single node could
-    lie about their mean.
+    Those of the slots ``serving`` offer their mixed models for a mean. If models may be false, the
+    server gets them instead, since a single node could lie about their mean.
     """
     is_robust, wanted = plan.robust > 0, set(serving)
     return {
         node: Task(
             slot=slot,
+            closes=True,
             sketch=True,
             collect=is_robust and slot in wanted,
-            offer=not is_robust and slot in wanted,
-            average=serving if node == averager and not is_robust else [],
+            offer=not is_robust and (all_offer or slot in wanted),
         )
         for slot, node in enumerate(plan.active(round))
         if node != VACANT
     }
+
+
+def with_mean(tasks: Mapping[int, Task], team: MeanTeam, holder: int) -> dict[int, Task]:
+    """Return the tasks after which the team adds up its mean, and ``holder`` returns it."""
+    shared = {node: replace(tasks.get(node, Task()), team=team) for node in team.adders}
+    own = replace(tasks.get(holder, Task()), average=team.slots, team=team if shared else None)
+    return {**tasks, **shared, holder: own}
 
 
 def mean_sources(

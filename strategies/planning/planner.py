@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from logging import WARNING
 
 from msgspec import structs
 
+from ...server_free.arrays import mean_trees
+from ...server_free.arrays.models import signature_bytes
+from ...server_free.messages import MeanTeam
 from ...server_free.plans import VACANT, Plan
 from ...server_free.support.logs import log, node_list
 from ...server_free.topologies import num_parts, resized
@@ -91,11 +94,22 @@ class OrderPlanner:
     ) -> dict[int, Task]:
         """Return the tasks in which the holders mix the models of ``round`` once more."""
         serving = self.serving(spec, mean_model.held_slots(plan, round)) if with_mean else []
-        averager = None
-        if serving and not self.runtime.sequential:  # else it would wait for nodes that run later
-            active = plan.active(round)
-            averager = self.averagers([active[slot] for slot in serving])[0]
-        return mean_model.mixing_tasks(plan, round, serving, averager)
+        # In a deployment, whatever follows reads these models instead of mixing them again.
+        tasks = mean_model.mixing_tasks(plan, round, serving, all_offer=self.runtime.deployed)
+        # A sequential client would wait for nodes that run later.
+        if not serving or plan.robust or self.runtime.sequential:
+            return tasks
+        active = plan.active(round)
+        holder = self.averagers([active[slot] for slot in serving])[0]
+        return mean_model.with_mean(tasks, self.mean_team(spec, plan, round, serving), holder)
+
+    def mean_team(self, spec: RunSpec, plan: Plan, round: int, slots: list[int]) -> MeanTeam:
+        """Return the team for the mean of ``slots``; without adders if one node reads all."""
+        is_shared = self.runtime.deployed and not spec.whole_models
+        if not (is_shared and mean_trees.num_parts(plan, round, signature_bytes(spec.signature))):
+            return MeanTeam(slots, adders=[])
+        active, staying = plan.active(round), self.roster.live - self.arrivals.leaving()
+        return MeanTeam(slots, [active[slot] for slot in slots if active[slot] in staying])
 
     def serving(self, spec: RunSpec, slots: Sequence[int]) -> list[int]:
         """Return those of ``slots`` whose models go into their mean."""
@@ -117,19 +131,25 @@ class OrderPlanner:
         spec: RunSpec,
         state: RunState,
         evaluators: Mapping[int, int],
+        offered: Collection[int],
         mean_holder: int | None,
         strategy: str,
     ) -> EvaluationOrder:
         """Return the order for the ``evaluators``, node -> slot, after the last round so far.
 
         At the end of the run, they evaluate the mean model of ``mean_holder`` if all are to get it.
-        Nodes that save final models then do so, under the name of the ``strategy``.
+        Nodes that save final models then do so, under the name of the ``strategy``. In a
+        deployment, nobody mixes again for the slots whose models were ``offered``.
         """
         plan, round = state.plan, state.last
         tasks = {node: EvaluationTask(slot=slot) for node, slot in evaluators.items()}
         save_as = strategy if state.is_over and spec.has_final_model else ""
         for node in self.roster.saving if save_as else ():
             tasks.setdefault(node, EvaluationTask(slot=node % plan.num_slots, evaluate=False))
+        if offered and self.runtime.deployed:
+            active = plan.active(round)
+            stored = {slot for slot in offered if active[slot] in self.roster.live}
+            tasks = {n: structs.replace(t, is_offered=t.slot in stored) for n, t in tasks.items()}
         if mean_holder is None or not (state.is_over and mean_model.is_shared(spec, plan)):
             return EvaluationOrder(round=round, tasks=tasks, save_as=save_as)
         sources = self.mean_sources(spec, state, list(tasks), mean_holder)

@@ -116,7 +116,12 @@ def saved_weights(
             weights[active[slot]] = weights.get(active[slot], 0.0) + weight
     else:
         weights = dict(weights_of(set(active) - {VACANT, *gone}, examples))
-    lacking = {node for node in weights if node not in survey or round not in survey[node].trained}
+    late = {active[slot] for slot in current.stand_ins} if current else set()
+    lacking = {
+        node
+        for node in weights
+        if node not in survey or (round not in survey[node].trained and node not in late)
+    }
     return weights, lacking
 
 

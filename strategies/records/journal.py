@@ -19,12 +19,12 @@ from ...server_free.arrays.layouts import Names
 from ...server_free.backoff import Backoff
 from ...server_free.messages import JoinReply, MissingModel, PrivacySpent, StaleModel
 from ...server_free.migrations.formats import CHECKPOINT
-from ...server_free.ordered_models import ModelAtNodes
+from ...server_free.ordered_models import ModelAtNodes, Update
 from ...server_free.plans import Plan
 from ...server_free.runs.events import Event
 from ...server_free.runs.verdict import Verdict
 from ...server_free.schedules import Turns
-from ..results import METRICS, NodeEvaluation, TrafficTotal, storable
+from ..results import METRICS, LateUpdate, NodeEvaluation, TrafficTotal, storable
 from ..run.order import SegmentOrder, Task
 from ..run.outcome import Contributions, HistoryEntry, Members, Outcome, SegmentEnd, ServedModel
 from ..run.spec import Reshaped
@@ -119,6 +119,8 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
     current: ModelAtNodes | None = None
     unaggregated: tuple[tuple[str, int], ...] = ()
     history: tuple[HistoryEntry, ...] = ()
+    late_updates: tuple[LateUpdate, ...] = ()
+    updates: dict[int, Update] = {}
 
     @staticmethod
     def of(last: int, outcome: Outcome, plan: str, turns: Turns = ()) -> SavedSegment:
@@ -159,6 +161,8 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
             current=outcome.current,
             unaggregated=outcome.unaggregated,
             history=outcome.history,
+            late_updates=outcome.late_updates,
+            updates=dict(outcome.updates or {}),
         )
 
     def outcome(self) -> Outcome:
@@ -196,6 +200,8 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
             current=self.current,
             unaggregated=self.unaggregated,
             history=self.history,
+            late_updates=self.late_updates,
+            updates=self.updates,
         )
 
 

@@ -57,6 +57,8 @@ class Provenance:
         done = {node: set(one.report.rounds) for node, one in answers.reports.items()}
         if spec.orders_models:  # a strategy cannot average a model without its reply
             done = {node: done.get(node, set()) for node in answers.asked}
+        for node in answers.working.late:  # whether an update stands in for it is decided later
+            done.pop(node, None)
         skipped = tuple(
             (round, node)
             for round in range(first, answers.last + 1)
@@ -211,6 +213,12 @@ def reopened(state: RunState) -> Outcome:
         for round in range(state.last, 0, -1):
             first_trained |= {node: round for node in state.plan.active(round) if node != VACANT}
     return Outcome(verdict=Verdict(), first_trained=first_trained)
+
+
+def examples_of(reply: Message, settings: Settings) -> float:
+    """Return the weight of the last training in a reply: 1 if models count alike, 0 if invalid."""
+    size = [1.0, *_sizes_in(reply, settings)][-1]
+    return float(size) if isinstance(size, int | float) and is_examples(size) else 0.0
 
 
 def _sizes_in(reply: Message, settings: Settings) -> Sequence[object]:

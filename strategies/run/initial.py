@@ -160,13 +160,14 @@ class InitialModel:
             "".join(others),
         )
         is_plain = self.as_server or (settings.codec == NONE and type(settings.method) is DSGD)
-        if not is_plain and (unsure := self.roles.unprotected(from_record(self.shared))):
+        cause = "an old update" if settings.wait_for < 1 else "the algorithm or codec"
+        is_at_risk = settings.wait_for < 1 or not is_plain
+        if is_at_risk and (unsure := self.roles.unprotected(from_record(self.shared))):
             text = (
-                "These arrays count as weights, so the algorithm or codec may take them to zero or "
-                "below: %s. For a variance, write roles={%r: 'statistics'}; 'weights' ends this "
-                "warning."
+                "These arrays count as weights, so %s may take them to zero or below: %s. For a "
+                "variance, write roles={%r: 'statistics'}; 'weights' ends this warning."
             )
-            log(WARNING, text, listed(unsure), unsure[0])
+            log(WARNING, text, cause, listed(unsure), unsure[0])
         private = list(self.private)
         if tied := next(self.roles.aliases(from_record(self.whole), private, private), None):
             text = (

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -10,7 +11,8 @@ import msgspec
 from flwr.app import ArrayRecord, ConfigRecord, RecordDict
 from msgspec.structs import replace
 
-from ...server_free.messages import Sharing
+from ...server_free.closing import Closing
+from ...server_free.messages import MeanTeam, Sharing
 from ...server_free.ordered_models import ModelOrder
 
 
@@ -32,6 +34,10 @@ class Policy:
     """True if an evaluation has an order of its own, and is not part of the next segment."""
     fetches_mean: bool = False
     """True if the ServerApp gets the mean model in each pause, and not only at the end."""
+
+    def round_by_round(self) -> Policy:
+        """Return the policy with an order for each training and each evaluation."""
+        return dataclasses.replace(self, by_round=True, pauses=False, waits_for_metrics=True)
 
     def evaluates(self, round: int, num_rounds: int) -> bool:
         """Return whether the models of ``round`` are evaluated."""
@@ -59,6 +65,8 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     collect: bool = False
     offer: bool = False
     average: list[int] = []
+    closes: bool = False
+    team: MeanTeam | None = None
     sits_out: bool = False
     trains_slot: int = -1
     survey: bool = False
@@ -135,6 +143,7 @@ class EvaluationTask(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     evaluate: bool = True
     collect: bool = False
     holders: list[int] = []
+    is_offered: bool = False
 
 
 class EvaluationOrder(
@@ -200,3 +209,5 @@ class UserRecords:
     """The deadline of this code. As in Flower, a node that misses it is asked again next time."""
     late: frozenset[int] = frozenset()
     """The nodes that have missed it in the round whose models are read."""
+    closing: Closing | None = None
+    """Given if the order need not wait for all its nodes."""

@@ -17,13 +17,13 @@ from flwr.app import ArrayRecord, MetricRecord
 from ...server_free.arrays.layouts import Names
 from ...server_free.backoff import Backoff
 from ...server_free.messages import JoinReply, MissingModel, PrivacySpent, Report, StaleModel
-from ...server_free.ordered_models import ModelAtNodes
+from ...server_free.ordered_models import ModelAtNodes, Update
 from ...server_free.plans import Plan
 from ...server_free.reachability import Unreachable
 from ...server_free.runs.events import Event
 from ...server_free.runs.rows import DevicesRow, Metrics
 from ...server_free.runs.verdict import Verdict
-from ..results import GossipResult, NodeEvaluation, TrafficTotal
+from ..results import GossipResult, LateUpdate, NodeEvaluation, TrafficTotal
 from .order import SegmentOrder
 from .spec import Reshaped
 
@@ -146,6 +146,9 @@ class Outcome:
     """Those of the :class:`.ArrayLayout`."""
     missing_models: tuple[MissingModel, ...] = ()
     stale_models: tuple[StaleModel, ...] = ()
+    late_updates: tuple[LateUpdate, ...] = ()
+    updates: Mapping[int, Update] | None = None
+    """Node -> the update that stands in for it if it is late in the next round."""
     clipped: dict[int, int] = field(default_factory=dict)
     codecs: dict[int, str] = field(default_factory=dict)
 

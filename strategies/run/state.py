@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from ...server_free.arrays.layouts import ArrayLayout, Names
 from ...server_free.backoff import Backoff
-from ...server_free.ordered_models import ModelAtNodes
+from ...server_free.ordered_models import ModelAtNodes, Update
 from ...server_free.plans import Plan
 from ...server_free.runs.rows import DevicesRow
 from ..results import GossipResult, SearchResult
@@ -39,6 +39,7 @@ class RunState:
     served: ServedModel | None = None
     devices: DevicesRow | None = None
     current: ModelAtNodes | None = None
+    updates: Mapping[int, Update] = field(default_factory=dict)
 
     @property
     def is_over(self) -> bool:
@@ -83,6 +84,8 @@ class RunState:
             self.names = outcome.names
         if outcome.current is not None:
             self.current = outcome.current
+        if outcome.updates is not None:
+            self.updates = outcome.updates
         if outcome.reshaped is not None:
             self.reshaped = outcome.reshaped
         if outcome.served is not None:
@@ -116,6 +119,7 @@ def _add_to_result(result: GossipResult, outcome: Outcome, plan: Plan) -> None:
 
     result.missing_models.extend(outcome.missing_models)
     result.stale_models.extend(outcome.stale_models)
+    result.late_updates.extend(outcome.late_updates)
     for node, reason in outcome.failures:
         result.failures.setdefault(node, []).append(reason)
     for reader, holder, num_bytes in outcome.relayed:

@@ -13,6 +13,7 @@ a deployment would have each model, and moves it only when a training or the Ser
   costs two downloads, and passing it on.
 - A lost transfer of a model is repeated after 10 s. A node that reports and then stays offline for
   10 s is left out of the mean, and listed in ``result.missing_models``.
+- With ``wait_for``, a late node's update is fetched from that node in each round that uses it.
 - If all nodes that have a model are offline, the run waits for one, unless the server has that
   model too.
 - The time of a round in the report includes its mean, and the upload if your code reads it.
@@ -30,6 +31,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
+from functools import partial
 from math import inf
 from typing import Any
 
@@ -68,6 +70,7 @@ from ..run.order import Order, SegmentOrder, UserRecords
 from ..run.outcome import Outcome, SimulatedRound
 from ..run.spec import RunSpec
 from ..run.state import RunState
+from .late_answers import LateAnswers
 from .node_offers import NodeOffers
 from .round_costs import RoundCosts
 from .runtime import Send
@@ -110,6 +113,9 @@ class Whereabouts:
         self._report_averaging(round)
         averaged = order_clock.average(self.clock, mean, self.speeds, round)
         self.holders[number] = self.averaging = averaged.holders
+        if averaged.is_at_server:
+            self.at_server.add(number)
+            self.averaging = frozenset()
         return averaged
 
     def collect(self, number: int, size: int, round: int) -> None:
@@ -132,9 +138,14 @@ class Whereabouts:
             self.leases = self.leases.renewed(round, clock.now)
 
     def train(
-        self, number: int, turns: Mapping[int, Turn], size: int, round: int, timeout_s: float
+        self,
+        number: int,
+        turns: Mapping[int, Turn],
+        size: int,
+        round: int,
+        play: Callable[[TrainingOrder, bool], TrainingEnd],
     ) -> TrainingEnd:
-        """Let nodes train a model of ``size`` bytes."""
+        """Let nodes train a model of ``size`` bytes; ``play`` is told whether they are briefed."""
         is_briefed = self.averaging == turns.keys()
         if not is_briefed:
             self._report_averaging(round)
@@ -142,8 +153,9 @@ class Whereabouts:
         holders = self._sources(number, turns, size, round)
         first = {n: one for n, one in turns.items() if n not in self.started}
         first = {n: one._replace(order_bytes=one.order_bytes + size) for n, one in first.items()}
-        training = TrainingOrder(self.clock, round, {**turns, **first}, holders, size)
-        trained = training.play(timeout_s, is_briefed)
+        speeds = self.speeds.latest()
+        training = TrainingOrder(self.clock, round, {**turns, **first}, holders, size, speeds)
+        trained = play(training, is_briefed)
         self.started |= trained.started
         if holders:
             self.holders[number] = trained.keepers or frozenset(holders)
@@ -231,8 +243,9 @@ class OrderClock(Timekeeper):
         self.clock = TransferClock(network, num_nodes, self._traffic.add)
         self.clock.run_until(network.message_s)  # the message that asks the nodes who they are
         self._offers = NodeOffers(self.clock, roster)
-        self._where = Whereabouts(self.clock, lease_times(spec), KnownSpeeds(network))
+        self._where = Whereabouts(self.clock, lease_times(spec), KnownSpeeds())
         self._costs = RoundCosts(network, spec)
+        self._late = LateAnswers()
         self._round = _Round()
         self._plan: Plan | None = None
         self._lacking: dict[int, set[int]] = {}  # model -> the slots that its mean lacks
@@ -259,21 +272,22 @@ class OrderClock(Timekeeper):
         """Have an order carried out by ``send``, and return the answers that arrive in time."""
         self._offers.end_polling()
         self._plan = plan
-        real = records
+        real = replace(records, closing=None)
         if records.timeout_s is not None:
-            real = replace(records, timeout_s=max(records.timeout_s, _REAL_TIMEOUT_S))
+            real = replace(real, timeout_s=max(records.timeout_s, _REAL_TIMEOUT_S))
         if order.model is None:
             return send(order, real)
-        model = self._as_averaged(plan, order.model.model)
+        is_read = any(one.collect for one in order.tasks.values())
+        model = self._as_averaged(plan, order.model.model, is_read)
         order = structs.replace(order, model=structs.replace(order.model, model=model))
         if isinstance(order, SegmentOrder) and order.has_rounds:
             return self._train(order, model.number, records, lambda own: send(own, real))
         if order.model and order.model.upload:
             self._where.at_server.add(order.model.upload)
-        elif any(one.collect for one in order.tasks.values()):
+        elif is_read:
             round = order.last if isinstance(order, SegmentOrder) else order.round
             self._where.collect(model.number, self.spec.model_bytes, round)
-        return send(order, real)
+        return replace(send(order, real), working=self._late.at_work)
 
     def take(self) -> Outcome:
         """Return the totals, with the rounds and the missing models since the last call."""
@@ -322,14 +336,14 @@ class OrderClock(Timekeeper):
         states, seconds = self._traffic.states, self.clock.now
         return replace(self.take(), devices=states.row(seconds) if states and seconds else None)
 
-    def _as_averaged(self, plan: Plan, model: ModelAtNodes) -> ModelAtNodes:
+    def _as_averaged(self, plan: Plan, model: ModelAtNodes, is_read: bool) -> ModelAtNodes:
         """Play the averaging of a new mean, and return it without the models that it lacks."""
         if not model.weights:
             return model
         if model.number not in self._lacking:
             active = plan.active(model.round)
             slots = [slot for slot, weight in model.weights.items() if weight]
-            mean = self._mean(plan, slots)
+            mean = self._mean(plan, slots)._replace(is_read=is_read)
             averaged = self._where.average(model.number, mean, model.round)
             self._round = replace(self._round, is_shared=True)
             self._latest = model.number
@@ -361,7 +375,7 @@ class OrderClock(Timekeeper):
         active = plan.active(round.number)
         sizes: Counter[int] = Counter()
         for slot in slots:
-            sizes[active[slot]] += round.sizes[slot]
+            sizes[active[slot]] += round.sizes.get(slot, spec.model_bytes)  # or a late update
         if round.is_shared or not spec.allows_parts or has_repeats(plan, round.number):
             return MeanWork(sizes)
         averagers = sorted(active[slot] for slot in round.sizes)
@@ -382,7 +396,8 @@ class OrderClock(Timekeeper):
         lost = self.clock.lost_orders(nodes, round)
         tasks = {node: task for node, task in order.tasks.items() if node not in lost}
         answers = send(structs.replace(order, tasks=tasks))
-        if answers.shapes or not nodes:  # with new shapes, the order is given again
+        # With new shapes, the order is given again.
+        if answers.shapes or not (nodes or records.closing):
             return answers
         costs = self._costs.reported(answers, self.spec.model_bytes, ends_segment=True)
         amounts = [costs[node].amount if node in costs else 0.0 for node in nodes]
@@ -392,14 +407,19 @@ class OrderClock(Timekeeper):
             for node, one in zip(nodes, seconds.tolist(), strict=True)
         }
         timeout_s = records.timeout_s or inf
-        trained = self._where.train(number, turns, self.spec.model_bytes, round, timeout_s)
+        play = _waiting(timeout_s)
+        if records.closing:
+            play = partial(self._late.play, answers, records.closing, timeout_s)
+        trained = self._where.train(number, turns, self.spec.model_bytes, round, play)
+        answers = self._late.arrived(answers) if records.closing else answers
         answers = self._arrived(answers, trained, timeout_s)
         if self._round.number != round:
             self._round = _Round(round, timeout_s=timeout_s)
-        self._round.turns.update(turns)
+        late = answers.working.training
+        self._round.turns.update({node: one for node, one in turns.items() if node not in late})
         self._latest = number
         for node, one in answers.reports.items():
-            if one.report.rounds:
+            if round in one.report.rounds:
                 self._round.sizes[order.tasks[node].trains_slot] = int(costs[node].model_bytes)
         return replace(answers, asked=tuple(nodes))
 
@@ -430,7 +450,8 @@ class OrderClock(Timekeeper):
         try:
             if self._plan and round.sizes and not round.is_shared:
                 number = _THIS_MEAN
-                where.average(number, self._mean(self._plan, round.sizes), round.number)
+                mean = self._mean(self._plan, round.sizes)._replace(is_read=not more)
+                where.average(number, mean, round.number)
             if more:
                 number = self._try_round(where, number)
             where.collect(number, size, round.number + more)
@@ -445,7 +466,7 @@ class OrderClock(Timekeeper):
         clock.await_nodes(1)
         online = clock.online(clock.now)
         turns = {node: turn for node, turn in round.turns.items() if online[node]} or round.turns
-        trained = where.train(number, turns, size, round.number + 1, round.timeout_s)
+        trained = where.train(number, turns, size, round.number + 1, _waiting(round.timeout_s))
         nodes = sorted(turns.keys() - trained.late - trained.failures.keys())
         if not nodes:
             return number
@@ -453,9 +474,13 @@ class OrderClock(Timekeeper):
         mean = MeanWork(sizes)
         if self.spec.allows_parts:
             group = sorted(turns) if parts.count(len(turns), size) else []
-            mean = MeanWork(sizes, nodes, group, size)
+            mean = MeanWork(sizes, nodes, group, size, is_read=True)
         where.average(_NEXT_MEAN, mean, round.number + 1)
         return _NEXT_MEAN
+
+
+def _waiting(timeout_s: float) -> Callable[[TrainingOrder, bool], TrainingEnd]:
+    return lambda order, is_briefed: order.play(timeout_s, is_briefed)
 
 
 def _order_bytes(records: UserRecords, node: int) -> int:

@@ -26,10 +26,11 @@ What is charged:
   ends a segment, and the nodes exchange their models once more. For ``evaluate_fn``, their mean
   then goes to the server like the final one.
 - Each node gets the first model at the start of the first segment in which it is active. In the
-  end, one node fetches the models of the others and uploads their mean. With many nodes that takes
-  long; ``fetch_models=16`` shortens it. After an average in parts on a complete graph, it uploads
-  its own model instead. This last step is in ``result.simulated_seconds`` and in the traffic, but
-  not in the time of a round in the report.
+  end, the nodes add up their models (:mod:`.mean_trees`), and one uploads the mean. Each level of
+  the trees begins when the one before has ended. After an average in parts on a complete graph,
+  that node has the mean already, unless it has missed a model or its algorithm has a state of its
+  own. This last step is in ``result.simulated_seconds`` and in the traffic, but not in the time of
+  a round in the report.
 
 If not even the first round fits into ``max_seconds``, the run raises ``PlanError``. A run that
 ``max_seconds`` or ``should_stop`` ends early takes as long as one that was planned with that many
@@ -85,7 +86,7 @@ from ...server_free.support.logs import warn_once
 from ..live.terms import LEASE_S
 from ..nodes.messenger import Answers
 from ..planning.codec_choice import CodecChoice
-from ..planning.mean_model import held_slots, spread
+from ..planning.mean_model import held_slots, is_common, spread
 from ..planning.scheduler import SegmentScheduler
 from ..results import TrafficTotal
 from ..run.order import Policy
@@ -393,7 +394,7 @@ class RunClock(Timekeeper):
             missing = deliveries.outcome(readers, self.spec.settings.weighting == EXAMPLES)
             sent = state.sent_bytes(self.spec)
             # A pause after the last round has brought the mean already.
-            serving = [] if self.totals.has_mean else [holders[slot] for slot in served]
+            serving = [] if self.totals.has_mean else _adding(self.spec, deliveries.step, served)
             back_s, between, through = ahead.way_back(serving, trained, sent)
             seconds += back_s
             self.totals.add_traffic(between, through)  # the last row has the run's traffic
@@ -516,11 +517,19 @@ def _trainers(step: Step) -> dict[int, int]:
 
 
 def _serving(spec: RunSpec, exchange: Step) -> list[int]:
-    """Return the nodes whose models go into the mean after this exchange."""
-    round = exchange.round - 1
+    """Return the nodes that add up a mean after this exchange."""
     online = partial(is_online, exchange, spec.settings.max_staleness > 0)
-    holders = exchange.plan.active(round)
-    slots = spread(held_slots(exchange.plan, round), spec.settings, online)
+    slots = spread(held_slots(exchange.plan, exchange.round - 1), spec.settings, online)
+    return _adding(spec, exchange, slots)
+
+
+def _adding(spec: RunSpec, exchange: Step, slots: Sequence[int]) -> list[int]:
+    """Return the holders of ``slots``; only the first if the exchange has given it their mean."""
+    plan, round = exchange.plan, exchange.round - 1
+    holders = plan.active(round)
+    if slots and is_common(plan, round, _whole_bytes(spec)):
+        lacks_none = all(reader != slots[0] for reader, _, _ in exchange.missing)
+        slots = slots[:1] if lacks_none else slots
     return [holders[slot] for slot in slots]
 
 
@@ -533,6 +542,7 @@ def _timeline_maker(spec: RunSpec) -> Callable[..., AppTimeline]:
     return partial(
         AppTimeline,
         initial_bytes=spec.model_bytes,
+        mean_bytes=0 if spec.whole_models else spec.model_bytes,
         whole_bytes=_whole_bytes(spec),
         timeout_s=spec.settings.peer_timeout,
         max_staleness=spec.settings.max_staleness,

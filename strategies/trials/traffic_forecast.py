@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import permutations
 
-from ...server_free.arrays import parts, trees
+from ...server_free.arrays import mean_trees, parts, trees
 from ...server_free.arrays.serialization import encoded_bytes
 from ...server_free.arrays.trees import edges
 from ...server_free.forecast import Pair, fetches, holders
@@ -15,7 +15,7 @@ from ...server_free.ordered_models import passing_tree
 from ...server_free.plans import VACANT, Plan
 from ..loop.start_arguments import StartArguments
 from ..loop.training_run import TrainingRun
-from ..planning.mean_model import is_shared
+from ..planning.mean_model import is_common, is_shared
 
 Transfers = tuple[Counter[Pair], float]
 """(reader, holder) -> the number of their transfers, and the bytes of each."""
@@ -82,12 +82,13 @@ class TrafficForecast:
             if arguments.evaluate_fn or arguments.should_stop:
                 yield from _times(share, self._mixing(t, half_step, closes=True))
             if arguments.evaluate_fn:
-                yield self._averaged(t)[1], share * mean
+                yield from _times(share, self._averaged(t)[1])
             if arguments.should_stop:
-                yield fetches(plan, t, evaluations.evaluators.sample(plan, t)), share * half_step
+                evaluators = evaluations.evaluators.sample(plan, t)
+                yield from _times(share, [self._evaluated(t, evaluators, half_step)])
         yield from self._mixing(last, half_step, closes=True)
         mean_holder, averaged = self._averaged(last)
-        yield averaged, mean
+        yield from averaged
         evaluators = evaluations.evaluators.sample(plan, last) if evaluations.enabled else {}
         if is_shared(run.spec, run.state.plan) and not plan.robust:
             nodes = list(dict.fromkeys([*evaluators, *run.roster.saving]))
@@ -97,7 +98,14 @@ class TrafficForecast:
                 source = sources[node]
                 yield Counter([(node, source)]), mean if source == mean_holder else whole
         else:
-            yield fetches(plan, last, evaluators), half_step
+            yield self._evaluated(last, evaluators, half_step)
+
+    def _evaluated(self, round: int, slots: Mapping[int, int], half_step: float) -> Transfers:
+        """Return the transfers by which nodes get the mixed models of ``slots``, node -> slot."""
+        if self.plan.robust or not self.run.runtime.deployed:
+            return fetches(self.plan, round, slots), half_step
+        active = self.plan.active(round)
+        return Counter((n, active[s]) for n, s in slots.items() if n != active[s]), self._mean_bytes
 
     def _mixing(self, round: int, half_step: float, closes: bool) -> Iterator[Transfers]:
         """Yield the transfers of the next holders, or of the round's own if it ``closes``."""
@@ -139,18 +147,25 @@ class TrafficForecast:
         yield sums, self._mean_bytes / count
         yield averages, (self._mean_bytes if is_exact else self._coded_bytes) / count
 
-    def _averaged(self, round: int) -> tuple[int, Counter[Pair]]:
-        """Return the node that computes the mean model after ``round``, and what it fetches."""
-        run, active = self.run, self.plan.active(round)
-        slots = run.planner.serving(run.spec, list(holders(self.plan, round).values()))
+    def _averaged(self, round: int) -> tuple[int, list[Transfers]]:
+        """Return the node that computes the mean model after ``round``, and the transfers."""
+        run, plan, active = self.run, self.plan, self.plan.active(round)
+        slots = run.planner.serving(run.spec, list(holders(plan, round).values()))
         serving = [active[slot] for slot in slots]
         able = list(run.roster.live) if run.runtime.sequential else serving
         reader = run.planner.averagers(able)[0]
-        if self.plan.robust:
-            serving = []  # the server gets them all
-        elif self.plan.is_complete and self._group(self.plan, slots[0], round):
-            serving = []  # each has the mean
-        return reader, Counter((reader, holder) for holder in serving if holder != reader)
+        if plan.robust or is_common(plan, round, self.whole_bytes):  # robust: the server gets all
+            return reader, []
+        if not run.planner.mean_team(run.spec, plan, round, slots).adders:
+            whole = Counter((reader, holder) for holder in serving if holder != reader)
+            return reader, [(whole, self._mean_bytes)]
+        count = mean_trees.num_parts(plan, round, run.spec.model_bytes)
+        top = mean_trees.tree((1.0,) * len(serving), count)
+        pairs: Counter[Pair] = Counter()
+        for step in mean_trees.transfers(top, serving.index(reader)):
+            for sender, owner, share in zip(*(one.tolist() for one in step), strict=True):
+                pairs[serving[owner], serving[sender]] += int(share * count + 0.5)
+        return reader, [(pairs, self._mean_bytes / count)]
 
     def _ordered(self, round: int) -> Iterator[Transfers]:
         """Yield the transfers for the one mean of a round, and for passing it on."""

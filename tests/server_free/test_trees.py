@@ -7,6 +7,7 @@ import pytest
 from flwr_gossip.server_free.arrays import parts, speeds
 from flwr_gossip.server_free.arrays.models import TensorSpec
 from flwr_gossip.server_free.arrays.trees import NOBODY, tree
+from flwr_gossip.server_free.ordered_models import Holders
 
 
 def transfers(top):
@@ -91,3 +92,14 @@ def test_the_parts_stay_equal_if_only_some_large_arrays_travel():
     assert heads == [slice(start, start + 100_000) for start in range(0, 400_000, 100_000)]
     stored = [dict(parts.Part(whole, 4, place, one_each=True).slices()) for place in range(4)]
     assert [one.get("head") for one in stored] == [None, None, None, slice(0, 400_000)]
+
+
+def test_a_slow_upload_is_blamed_on_its_holder_only():
+    rates = {r: {h: 1e4 if h == 2 else 1e5 for h in range(4) if h != r} for r in range(4)}
+    assert speeds.unusual(speeds.of_lines(rates)) == {2: 0.125}
+    assert speeds.of_lines({0: rates[0]}) == {}
+
+
+def test_readers_take_turns_among_the_holders_and_ask_slow_ones_last():
+    holders = Holders.of([3, 5, 8], {3: 0.25, 8: 2.0})
+    assert [holders.asked_by(turn) for turn in range(2)] == [[8, 5, 3], [5, 8, 3]]

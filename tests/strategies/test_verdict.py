@@ -19,6 +19,7 @@ from msgspec import structs
 from common.apps import over_grpc, play, quadratic_app
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.clients.exchange.fetcher import Fetcher
+from flwr_gossip.clients.exchange.offers import Offers
 from flwr_gossip.server_free.errors import PeerUnreachable
 from flwr_gossip.server_free.flower_internals import from_record
 from flwr_gossip.server_free.peers.server.host import PeerHost
@@ -80,7 +81,13 @@ def headline_of(folder: Path) -> str:
 
 def cut_links(monkeypatch: pytest.MonkeyPatch, is_cut: Callable[[int, ModelId], bool]) -> None:
     """Let the models of other nodes go missing for which ``is_cut(reader, id)`` is true."""
-    accept = Fetcher.accept
+    accept, fetch = Fetcher.accept, Offers.fetch
+
+    def fetch_some(self: Offers, wanted: Any, waits: bool = True) -> Iterator[Any]:
+        reader = self.link.context.node
+        for (id, _), answer in zip(wanted, fetch(self, wanted, waits), strict=True):
+            is_lost = id.node != reader and is_cut(reader, id)
+            yield Missing(id, "damaged", "the link is cut") if is_lost else answer
 
     def accept_some(self: Fetcher, id: ModelId, answer: Any, oldest: int = 0) -> Any:
         if id.node != self.node and is_cut(self.node, id):
@@ -88,6 +95,7 @@ def cut_links(monkeypatch: pytest.MonkeyPatch, is_cut: Callable[[int, ModelId], 
         return accept(self, id, answer, oldest)
 
     monkeypatch.setattr(Fetcher, "accept", accept_some)
+    monkeypatch.setattr(Offers, "fetch", fetch_some)
 
 
 @contextmanager

@@ -22,13 +22,14 @@ import grpc
 
 from ...arrays.models import Model
 from ...arrays.serialization import Decoder
-from ...arrays.speeds import MIN_TIMED_BYTES
+from ...arrays.speeds import MIN_STREAMED_BYTES, MIN_TIMED_S
 from ...errors import WireError
 from ...support.logs import brief
 from .. import peer_pb2 as pb
 from ..types import (
     MAX_REASON,
     OWN_KINDS,
+    Kind,
     Missing,
     ModelId,
     NotComing,
@@ -84,7 +85,7 @@ class TrafficMeter:
         self._bytes = 0
         self._relayed: Counter[int] = Counter()
         self._links: dict[int, tuple[int, float]] = {}
-        self._timed: dict[int, tuple[int, float]] = {}  # bytes and seconds of large messages
+        self._timed: dict[int, tuple[int, float]] = {}  # bytes and seconds of parts
         self._waited_s = 0.0
         self._waited_until = 0.0
 
@@ -100,11 +101,13 @@ class TrafficMeter:
         if seconds is not None:
             number, before_s = self._links.get(node, (0, 0.0))
             self._links[node] = number + 1, before_s + seconds
-        if seconds and nbytes >= MIN_TIMED_BYTES:
-            before, before_s = self._timed.get(node, (0, 0.0))
-            self._timed[node] = before + nbytes, before_s + seconds
         if is_relayed:
             self._relayed[node] += nbytes
+
+    def time_part(self, node: int, nbytes: int, seconds: float) -> None:
+        """Note the time of a part, which tells how fast the lines are."""
+        before, before_s = self._timed.get(node, (0, 0.0))
+        self._timed[node] = before + nbytes, before_s + seconds
 
     def total(self) -> Traffic:
         """Return the counters up to now; may be called in any thread."""
@@ -187,6 +190,7 @@ class Fetch:
     _moved_at: float = -inf  # when it first took another connection since it last heard the peer
     _max_transfer_s: float = 0.0  # for the latest transfer
     _ends: float = inf  # the loop's time at which the current request's transfer is given up
+    _asked_at: float = 0.0  # when the latest request was sent
     _waits_from: float = 0.0  # when the peer first said that it has no model yet
     _ready_at: float = 0.0  # when the peer first had the model
     _problem: str = ""  # the latest connection error, if the peer has not answered since
@@ -301,6 +305,7 @@ class Fetch:
         request = fetch_request(
             shared.context, wanted.id, timeouts.silence_s, challenge, wanted.oldest, self._room
         )
+        self._asked_at = time.monotonic()
         call = (ask or methods.fetch)(request)
         try:
             while True:
@@ -428,7 +433,18 @@ class Fetch:
             is_tunnelled = self.target is not None and bool(self.target.gateway)
             is_relayed = is_tunnelled or self._is_relayed
             shared.meter.add_model(deadline.id.node, header.nbytes, seconds, is_relayed)
+            if part_s := self._part_s(header.nbytes, seconds):
+                shared.meter.time_part(deadline.id.node, header.nbytes, part_s)
         return model
+
+    def _part_s(self, nbytes: int, streamed_s: float | None) -> float | None:
+        """Return the time of a part that has just arrived; None if it says nothing of the lines."""
+        kind = self.deadline.id.kind
+        if nbytes >= MIN_STREAMED_BYTES:
+            return streamed_s if kind in (Kind.PART, Kind.AVERAGE) else None
+        if kind != Kind.PART or self._waits_from or not nbytes:  # a notice has no bytes
+            return None
+        return max(MIN_TIMED_S, time.monotonic() - self._asked_at)
 
     def _hear_chunk(self, line: Line, timer: asyncio.Timeout) -> None:
         """Count a chunk of any model of this holder as a sign of life, if it came on the same line.

@@ -42,6 +42,9 @@ In a directed graph, a holder gets many rounds ahead of a reader that has to red
 AFTER_PAUSE_S = 120.0
 """Seconds for which they stay after a pause here, since not all connections come back at once."""
 
+_REPLACED = (Kind.ACCOUNT, Kind.STATE, Kind.UPDATE)
+"""The kinds that a client publishes again and again under the same ids."""
+
 
 @dataclass(slots=True)
 class _Held:
@@ -298,7 +301,7 @@ class TrainingState:
         have that already, and nodes would then mix different models.
         """
         old = self._find(id)
-        if old is None or not old.of_this_run or id.kind in (Kind.ACCOUNT, Kind.STATE):
+        if old is None or not old.of_this_run or id.kind in _REPLACED:
             return True
         if old.model.encoded().same_bytes(model.encoded()):
             return False
@@ -355,7 +358,7 @@ class TrainingState:
         if id.kind == Kind.INVENTORY:
             return Ready(encode(to_inventory(self.ids(), id.node)), state.state({}))
         held = self._find(id)
-        if held is None and id.kind == Kind.STATE:
+        if held is None and id.kind in (Kind.STATE, Kind.UPDATE):
             return NotComing("dropped", "its client has saved nothing there")
         if held is None and oldest:
             newest_first = sorted((t for t in self._rounds if t >= oldest), reverse=True)
@@ -363,11 +366,14 @@ class TrainingState:
             held = next(filter(None, others), None)
         if held is not None:
             return Ready(held.model, state.state(self.missing.reasons(segment)))
-        if 0 < id.round < state.newest:
+        # Between two segments, nodes mix the last round once more. That may be the round of a
+        # resume, and after a stop they may have published sums for the next one.
+        may_follow = not segment and id.kind in (Kind.MIXED, Kind.MEAN, *SUM_KINDS)
+        if 0 < id.round < state.newest - may_follow:
             return NotComing(
                 "dropped", f"it has published round {state.newest} and no longer has it"
             )
-        if 0 < id.round <= self.resumed:
+        if 0 < id.round <= self.resumed - may_follow:
             return NotComing(
                 "dropped", f"the run was resumed after round {self.resumed} without it"
             )

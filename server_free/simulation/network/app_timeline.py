@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from ...arrays import mean_trees, speeds
 from ...plans import VACANT, Plan
 from ...runs.devices import DeviceStates
 from .clock import Clock
@@ -139,7 +140,8 @@ class AppTimeline(Timeline):
 
     If it ``replans``, a segment leaves out the nodes that are offline at its start. The ``options``
     are those of the base class. If the server's link is given, a node gets ``initial_bytes`` at the
-    start of the first segment in which it is active.
+    start of the first segment in which it is active. ``mean_bytes`` is the size of a model if a
+    mean may be added up in parts.
 
     If the link or ``message_s`` is given, the reports and the next order travel between two
     ``segments``. A round that nobody trains then ends its segment, and is played again when a node
@@ -154,6 +156,7 @@ class AppTimeline(Timeline):
         segments: Segments,
         *,
         initial_bytes: int,
+        mean_bytes: int = 0,
         replans: bool = False,
         states: DeviceStates | None = None,
         **options: Any,
@@ -171,6 +174,8 @@ class AppTimeline(Timeline):
         self._segment = Segment(0)
         self._pause: Pause | None = None
         self._initial_bytes = initial_bytes + network.overhead_bytes
+        self._mean_bytes = mean_bytes
+        self._first = 1  # of the current segment
         self._server_bytes = 0
         self._rounds[0].ended_at = network.message_s  # the message that asks the nodes who they are
         self._model_bytes: dict[int, float] = {}  # round -> mean size, as it was played
@@ -268,24 +273,31 @@ class AppTimeline(Timeline):
         return self.next()
 
     def way_back(self, holders: Sequence[int], round: int, sent: int) -> tuple[float, int, int]:
-        """Return the seconds, and the bytes between nodes and to the server, for the final model.
+        """Return the seconds, and the bytes between nodes and to the server, for a mean model.
 
-        The first of the ``holders`` fetches the models of the others, and uploads their mean.
-        Between nodes, a model has ``sent`` bytes. If they have averaged in parts on a complete
-        graph, it has that mean already.
+        The ``holders`` add up their models as in :mod:`.mean_trees`, and the first one uploads the
+        mean. Between nodes, a model has ``sent`` bytes.
         """
         network, size = self.network, self._initial_bytes
         if network.server_bytes_per_s is None or not holders:
             return 0.0, 0, 0
-        if self._plan.is_complete and self._averages.has_parts(self._plan, round):
-            holders = holders[:1]
         nodes = np.array(holders, np.int64)
-        (up, down), others = network.rates(nodes), nodes[1:]
-        latency = network.latency(others, np.full_like(others, nodes[0]), round)
-        mean_s = (latency + simultaneous_s(down[0], up[1:], sent)).max(initial=0.0)
+        up, down = network.rates(nodes)
+        num_parts = mean_trees.num_parts(self._plan, round, self._mean_bytes)
+        known = {}
+        if self._first > 1 and sent >= speeds.MIN_STREAMED_BYTES:  # an earlier order timed them
+            known = speeds.unusual(dict(enumerate(np.minimum(up, down).tolist())))
+        top = mean_trees.tree(tuple(known.get(one, 1.0) for one in range(len(nodes))), num_parts)
+        seconds = models = 0.0
+        for senders, readers, shares in mean_trees.transfers(top, holder=0):
+            sending_s = np.bincount(senders, shares * sent)[senders] / up[senders]
+            reading_s = np.bincount(readers, shares * sent)[readers] / down[readers]
+            latency_s = network.latency(nodes[senders], nodes[readers], round)
+            seconds += (latency_s + np.maximum(sending_s, reading_s)).max()
+            models += shares.sum()
         upload_s = size / min(up[0], network.server_bytes_per_s)
-        seconds = mean_s + network.server_latency(nodes[:1], round)[0] + upload_s
-        return float(seconds), sent * len(others), size
+        seconds += network.server_latency(nodes[:1], round)[0] + upload_s
+        return float(seconds), int(np.rint(sent * models)), size
 
     def _open_next(self) -> None:
         if self._played >= self._last:
@@ -346,7 +358,7 @@ class AppTimeline(Timeline):
     def _segment_end(self, first: int) -> int:
         if first > self._plan.num_rounds:
             return first
-        last = self._segment.last
+        self._first, last = first, self._segment.last
         if rate := self.network.server_bytes_per_s:
             self._send_initial(first, last, rate)
         return last

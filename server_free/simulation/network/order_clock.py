@@ -18,7 +18,7 @@ import numpy as np
 
 from ...arrays import parts
 from ...errors import NoNodesLeft
-from ...ordered_models import COPIES, KEEPERS, MOST_HOLDERS, passing_tree
+from ...ordered_models import COPIES, KEEPERS, Holders, passing_tree
 from .jobs import Job, Node, Round, Transfer
 from .networks import Network
 from .server_clock import LOST_MESSAGE, LOST_REPLY, OFFLINE, WaitingClock
@@ -67,12 +67,15 @@ class MeanWork(NamedTuple):
         The nodes of all slots, also those that have failed; empty if models are sent whole.
     whole_bytes : int
         The size of a model without a codec.
+    is_read : bool
+        Whether the same order asks for the mean, which one node then sends as soon as it has it.
     """
 
     sizes: Mapping[int, int]
     averagers: Sequence[int] = ()
     group: Sequence[int] = ()
     whole_bytes: int = 0
+    is_read: bool = False
 
 
 class Averaged(NamedTuple):
@@ -81,6 +84,7 @@ class Averaged(NamedTuple):
     holders: frozenset[int]
     missing: frozenset[int]
     transfer_s: float
+    is_at_server: bool = False
 
 
 class TrainingEnd(NamedTuple):
@@ -246,22 +250,35 @@ def _average_in_parts(
     group = Group(members, num_parts, mean.whole_bytes, ceil(fmean(mean.sizes.values())))
     speeds.begin_order(round)
     top = speeds.tree(group, round)
-    speeds.add(group)
     ended: list[Job] = []
-    trees = TreeAverage(clock, clock.network, group, top, round, ended.append, _MAX_TRIES)
+    sender = min(readers) if mean.is_read else None
+    uploads: list[Transfer] = []
+
+    def on_end(reader: Job) -> None:
+        ended.append(reader)
+        if reader.slot == sender and trees.has_average(sender):
+            move = Move(sender, SERVER, mean.whole_bytes)
+            clock.move([move], round + DRAWS_PER_STEP, lambda _, one: uploads.append(one))
+
+    trees = TreeAverage(clock, clock.network, group, top, round, on_end, _MAX_TRIES)
     for node in holders:
         trees.offer(node, is_trained=True)
     for node in readers:
         trees.begin(node)
         trees.watch(node)  # the ServerApp waits for it
     clock.run_until(inf, lambda: len(ended) == len(readers))
+    speeds.add(trees)
     # If nodes have gone offline and come back, a few may have another mean than most.
     lacking = {node: trees.lacking(node) for node in readers if trees.has_average(node)}
     usual = mode(lacking.values()) if lacking else frozenset()
+    if sender in lacking:
+        signal(clock, lacking, round)  # the reports of the others
+        clock.run_until(inf, lambda: uploads)
     return Averaged(
         holders=frozenset(node for node, one in lacking.items() if one == usual),
         missing=frozenset(mean.group[place] for place in usual),
         transfer_s=trees.transfer_s(),
+        is_at_server=sender in lacking and lacking[sender] == usual and not uploads[0].reason,
     )
 
 
@@ -300,27 +317,41 @@ class TrainingOrder:
     turns: Mapping[int, Turn]
     holders: Sequence[int]
     model_bytes: int
+    speeds: Mapping[int, float]
     _failures: dict[int, str] = field(default_factory=dict)
     _reported: set[int] = field(default_factory=set)
     _got: set[int] = field(default_factory=set)
     _children: dict[int, list[int]] = field(default_factory=dict)  # they wait for this node
+    _on_end: Callable[[int, str], None] | None = None
 
     def __post_init__(self) -> None:
         self._holders = frozenset(self.holders)
         others = sorted(self.turns.keys() - self._holders) if self.holders else []
         self._parents = passing_tree(list(self.holders), others, has_it=True)
+        self._slots = {node: slot for slot, node in enumerate(sorted(self.turns))}
+        self._by_speed = Holders.of(self.holders, self.speeds)
 
     def play(self, timeout_s: float, is_briefed: bool) -> TrainingEnd:
-        """Play until all nodes have reported or are given up, or until the timeout.
-
-        If it ``is_briefed``, the order came with that to average, so its latency has passed.
-        """
+        """Play until all nodes have reported or are given up, or until the timeout."""
         clock, turns = self.clock, self.turns
-        orders = [Move(SERVER, node, turn.order_bytes) for node, turn in sorted(turns.items())]
-        clock.move(orders, self.round, self._ordered, repeats=False, is_near=is_briefed)
+        self.begin(is_briefed)
         clock.run_until(
             clock.now + timeout_s, lambda: len(self._reported) + len(self._failures) == len(turns)
         )
+        return self.end()
+
+    def begin(self, is_briefed: bool, on_end: Callable[[int, str], None] | None = None) -> None:
+        """Send the order; ``on_end`` gets each node with why it has no report, or with "".
+
+        If it ``is_briefed``, the order came with that to average, so its latency has passed.
+        """
+        self._on_end = on_end
+        orders = [Move(SERVER, node, turn.order_bytes) for node, turn in sorted(self.turns.items())]
+        self.clock.move(orders, self.round, self._ordered, repeats=False, is_near=is_briefed)
+
+    def end(self) -> TrainingEnd:
+        """Return the outcome so far."""
+        turns = self.turns
         late = turns.keys() - self._reported - self._failures.keys()
         keepers = self._got & {*sorted(turns)[:KEEPERS], *self._parents.values()}
         return TrainingEnd(
@@ -341,8 +372,7 @@ class TrainingOrder:
 
     def _sources(self, node: int) -> list[int]:
         """Return the nodes that ``node`` asks for the model, in the order of a real client."""
-        count = len(self.holders)
-        sources = [self.holders[(node + turn) % count] for turn in range(min(count, MOST_HOLDERS))]
+        sources = self._by_speed.asked_by(self._slots[node])
         parent = self._parents.get(node)
         return [parent, *sources] if parent in self._got else sources
 
@@ -371,6 +401,8 @@ class TrainingOrder:
                 self._fail(node, LOST_REPLY if transfer.reason == "lost" else OFFLINE)
             else:
                 self._reported.add(node)
+                if self._on_end:
+                    self._on_end(node, "")
 
         if has_trained:
             report = Move(node, SERVER, self.turns[node].report_bytes)
@@ -380,6 +412,8 @@ class TrainingOrder:
 
     def _fail(self, node: int, reason: str) -> None:
         self._failures[node] = reason
+        if self._on_end:
+            self._on_end(node, reason)
         self._release_children(node)
 
     def _release_children(self, node: int) -> None:

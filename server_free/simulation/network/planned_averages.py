@@ -51,9 +51,11 @@ class PlannedAverages:
                 averages |= self._of_group(plan, clock, slots, before, round, sizes)
         return averages
 
-    def forget(self, round: int) -> None:
-        """Drop the exchanges before a round."""
-        self._by_round.pop(round, None)
+    def end(self, round: int) -> None:
+        """Learn the speeds from the exchanges of a round that has ended; drop the earlier ones."""
+        for average in dict.fromkeys(self._by_round.get(round, {}).values()):
+            self.speeds.add(average)
+        self._by_round.pop(round - 1, None)
 
     def of(self, round: int, slot: int) -> TreeAverage | None:
         """Return the exchange before ``round`` in which a slot is a member."""
@@ -114,7 +116,6 @@ class PlannedAverages:
         num_parts = parts.count(len(slots), self.whole_bytes)
         group = Group(members, num_parts, exact, average_bytes=exact if is_exact else sent)
         top = self.speeds.tree(group, min(round.number, plan.num_rounds))
-        self.speeds.add(group)
         # Nodes that return fetch the averages too, unless peers keep those only for the owners.
         readers = {place for place, member in enumerate(members) if member.reader}
         if plan.is_complete and (top.children or not readers <= set(top.owners)):

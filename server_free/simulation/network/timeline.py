@@ -8,7 +8,7 @@ a node take no time. :mod:`.clock` describes the effect of offline nodes.
 
 Nodes that average exactly share the work, as in a deployment; see :mod:`.tree_average`. After the
 last round, they do so only on a complete graph. They divide the work by the speeds of their lines
-from the segment after the first exchange with large parts.
+from the segment after their first exchange.
 
 With overlap, a node that has published its model of round t - 1 begins to train round t at once,
 or at the start of the segment. It fetches as above meanwhile, and publishes when both are done.
@@ -244,7 +244,7 @@ class Timeline:
         self._last = 0
         self._played = 0
         self._sources = lru_cache(maxsize=64 * plan.num_slots)(_sources)
-        self._averages = PlannedAverages(network, self._whole_bytes, KnownSpeeds(network))
+        self._averages = PlannedAverages(network, self._whole_bytes, KnownSpeeds())
         timeout_s = timeout_s if plan.num_nodes > 1 else inf
         self._clock = Clock(network, timeout_s, self._on_job_end)
         self._rounds = self._clock.rounds
@@ -302,7 +302,7 @@ class Timeline:
             self._clock.advance()
         self._played = round
         current.ended_at = max(current.ended_at, self._rounds.pop(round - 1).ended_at)
-        self._averages.forget(round - 1)
+        self._averages.end(round)
         if self.states:
             add_work(self.states, current.jobs.values(), current.transfers)
         return self._step(current)

@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from math import ceil, isnan
+from math import ceil, inf, isnan
 from statistics import fmean
 from typing import NamedTuple
 
@@ -73,28 +73,25 @@ class Group(NamedTuple):
 class KnownSpeeds:
     """The speeds of the lines as the ServerApp knows them from the reports of earlier orders."""
 
-    network: Network
-    _timed: set[int] = field(default_factory=set)
+    _rates: dict[int, float] = field(default_factory=dict)
     _orders: tuple[tuple[int, dict[int, float]], ...] = ((0, {}),)  # by their first round
 
     def copy(self) -> KnownSpeeds:
         """Return a copy, to try out further steps."""
-        return KnownSpeeds(self.network, set(self._timed), self._orders)
+        return KnownSpeeds(dict(self._rates), self._orders)
 
-    def add(self, group: Group) -> None:
-        """Note an exchange, in which the nodes time their lines if its parts are large enough."""
-        if group.average_bytes >= group.num_parts * speeds.MIN_TIMED_BYTES:
-            self._timed.update(one.reader.node.node for one in group.members if one.reader)
+    def add(self, average: TreeAverage) -> None:
+        """Note the times of the parts in an exchange that has ended."""
+        self._rates |= speeds.of_lines(average.rates())
+
+    def latest(self) -> dict[int, float]:
+        """Return node -> its speed, if that is not 1, after all exchanges so far."""
+        return speeds.unusual(self._rates)
 
     def begin_order(self, first: int) -> None:
         """Use all exchanges so far from round ``first`` on."""
-        if not self._timed:
-            return
-        nodes = sorted(self._timed)
-        rates = np.minimum(*self.network.rates(np.array(nodes, np.int64))).tolist()
-        known = speeds.unusual(dict(zip(nodes, rates, strict=True)))
         earlier = [order for order in self._orders if order[0] < first]
-        self._orders = (*earlier[-_KEPT_ORDERS:], (first, known))
+        self._orders = (*earlier[-_KEPT_ORDERS:], (first, self.latest()))
 
     def tree(self, group: Group, round: int) -> Cell:
         """Return the trees of a group that averages in the order that has ``round``."""
@@ -120,6 +117,8 @@ class _Request(NamedTuple):
     step: int
     source: int
     parts: dict[int, int]
+    is_ready: bool
+    """True if the source had the parts when it was asked."""
 
 
 class TreeAverage:
@@ -169,6 +168,7 @@ class TreeAverage:
         self._waiting = defaultdict[tuple[int, int], list[_Request]](list)  # the same
         self._reasons: dict[tuple[int, int], str] = {}  # by reader, or NOBODY for any, and source
         self._times = defaultdict[int, list[float]](list)  # of the transfers, by step
+        self._timed: dict[tuple[int, int], tuple[int, float]] = {}  # bytes and seconds, by nodes
         self._links = _Links(network, round, is_repeated=repeats > 0)
         nodes = {place: job.node for place, job in self._readers.items()}
         self._links.draw_edges(top, self._holders, nodes)
@@ -237,6 +237,13 @@ class TreeAverage:
         """Return the sum of the steps' mean times for a transfer."""
         return sum(map(fmean, self._times.values()))
 
+    def rates(self) -> dict[int, dict[int, float]]:
+        """Return the reader's node -> the holder -> the bytes per second of its parts."""
+        found = defaultdict[int, dict[int, float]](dict)
+        for (reader, holder), (size, seconds) in self._timed.items():
+            found[reader][holder] = size / seconds if seconds > 0 else inf
+        return found
+
     # --- the members on the clock ---------------------------------------------------------------
 
     def _continue(self, place: int, answers: list[Lacking | None] | None) -> None:
@@ -256,8 +263,8 @@ class TreeAverage:
             by_source[step, source][part] = index
         fetch = _Fetch(place, [None] * len(asks), pending=len(by_source) + 1)
         for (step, source), parts in by_source.items():
-            request = _Request(fetch, step, source, parts)
-            if self._is_decided(source, step):
+            request = _Request(fetch, step, source, parts, self._is_decided(source, step))
+            if request.is_ready:
                 self._serve(request)
             else:
                 self._waiting[source, step].append(request)
@@ -297,7 +304,7 @@ class TreeAverage:
 
     def _serve(self, request: _Request, tries: int = 0) -> None:
         """Begin the transfer of those requested parts that the source has."""
-        fetch, step, source, parts = request
+        fetch, step, source, parts, _ = request
         if fetch.place in self._ended:
             return
         if step != MODEL:
@@ -326,7 +333,7 @@ class TreeAverage:
     def _ended_transfer(
         self, request: _Request, sent: dict[int, Lacking], tries: int, transfer: Transfer
     ) -> None:
-        fetch, step, source, parts = request
+        fetch, step, source, parts, _ = request
         if fetch.place in self._ended:
             return
         if transfer.reason == "receiver offline":
@@ -343,9 +350,23 @@ class TreeAverage:
                 self.direct.setdefault(pair, self._clock.now)
             if not isnan(transfer.began):
                 self._times[step].append(transfer.arrived - transfer.began)
+                self._time_parts(request, len(sent), transfer)
         elif step == MODEL:
             self._reasons[fetch.place, source] = self._reasons[NOBODY, source] = transfer.reason
         self._settle(fetch)
+
+    def _time_parts(self, request: _Request, count: int, transfer: Transfer) -> None:
+        """Time the parts of a transfer as a real reader does, which asks for each by itself."""
+        seconds = transfer.arrived - transfer.began
+        if transfer.size >= count * speeds.MIN_STREAMED_BYTES:
+            seconds -= transfer.latency
+        elif request.step == MODEL and request.is_ready:
+            seconds = max(speeds.MIN_TIMED_S, seconds)
+        else:
+            return
+        pair = (transfer.receiver.node, transfer.sender.node)
+        before, before_s = self._timed.get(pair, (0, 0.0))
+        self._timed[pair] = before + transfer.size, before_s + count * seconds
 
     def _size(self, source: GroupMember, step: int, parts: dict[int, Lacking]) -> int:
         group = self._group

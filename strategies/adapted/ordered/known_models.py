@@ -10,10 +10,10 @@ from typing import Any
 from ....server_free.errors import ModelError
 from ....server_free.flower_internals import content_of
 from ....server_free.ordered_models import ModelAtNodes
+from ...ordered.model_store import ModelRef, ModelStore
+from ...ordered.uploads import shared_form
 from ...run.initial import InitialModel
 from ..arrays.deferred import Deferred, content_in, deferred, has_numbers_of, is_unread, record_of
-from .model_store import ModelRef, ModelStore
-from .uploads import shared_form
 
 
 @dataclass

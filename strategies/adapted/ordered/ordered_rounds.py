@@ -2,40 +2,38 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 from weakref import WeakValueDictionary
 
-from flwr.app import ConfigRecord, RecordDict
-from msgspec import structs
+from flwr.app import RecordDict
 
 from ....server_free.arrays.layouts import Names
 from ....server_free.errors import ModelError
 from ....server_free.flower_internals import record_with
-from ....server_free.messages import ReplyForm
-from ....server_free.plans import VACANT, with_turn
-from ...loop.evaluating import Evaluated, add_evaluation, evaluate_at_nodes
+from ...loop.evaluating import Evaluated, add_evaluation
 from ...loop.preparation import readmit
 from ...loop.segments import SegmentLoop
-from ...loop.training_run import TrainingRun
-from ...nodes.messenger import Answers
-from ...run.order import EvaluationOrder, EvaluationTask, Task, UserRecords
-from ...run.outcome import Contributions, Outcome
+from ...ordered.ending import served_model
+from ...ordered.model_store import ModelRef
+from ...ordered.steps import OrderedSteps, Wave
+from ...run.outcome import Outcome
 from ..arrays.sealed import TrainedModels, Weights, shares_of
 from ..facade import Serverless
 from ..refusals import Refusals
 from ..rounds import Reply, Sent, records_of
 from ..server_steps import STEPS_AT_NODES, check_stepped
-from .ending import save_at_nodes, served_model
 from .held_model import HeldModel
 from .known_models import KnownModels
-from .model_store import ModelRef, ModelStore
 
 _Means = WeakValueDictionary[Hashable, ModelRef]
 """The means of one round, by their shares."""
+
+_ONE_MODEL = "With wait_for, all nodes of a round train the same model once: leave that option out."
+_BY_EXAMPLES = "wait_for cannot tell the weight of a node without a reply: leave that option out."
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,10 +44,11 @@ class _Wave:
     places: dict[int, int]
     """Node -> the place of its message among all that were sent."""
 
-    def records(self, sent: Sequence[Sent], timeout_s: float) -> UserRecords:
-        """Return the records of these messages."""
+    def order(self, sent: Sequence[Sent], timeout_s: float, slots: Mapping[int, int]) -> Wave:
+        """Return the order for these messages; ``slots`` is by their places, for a training."""
         own = records_of({node: sent[place] for node, place in self.places.items()})
-        return replace(own, timeout_s=timeout_s)
+        by_node = {node: slots.get(place, 0) for node, place in self.places.items()}
+        return Wave(self.model, by_node, replace(own, timeout_s=timeout_s))
 
 
 class OrderedRounds:
@@ -63,7 +62,8 @@ class OrderedRounds:
         self._loop = loop
         self._refusals = refusals
         self._is_old = strategy.traits.is_old
-        self._store = ModelStore(run, strategy.traits.name)
+        self._steps = OrderedSteps(loop, strategy.traits.name, reuses=not strategy.traits.samples)
+        self._store = self._steps.store
         self._known = KnownModels(self._store)
         self._trained: TrainedModels | None = None
         self._is_complete = True
@@ -85,7 +85,7 @@ class OrderedRounds:
 
     def train(self, round: int, sent: Sequence[Sent], timeout_s: float) -> list[Reply | None]:
         """Let exactly these nodes train, each as often as it was asked."""
-        run, store = self._run, self._store
+        run = self._run
         if self._trained:
             self._trained.close()
         self._trained = None
@@ -100,35 +100,21 @@ class OrderedRounds:
         nodes = [node for node, _ in turn]
         slots = {place: slot for slot, (_, place) in enumerate(turn)}
 
-        fused = [store.make_ready(w.model, nodes if len(waves) == 1 else (), True) for w in waves]
-        run.apply(Outcome(plan=with_turn(run.state.plan, round, nodes)))
-        order = run.planner.next_order(run.spec, run.state, self._loop.policy)
+        if len(waves) > 1 and self._steps.closes_early:
+            deed = "sends different models, or several messages to a node,"
+            self._refusals.refuse(deed, round, _ONE_MODEL)
         self._is_complete = False
-        trained: dict[int, tuple[RecordDict, ReplyForm]] = {}
-        late: set[int] = set()
-        for wave, averagers in zip(waves, fused, strict=True):
-            model = store.order(wave.model, list(wave.places), True, averagers)
-            tasks = {node: Task(trains_slot=slots[place]) for node, place in wave.places.items()}
-            own = structs.replace(order, tasks=tasks, model=model)
-            answers = self._loop.carry_out(own, wave.records(sent, timeout_s))
-            store.add_answers(wave.model, model, answers)
-            trained |= {tasks[n].trains_slot: one for n, one in _trained(run, answers).items()}
-            late |= _silent(answers)
-        if waves:
-            averagers = tuple(n if slot in trained else VACANT for slot, n in enumerate(nodes))
-            store.add_round(round, averagers, frozenset(late))
-        else:
-            self._loop.carry_out(structs.replace(order, tasks={}), UserRecords(ConfigRecord()))
-        self._strategy.add_round(round, {slot: one[0] for slot, one in sorted(trained.items())})
-        self._loop.check_nodes()
-        self._loop.end_training()
-        self._loop.check_exchange()
+        orders = [wave.order(sent, timeout_s, slots) for wave in waves]
+        replied, late = self._steps.train(round, nodes, orders)
+        forms = {slot: one.form for slot, one in replied.items() if one.form}
+        trained = {slot: replied[slot].records for slot in forms}
+        self._strategy.add_round(round, trained)
+        self._steps.end_training()
 
-        forms = {slot: form for slot, (_, form) in trained.items()}
         order_mean = partial(self._order_mean, round, run.state.names, WeakValueDictionary())
         models = self._trained = TrainedModels(round, forms, order_mean, self._refusals)
         return [
-            Reply.of(trained[slots[place]][0], models, slots[place])
+            Reply.of(trained[slots[place]], models, slots[place])
             if slots.get(place) in trained
             else Reply.failed(run.roster, one.node_id, late)
             for place, one in enumerate(sent)
@@ -136,26 +122,17 @@ class OrderedRounds:
 
     def evaluate(self, sent: Sequence[Sent], timeout_s: float) -> list[Reply | None]:
         """Let exactly these nodes evaluate."""
-        run, store, round = self._run, self._store, self._run.state.last
+        run, round = self._run, self._run.state.last
         self._let_in(sent, timeout_s, trains=False)
         records: dict[int, RecordDict] = {}
         late: set[int] = set()
         everyone = Evaluated(round, {}, {})
         for wave in self._waves(sent, round, trains=False):
-            nodes = list(wave.places)
-            model = store.order(
-                wave.model, nodes, False, store.make_ready(wave.model, nodes, False)
-            )
-            sender = store.sender_of(wave.model, nodes)
-            tasks = {node: EvaluationTask(slot=0, collect=node == sender) for node in nodes}
-            order = EvaluationOrder(round=round, tasks=tasks, model=model)
-            own = replace(wave.records(sent, timeout_s), late=store.last.late)
-            evaluated = evaluate_at_nodes(run, order, own)
-            store.add_answers(wave.model, model, run.answers)
+            evaluated, silent = self._steps.evaluate(wave.order(sent, timeout_s, {}))
             for node, reported in run.answers.reports.items():
                 if not reported.report.failure:
                     records[wave.places[node]] = evaluated.replies[node].content
-            late |= _silent(run.answers)
+            late |= silent
             replies, metrics = (
                 everyone.replies | evaluated.replies,
                 everyone.metrics | evaluated.metrics,
@@ -191,9 +168,9 @@ class OrderedRounds:
             return
         self._is_complete = True
         self._held = self._held.confirmed()
+        self._steps.end_round()
         if self._run.checkpoint:
-            ref = self._ref_of(self._held.model, state.last)
-            self._run.apply(Outcome(current=self._store.secured(ref)))
+            self._steps.secure(self._ref_of(self._held.model, state.last))
         if state.is_over:
             self.finish()
         elif self._loop.arguments.should_stop or self._loop.arguments.on_round:
@@ -204,12 +181,8 @@ class OrderedRounds:
 
     def finish(self) -> None:
         """Fetch the final model, and let the nodes save it."""
-        run = self._run
-        readmit(run)
-        ref = self._ref_of(self._held.model, run.state.last)
-        run.apply(Outcome(served=served_model(self._store, ref)))
-        self._loop.check_exchange()
-        save_at_nodes(self._store, ref, type(self._strategy).__name__)
+        ref = self._ref_of(self._held.model, self._run.state.last)
+        self._steps.finish(ref, type(self._strategy).__name__)
 
     def close(self, final: Any | None) -> None:
         """End the run with this model, or with the current one."""
@@ -281,24 +254,14 @@ class OrderedRounds:
     def _order_mean(self, round: int, names: Names, means: _Means, weights: Weights) -> Any:
         if self._strategy.optimizer:
             check_stepped(self._refusals, round)
+        ordered = self._steps.mean(round, weights, names)
+        if ordered is None:
+            deed = "gives the replies other weights than their examples"
+            self._refusals.refuse(deed, round, _BY_EXAMPLES)
         key = shares_of(weights)
-        ref = means.get(key) or self._store.add_mean(round, weights, names)
-        means[key] = ref
-        chosen = {slot: float(weight) for slot, weight in weights.items()}
-        self._run.apply(Outcome(contributions=(Contributions(weights={round: chosen}),)))
+        ref = means[key] = means.get(key) or self._store.add_mean(ordered)
         if self._strategy.optimizer:
             self._stepped.append(ref)
         mean = self._known.content(ref, self._is_old)
         self._held = self._held.after_use_of(mean)
         return mean
-
-
-def _trained(run: TrainingRun, answers: Answers) -> dict[int, tuple[RecordDict, ReplyForm]]:
-    """Return node -> the records and the form of its reply, for those that have trained."""
-    by_node = run.metrics_by_round(answers.replies.values()).get(answers.last, {})
-    forms = {node: answers.reports[node].report.form for node in by_node}
-    return {node: (by_node[node], form) for node, form in forms.items() if form}
-
-
-def _silent(answers: Answers) -> set[int]:
-    return set(answers.asked) - answers.replies.keys()

@@ -15,7 +15,7 @@ import pytest
 
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.arrays import parts, trees
-from flwr_gossip.server_free.arrays.speeds import MIN_TIMED_BYTES
+from flwr_gossip.server_free.arrays.speeds import MIN_STREAMED_BYTES
 from flwr_gossip.server_free.arrays.trees import edges
 from flwr_gossip.server_free.plans import VACANT, Plan
 from flwr_gossip.server_free.schedules import AllActive, Teleport
@@ -128,12 +128,13 @@ def test_the_models_of_a_cell_without_next_holders_count() -> None:
     assert [second.sent[node] for node in range(3)] == [SIZE] * 3
 
 
-@pytest.mark.parametrize(("part_bytes", "later"), [(MIN_TIMED_BYTES, 1.0), (1 << 16, 1.875)])
-def test_a_slow_node_owns_nothing_once_it_was_timed(part_bytes: int, later: float) -> None:
+@pytest.mark.parametrize("part_bytes", [MIN_STREAMED_BYTES, parts.MIN_PART_BYTES])
+@pytest.mark.slow_but_first
+def test_a_slow_node_owns_nothing_once_it_was_timed(part_bytes: int) -> None:
     size = 16 * part_bytes
     network = Network(upload_bytes_per_s=[1e5] + [1e6] * 15)
     steps = played(network, complete(16, 3), size, replan_every=2)
-    assert [step.sent[0] / size for step in steps[1:3]] == [1.875, later]
+    assert [step.sent[0] / size for step in steps[1:3]] == [1.875, 1.0]
 
 
 @pytest.mark.parametrize("seed", range(4))

@@ -20,6 +20,7 @@ from safetensors.numpy import load_file
 from common.apps import TIMEOUT_S, Calls, initial, play, quadratic_app, to_vector
 from flwr_gossip.clients import gossip_mod, unattended_model
 from flwr_gossip.clients.exchange.fetcher import Fetcher
+from flwr_gossip.clients.exchange.offers import Offers
 from flwr_gossip.server_free import outages
 from flwr_gossip.server_free.errors import NoNodesLeft
 from flwr_gossip.server_free.messages import RECORD
@@ -455,13 +456,13 @@ def test_the_mean_of_half_of_the_sites_is_not_saved_alone(
         assert not list_models(tmp_path)
         return True
 
-    def only_the_first(self: Any, ids: Any, *arguments: Any, **options: Any) -> Any:
-        for id, answer in zip(ids, real(self, ids, *arguments, **options), strict=True):
-            is_withheld = id.kind == Kind.MIXED and id.slot == 1
-            yield Missing(id, "dropped", "gone") if is_withheld else answer
+    def only_the_first(self: Any, *arguments: Any) -> Any:
+        for answer in real(self, *arguments):
+            is_withheld = answer.id.kind == Kind.MIXED and answer.id.slot == 1
+            yield Missing(answer.id, "dropped", "gone") if is_withheld else answer
 
-    real = Fetcher.fetch_each
-    monkeypatch.setattr(Fetcher, "fetch_each", only_the_first)
+    real = Offers.fetch
+    monkeypatch.setattr(Offers, "fetch", only_the_first)
     monkeypatch.setattr(unattended_model, "log", lambda *_: wait_until(lambda: is_in_outage(grid)))
     app = app_for(before_train=lambda node, round: round == 2 and cut())
     with superlink(app, 2, save_models=str(tmp_path)) as grid, outage(grid, have_given_up) as cut:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from flwr.app import ConfigRecord
 from msgspec.structs import replace
 
-from ....server_free.arrays.models import content_digest
-from ....server_free.flower_internals import from_record
-from ...loop.evaluating import evaluate_at_nodes
-from ...planning.mean_model import held_slots
-from ...run.order import EvaluationOrder, EvaluationTask, UserRecords
-from ...run.outcome import ServedModel
+from ...server_free.arrays.models import content_digest
+from ...server_free.flower_internals import from_record
+from ..loop.evaluating import evaluate_at_nodes
+from ..planning.mean_model import held_slots
+from ..run.order import EvaluationOrder, EvaluationTask, UserRecords
+from ..run.outcome import ServedModel
 from .model_store import ModelRef, ModelStore
 from .uploads import shared_form
 

@@ -7,15 +7,15 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from ....server_free.ordered_models import (
+from ...server_free.ordered_models import (
     COPIES,
     KEEPERS,
     ModelAtNodes,
     ModelOrder,
     passing_tree,
 )
-from ....server_free.plans import VACANT, has_repeats
-from ...loop.training_run import TrainingRun
+from ...server_free.plans import VACANT, has_repeats
+from ..loop.training_run import TrainingRun
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,6 +28,9 @@ class LastRound:
     averagers: tuple[int, ...] = ()
     """Slot -> its node, or ``VACANT`` if it has failed; empty once the parts have been averaged."""
     late: frozenset[int] = frozenset()
+    """The nodes that have missed its timeout."""
+    busy: frozenset[int] = frozenset()
+    """The nodes that still work on an order which was closed without them."""
 
     def can_compute(self, model: ModelAtNodes) -> bool:
         """Return whether a model is a mean of trained models that the peers still have."""
@@ -58,7 +61,7 @@ def fittest(
 ) -> frozenset[int]:
     """Return the nodes that are asked next to store or send a model, if there are any."""
     able = run.planner.averagers(sorted(run.roster.live.difference(tried)))
-    timely = [node for node in able if node not in last.late]
+    timely = [node for node in able if node not in last.late | last.busy]
     others = set(timely).difference(preferred)
     timely.sort(key=lambda node: node in others)
     return frozenset((timely or able)[:most])

@@ -17,18 +17,16 @@ from weakref import WeakKeyDictionary
 from flwr.app import ArrayRecord
 from msgspec.structs import replace
 
-from ....server_free.arrays.layouts import Names
-from ....server_free.arrays.models import Model
-from ....server_free.errors import PeerError
-from ....server_free.flower_internals import to_record
-from ....server_free.ordered_models import INITIAL_NUMBER, ModelAtNodes, ModelOrder
-from ....server_free.plans import VACANT
-from ....server_free.support.logs import log, size_text, warn_once
-from ...loop.segments import check_resumed
-from ...loop.training_run import TrainingRun
-from ...nodes.messenger import Answers
-from ...run.order import SegmentOrder, Task, UserRecords
-from ..arrays.sealed import Weights
+from ...server_free.arrays.models import Model
+from ...server_free.errors import PeerError
+from ...server_free.flower_internals import to_record
+from ...server_free.ordered_models import INITIAL_NUMBER, MOST_HOLDERS, ModelAtNodes, ModelOrder
+from ...server_free.plans import VACANT
+from ...server_free.support.logs import log, size_text, warn_once
+from ..loop.segments import check_resumed
+from ..loop.training_run import TrainingRun
+from ..nodes.messenger import Answers
+from ..run.order import SegmentOrder, Task, UserRecords
 from .model_orders import (
     LastRound,
     averagers_of,
@@ -73,7 +71,8 @@ class ModelStore:
     def __post_init__(self) -> None:
         spec = self.run.spec
         self._numbers = count(spec.run_no * _NUMBERS_PER_RUN + 1)
-        self.last = LastRound(round=spec.resumed, before=spec.resumed)
+        holders = tuple(self.run.state.plan.active(spec.resumed)) if spec.resumed else ()
+        self.last = LastRound(round=spec.resumed, before=spec.resumed, averagers=holders)
 
     def add(self, at_nodes: ModelAtNodes | None, record: ArrayRecord | None = None) -> ModelRef:
         """Return a model that the nodes have, or the ServerApp, or both."""
@@ -84,12 +83,15 @@ class ModelStore:
             self.records[ref] = record
         return ref
 
-    def add_mean(self, round: int, weights: Weights, names: Names) -> ModelRef:
-        """Return the mean of the trained models of a round, by slot."""
-        number = next(self._numbers)
-        return self.add(
-            ModelAtNodes(number=number, round=round, weights=dict(weights), names=names)
-        )
+    def add_mean(self, mean: ModelAtNodes) -> ModelRef:
+        """Return a mean of trained models, which gets its number here."""
+        return self.add(replace(mean, number=next(self._numbers)))
+
+    def as_start(self, ref: ModelRef) -> ModelAtNodes:
+        """Return where the nodes have stored a model that they have just trained."""
+        model = self._at_nodes[ref]
+        holders = self._holders(model)[:MOST_HOLDERS]
+        return ModelAtNodes(number=model.number, holders=holders, stored=model.stored)
 
     def forget_places(self) -> None:
         """Take note that a new training has begun, of which the peers have no models."""
@@ -98,7 +100,11 @@ class ModelStore:
 
     def add_round(self, round: int, averagers: tuple[int, ...], late: frozenset[int]) -> None:
         """Take note of a round that nodes have trained."""
-        self.last = LastRound(round, self.last.round, averagers, late)
+        self.last = LastRound(round, self.last.round, averagers, late, self.last.busy)
+
+    def avoid(self, busy: frozenset[int]) -> None:
+        """Take note of the nodes that could not store or send a model now."""
+        self.last = with_fields(self.last, busy=busy)
 
     def record(self, ref: ModelRef) -> ArrayRecord:
         """Return a model as the strategy gets it; raises ``PeerError`` if no node delivers it."""
@@ -153,7 +159,7 @@ class ModelStore:
                 can_average = averagers == tuple(nodes)  # they must keep their slots
             else:
                 can_average = set(averagers) - {VACANT} <= set(nodes)
-            if averagers and can_average:
+            if averagers and can_average and not self._closes(model):
                 return averagers
             is_stored = bool(self._holders(model)) and (
                 model.stored >= self.last.round or not trains
@@ -192,6 +198,14 @@ class ModelStore:
         if model is None or (model.number != INITIAL_NUMBER and model.stored != last):
             self._settle(ref, collect=False)
         return replace(self._at_nodes[ref], weights={})
+
+    def _closes(self, model: ModelAtNodes) -> bool:
+        """Return whether a mean is averaged in an order of its own, as after the end of a run.
+
+        That is the one from which a run resumes. Under the ids of the next round, the peers may
+        still have the sums of another mean.
+        """
+        return model.round == self.run.spec.resumed
 
     def _holders(self, model: ModelAtNodes) -> tuple[int, ...]:
         """Return the nodes that still have a model."""
@@ -278,7 +292,8 @@ class ModelStore:
         self, model: ModelOrder, sender: int | None, upload: ArrayRecord | None
     ) -> Answers:
         run = self.run
-        tasks = {node: Task(slot=0, collect=node == sender) for node in sorted(model.keepers)}
+        closes = self._closes(model.model)
+        tasks = {n: Task(slot=0, closes=closes, collect=n == sender) for n in sorted(model.keepers)}
         order = replace(SegmentOrder.after(run.state.last, tasks), model=model)
         records = UserRecords(run.spec.train_config, upload=upload, late=self.last.late)
         answers = run.carry_out(order, records)

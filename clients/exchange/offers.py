@@ -1,0 +1,136 @@
+"""The mixed models that the holders of a round store for others, after they have mixed together.
+
+A mean is added up from them, and an evaluation reads one instead of mixing its row again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+
+from ...server_free.arrays import mean_trees, parts
+from ...server_free.arrays.models import Model, Signature, signature_bytes
+from ...server_free.arrays.trees import MOST_IN_CELL
+from ...server_free.peers.client.interface import Publication
+from ...server_free.peers.types import FAILED, FetchTimeouts, Kind, Missing, ModelId
+from ...server_free.plans import Plan
+from . import ties
+from .fetcher import free_memory, without_waiting
+from .notes import Notes
+from .omissions import OmittingLink
+from .validator import ModelValidator, Received
+
+_FIRST_PART = 1 << 20
+"""More than any slot, which is the number of a whole model."""
+
+_IS_COMMON = Notes(examples=0.0, failure="its model is the average of all")
+
+
+@dataclass(frozen=True)
+class Offers:
+    """Stores and reads the mixed models of a ``round``, or sums of them, whole or ``in_parts``.
+
+    A *place* is the number of a part; a whole model has place 0.
+    """
+
+    plan: Plan
+    round: int
+    in_parts: bool
+    link: OmittingLink
+    timeouts: FetchTimeouts
+    validator: ModelValidator
+
+    @cached_property
+    def num_parts(self) -> int:
+        """The parts of a model, or 0 if it is whole."""
+        if not self.in_parts:
+            return 0
+        return mean_trees.num_parts(self.plan, self.round, signature_bytes(self._signature))
+
+    @property
+    def places(self) -> range:
+        """The places of the messages of one model."""
+        return range(max(1, self.num_parts))
+
+    def id(self, slot: int, place: int) -> ModelId:
+        """Return the id of a part of a slot's mixed model."""
+        number = _FIRST_PART + slot * MOST_IN_CELL + place if self.num_parts else slot
+        return ModelId(self.round, number, self.plan.active(self.round)[slot], Kind.MIXED)
+
+    def offer(self, slot: int, model: Model, notes: Notes) -> None:
+        """Store the mixed model of ``slot``."""
+        free_memory(self.link, self._signature)  # the own peer is about to hold the most models
+        notes = Notes(examples=notes.examples, frozen=notes.frozen)
+        if not self.num_parts:
+            self.store(0, Received(self.id(slot, 0), model, notes))
+            return
+        model = self.link.shared(model)  # unchanged arrays cannot be recognized by their slices
+        tied = ties.notable(self.validator.roles.handling(model).tied, self._signature)
+        notes = replace(notes, tied=tied)
+        publications = []
+        for place in self.places:
+            message = notes.attached_to(self._part(place).of(model), self._signature)
+            publications.append(Publication(self.id(slot, place), message, ()))
+        self.link.publish_parts(publications, [self._slices(place) for place in self.places])
+
+    def store(self, place: int, one: Received) -> None:
+        """Store a part with its notes."""
+        publication = Publication(one.id, one.notes.attached_to(one.model, self._signature), ())
+        self.link.publish_parts([publication], [self._slices(place)])
+
+    def decline(self, ids: Sequence[ModelId]) -> None:
+        """Tell readers that these messages do not come, as this node has the average of all."""
+        notice = _IS_COMMON.attached_to({}, self._signature)
+        if ids:
+            self.link.publish_all([Publication(id, notice, ()) for id in ids], keep=True)
+
+    def fetch(
+        self, wanted: Sequence[tuple[ModelId, int]], waits: bool = True
+    ) -> Iterator[Received | Missing]:
+        """Yield the validated answer for each id and place."""
+        timeouts = self.timeouts if waits else without_waiting(self.timeouts)
+        answers = iter(self.link.fetch_each([id for id, _ in wanted], timeouts) if wanted else ())
+        for id, place in wanted:
+            signature = self._part(place).signature() if self.num_parts else None
+            yield self.validator.accept(id, next(answers), signature)
+
+    def model(self, slot: int) -> Model | Missing:
+        """Return the whole mixed model of ``slot``, which was stored in an earlier order."""
+        wanted = [(self.id(slot, place), place) for place in self.places]
+        found = []
+        for answer in self.fetch(wanted, waits=False):
+            if isinstance(answer, Missing):
+                return self._mean_of(answer.id.node) if answer.kind == FAILED else answer
+            found.append(answer)
+        return self.joined(found)
+
+    def joined(self, found: list[Received]) -> Model:
+        """Return the model that has these parts. The list is emptied, which frees them in turn."""
+        if not self.num_parts:
+            return found.pop().model
+        tied = ties.common([one.notes.tied for one in found], self._signature)
+        model = parts.empty(self._signature)
+        for place in reversed(self.places):
+            self._part(place).write(found.pop().model, model)
+        # The values were valid under their own names, and only some arrays may have infinities.
+        infinite = self.validator.roles.infinities
+        ties.restore(model, {name: first for name, first in tied.items() if first not in infinite})
+        return model
+
+    @property
+    def _signature(self) -> Signature:
+        return self.validator.signature
+
+    def _part(self, place: int) -> parts.Part:
+        return parts.Part(self._signature, self.num_parts, place, has_rest=place == 0)
+
+    def _slices(self, place: int) -> dict[str, slice]:
+        return dict(self._part(place).slices()) if self.num_parts else {}
+
+    def _mean_of(self, node: int) -> Model | Missing:
+        """Return the model of a node that has stored it only once, as the mean."""
+        id = ModelId(self.round, 0, node, Kind.MEAN)
+        (message,) = self.link.fetch([id], without_waiting(self.timeouts))
+        answer = self.validator.accept(id, message)
+        return answer if isinstance(answer, Missing) else answer.model

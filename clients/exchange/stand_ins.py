@@ -1,0 +1,207 @@
+"""Lets the newest updates of late nodes stand in for their models in an ordered mean.
+
+Where a way of averaging asks for such a model or a part of it, it gets z + u: the model from which
+the round began, moved by the late node's update. The mean is then that of MIFA (X. Gu et al., "Fast
+Federated Learning in the Presence of Arbitrary Device Unavailability", NeurIPS 2021)::
+
+    z + sum_i q_i u_i / sum_i q_i
+
+Only weights are reused. All other arrays, such as BatchNorm's statistics, are averaged over the
+nodes that were on time: an old step can take a variance below zero.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from functools import cached_property, partial
+from typing import Any
+
+import numpy as np
+
+from ...server_free.arrays.models import Model, metadata_of, same_bits, with_metadata
+from ...server_free.arrays.roles import Array
+from ...server_free.errors import PeerError, WireError
+from ...server_free.ordered_models import INITIAL_NUMBER, ModelAtNodes, Update
+from ...server_free.peers.client.connect import PeerClient
+from ...server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId
+from ...server_free.support.logs import node_list
+from . import ties
+from .averaging import Mixed
+from .fetcher import initial_arrays, without_waiting
+from .model_parts import ModelParts
+from .notes import Notes
+from .updates import Cut, cuts_of, has_cut, is_of_round, num_pieces, piece_id
+from .validator import ModelValidator, Received
+
+
+class StandInLink:
+    """A :class:`.PeerClient` that never asks another one for the late models of a ``mean``."""
+
+    def __init__(
+        self,
+        link: PeerClient,
+        mean: ModelAtNodes,
+        parts: ModelParts,
+        validator: ModelValidator,
+        timeouts: FetchTimeouts,
+    ) -> None:
+        self._link = link
+        self._mean = mean
+        self._parts = parts
+        self._validator = validator
+        self._timeouts = timeouts
+        self._active = parts.plan.active(mean.round)
+        self._slots = {self._active[slot]: slot for slot in mean.stand_ins}
+        self._updates = {
+            self._active[slot]: update
+            for slot, update in mean.stand_ins.items()
+            if update and slot in mean.weights
+        }
+        self._joined: tuple[int, Model | Missing] | None = None  # the latest one, with its node
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._link, name)
+
+    def fetch(self, wants: Sequence[ModelId], timeouts: FetchTimeouts) -> list[Model | Missing]:
+        """Return the answers in the order of ``wants``."""
+        return list(self.fetch_each(wants, timeouts))
+
+    def fetch_each(
+        self, wants: Sequence[ModelId], timeouts: FetchTimeouts, oldest: int = 0
+    ) -> Iterator[Model | Missing]:
+        """Yield the answers; pieces of updates are fetched together with all other messages."""
+        asked = [self._asked_for(id) for id in wants]
+        answers = iter(self._link.fetch_each([id for id in asked if id], timeouts, oldest))
+        for id, instead in zip(wants, asked, strict=True):
+            if instead is None:
+                yield Missing(id, "known", f"node {id.node} is still training")
+            elif instead == id:
+                yield next(answers)
+            else:
+                yield self._stand_in(id, next(answers))
+
+    def completed(self, mixed: Mixed) -> Mixed:
+        """Return an average of the mean's models, with the statistics of the timely ones."""
+        mean = self._mean
+        absent = {one.slot for one in mixed.missing if one.round == mean.round}
+        left_out = mean.stand_ins.keys() - mean.weights.keys()  # the ServerApp knows them
+        missing = [
+            one for one in mixed.missing if one.round != mean.round or one.slot not in left_out
+        ]
+        present = {slot: weight for slot, weight in mean.weights.items() if slot not in absent}
+        timely = sum(weight for slot, weight in present.items() if slot not in mean.stand_ins)
+        model = mixed.model
+        if mixed.is_average and timely and present.keys() & mean.stand_ins.keys():
+            model = model | self._without_stand_ins(model, sum(present.values()) / timely)
+        return replace(mixed, model=model, missing=missing)
+
+    def _without_stand_ins(self, average: Model, factor: float) -> dict[str, Array]:
+        """Return the arrays other than weights, of which each stand-in has had those of z."""
+        roles, found = self._validator.roles, {}
+        for name, mean in average.items():
+            if roles.is_trained(name, mean) or not roles.is_averaged(name, mean):
+                continue
+            z = self._start[name]
+            if z.shape == mean.shape and not same_bits(z, mean):
+                wide = mean.astype(np.result_type(mean, np.float64))
+                moved = mean != z  # not the infinities of a mask
+                wide[moved] = z[moved] + factor * (wide[moved] - z[moved])
+                is_whole = mean.dtype.kind in "iu"
+                found[name] = np.asarray(np.rint(wide) if is_whole else wide, mean.dtype)
+        return found
+
+    def _asked_for(self, id: ModelId) -> ModelId | None:
+        """Return the id to fetch for ``id``; None if it is of a late node without an update."""
+        is_trained = id.round == self._mean.round and id.kind in (Kind.HALF_STEP, Kind.PART)
+        if not is_trained or id.node not in self._slots:
+            return id
+        update = self._updates.get(id.node)
+        return piece_id(id.node, update.place, self._number(id)) if update else None
+
+    def _number(self, id: ModelId) -> int:
+        """Return which part of its model ``id`` is."""
+        names = self._parts.part_slots(self._slots[id.node], id.round)
+        return names.index(id.slot) if id.kind == Kind.PART else 0
+
+    def _stand_in(self, id: ModelId, fetched: Model | Missing) -> Model | Missing:
+        """Return the message ``id``, from the piece of the update that has the same number."""
+        slot, signature = self._slots[id.node], self._parts.signature
+        update = self._updates[id.node]
+        cut = cuts_of(self._parts, slot, id.round)[self._number(id)]
+        piece = self._piece(id.node, update, cut, fetched)
+        if isinstance(piece, Missing):
+            return Missing(id, piece.kind, piece.reason)
+        try:
+            notes = Notes.of(piece, id.node, signature)
+        except WireError as error:
+            return Missing(id, "damaged", f"the update of node {id.node}: {error}")
+        model = dict(self._start)
+        if id.kind == Kind.PART:
+            model = self._parts.part(id.round, id.slot, of_slot=slot).of(model)
+        for name, step in piece.items():
+            z = model.get(name)
+            fits = z is not None and (step.dtype, step.shape) == (z.dtype, (z.size,))
+            if z is None or not fits or not self._validator.roles.is_trained(name, z):
+                return Missing(id, "refused", f"the update of node {id.node} has other arrays")
+            model[name] = np.add(z.reshape(-1), step).reshape(z.shape)
+        for name in ties.left_out(notes.tied, signature) & model.keys():
+            if id.kind == Kind.PART:
+                del model[name]
+            else:
+                model[name] = model[notes.tied[name]]
+        own = Notes(examples=update.examples, names=notes.names, tied=notes.tied)
+        return own.attached_to(model, signature)
+
+    def _piece(
+        self, node: int, update: Update, cut: Cut, fetched: Model | Missing
+    ) -> Model | Missing:
+        """Return a cut of an update, which is usually the piece that was ``fetched``."""
+        if isinstance(fetched, Missing):
+            if fetched.kind != "dropped":  # else the update may only have fewer pieces
+                return fetched
+        elif is_of_round(fetched, update.round) and has_cut(fetched, cut):
+            return fetched
+        if self._joined is None or self._joined[0] != node:
+            self._joined = node, self._whole_update(node, update)
+        whole = self._joined[1]
+        if isinstance(whole, Missing):
+            return whole
+        piece = {name: whole[name][where] for name, where in cut if name in whole}
+        return with_metadata(piece, **metadata_of(whole))
+
+    def _whole_update(self, node: int, update: Update) -> Model | Missing:
+        """Return the flattened arrays of all pieces, with the metadata of the first."""
+        id = partial(piece_id, node, update.place)
+        (first,) = self._link.fetch([id(0)], self._timeouts)
+        if isinstance(first, Missing):
+            return first
+        others = [id(number) for number in range(1, num_pieces(first))]
+        slices: dict[str, list[Array]] = {}
+        for piece in [first, *self._link.fetch(others, self._timeouts)]:
+            if isinstance(piece, Missing):
+                return piece
+            if not is_of_round(piece, update.round):
+                reason = f"node {node} no longer has its update of round {update.round}"
+                return Missing(id(0), "dropped", reason)
+            for name, array in piece.items():
+                slices.setdefault(name, []).append(array.reshape(-1))
+        whole = {name: np.concatenate(arrays) for name, arrays in slices.items()}
+        return with_metadata(whole, **metadata_of(first))
+
+    @cached_property
+    def _start(self) -> Model:
+        """The model z from which the round began, from the own peer if that has it."""
+        start, node = self._mean.start or ModelAtNodes(), self._link.context.node
+        if start.number == INITIAL_NUMBER:
+            return initial_arrays(self._link, self._timeouts)
+        has_own = node in self._active and node not in self._slots
+        for holder in dict.fromkeys([*([node] if has_own else []), *start.holders]):
+            id = ModelId(start.stored, start.number, holder, Kind.ORDERED)
+            (answer,) = self._link.fetch([id], without_waiting(self._timeouts))
+            if isinstance(found := self._validator.accept(id, answer), Received):
+                return found.model
+        raise PeerError(
+            f"no node has delivered the model from which round {self._mean.round} began; it was at "
+            f"{node_list(start.holders)}. Check that this peer can reach theirs."
+        )

@@ -1,0 +1,94 @@
+"""A node's newest update, which its peer keeps for the rounds that do not wait for the node.
+
+The update is u = h - z for the weights that the training has changed. It is cut like the node's
+model, so that whoever adds up a part fetches only that piece. Each piece says which cut it is of:
+after the members have changed, a reader joins all pieces and cuts them anew.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from ...server_free.arrays.models import Model, metadata_of, same_bits, with_metadata
+from ...server_free.arrays.roles import Roles
+from ...server_free.arrays.trees import MOST_IN_CELL
+from ...server_free.peers.client.connect import PeerClient
+from ...server_free.peers.client.interface import Publication
+from ...server_free.peers.types import Kind, ModelId
+from . import ties
+from .model_parts import ModelParts
+from .notes import ROUND, Notes
+
+Cut = Sequence[tuple[str, slice]]
+"""The name of each array of a piece, and its slice when the array is flattened."""
+
+_CUT, _PIECES = "cut", "pieces"
+
+
+def piece_id(node: int, place: int, piece: int) -> ModelId:
+    """Return the id of a piece of the update that a node has stored in one of its two places."""
+    return ModelId(0, 2 * piece + place, node, Kind.UPDATE)
+
+
+def cuts_of(parts: ModelParts, slot: int, round: int) -> list[Cut]:
+    """Return the cuts of a slot's model; a whole one has a single cut."""
+    in_parts = [parts.part(round, one).slices() for one in parts.part_slots(slot, round)]
+    return [*in_parts] or [[(spec.name, slice(None)) for spec in parts.signature]]
+
+
+def is_of_round(piece: Model, round: int) -> bool:
+    """Return whether a piece says that it is of the training in this round."""
+    return metadata_of(piece).get(ROUND) == str(round)
+
+
+def has_cut(piece: Model, cut: Cut) -> bool:
+    """Return whether a piece says that it is of this cut."""
+    return metadata_of(piece).get(_CUT) == _digest(cut)
+
+
+def num_pieces(piece: Model) -> int:
+    """Return how many pieces the update has by the word of this one; 0 if that is invalid."""
+    text = metadata_of(piece).get(_PIECES, "")
+    is_number = text.isascii() and text.isdigit() and len(text) < 9
+    return int(text) if is_number and int(text) <= MOST_IN_CELL else 0
+
+
+@dataclass(frozen=True, slots=True)
+class UpdatePublisher:
+    """Stores this node's update in a ``place`` of its peer, over the one that was there."""
+
+    link: PeerClient
+    parts: ModelParts
+    roles: Roles
+    place: int
+
+    def publish(self, slot: int, round: int, z: Model, h: Model, notes: Notes) -> None:
+        """Store the update from ``z`` to ``h``; ``notes`` are those of ``h``."""
+        signature, node = self.parts.signature, self.link.context.node
+        tied = ties.notable(self.roles.handling(h, notes.frozen).tied, signature)
+        changed = {
+            name
+            for name in h.keys() & z.keys() - ties.left_out(tied, signature)
+            if self.roles.is_trained(name, h[name]) and not same_bits(h[name], z[name])
+        }
+        notes = replace(notes, round=round, tied=tied, missing=(), frozen=frozenset())
+        cuts = cuts_of(self.parts, slot, round)
+        publications = []
+        for number, cut in enumerate(cuts):
+            piece = {
+                name: np.subtract(h[name].reshape(-1)[where], z[name].reshape(-1)[where])
+                for name, where in cut
+                if name in changed
+            }
+            about = {_CUT: _digest(cut), _PIECES: str(len(cuts))}
+            message = with_metadata(notes.attached_to(piece, signature), **about)
+            publications.append(Publication(piece_id(node, self.place, number), message, ()))
+        self.link.publish_all(publications)
+
+
+def _digest(cut: Cut) -> str:
+    return hashlib.sha256(repr(list(cut)).encode()).hexdigest()[:16]

@@ -1,0 +1,123 @@
+"""The orders that ``wait_for`` has closed before their nodes had replied.
+
+A late training is collected by the order of a later round, or given up. A late evaluation is given
+up at once, but its node gets the next order only when it is free: that order's model might be gone
+by then.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+from flwr.app import Message
+
+from ...server_free.closing import Closing, ReadyCount, StillWorking
+from ...server_free.flower_internals import unavailable
+from ...server_free.messages import SegmentRequest, WorkRequest
+from ..live.contact import Stopwatch
+from .pending_messages import PendingMessages
+from .roster import Roster
+
+
+@dataclass(frozen=True, slots=True)
+class LateOrder:
+    """An order at which a node still works; it is overdue at the ``deadline`` of its stopwatch."""
+
+    request: WorkRequest
+    message: Message
+    stopwatch: Stopwatch
+    deadline: float
+    is_wanted: bool
+
+    @property
+    def is_training(self) -> bool:
+        """False for an evaluation."""
+        return isinstance(self.request, SegmentRequest)
+
+
+@dataclass(slots=True)
+class ClosingWait:
+    """The wait for one order that may close early, given the ``late`` orders before it."""
+
+    closing: Closing
+    roster: Roster
+    pending: PendingMessages
+    """The messages whose replies are read."""
+    late: Mapping[int, LateOrder]
+    timeout_s: float
+    _orders: dict[int, LateOrder] = field(default_factory=dict)  # those whose nodes still work
+    _held: dict[int, tuple[WorkRequest, Message]] = field(default_factory=dict)
+    _unread: PendingMessages = field(init=False)
+    _count: ReadyCount = field(init=False)
+
+    def __post_init__(self) -> None:
+        self._unread = PendingMessages(self.roster.grid)
+        for node, order in self.late.items():
+            self._take_over(node, order)
+
+    @property
+    def earlier(self) -> dict[int, WorkRequest]:
+        """Node -> its request, for the earlier trainings that count for this order."""
+        wanted = self.closing.earlier or ()
+        return {n: one.request for n, one in self._orders.items() if one.is_wanted and n in wanted}
+
+    @property
+    def is_closed(self) -> bool:
+        """True if enough nodes are ready, and the grace for the others is over."""
+        return time.monotonic() >= self._count.closes_at
+
+    def begin(self, outgoing: Sequence[tuple[WorkRequest, Message]]) -> None:
+        """Take the messages of this order; :meth:`advance` sends them."""
+        self._held = {request.node: (request, message) for request, message in outgoing}
+        self._count = ReadyCount(self.closing.share, self._held, self.earlier, time.monotonic())
+
+    def advance(self) -> list[Message]:
+        """Send the messages of the nodes that are free; return an error for each refused one."""
+        for reply in self._unread.pull():
+            self._orders.pop(self.roster.node_of(reply.metadata.src_node_id), None)
+        free = [self._held.pop(node) for node in list(self._held) if node not in self._orders]
+        refused = self.pending.push([message for _, message in free])
+        stopwatch, is_wanted = Stopwatch(self.roster.grid), self.closing.earlier is not None
+        deadline = time.monotonic() + self.timeout_s
+        for request, message in free:
+            self._orders[request.node] = LateOrder(request, message, stopwatch, deadline, is_wanted)
+        return [unavailable(message) for message in refused]
+
+    def add(self, node: int, is_ready: bool) -> None:
+        """Take note of a reply that was read."""
+        self._orders.pop(node, None)
+        self._count.add(node, is_ready, time.monotonic())
+
+    def end(self, silent: Collection[int]) -> tuple[dict[int, LateOrder], StillWorking, set[int]]:
+        """Return the late orders from now on, their nodes, and the nodes that are overdue.
+
+        The ``silent`` nodes have not replied to this order. They are late only if it has closed.
+        """
+        overdue = {n for n, one in self._orders.items() if one.stopwatch.now() >= one.deadline}
+        overdue.update(() if self.is_closed else silent)
+        orders = {node: one for node, one in self._orders.items() if node not in overdue}
+        self._forget(self._orders[node] for node in overdue & self._orders.keys())
+        training = frozenset(node for node, one in orders.items() if one.is_training)
+        working = StillWorking(frozenset(silent) - overdue, training, frozenset(orders) - training)
+        return orders, working, overdue
+
+    def _take_over(self, node: int, order: LateOrder) -> None:
+        """Go on waiting for a late order, unless its node has left."""
+        message, earlier = order.message, self.closing.earlier
+        is_same_node = self.roster.members[node].node_id == message.metadata.dst_node_id
+        if node not in self.roster.live or not is_same_node:
+            self._forget([order])
+            return
+        is_wanted = order.is_wanted and (earlier is None or node in earlier)
+        self._orders[node] = replace(order, is_wanted=is_wanted)
+        if not is_wanted:
+            self._unread.add(message)
+        elif earlier is not None:
+            self.pending.add(message)
+
+    def _forget(self, orders: Iterable[LateOrder]) -> None:
+        for order in orders:
+            self._unread.add(order.message)
+            self._unread.forget(order.message.metadata.dst_node_id)

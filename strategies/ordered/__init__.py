@@ -1,0 +1,1 @@
+"""Runs in which each training, mean and evaluation of one common model has an order of its own."""

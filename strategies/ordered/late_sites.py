@@ -1,0 +1,134 @@
+"""The ServerApp's account of ``wait_for``: who is late, and which update stands in for each node.
+
+A reply counts for the round in which it arrives. The node's update then stands in for it in each
+of the next 20 rounds in which it is late. The rounds count from that arrival, so that a very slow
+site's data stay in the model until it replies again.
+
+An update is not reused once its node has failed, was not asked in a round, or was left out of the
+last mean of the round in which it replied. Nor is any reused if the strategy samples its nodes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from math import isclose
+
+from ...server_free.closing import Closing, StillWorking
+from ...server_free.ordered_models import Update
+from ..loop.training_run import TrainingRun
+from ..nodes.messenger import Answers
+from ..records.provenance import examples_of
+from ..results import LateUpdate
+from ..run.outcome import Contributions, Outcome
+
+MAX_AGE = 20
+
+
+@dataclass(frozen=True, slots=True)
+class Arrivals:
+    """The nodes of one round. Each dict is by slot."""
+
+    round: int = 0
+    nodes: Sequence[int] = ()
+    """Slot -> its node."""
+    replied: Mapping[int, Update] = field(default_factory=dict)
+    """The updates that have arrived in this round."""
+    late: Mapping[int, Update | None] = field(default_factory=dict)
+    """The nodes that have not replied yet, with the updates that stand in for them."""
+    reuses: bool = False
+    """False if late nodes are left out, so that no node stores its updates."""
+
+    @property
+    def stand_ins(self) -> dict[int, Update | None]:
+        """The slots without a model of this round that have not failed."""
+        earlier = {slot: one for slot, one in self.replied.items() if one.round < self.round}
+        return dict(sorted({**self.late, **earlier}.items()))
+
+    def completed(self, weights: Mapping[int, float]) -> dict[int, float] | None:
+        """Return the weights of some replies with those of the late nodes' updates.
+
+        The result is None if they are not in proportion to the examples, since nobody knows then
+        what weight a node without a reply would have got.
+        """
+        reused = {slot: one.examples for slot, one in self.late.items() if one and one.examples}
+        ratios = [self.replied[slot].examples / weight for slot, weight in weights.items()]
+        if self.reuses and not all(isclose(one, ratios[0], rel_tol=1e-5) for one in ratios):
+            return None
+        if not ratios[0]:
+            return dict(weights)
+        return {**weights, **{slot: examples / ratios[0] for slot, examples in reused.items()}}
+
+    def outcome(self, averaged: Collection[int]) -> Outcome:
+        """Return the outcome of the round, whose last mean has the ``averaged`` slots."""
+        used = {s: one for s, one in {**self.late, **self.replied}.items() if s in averaged}
+        reusable = {self.nodes[slot]: one for slot, one in {**self.late, **used}.items() if one}
+        late = []
+        for slot in self.stand_ins:
+            one, node = used.get(slot), self.nodes[slot]
+            about = (one.round, one.arrived, one.examples) if one else (None, None, 0.0)
+            late.append(LateUpdate(self.round, node, *about))
+        left_out = (self.nodes[slot] for slot, one in self.late.items() if not one)
+        skipped = tuple((self.round, node) for node in left_out)
+        return Outcome(
+            updates=reusable if self.reuses else None,
+            late_updates=tuple(late),
+            contributions=(Contributions(skipped=skipped),) if skipped else (),
+        )
+
+
+@dataclass(slots=True)
+class LateSites:
+    """Says how the orders of a run close. Unless it ``reuses`` updates, late nodes are left out."""
+
+    run: TrainingRun
+    reuses: bool
+    working: StillWorking = field(default_factory=StillWorking)
+    _places: dict[int, int] = field(default_factory=dict)  # node -> that of its latest training
+
+    @property
+    def share(self) -> float:
+        """The share of the nodes that an order waits for. It is all where no node can be slow."""
+        runtime = self.run.runtime
+        return self.run.spec.settings.wait_for if runtime.has_transfers else 1.0
+
+    def for_training(self, nodes: Collection[int], is_initial: bool) -> Closing | None:
+        """Return how the order closes in which these nodes are to train; None if it waits."""
+        # Zeros that stand in for the initial arrays are no start of an update.
+        if self.share == 1 or (is_initial and self.run.spec.initial.layout.has_stand_ins):
+            return None
+        return Closing(self.share, self.working.training.intersection(nodes if self.reuses else ()))
+
+    def for_evaluation(self) -> Closing | None:
+        """Return how an evaluation closes. The last one waits, so that it is of all nodes."""
+        return None if self.share == 1 or self.run.state.is_over else Closing(self.share)
+
+    def take_places(self, nodes: Collection[int]) -> dict[int, int]:
+        """Return node -> the place for its next update, beside the one that may still be read."""
+        if not self.reuses:
+            return {}
+        updates = self.run.state.updates
+        places = {node: 1 - updates[node].place if node in updates else 0 for node in nodes}
+        self._places |= places
+        return places
+
+    def add(self, working: StillWorking) -> None:
+        """Take note of the nodes that are at work after an order has closed."""
+        self.working = working
+
+    def arrivals(self, round: int, nodes: Sequence[int], answers: Answers) -> Arrivals:
+        """Return the nodes of a round with these ``answers``; ``nodes`` is by slot."""
+        replied, late = {}, {}
+        for slot, node in enumerate(nodes):
+            report = answers.reports[node].report if node in answers.reports else None
+            if report and report.rounds:
+                replied[slot] = Update(
+                    round=report.rounds[-1],
+                    arrived=round,
+                    place=self._places.get(node, 0),
+                    examples=examples_of(answers.replies[node], self.run.spec.settings),
+                )
+            elif node in answers.working.late | answers.working.training:
+                update = self.run.state.updates.get(node)
+                late[slot] = update if update and round - update.arrived <= MAX_AGE else None
+        return Arrivals(round, nodes, replied, late, self.reuses)

@@ -1,0 +1,448 @@
+"""With ``wait_for``, a round closes without its slow nodes, and their newest updates stand in."""
+
+import random
+import threading
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from unittest.mock import patch
+
+import numpy as np
+import pytest
+from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
+from flwr.server import strategy as old
+from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM
+
+from common.apps import CrashingApp, by_flower, over_grpc, peers
+from common.reference import late_mean
+from flower_projects import INITIAL, SIZES, Project, assert_close
+from flwr_gossip.clients import gossip_mod
+from flwr_gossip.server_free.arrays import trees
+from flwr_gossip.server_free.closing import ReadyCount
+from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.flower_internals import from_record
+from flwr_gossip.server_free.simulation import InProcessGrid, LogNormal, Network, OnOff
+from flwr_gossip.strategies import Gossip, Teleportation, serverless
+
+pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes", "early_parts")
+
+SMALL, LARGE = 5, 30_000  # numbers of a model that is averaged whole, and in parts
+WAIT_S = 120.0
+
+
+def first_model(size):
+    """Weights, two tied copies, a frozen array, and BatchNorm's variance and counter."""
+    tied = np.cos(np.arange(size // 4 + 1.0))
+    return {
+        "w": np.linspace(-1.0, 1.0, size),
+        "in.weight": tied,
+        "out.weight": tied.copy(),
+        "frozen": np.arange(20.0),
+        "bn.running_var": np.ones(3),
+        "bn.num_batches_tracked": np.array(0.0),
+    }
+
+
+def step(model, node, round):
+    new = {name: one + 0.3 * (np.sin(one + round) + node - one) for name, one in model.items()}
+    new["frozen"] = model["frozen"]
+    new["bn.running_var"] = 0.1 * model["bn.running_var"] + 0.01 * (node + 1)
+    new["bn.num_batches_tracked"] = model["bn.num_batches_tracked"] + node + 1
+    return new
+
+
+def flat(model):
+    return np.concatenate([np.ravel(one) for one in model.values()])
+
+
+@dataclass
+class Sites:
+    """An app that notes each training. ``before`` gets the kind, the node and the round."""
+
+    num_nodes: int = 4
+    size: int = SMALL
+    before: object = lambda kind, node, round: None
+    given: dict = field(default_factory=dict)
+    evaluated: list = field(default_factory=list)
+
+    def run(self, strategy, rounds, *, network=None, hosts=None, **start):
+        options = over_grpc(hosts) if hosts else {"network": network, "max_workers": 1}
+        initial = ArrayRecord({n: Array(one) for n, one in first_model(self.size).items()})
+        with InProcessGrid(self.app(), self.num_nodes, **options) as grid:
+            return strategy.start(grid, initial, rounds, **start)
+
+    def app(self):
+        app = CrashingApp(mods=[gossip_mod])
+
+        def read(kind, message, context):
+            node = context.node_config["partition-id"]
+            round = message.content["config"]["server-round"]
+            self.before(kind, node, round)
+            return dict(from_record(message.content["arrays"])), node, round
+
+        @app.train()
+        def train(message, context):
+            model, node, round = read("train", message, context)
+            self.given[node, round] = flat(model)
+            trained = {n: Array(np.asarray(one)) for n, one in step(model, node, round).items()}
+            metrics = MetricRecord({"num-examples": SIZES[node % 6], "node": node})
+            content = RecordDict({"arrays": ArrayRecord(trained), "metrics": metrics})
+            return Message(content, reply_to=message)
+
+        @app.evaluate()
+        def evaluate(message, context):
+            _, node, round = read("evaluate", message, context)
+            self.evaluated.append((node, round))
+            metrics = MetricRecord({"num-examples": 1, "node": node})
+            return Message(RecordDict({"metrics": metrics}), reply_to=message)
+
+        return app
+
+    def check(self, result, rounds, *, equal=False, gone=lambda node, round: False):
+        """Recompute the run from its result, and compare each model that was trained too."""
+        like, nodes = first_model(self.size), range(self.num_nodes)
+        is_statistic = flat({n: np.full(a.shape, n.startswith("bn.")) for n, a in like.items()})
+        ends = np.cumsum([one.size for one in like.values()])[:-1]
+        late = {(one.node, one.round): one for one in result.late_updates}
+        missing = {(one.holder, one.round) for one in result.missing_models}
+        z = {1: flat(like)}
+        for t in range(1, rounds + 1):
+            began, ages = [t] * len(nodes), [0.0] * len(nodes)
+            for node in nodes:
+                one = late.get((node, t))
+                if one and one.trained:
+                    began[node], ages[node] = one.trained, t - one.arrived
+                is_idle = node not in result.plan.active(t)
+                if (one and not one.trained) or (node, t) in missing or is_idle or gone(node, t):
+                    ages[node] = np.inf
+            models = [dict(zip(like, np.split(z[round], ends), strict=True)) for round in began]
+            trained = np.array([flat(step(models[n], n, began[n])) for n in nodes])
+            sizes = [1 if equal else SIZES[node % 6] for node in nodes]
+            starts = np.array([z[round] for round in began])
+            z[t + 1] = late_mean(z[t], trained, starts, ages, sizes, is_statistic)
+        for (_, round), given in self.given.items():
+            np.testing.assert_allclose(given, z[round], rtol=1e-9, atol=1e-12)
+        final = from_record(result.arrays)
+        np.testing.assert_allclose(flat(final), z[rounds + 1], rtol=1e-9, atol=1e-12)
+        assert (final["frozen"] == like["frozen"]).all()
+        assert (final["in.weight"] == final["out.weight"]).all()
+
+
+def uses(result, node):
+    """Return round -> the round of the update that stood in for a node."""
+    return {one.round: one.trained for one in result.late_updates if one.node == node}
+
+
+def without_server(share=0.75, **options):
+    return serverless(FedAvg(**options), wait_for=share)
+
+
+# ----- the rule
+
+
+def test_an_order_closes_a_quarter_after_its_share_is_ready():
+    count = ReadyCount(0.8, range(8), (), began=10.0)
+    for node in range(5):
+        count.add(node, True, 12.0)
+    assert count.closes_at == np.inf
+    count.add(5, True, 14.0)
+    assert count.closes_at == 15.0
+    count.add(6, True, 14.5)
+    assert count.closes_at == 15.0
+    count.add(7, True, 14.7)
+    assert count.closes_at == 14.7
+
+
+def test_nodes_at_earlier_orders_count_but_get_no_grace_and_cannot_close_a_round_alone():
+    count = ReadyCount(0.25, [0], [1, 2, 3], began=0.0)
+    count.add(1, True, 1.0)
+    assert count.closes_at == np.inf
+    count.add(0, True, 2.0)
+    assert count.closes_at == 2.0
+
+
+def test_failed_nodes_are_not_ready():
+    count = ReadyCount(0.5, range(6), (), began=0.0)
+    for node in range(4):
+        count.add(node, False, 1.0)
+    assert count.closes_at == np.inf
+    count.add(4, True, 4.0)
+    assert count.closes_at == 5.0
+
+
+# ----- on the clock
+
+ONE_SLOW = Network(compute_s=[1.0, 1.0, 1.0, 4.5])
+
+
+@pytest.mark.parametrize(
+    ("strategy", "equal"),
+    [
+        (without_server, False),
+        (lambda: Gossip(wait_for=0.75), True),
+        (lambda: Gossip("complete", wait_for=0.75, weighting="examples"), False),
+    ],
+)
+def test_a_slow_nodes_newest_update_stands_in_for_it(strategy, equal):
+    sites = Sites()
+    result = sites.run(strategy(), 11, network=ONE_SLOW)
+    sites.check(result, 11, equal=equal)
+    assert uses(result, 3) == {t: None if t < 5 else 1 if t < 10 else 6 for t in range(1, 12)}
+    assert [round for node, round in sites.given if node == 3] == [1, 6, 11]
+    assert result.simulated_seconds == pytest.approx(11 + 3 * 0.25)
+    assert not (result.failures or result.missing_models)
+    # Its metrics count where its reply arrives, and only the last evaluation waits for it.
+    means = {t: one["node"] for t, one in result.train_metrics_clientapp.items()}
+    assert means[5] == means[10] > means[1] == means[4] == means[6]
+    assert (3, 11) in sites.evaluated
+    assert not {round for node, round in sites.evaluated if node == 3} - {5, 10, 11}
+
+
+def test_if_all_are_on_time_it_is_fedavg():
+    network = Network(compute_s=[1.0, 1.0, 1.1, 1.2])
+    result = Project(simulated={"network": network}).start(without_server(0.5))
+    assert_close(result.arrays, Project().start(FedAvg()).arrays)
+    assert result.late_updates == []
+
+
+def test_the_old_api_waits_as_little():
+    def final(strategy):
+        return Project(rounds=7, simulated={"network": ONE_SLOW}).serve(strategy)[0]
+
+    rounds = {"on_fit_config_fn": lambda round: {"round": round}}
+    project = Project(rounds=7, simulated={"network": ONE_SLOW})
+    assert_close(
+        final(serverless(old.FedAvg(**rounds), wait_for=0.75)),
+        project.start(without_server()).arrays,
+    )
+
+
+@pytest.mark.slow
+def test_an_update_is_reused_for_twenty_rounds_after_its_arrival():
+    sites = Sites()
+    result = sites.run(without_server(), 50, network=Network(compute_s=[1.0, 1.0, 1.0, 24.0]))
+    sites.check(result, 50)
+    used = uses(result, 3)
+    assert [round for round in used if used[round] == 1] == list(range(24, 45))
+    assert [used[round] for round in (45, 47, 48)] == [None, None, 25]
+
+
+@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.slow_but_first
+def test_any_times_outages_and_losses_give_the_reference(seed):
+    network = Network(
+        compute_s=LogNormal(1.0, 0.8),
+        compute_jitter=LogNormal(1.0, 0.4),
+        latency_s=0.01,
+        availability=OnOff(60.0, 15.0) if seed % 2 else None,
+        loss_probability=0.03 * (seed // 2),
+        seed=seed,
+    )
+    sites, asked = Sites(num_nodes=6), {}
+
+    class Noting(FedAvg):
+        def aggregate_train(self, server_round, replies):
+            good = (one for one in replies if not one.has_error())
+            asked[server_round] = {one.content["metrics"]["node"] for one in good}
+            return super().aggregate_train(server_round, replies)
+
+    result = sites.run(serverless(Noting(), wait_for=0.6), 12, network=network)
+    late = {(one.node, one.round) for one in result.late_updates}
+    sites.check(result, 12, gone=lambda node, t: node not in asked[t] and (node, t) not in late)
+    assert any(one.trained for one in result.late_updates)
+
+
+def test_with_sampling_late_nodes_are_left_out():
+    random.seed(1)
+    sites = Sites(num_nodes=6)
+    network = Network(compute_s=[1.0] * 5 + [3.0])
+    result = sites.run(without_server(0.5, fraction_train=0.7), 8, network=network)
+    sites.check(result, 8)
+    assert {(one.node, one.trained) for one in result.late_updates} == {(5, None)}
+    assert result.verdict.left_out == (5,)
+
+
+def test_the_update_of_a_dropped_reply_is_not_reused():
+    class Dropping(FedAvg):
+        def aggregate_train(self, server_round, replies):
+            kept = [r for r in replies if server_round < 10 or r.content["metrics"]["node"] < 3]
+            return super().aggregate_train(server_round, kept)
+
+    sites = Sites()
+    result = sites.run(serverless(Dropping(), wait_for=0.75), 12, network=ONE_SLOW)
+    sites.check(result, 12)
+    assert [uses(result, 3)[round] for round in (9, 10, 11, 12)] == [1, None, None, None]
+
+
+def test_a_node_that_misses_the_timeout_fails_and_is_asked_again():
+    sites = Sites()
+    result = sites.run(without_server(), 6, network=ONE_SLOW, timeout=3)
+    assert [round for node, round in sites.given if node == 3] == [1, 4]
+    assert result.failures == {3: ["no reply within timeout=3 simulated seconds"] * 2}
+    sites.check(result, 6, gone=lambda node, round: node == 3)
+
+
+def test_the_verdict_counts_the_updates_that_stood_in():
+    result = Sites().run(Gossip(wait_for=0.75), 8, network=ONE_SLOW)
+    assert "ode 3 has 12.5 % of the training instead of 25.0 %" in str(result.verdict)
+
+
+# ----- refusals
+
+
+@pytest.mark.parametrize(
+    ("make", "text"),
+    [
+        (lambda: serverless(FedAdam(), wait_for=0.8), "wait_for is 0.8, but the momentum of FedAd"),
+        (lambda: serverless(FedAvgM(server_momentum=0.9), wait_for=0.8), "momentum of FedAvgM"),
+        (lambda: serverless(FedAvg(), topology="ring", wait_for=0.8), "the topology 'ring'"),
+        (lambda: serverless(FedAvg(), codec="bf16", wait_for=0.8), "are not compressed"),
+        (lambda: Gossip("ring", wait_for=0.8), "needs one exact average"),
+        (lambda: Teleportation(2, wait_for=0.8), "has to wait for it"),
+        (lambda: Gossip(wait_for=0), "wait_for is 0, allowed is a number above 0 to 1"),
+        (lambda: serverless(FedAvg(), wait_for=80), "wait_for is 80, allowed"),
+    ],
+)
+def test_what_is_unstable_or_undefined_is_refused(make, text):
+    with pytest.raises(PlanError, match=text):
+        make()
+
+
+def test_a_strategy_with_weights_of_its_own_is_stopped():
+    class Equal(FedAvg):
+        def aggregate_train(self, server_round, replies):
+            for reply in replies:
+                reply.content["metrics"]["num-examples"] = 1
+            return super().aggregate_train(server_round, replies)
+
+    with pytest.raises(PlanError, match="other weights than their examples in round 1"):
+        Sites().run(serverless(Equal(), wait_for=0.75), 2, network=ONE_SLOW)
+
+
+def test_a_strategy_with_a_model_for_each_node_is_stopped():
+    class Personal(FedAvg):
+        def configure_train(self, server_round, arrays, config, grid):
+            first, *others = super().configure_train(server_round, arrays, config, grid)
+            own = {**first.content, "arrays": ArrayRecord([2 * one for one in INITIAL])}
+            return [Message(RecordDict(own), first.metadata.dst_node_id, "train"), *others]
+
+    with pytest.raises(PlanError, match="sends different models"):
+        Project(simulated={"network": ONE_SLOW}).start(serverless(Personal(), wait_for=0.75))
+
+
+# ----- over real peers
+
+
+class Slow:
+    """Keeps ``node`` in some of its calls until another one has begun to train a later round."""
+
+    def __init__(self, node, until):
+        self.node, self.until = node, until  # kind and round -> that later round
+        self.reached, self.changed = 0, threading.Condition()
+
+    def __call__(self, kind, node, round):
+        with self.changed:
+            if kind == "train":
+                self.reached = max(self.reached, round)
+                self.changed.notify_all()
+            wanted = self.until(kind, round) if node == self.node else 0
+            assert self.changed.wait_for(lambda: self.reached >= wanted, WAIT_S)
+
+
+@contextmanager
+def small_cells():
+    with patch.object(trees, "MOST_IN_CELL", 3):
+        trees.tree.cache_clear()
+        yield
+    trees.tree.cache_clear()
+
+
+def every_third(last):
+    return lambda kind, round: min(round + 2, last) if kind == "train" else 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("size", "num_nodes", "carrier"),
+    [(SMALL, 4, ExitStack), (LARGE, 4, ExitStack), (LARGE, 4, by_flower), (LARGE, 7, small_cells)],
+    ids=["whole", "parts", "messages", "levels"],
+)
+def test_real_peers_compute_the_reference(size, num_nodes, carrier):
+    sites = Sites(num_nodes, size, Slow(1, every_third(9)))
+    share = (num_nodes - 1) / num_nodes
+    with peers(num_nodes) as hosts, carrier():
+        result = sites.run(without_server(share), 9, hosts=hosts)
+    sites.check(result, 9)
+    assert not (result.failures or result.missing_models)
+    assert any(one.trained and one.arrived < one.round for one in result.late_updates)
+    # No node has fallen back to whole models, and the last evaluation is of all.
+    if size == LARGE:
+        model_bytes = flat(first_model(size)).nbytes
+        assert result.traffic.bytes_between_clients < 9 * num_nodes * 2 * model_bytes
+    assert {node for node, round in sites.evaluated if round == 9} == set(range(num_nodes))
+
+
+@pytest.mark.slow
+def test_gossip_with_equal_weights_has_one_model_on_real_peers():
+    sites = Sites(4, LARGE, Slow(0, every_third(8)))
+    with peers(4) as hosts:
+        result = sites.run(Gossip(wait_for=0.75), 8, hosts=hosts)
+    sites.check(result, 8, equal=True)
+    assert any(uses(result, 0).values())
+
+
+@pytest.mark.slow
+def test_a_slow_evaluation_is_left_behind_and_its_node_trains_again():
+    sites = Sites(
+        4, LARGE, Slow(2, lambda kind, round: 4 if (kind, round) == ("evaluate", 2) else 0)
+    )
+    with peers(4) as hosts:
+        result = sites.run(without_server(), 8, hosts=hosts)
+    sites.check(result, 8)
+    assert not result.failures
+    assert (2, 3) not in sites.given
+    assert any(node == 2 and round > 3 for node, round in sites.given)
+
+
+@pytest.mark.slow
+def test_an_update_is_cut_anew_when_a_node_has_gone():
+    def until(kind, round):
+        return 0 if kind != "train" else 3 if round == 1 else 12
+
+    class WithoutTheLast(FedAvg):
+        def configure_train(self, server_round, arrays, config, grid):
+            messages = super().configure_train(server_round, arrays, config, grid)
+            gone = max(grid.get_node_ids()) if server_round >= 10 else None
+            return [one for one in messages if one.metadata.dst_node_id != gone]
+
+    sites = Sites(5, LARGE, Slow(1, until))
+    with peers(5) as hosts:
+        result = sites.run(serverless(WithoutTheLast(), wait_for=0.8), 12, hosts=hosts)
+    sites.check(result, 12)
+    assert 4 not in result.plan.active(10)
+    assert uses(result, 1)[10] == uses(result, 1)[11] == 1
+    assert not result.missing_models
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("strategy", [serverless, Gossip], ids=["serverless", "gossip"])
+def test_a_resumed_run_has_the_mean_and_the_updates_of_its_checkpoint(strategy, tmp_path):
+    def make(**options):
+        given = [FedAvg()] if strategy is serverless else []
+        return strategy(*given, wait_for=0.75, weighting="examples", **options)
+
+    slow = Slow(1, lambda kind, round: {1: 3}.get(round, 8) if kind == "train" else 0)
+    sites = Sites(4, LARGE, slow)
+
+    def interrupt(round, arrays):
+        if round == 7:
+            slow("train", 0, 8)  # its training must end, so that the grid can be closed
+            raise KeyboardInterrupt
+
+    with peers(4) as hosts:
+        with pytest.raises(KeyboardInterrupt):
+            sites.run(make(checkpoint=tmp_path), 10, hosts=hosts, evaluate_fn=interrupt)
+        sites = Sites(4, LARGE, Slow(1, every_third(10)))
+        result = sites.run(make(resume=tmp_path), 10, hosts=hosts, evaluate_fn=lambda *_: None)
+    sites.check(result, 10)
+    assert uses(result, 1)[6] == uses(result, 1)[7] == 1
+    assert not result.missing_models
