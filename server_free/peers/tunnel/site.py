@@ -110,8 +110,9 @@ class Site:
         """Return why no relay leads to ``node`` at the moment, or None if one does."""
         if run not in self._runs:
             return "this site has no ticket for a relay"
-        tickets = self._runs[run].tickets.values()
-        return await try_relays([Read(ticket, node) for ticket in tickets])
+        joined = self._runs[run]
+        await joined.wait_while_cut_off()
+        return await try_relays([Read(ticket, node) for ticket in joined.tickets.values()])
 
     async def close(self) -> None:
         """Leave all runs."""
@@ -127,6 +128,7 @@ class _Run:
         self._own = own
         self._holding: dict[tuple[str, bytes, int, tuple[int, ...]], asyncio.Task[None]] = {}
         self._connected: set[str] = set()
+        self._silent: set[str] = set()  # the latest attempt to register has timed out
         self._tasks = Tasks()
         self._log = RateLimitedLog()
         # Any user of this machine can connect to a loopback port, hence the password.
@@ -140,6 +142,16 @@ class _Run:
     def is_connected(self) -> bool:
         """True if it is registered at a relay."""
         return bool(self._connected)
+
+    async def wait_while_cut_off(self) -> None:
+        """Wait, for at most the time of a dial, while all relays are silent.
+
+        The attempts to register show when that ends. If each reader dialled too, their abandoned
+        requests would use up the connections of a proxy.
+        """
+        ends = time.monotonic() + DIAL_S
+        while self._silent.issuperset(self.tickets) and time.monotonic() < ends:
+            await asyncio.sleep(FIRST_PAUSE_S)
 
     def use(self, tickets: Sequence[Ticket]) -> None:
         """Replace the tickets. Register anew only if a relay has something to learn from them."""
@@ -169,10 +181,15 @@ class _Run:
                 try:
                     connection = await _dial(Hold(self.tickets[relay]))
                 except TunnelError as error:
+                    if time.monotonic() - dialled_at >= DIAL_S:
+                        self._silent.add(relay)
+                    else:
+                        self._silent.discard(relay)
                     if str(error) != reported:
                         reported = str(error)
                         self._log.warning(f"No connection to {reported}. Retrying.")
                 else:
+                    self._silent.discard(relay)
                     if reported:
                         log(logging.INFO, "Connected to the relay %s.", relay)
                     reported, pause_s = "", FIRST_PAUSE_S
@@ -188,6 +205,7 @@ class _Run:
                 pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
         finally:
             self._connected.discard(relay)
+            self._silent.discard(relay)
             await cancel(listening)
 
     def _listen(
@@ -249,6 +267,7 @@ class _Run:
         with suppress(TimeoutError):
             async with asyncio.timeout(HOLDER_WAIT_S):
                 while True:
+                    await self.wait_while_cut_off()
                     for ticket in sorted(self.tickets.values(), key=rank):
                         with suppress(TunnelError):
                             return await _dial(Read(ticket, node))

@@ -216,6 +216,33 @@ async def test_a_site_does_not_wait_for_tcp_to_repeat_a_lost_request(
     assert given_up == requests[:1]
 
 
+@in_loop
+async def test_readers_leave_the_dialling_of_a_silent_relay_to_the_registration(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    dial, hellos, is_mended = site._dial, [], asyncio.Event()
+
+    async def cut_off(hello: Any) -> connection.Connection:
+        hellos.append(type(hello))
+        if len(hellos) == 1:
+            raise TunnelError("no answer")
+        await is_mended.wait()
+        return await dial(hello)
+
+    async with running_relay(tmp_path) as relay:
+        monkeypatch.setattr(site, "_dial", cut_off)
+        monkeypatch.setattr(site, "DIAL_S", 0.0)  # so the first attempt counts as timed out
+        async with echo_site(relay.ticket(0)) as (own, gateway):
+            while len(hellos) < 2:
+                await asyncio.sleep(0.01)
+            monkeypatch.setattr(site, "DIAL_S", 60.0)
+            readers = asyncio.gather(own.diagnose(RUN, 0), who_answers(gateway, 0))
+            await asyncio.sleep(0.1)
+            assert hellos == [Hold, Hold]
+            is_mended.set()
+            assert await readers == [None, 0]
+
+
 @pytest.fixture
 def quick_pings(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the time to notice a forgotten connection, and no other: nothing else must help."""
