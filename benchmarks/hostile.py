@@ -82,9 +82,16 @@ class Outcome:
 
 
 def run(
-    behaviour: str, strategy: str, seed: int, peer_timeout_s: float = PEER_TIMEOUT_S
+    behaviour: str,
+    strategy: str,
+    seed: int,
+    peer_timeout_s: float = PEER_TIMEOUT_S,
+    limit_s: float = LIMIT_S,
 ) -> Outcome:
-    """Carry out one attack; ``seed`` draws the node that attacks or is attacked."""
+    """Carry out one attack; ``seed`` draws the node that attacks or is attacked.
+
+    A training that takes longer than ``limit_s`` is a problem too.
+    """
     if behaviour in MIDDLEMEN:
         began = time.monotonic()
         before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
@@ -103,7 +110,9 @@ def run(
     if behaviour in BEHAVIOURS:
         before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
         with HostilePeer(BEHAVIOURS[behaviour]) as peer:
-            seconds, problems = train(made, timeout_s, node, peer.local_address, guilty=node)
+            seconds, problems = train(
+                made, timeout_s, node, peer.local_address, limit_s, guilty=node
+            )
         grown = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before
         return Outcome(seconds, grown << 10, problems)
     with ExitStack() as stack:
@@ -117,7 +126,9 @@ def run(
         reset_peak(attacked.process.pid)
         before, _ = attacked.memory()
         with stranger(behaviour, attacked.address, recorded) as ended:
-            seconds, problems = train(made, timeout_s, node, attacked.local, tls=tls, pause_s=0.2)
+            seconds, problems = train(
+                made, timeout_s, node, attacked.local, limit_s, tls=tls, pause_s=0.2
+            )
         _, most = attacked.memory()
     return Outcome(seconds, most - before, (*problems, *ended))
 
@@ -127,6 +138,7 @@ def train(
     timeout_s: float,
     node: int,
     local_address: str,
+    limit_s: float,
     *,
     guilty: int | None = None,
     tls: TlsFiles | None = None,
@@ -150,7 +162,7 @@ def train(
         except Exception as error:  # a run must survive every behaviour
             problems = (f"{error!r:.500}",)
         seconds = time.monotonic() - began
-    if seconds > LIMIT_S:
+    if seconds > limit_s:
         problems += (f"took {seconds:.0f} s",)
     return seconds, problems
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
 
 import pytest
@@ -51,7 +52,9 @@ def test_only_the_models_of_the_hostile_member_are_missing(behaviour: str) -> No
 def test_a_stranger_costs_no_model(behaviour: str) -> None:
     seed = sorted(STRANGERS).index(behaviour)
     strategy = list(STRATEGIES)[seed % len(STRATEGIES)]
-    outcome = run(behaviour, strategy, seed, 2 * PEER_TIMEOUT_S)
+    # A stranger takes processor time, as other programs do, so only the benchmark limits the
+    # duration. A peer that it has stalled shows here as a missing model.
+    outcome = run(behaviour, strategy, seed, 2 * PEER_TIMEOUT_S, limit_s=math.inf)
     assert outcome.problems == ()
     assert outcome.grown_bytes < 200e6
 
