@@ -7,7 +7,8 @@ and the ServerApp's say so, and the run goes on. The digest is also in the run's
 - With ``final_average=False``, ``robust`` or the topology "alone", each site saves its own model.
 - If ``serverless`` orders each round, the file has no metrics.
 - If a majority of the sites finish the last segment without the ServerApp, they save the mean
-  without metrics. If it returns and chooses another model, they save that too.
+  without metrics. If it returns and chooses another model, they save that too. If a resumed run
+  ends with the same model, its file replaces that one.
 - Nothing is saved with ``--group``, or with ``num_active="auto"``.
 """
 
@@ -106,11 +107,14 @@ def write_model(
     write_whole(path, [save(arrays, {"format": "pt", **metadata})], durable=durable)
 
 
-def save_model(folder: Path, node: int, model: Model, info: ModelInfo) -> Path:
+def save_model(
+    folder: Path, node: int, model: Model, info: ModelInfo, is_resumed: bool = False
+) -> Path:
     """Save the final model of a node, and return the path of the file.
 
-    An earlier file with the same model of the same run is replaced. Several nodes may share the
-    folder. Raises ``OSError`` if the model cannot be written; the older ones are then still there.
+    An earlier file with the same model of the same run is replaced. If the training ``is_resumed``,
+    it had other run ids before, so any will do. Several nodes may share the folder. Raises
+    ``OSError`` if the model cannot be written; the older ones are then still there.
     """
     stamp = f"{info.saved:%Y-%m-%d-%H%M%S}"
     suffix = f"-node-{node}.safetensors"
@@ -119,7 +123,8 @@ def save_model(folder: Path, node: int, model: Model, info: ModelInfo) -> Path:
     path = next(folder / name for name in names if not (folder / name).exists())
     write_model(path, model, info.to_metadata(), durable=True)
     for old, known in list_models(folder).items():
-        is_same = (known.run, known.digest) == (info.run, info.digest)
+        was_resumed = is_resumed and (known.strategy, known.round) == (info.strategy, info.round)
+        is_same = known.digest == info.digest and (known.run == info.run or was_resumed)
         is_ours = re.fullmatch(r"[\d-]{17,}", old.name.removesuffix(suffix))  # not a user's copy
         if is_same and is_ours and old != path:
             old.unlink(missing_ok=True)

@@ -366,6 +366,15 @@ def test_a_model_that_is_saved_again_replaces_the_first_file(tmp_path: Path) -> 
     assert {(info.run, *info.metrics) for info in found} == {("77", "loss"), ("78",)}
 
 
+def test_a_resumed_run_replaces_the_same_model_of_the_killed_one(tmp_path: Path) -> None:
+    killed = ModelInfo("Gossip", "77", 9, "digest")
+    for info in (killed, replace(killed, run="50", digest="another")):
+        saved_models.save_model(tmp_path, 3, {"w": np.ones(2)}, info)
+    resumed = replace(killed, run="78")
+    saved_models.save_model(tmp_path, 3, {"w": np.ones(2)}, resumed, is_resumed=True)
+    assert sorted(info.run for info in list_models(tmp_path).values()) == ["50", "78"]
+
+
 def test_the_command_lists_them_beside_those_of_run_folders(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
