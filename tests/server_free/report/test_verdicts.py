@@ -194,6 +194,9 @@ def test_runs_without_an_evaluation_are_not_ranked(tmp_path: Path) -> None:
     active = write_sample(tmp_path / "active", replace(sample_config(), status="running"), ())
     assert verdict(read_all([ended]), "") == "The run has not been evaluated."
     assert verdict(read_all([ended, active]), "") == "None of the runs has been evaluated yet."
+    text = page(read_all([ended]))
+    assert "<tbody></tbody>" not in text and "></th>" not in text.split("</table>")[0]
+    assert "<small>not evaluated</small>" in text
     assert remarks(read_all([active]), "") == [
         "The run is still going, or was killed, after round 0 of 12."
     ]
