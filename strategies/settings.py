@@ -164,10 +164,11 @@ class Settings:
         A SuperNode that connects during the run takes part as soon as possible, and starts
         from its neighbours' models. :func:`serverless` admits it by default, as FedAvg does.
     rounds_per_message : int, optional
-        Rounds that one message asks for. On real machines, a ClientApp then also ends after so many
-        rounds. Default: as many as take about a minute, or up to ten if messages are slow. With
-        more rounds there are fewer messages, but metrics arrive later. A message should take less
-        than half of ``timeout``, since its last models are not waited for much longer.
+        Rounds of a segment, and so between two checkpoints. On real machines, a lease also ends
+        after so many rounds, which costs a Flower message, and the sites have no further rounds to
+        train while the ServerApp is away. Default: a lease lasts ten minutes, and a segment one to
+        ten. Without leases, metrics arrive only when a segment ends, and it should take less than
+        half of ``timeout``, since its last models are not waited for much longer.
     fetch_models : int, optional
         Number of slots whose models are averaged. The mean is the final model and the one that
         ``evaluate_fn`` gets. Default: all slots. The nodes add up their models, and send

@@ -347,7 +347,8 @@ def stop_run(run: Annotated[Path | None, typer.Argument(metavar="[RUN]")] = None
     Otherwise they finish their segment; the command says how long that takes. Then the run ends as
     after its last round: all nodes get the final model, and it is evaluated and saved.
 
-    Works with Gossip and Teleportation.
+    Works with serverless, Gossip and Teleportation, but not with num_active="auto". From another
+    machine than the ServerApp's, use flwr stop.
     """
     folder, config = _active_run(run)
     name = config.strategy.get("name")
@@ -357,7 +358,7 @@ def stop_run(run: Annotated[Path | None, typer.Argument(metavar="[RUN]")] = None
         name = None
     if name:
         raise RunError(
-            f"{name} cannot end early, only the strategies Gossip and Teleportation can. To abort "
+            f"{name} cannot end early, only serverless, Gossip and Teleportation can. To abort "
             f"the run in {folder}, press Ctrl-C where it was started."
         )
     (folder / STOP).touch()
