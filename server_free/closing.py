@@ -10,6 +10,11 @@ GRACE = 0.25
 """The share of an order's time so far that its other nodes get once enough are ready."""
 
 
+def num_needed(share: float, num_nodes: int) -> int:
+    """Return for how many of its nodes an order waits."""
+    return max(1, floor(share * num_nodes + 1e-9))  # in floats, 0.57 * 100 is below 57
+
+
 @dataclass(frozen=True, slots=True)
 class Closing:
     """Lets an order end when a ``share`` of its nodes is ready."""
@@ -64,7 +69,7 @@ class ReadyCount:
         self._fresh.discard(node)
         self._earlier.discard(node)
         awaited = len(self._fresh) + len(self._earlier)
-        needed = max(1, floor(self._share * (self._num_ready + awaited) + 1e-9))
+        needed = num_needed(self._share, self._num_ready + awaited)
         # A round needs one training of its own model: only that has its statistics.
         is_enough = self._num_ready >= needed and (self._has_fresh or not self._fresh)
         if is_enough or not awaited:

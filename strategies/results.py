@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import astuple, dataclass, field
 from numbers import Integral, Real
 from operator import add
@@ -20,6 +20,7 @@ from ..server_free.messages import MissingModel, PrivacySpent, StaleModel
 from ..server_free.plans import Plan
 from ..server_free.reachability import Unreachable, relayed_text
 from ..server_free.runs.display import epsilon_text, outlier_text
+from ..server_free.runs.lateness import Lateness, by_node
 from ..server_free.runs.rows import Metrics
 from ..server_free.runs.verdict import Verdict
 from ..server_free.support.logs import brief
@@ -242,6 +243,11 @@ class GossipResult(Result, OldResult):
         very different data. Lying neighbours cannot accuse one either, since they are a minority.
         """
         return mostly_clipped(self.clipped, plan, num_rounds)
+
+
+def lateness(updates: Iterable[LateUpdate]) -> dict[int, Lateness]:
+    """Return node -> how often it was late, and how old its updates were."""
+    return by_node((one.node, Lateness.of_round(one.round, one.trained)) for one in updates)
 
 
 def mostly_clipped(

@@ -9,6 +9,7 @@ from pathlib import Path
 from ..errors import RunError
 from ..files import FOR_ALL, write_whole
 from ..runs.display import epsilon_text, time_text
+from ..runs.lateness import Lateness
 from ..runs.verdict import share_text
 from ..support.logs import counted, size_text
 from ..support.pictures import save_picture
@@ -83,6 +84,7 @@ def page(readings: Sequence[Reading], target: str | None = None) -> str:
         charted=charted,
         devices=simulated_network,
         epsilon_text=epsilon_text,
+        latest=_latest,
         link_text=link_text,
         marked=any(marked),
         max_listed=MAX_LISTED,
@@ -159,6 +161,11 @@ def _shares(reading: Reading) -> list[tuple[int, float, float]]:
     if len(rows) <= MAX_NODES:
         return rows
     return sorted(rows, key=lambda row: -abs(row[1] - row[2]))[:MAX_NODES]
+
+
+def _latest(reading: Reading) -> list[tuple[int, Lateness]]:
+    """Return the nodes that were late most often."""
+    return sorted(reading.run.late.items(), key=lambda one: -one[1].rounds)[:MAX_NODES]
 
 
 def _settings(readings: Sequence[Reading]) -> list[list[str]]:

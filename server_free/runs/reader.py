@@ -31,6 +31,7 @@ from ..migrations.formats import RUN_CONFIG, RUN_ROWS
 from ..plans import Plan
 from ..support.logs import counted
 from .events import Event, settled
+from .lateness import Lateness, by_node
 from .rows import (
     CrossSiteRow,
     DevicesRow,
@@ -38,6 +39,7 @@ from .rows import (
     EndRow,
     EvaluationRow,
     EventRow,
+    LateRow,
     MissingModelRow,
     RoundRow,
     Row,
@@ -162,6 +164,8 @@ class Run(OldRun):
         The outages, pauses and changes of the nodes, also those before a resume.
     earlier : EarlierRow or None
         In a resumed run, the evaluations, missing models and traffic of the runs before it.
+    late : mapping of int to Lateness
+        Node -> the rounds that ``wait_for`` closed without it, and the ages of its updates.
     """
 
     folder: Path
@@ -178,6 +182,7 @@ class Run(OldRun):
     devices: DevicesRow | None = None
     events: tuple[Event, ...] = ()
     earlier: EarlierRow | None = None
+    late: Mapping[int, Lateness] = field(default_factory=dict)
 
     @property
     def last_round(self) -> int:
@@ -325,4 +330,5 @@ def sorted_rows(folder: Path, config: RunConfig, rows: Iterable[Row]) -> Run:
         devices=next(reversed(found[DevicesRow]), None),
         events=tuple(settled(row.event for row in found[EventRow])),
         earlier=next(reversed(found[EarlierRow]), None),
+        late=by_node(entry for row in found[LateRow] for entry in row.late.items()),
     )

@@ -17,6 +17,7 @@ from ..errors import RunError
 from ..files import to_json
 from ..messages import MissingModel
 from .events import Event
+from .lateness import Lateness
 from .verdict import Verdict
 
 if TYPE_CHECKING:
@@ -142,6 +143,12 @@ class MissingModelRow(
     missing: MissingModel
 
 
+class LateRow(msgspec.Struct, frozen=True, tag_field="kind", tag="late"):
+    """The nodes that were late since the last such row. A resumed run repeats the earlier ones."""
+
+    late: dict[int, Lateness]
+
+
 class EventRow(msgspec.Struct, frozen=True, tag_field="kind", tag="event"):
     """An outage, a pause or a change of the nodes. A resumed run repeats those of earlier runs."""
 
@@ -212,6 +219,7 @@ Row = (
     | ServerEvaluationRow
     | CrossSiteRow
     | MissingModelRow
+    | LateRow
     | EventRow
     | EarlierRow
     | SimulatedRow

@@ -24,6 +24,7 @@ from ...server_free.runs.rows import (
     EarlierRow,
     EvaluationRow,
     EventRow,
+    LateRow,
     Metrics,
     MissingModelRow,
     RoundRow,
@@ -33,7 +34,7 @@ from ...server_free.runs.rows import (
 )
 from ...server_free.runs.writer import RunWriter
 from ..nodes.joining import Member
-from ..results import GossipResult, epsilon_by_mechanism, mostly_clipped, storable
+from ..results import GossipResult, epsilon_by_mechanism, lateness, mostly_clipped, storable
 from ..run.order import SegmentOrder
 from ..run.outcome import Members, Outcome, SegmentEnd, ServedModel, SimulatedRound, merged
 from ..run.state import RunState
@@ -101,7 +102,7 @@ class RunRecorder:
         self._simulated.add(earlier.simulated_rounds)
         self._write_events(earlier.events)
         if writer and earlier.last:
-            writer.write([_earlier_row(self._totals.result)])
+            writer.write([_earlier_row(self._totals.result), *_late_rows(earlier)])
 
     def add(self, outcome: Outcome) -> None:
         """Take the outcome of a step, and write the rows that are complete with it."""
@@ -136,7 +137,7 @@ class RunRecorder:
         """Write the metrics that have no row yet, and return the last entries of the folder."""
         self._withdraw_announcement()
         totals, rest = self._totals, merged(self._unwritten)
-        rows = self._metric_rows()
+        rows = self._metric_rows() + _late_rows(rest)
         rows += [
             CrossSiteRow(owner, self._seconds(), one) for owner, one in rest.cross_site.items()
         ]
@@ -220,6 +221,7 @@ class RunRecorder:
         rows = [] if self._metrics_at_end else self._metric_rows()
         room = max(0, MAX_MISSING_ROWS - self._num_missing)
         rows += map(MissingModelRow, outcome.missing_models[:room])
+        rows += _late_rows(outcome)
         self._num_missing += len(outcome.missing_models)
         self._emit([*rows, _segment_row(self._first, self._seconds(), end, outcome, self._totals)])
         self._first = self._totals.last + 1
@@ -262,6 +264,10 @@ class RunRecorder:
 
 def _active(plan: Plan, round: int) -> set[int]:
     return set(plan.active(round)) - {VACANT} if round else set()
+
+
+def _late_rows(outcome: Outcome) -> list[Row]:
+    return [LateRow(lateness(outcome.late_updates))] if outcome.late_updates else []
 
 
 def _earlier_row(result: GossipResult) -> EarlierRow:

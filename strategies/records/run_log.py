@@ -23,8 +23,9 @@ from ...server_free.arrays.models import Signature, short, signature_bytes
 from ...server_free.plans import Plan
 from ...server_free.reachability import relayed_text
 from ...server_free.runs.display import clock_text, epsilon_text, time_text
+from ...server_free.runs.lateness import lateness_text
 from ...server_free.support.logs import brief, log, size_text
-from ..results import GossipResult, SearchResult, storable
+from ..results import GossipResult, SearchResult, lateness, storable
 from ..run.outcome import Outcome
 from ..run.state import RunState
 
@@ -147,6 +148,8 @@ class RunLog:
         log(INFO, text, size_text(between), size_text(through))
         if result.relayed:
             log(INFO, "%s", relayed_text(result.relayed))
+        if result.late_updates:
+            log(INFO, "%s", lateness_text(lateness(result.late_updates)))
         if result.epsilon:
             log(INFO, "The largest epsilon of a node is %s.", epsilon_text(result.epsilon))
         if result.digest:

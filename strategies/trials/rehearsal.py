@@ -30,7 +30,11 @@ model took from the moment when it was ready. Waiting for slow nodes is in neith
 - An option is recommended if it saves a tenth of the time. A slow site or link is named if it needs
   at least 1.5 times the median. With ``codec="auto"``, a rehearsal does not compress the models,
   and the advice says how much time "bf16" saves.
-- In a simulation, it forecasts the duration of the simulation, and says nothing of overlap.
+- It waits for all nodes, also with ``wait_for``, so that it can time them. It recommends that
+  option for the slow sites if it pays with 1.3 times as many rounds, unless nodes are sampled. The
+  forecast of the traffic is that of a run without it.
+- In a simulation, it forecasts the duration of the simulation, and says nothing of ``overlap`` and
+  ``wait_for``.
 """
 
 from __future__ import annotations
@@ -57,6 +61,7 @@ from ...server_free.forecast import (
     finish_times,
 )
 from ...server_free.messages import Measured
+from ...server_free.options import refuse
 from ...server_free.plans import Plan
 from ...server_free.topologies import from_spec
 from ..loop.contract import SegmentStrategy
@@ -71,6 +76,7 @@ from ..results import GossipResult
 from ..run.order import Policy, Task
 from ..run.outcome import Outcome
 from ..runtimes.simulated_time import lease_times
+from . import late_forecast
 from .alone import Alone
 from .traffic_forecast import TrafficForecast
 
@@ -231,6 +237,7 @@ class Rehearsal:
         overheads = self._overheads(first_round_s=factor * max(trained[0]))
         once_s = overheads.start_s + overheads.end_s
         course = Course(plan, speed, self._policy(), self.is_ordered)
+        course = self._waiting_for(run.spec.settings.wait_for, course)
         seconds, num_messages = self._duration(course, overheads)
         alone_s, alone_messages = self._comparison(speed, overheads)
         total_s = once_s + seconds + alone_s
@@ -462,13 +469,18 @@ class Rehearsal:
         spec, plan, every = self.run.spec, self.plan, self.arguments.evaluate_every
         settings, compression = spec.settings, self.run.codecs
         found: dict[str, Course] = {}
-        if compression.current == NONE:
+        share = late_forecast.share_without_slow_nodes(course.speed)
+        if settings.wait_for == 1 and share < 1 and self._can_close_early(share):
+            longer = replace(plan, num_rounds=ceil(late_forecast.MORE_ROUNDS * plan.num_rounds))
+            found[f"wait_for={share}"] = self._waiting_for(share, course._replace(plan=longer))
+        if compression.current == NONE and settings.wait_for == 1:
             for codec in ("bf16", *(one for one in compression.safe[-1:] if one in UPDATES)):
-                share = compression.sizes[codec] / max(1, compression.sizes[NONE])
-                found[f'codec="{codec}"'] = course._replace(speed=course.speed.scaled(1.0, share))
+                size = compression.sizes[codec] / max(1, compression.sizes[NONE])
+                found[f'codec="{codec}"'] = course._replace(speed=course.speed.scaled(1.0, size))
         # Nodes that average in parts receive less than two models, so this would save little.
         in_parts = parts.group(plan, 0, 1, self._whole_bytes)
         needs_it = settings.needs_fixed_neighbours or settings.robust or settings.codec in UPDATES
+        needs_it = needs_it or settings.wait_for < 1
         if not (needs_it or in_parts or settings.weighting == EXAMPLES):  # the graph is directed
             topology = from_spec("one-peer-exponential", plan.num_slots)
             found[f'topology="{topology.spec}"'] = course._replace(
@@ -478,6 +490,22 @@ class Rehearsal:
             policy = replace(course.policy, evaluate_every=plan.num_rounds)
             found[f"evaluate_every={plan.num_rounds}"] = course._replace(policy=policy)
         return found
+
+    def _waiting_for(self, share: float, course: Course) -> Course:
+        """Return the run with this value of ``wait_for``."""
+        if share == 1 or self._sequential:
+            return course
+        speed = late_forecast.without_waiting(course.speed, share)
+        return course._replace(speed=speed, is_ordered=True)
+
+    def _can_close_early(self, share: float) -> bool:
+        """Return whether ``wait_for`` is allowed, and would keep the data of late nodes."""
+        chosen = {**self.run.spec.settings.changed(), "topology": self.plan.topology}
+        try:
+            refuse({**chosen, "wait_for": share}, *self.run.runtime.places)
+        except PlanError:
+            return False
+        return not (self.plan.has_idle_nodes or self._sequential)
 
     def _fetched_bytes(self) -> float:
         """Return the size of a model between nodes, which may be compressed."""

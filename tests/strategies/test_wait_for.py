@@ -1,6 +1,8 @@
 """With ``wait_for``, a round closes without its slow nodes, and their newest updates stand in."""
 
+import logging
 import random
+import re
 import threading
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
@@ -20,8 +22,16 @@ from flwr_gossip.server_free.arrays import trees
 from flwr_gossip.server_free.closing import ReadyCount
 from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.flower_internals import from_record
+from flwr_gossip.server_free.forecast import MeasuredSpeed
+from flwr_gossip.server_free.report.page import page
+from flwr_gossip.server_free.report.reading import read_all
+from flwr_gossip.server_free.runs import read_run
+from flwr_gossip.server_free.runs.lateness import Lateness
 from flwr_gossip.server_free.simulation import InProcessGrid, LogNormal, Network, OnOff
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
+from flwr_gossip.strategies.results import lateness
+from flwr_gossip.strategies.trials import rehearsal
+from flwr_gossip.strategies.trials.late_forecast import share_without_slow_nodes
 
 pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes", "early_parts")
 
@@ -286,6 +296,55 @@ def test_the_verdict_counts_the_updates_that_stood_in():
     assert "ode 3 has 12.5 % of the training instead of 25.0 %" in str(result.verdict)
 
 
+def test_the_log_and_the_report_say_how_old_the_updates_were(tmp_path, caplog):
+    with caplog.at_level(logging.INFO, logger="flwr"):
+        Sites().run(Gossip(wait_for=0.75, folder=tmp_path / "run"), 11, network=ONE_SLOW)
+    # The update of round 1 stands in for rounds 5 to 9, and that of round 6 for 10 and 11.
+    ages = [4, 5, 6, 7, 8, 4, 5]
+    assert read_run(tmp_path / "run").late == {3: Lateness(len(ages), 4, sum(ages), 8)}
+    assert (
+        "Node 3 came too late for a round 11 times. Earlier updates stood in 7 times, and were up "
+        "to 8 rounds old."
+    ) in caplog.messages
+    table = page(read_all([tmp_path / "run"])).partition("Late updates")[2].partition("</table>")[0]
+    assert re.findall(r'"number">([\d.]+)</td>', table) == ["11", "4", "5.6", "8"]
+
+
+# ----- the rehearsal
+
+
+@pytest.mark.parametrize(
+    ("round_s", "share"),
+    [([1, 1, 1.4], 1.0), ([1, 1, 5], 0.7), ([1] * 7 + [5], 0.9), ([1] * 299 + [2], 0.997)],
+)
+def test_the_advised_share_leaves_out_only_the_slow_nodes(round_s, share):
+    assert share_without_slow_nodes(MeasuredSpeed(round_s, round_s, round_s)) == share
+
+
+@pytest.mark.slow
+def test_a_rehearsal_advises_the_option_where_it_is_allowed_and_pays(monkeypatch):
+    def forecast(strategy, slow_s=500.0):
+        round_s = [100.0, 100.0, slow_s]
+        speed = MeasuredSpeed(round_s, round_s, [0.0] * 3)
+        monkeypatch.setattr(rehearsal.Rehearsal, "_speed", lambda self: speed)
+        return Sites(3).run(strategy, 1000, hosts=hosts).forecast
+
+    monkeypatch.setattr(rehearsal, "MOST_ROUNDS", 1)
+    with peers(3) as hosts:
+        waiting = forecast(serverless(FedAvg(), rehearsal=True))
+        closing = forecast(serverless(FedAvg(), wait_for=0.7, rehearsal=True))
+        others = [
+            closing,
+            forecast(Gossip("complete", rehearsal=True), slow_s=160.0),
+            forecast(serverless(FedAdam(), rehearsal=True)),
+        ]
+    # A round has the grace of 25 s whenever the slow node begins, which is in every fifth.
+    assert closing.seconds == pytest.approx(1000 * 105, rel=0.1)
+    assert waiting.savings["wait_for=0.7"] == pytest.approx(1 - 1.3 * 105 / 500, abs=0.03)
+    assert "wait_for=0.7 would save about 7" in str(waiting)
+    assert not any("wait_for" in str(one) for one in others)
+
+
 # ----- refusals
 
 
@@ -442,7 +501,13 @@ def test_a_resumed_run_has_the_mean_and_the_updates_of_its_checkpoint(strategy, 
         with pytest.raises(KeyboardInterrupt):
             sites.run(make(checkpoint=tmp_path), 10, hosts=hosts, evaluate_fn=interrupt)
         sites = Sites(4, LARGE, Slow(1, every_third(10)))
-        result = sites.run(make(resume=tmp_path), 10, hosts=hosts, evaluate_fn=lambda *_: None)
+        result = sites.run(
+            make(resume=tmp_path, folder=tmp_path / "resumed"),
+            10,
+            hosts=hosts,
+            evaluate_fn=lambda *_: None,
+        )
     sites.check(result, 10)
     assert uses(result, 1)[6] == uses(result, 1)[7] == 1
+    assert read_run(tmp_path / "resumed").late == lateness(result.late_updates)
     assert not result.missing_models

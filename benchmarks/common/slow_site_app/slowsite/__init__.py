@@ -1,0 +1,1 @@
+"""Eight sites with digits, of which the first alone has one class and may be slow."""

@@ -1,0 +1,44 @@
+"""What the option ``wait_for`` does to a forecast, and which value a rehearsal recommends."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from math import ceil
+from statistics import median
+
+from ...server_free.closing import GRACE, num_needed
+from ...server_free.forecast import STANDS_OUT, MeasuredSpeed
+
+MORE_ROUNDS = 1.3
+"""Rounds with late updates that count as much as one without: a margin over docs/accuracy.md."""
+
+
+def without_waiting(speed: MeasuredSpeed, share: float) -> MeasuredSpeed:
+    """Return the speed at which rounds go if they wait only for that share of the nodes."""
+    return replace(
+        speed,
+        first_s=_closed(speed.first_s, share),
+        round_s=_closed(speed.round_s, share),
+        evaluation_s=_closed(speed.evaluation_s, share),
+    )
+
+
+def share_without_slow_nodes(speed: MeasuredSpeed) -> float:
+    """Return the shortest value of ``wait_for`` that waits for all but the nodes that stand out."""
+    usual, count = median(speed.round_s), len(speed.round_s)
+    wanted = sum(seconds <= STANDS_OUT * usual for seconds in speed.round_s)
+    scale = 10
+    while num_needed(share := ceil(scale * wanted / count) / scale, count) != wanted:
+        scale *= 10
+    return share
+
+
+def _closed(seconds: Sequence[float], share: float) -> list[float]:
+    """Return for how long each node holds up an order, on average."""
+    ready_s = sorted(seconds)[num_needed(share, len(seconds)) - 1]
+    grace_s = GRACE * ready_s
+    # A late node gets the grace only in those rounds in which it begins anew.
+    return [
+        one if one <= ready_s + grace_s else ready_s + grace_s * ready_s / one for one in seconds
+    ]
