@@ -1,4 +1,4 @@
-"""How often each node was late under ``wait_for``, and how old its updates were."""
+"""Counts the rounds that ``wait_for`` has closed without each node, and its updates' ages."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ from ..records.provenance import examples_of
 from ..run.order import EvaluationOrder, Policy, SegmentOrder, Task
 from ..run.outcome import Outcome
 from .ending import served_model
-from .steps import OrderedSteps, Wave
+from .ordered_steps import OrderedSteps, Wave
 
 
 class ExactGossip:

@@ -26,7 +26,7 @@ MAX_AGE = 20
 
 
 @dataclass(frozen=True, slots=True)
-class Arrivals:
+class Attendance:
     """The nodes of one round. Each dict is by slot."""
 
     round: int = 0
@@ -116,7 +116,7 @@ class LateSites:
         """Take note of the nodes that are at work after an order has closed."""
         self.working = working
 
-    def arrivals(self, round: int, nodes: Sequence[int], answers: Answers) -> Arrivals:
+    def attendance(self, round: int, nodes: Sequence[int], answers: Answers) -> Attendance:
         """Return the nodes of a round with these ``answers``; ``nodes`` is by slot."""
         replied, late = {}, {}
         for slot, node in enumerate(nodes):
@@ -131,4 +131,4 @@ class LateSites:
             elif node in answers.working.late | answers.working.training:
                 update = self.run.state.updates.get(node)
                 late[slot] = update if update and round - update.arrived <= MAX_AGE else None
-        return Arrivals(round, nodes, replied, late, self.reuses)
+        return Attendance(round, nodes, replied, late, self.reuses)

@@ -1,4 +1,4 @@
-"""What the option ``wait_for`` does to a forecast, and which value a rehearsal recommends."""
+"""The effect of ``wait_for`` on a forecast, and the value that a rehearsal recommends."""
 
 from __future__ import annotations
 
@@ -8,7 +8,10 @@ from math import ceil
 from statistics import median
 
 from ...server_free.closing import GRACE, num_needed
+from ...server_free.errors import PlanError
 from ...server_free.forecast import STANDS_OUT, MeasuredSpeed
+from ...server_free.options import Chosen, Place, refuse
+from ...server_free.plans import Plan
 
 MORE_ROUNDS = 1.3
 """Rounds with late updates that count as much as one without: a margin over docs/accuracy.md."""
@@ -22,6 +25,23 @@ def without_waiting(speed: MeasuredSpeed, share: float) -> MeasuredSpeed:
         round_s=_closed(speed.round_s, share),
         evaluation_s=_closed(speed.evaluation_s, share),
     )
+
+
+def advised_share(
+    plan: Plan, speed: MeasuredSpeed, chosen: Chosen, places: Sequence[Place]
+) -> float | None:
+    """Return the value of ``wait_for`` for the slow nodes; None if there are none, or no such run.
+
+    With sampling, the option would drop their data. A simulation has no slow nodes.
+    """
+    share = share_without_slow_nodes(speed)
+    if share == 1 or "wait_for" in chosen or plan.has_idle_nodes or speed.sequential:
+        return None
+    try:
+        refuse({**chosen, "wait_for": share, "topology": plan.topology}, *places)
+    except PlanError:
+        return None
+    return share
 
 
 def share_without_slow_nodes(speed: MeasuredSpeed) -> float:

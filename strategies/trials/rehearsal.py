@@ -61,7 +61,6 @@ from ...server_free.forecast import (
     finish_times,
 )
 from ...server_free.messages import Measured
-from ...server_free.options import refuse
 from ...server_free.plans import Plan
 from ...server_free.topologies import from_spec
 from ..loop.contract import SegmentStrategy
@@ -469,8 +468,8 @@ class Rehearsal:
         spec, plan, every = self.run.spec, self.plan, self.arguments.evaluate_every
         settings, compression = spec.settings, self.run.codecs
         found: dict[str, Course] = {}
-        share = late_forecast.share_without_slow_nodes(course.speed)
-        if settings.wait_for == 1 and share < 1 and self._can_close_early(share):
+        places = self.run.runtime.places
+        if share := late_forecast.advised_share(plan, course.speed, settings.changed(), places):
             longer = replace(plan, num_rounds=ceil(late_forecast.MORE_ROUNDS * plan.num_rounds))
             found[f"wait_for={share}"] = self._waiting_for(share, course._replace(plan=longer))
         if compression.current == NONE and settings.wait_for == 1:
@@ -497,15 +496,6 @@ class Rehearsal:
             return course
         speed = late_forecast.without_waiting(course.speed, share)
         return course._replace(speed=speed, is_ordered=True)
-
-    def _can_close_early(self, share: float) -> bool:
-        """Return whether ``wait_for`` is allowed, and would keep the data of late nodes."""
-        chosen = {**self.run.spec.settings.changed(), "topology": self.plan.topology}
-        try:
-            refuse({**chosen, "wait_for": share}, *self.run.runtime.places)
-        except PlanError:
-            return False
-        return not (self.plan.has_idle_nodes or self._sequential)
 
     def _fetched_bytes(self) -> float:
         """Return the size of a model between nodes, which may be compressed."""

@@ -19,7 +19,7 @@ from ...loop.preparation import readmit
 from ...loop.segments import SegmentLoop
 from ...ordered.ending import served_model
 from ...ordered.model_store import ModelRef
-from ...ordered.steps import OrderedSteps, Wave
+from ...ordered.ordered_steps import OrderedSteps, Wave
 from ...run.outcome import Outcome
 from ..arrays.sealed import TrainedModels, Weights, shares_of
 from ..facade import Serverless

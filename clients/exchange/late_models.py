@@ -31,7 +31,7 @@ from .averaging import Mixed
 from .fetcher import initial_arrays, without_waiting
 from .model_parts import ModelParts
 from .notes import Notes
-from .updates import Cut, cuts_of, has_cut, is_of_round, num_pieces, piece_id
+from .stored_updates import Cut, cuts_of, has_cut, is_of_round, num_pieces, piece_id
 from .validator import ModelValidator, Received
 
 

@@ -21,7 +21,7 @@ from ..nodes.messenger import Answers
 from ..run.order import EvaluationOrder, EvaluationTask, SegmentOrder, Task, UserRecords
 from ..run.outcome import Contributions, Outcome
 from .ending import save_at_nodes, served_model
-from .late_sites import Arrivals, LateSites
+from .late_sites import Attendance, LateSites
 from .model_store import ModelRef, ModelStore
 
 
@@ -35,17 +35,17 @@ class Wave:
     records: UserRecords
 
 
-class Training(NamedTuple):
+class TrainedReply(NamedTuple):
     """The records of a node's reply to a training, and the form of its model if it tells that."""
 
     records: RecordDict
     form: ReplyForm | None
 
 
-class Trainings(NamedTuple):
+class RoundReplies(NamedTuple):
     """Slot -> its training, and the nodes from which Flower would have no reply at all."""
 
-    by_slot: dict[int, Training]
+    by_slot: dict[int, TrainedReply]
     late: set[int]
 
 
@@ -60,7 +60,7 @@ class OrderedSteps:
         self._run = loop.run
         self.store = ModelStore(loop.run, name)
         self._late = LateSites(loop.run, reuses)
-        self._arrivals: Arrivals | None = None  # of the latest round, if it could close early
+        self._attendance: Attendance | None = None  # of the latest round, if it could close early
         self._start: ModelAtNodes | None = None
         self._averaged: frozenset[int] = frozenset()  # the slots in its latest mean
 
@@ -69,28 +69,28 @@ class OrderedSteps:
         """True if orders need not wait for all their nodes. A training has then only one wave."""
         return self._late.share < 1
 
-    def train(self, round: int, nodes: Sequence[int], waves: Sequence[Wave]) -> Trainings:
+    def train(self, round: int, nodes: Sequence[int], waves: Sequence[Wave]) -> RoundReplies:
         """Let the waves train; ``nodes`` has the node of each slot."""
         run, store = self._run, self.store
         is_one_order = len(waves) == 1 and self._late.working.busy.isdisjoint(nodes)
         fused = [store.make_ready(w.model, nodes if is_one_order else (), True) for w in waves]
         run.apply(Outcome(plan=with_turn(run.state.plan, round, nodes)))
         order = run.planner.next_order(run.spec, run.state, self._loop.policy)
-        self._arrivals, self._averaged = None, frozenset()
-        trained: dict[int, Training] = {}
+        self._attendance, self._averaged = None, frozenset()
+        trained: dict[int, TrainedReply] = {}
         late: set[int] = set()
         for wave, averagers in zip(waves, fused, strict=True):
             answers = self._train_wave(order, wave, averagers, nodes)
             trained |= {wave.slots[n]: one for n, one in _trained(run, answers).items()}
             late |= _silent(answers)
         if waves:
-            timely = trained.keys() - (self._arrivals.stand_ins if self._arrivals else ())
+            timely = trained.keys() - (self._attendance.stand_ins if self._attendance else ())
             averagers = tuple(n if slot in timely else VACANT for slot, n in enumerate(nodes))
             store.add_round(round, averagers, frozenset(late))
         else:
             self._loop.carry_out(structs.replace(order, tasks={}), UserRecords(ConfigRecord()))
         working = self._late.working
-        return Trainings(dict(sorted(trained.items())), late | working.late | working.training)
+        return RoundReplies(dict(sorted(trained.items())), late | working.late | working.training)
 
     def end_training(self) -> None:
         """Tell the records that the round has its metrics; raise if the run is hopeless."""
@@ -101,17 +101,17 @@ class OrderedSteps:
     def mean(self, round: int, weights: Mapping[int, float], names: Names) -> ModelAtNodes | None:
         """Return the mean of the latest round's replies with these weights, by slot.
 
-        The result is None if late nodes cannot be given a weight; see :meth:`.Arrivals.completed`.
+        The result is None if late nodes cannot be given a weight; see :meth:`.Attendance.completed`.
         """
-        arrivals, chosen = self._arrivals, {slot: float(one) for slot, one in weights.items()}
-        complete = arrivals.completed(chosen) if arrivals else chosen
+        attendance, chosen = self._attendance, {slot: float(one) for slot, one in weights.items()}
+        complete = attendance.completed(chosen) if attendance else chosen
         if complete is None:
             return None
         self._averaged = frozenset(complete)
         self._run.apply(Outcome(contributions=(Contributions(weights={round: complete}),)))
         mean = ModelAtNodes(round=round, weights=complete, names=names)
-        if arrivals and arrivals.stand_ins:
-            return structs.replace(mean, stand_ins=arrivals.stand_ins, start=self._start)
+        if attendance and attendance.stand_ins:
+            return structs.replace(mean, stand_ins=attendance.stand_ins, start=self._start)
         return mean
 
     def evaluate(self, wave: Wave) -> tuple[Evaluated, set[int]]:
@@ -133,9 +133,9 @@ class OrderedSteps:
 
     def end_round(self) -> None:
         """Record which updates have stood in for late nodes, and which may do so from now on."""
-        arrivals, self._arrivals = self._arrivals, None
-        if arrivals:
-            self._run.apply(arrivals.outcome(self._averaged))
+        attendance, self._attendance = self._attendance, None
+        if attendance:
+            self._run.apply(attendance.outcome(self._averaged))
 
     def secure(self, ref: ModelRef) -> None:
         """Let a resumed run go on with this model."""
@@ -167,7 +167,7 @@ class OrderedSteps:
         store.add_answers(wave.model, model, _timely(answers))
         if closing:
             self._note_working(answers)
-            self._arrivals = late.arrivals(order.first, turn, answers)
+            self._attendance = late.attendance(order.first, turn, answers)
             self._start = store.as_start(wave.model)
         return answers
 
@@ -181,10 +181,12 @@ class OrderedSteps:
         self.store.avoid(answers.working.busy)
 
 
-def _trained(run: TrainingRun, answers: Answers) -> dict[int, Training]:
+def _trained(run: TrainingRun, answers: Answers) -> dict[int, TrainedReply]:
     """Return the nodes whose trainings have ended, also those that began in an earlier round."""
     by_node = run.metrics_by_round(answers.replies.values()).get(answers.last, {})
-    return {node: Training(one, answers.reports[node].report.form) for node, one in by_node.items()}
+    return {
+        node: TrainedReply(one, answers.reports[node].report.form) for node, one in by_node.items()
+    }
 
 
 def _timely(answers: Answers) -> Answers:
