@@ -542,6 +542,11 @@ class Replacement(NamedTuple):
         """Return the replacement of a whole row by the start of a failed training."""
         return Replacement(f"the untrained model of slot {slot}", untrained_slot=slot)
 
+    @staticmethod
+    def for_all_nodes(is_weighted: bool) -> Replacement:
+        """Return the replacement in an exact average, if one entry stands for all readers."""
+        return Replacement(replaced_by(has_own=True, is_exact=is_weighted).used + FOR_ALL_NODES)
+
 
 NO_ANSWER = frozenset({"unreachable", "silent"})
 """Values of ``MissingModel.kind`` if nothing was heard of the holder's peer."""
@@ -550,8 +555,10 @@ SITS_OUT = "configure_train has left it out"
 """The end of ``MissingModel.reason`` if nothing has failed: the node was not to train."""
 OTHER_SHAPES = "the first training returns other shapes than the initial ones"
 """The end of ``MissingModel.reason`` if the ServerApp is likely to begin the segment again."""
-FOR_ALL_NODES = f"{OTHER_MODELS}, as all nodes did"
-"""Value of ``MissingModel.used`` if one simulated node reports for all readers."""
+FOR_ALL_NODES = ", as all nodes did"
+"""The end of ``MissingModel.used`` if one simulated node reports for all readers."""
+MOST_READERS = 256
+"""If more simulated nodes average exactly, one of them always reports for all."""
 
 
 class Measured(msgspec.Struct, frozen=True, kw_only=True):

@@ -126,9 +126,9 @@ class Exchange:
             self._averaging = AllReduce(
                 plan, link, parts, options, compressor, fetcher, publisher, whole
             )
-        elif is_simulated and not (arrived or ordered):
+        elif is_simulated and not ordered:
             self._averaging = SharedMean(
-                plan, link, timeouts, options, compressor, fetcher, fallback, whole
+                plan, link, timeouts, options, compressor, fetcher, fallback, whole, arrived
             )
 
         self._step = None

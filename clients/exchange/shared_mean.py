@@ -1,8 +1,10 @@
-"""The weighted mean over a complete graph, computed once for all nodes that a process simulates.
+"""The mean over a complete graph, computed once for all nodes that a process simulates.
 
 Each of n nodes would fetch and add the same n models. Here the first one does, in the order of the
 slots, so that the result does not depend on who is first. The others add only what belongs to their
 own slot, such as its counters. They still report the traffic that real nodes would have.
+
+On a simulated network, the nodes that have got the same models share a mean.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ from dataclasses import dataclass, replace
 from ...server_free.arrays.mixing import Mixture
 from ...server_free.arrays.models import Model
 from ...server_free.compression import Compressor
-from ...server_free.messages import FOR_ALL_NODES, ExchangeOptions, Replacement
+from ...server_free.messages import MOST_READERS, Arrived, ExchangeOptions, Replacement
 from ...server_free.peers.client.connect import PeerClient
 from ...server_free.peers.types import FAILED, FetchTimeouts, Missing, ModelId, Traffic
 from ...server_free.plans import VACANT, Plan, Source
@@ -27,7 +29,13 @@ from .validator import Received
 from .whole_models import WholeModels
 
 MIN_SLOTS = 9
-"""Fewer nodes gain little, so they add in the same order as in a deployment."""
+"""Fewer nodes gain little, so they add in the same order as in a deployment.
+
+Without weights by examples, that holds up to ``MOST_READERS`` nodes.
+"""
+
+_KEPT_MEANS = 2
+"""The mean that most nodes get must outlast those of single nodes that have got other models."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,13 +48,14 @@ class _Mean:
     """By slot."""
     sizes: dict[int, int]
     """The bytes that each node sends to a reader."""
+    total_size: int
     heard: Heard
     """Without the models that the holders have missed, which only the first reader reports."""
     all_failed: bool
 
 
 _latest: dict[Hashable, _Mean] = {}
-"""The latest mean of this process. Threads that miss it compute it too, so that none waits."""
+"""The means used last in this process. Threads that miss one compute it too, so that none waits."""
 
 
 @dataclass(slots=True)
@@ -61,6 +70,7 @@ class SharedMean:
     fetcher: Fetcher
     fallback: Fallback
     whole: WholeModels
+    arrived: Arrived | None = None
     _spared_bytes: int = 0
     _spared_fetches: int = 0
 
@@ -78,14 +88,15 @@ class SharedMean:
         if not self._serves(summed, round):
             return self.whole.sum_of(summed, round, reader_slot=slot)
         context, active = self.link.context, self.plan.active(round)
-        key = (context.key, context.training, round, active)
+        arrived = self.arrived
+        withheld = frozenset(arrived.missing if arrived and arrived.round == round else ())
+        key = (context.key, context.training, round, active, withheld)
         mean = _latest.get(key)
         if mean is None:
-            _latest.clear()
             mean, missing, heard = self._compute(summed, round)
-            _latest[key] = mean
         else:
             missing, heard = [], mean.heard
+        _keep(key, mean, _KEPT_MEANS if withheld else 1)
         id = ModelId(round, summed, active[summed])
         if not (mean.model or (mean.all_failed and id.node != VACANT)):
             return self.whole.sum_of(summed, round, reader_slot=slot)
@@ -96,13 +107,17 @@ class SharedMean:
             failed = [(Source(one, active[one], 0.0), mean.missing[one]) for one in slots]
             return self.fallback.replacement(summed, round, slot, failed, heard)
         mixture = Mixture(summed, own_gets_rest=False, roles=self.options.roles)
+        is_weighted, rest = bool(self.options.weighted_by), 0.0
         if own is not None:
-            mixture.add(summed, own.model, 0.0)
-        mixture.add(VACANT, mean.model, 1.0)
+            if not is_weighted:  # the own slot gets the weight of the missing models
+                rest = len(mean.missing) / len(self.plan.row(summed, round))
+            mixture.add(summed, own.model, rest)
+        mixture.add(VACANT, mean.model, 1.0 - rest)
+        used = Replacement.for_all_nodes(is_weighted)
         return Mixed(
             self.whole.completed(mixture.finish(), summed, round, own),
             next_round=round + 1,
-            missing=missing_models(missing, context.node, slot, Replacement(FOR_ALL_NODES)),
+            missing=missing_models(missing, context.node, slot, used),
             heard=heard,
         )
 
@@ -119,9 +134,10 @@ class SharedMean:
         context = self.link.context
         # Within a segment, such a codec sends differences, and each reader must decode them all.
         has_state = self.compressor.feeds_back and context.first < context.last
-        if has_state or self.plan.robust or not self.options.weighted_by:
+        if has_state or self.plan.robust or (self.arrived and self.arrived.older):
             return False
-        return self.plan.is_complete and len(self.plan.row(slot, round)) >= MIN_SLOTS
+        least = MIN_SLOTS if self.options.weighted_by else MOST_READERS + 1
+        return self.plan.is_complete and len(self.plan.row(slot, round)) >= least
 
     def _own(self, id: ModelId, mean: _Mean) -> Received | None:
         """Fetch the model of the own slot, and count those that this node is spared."""
@@ -130,7 +146,7 @@ class SharedMean:
             # From the peer in any case, which then knows that this node is done with older rounds.
             own = self.fetcher.accept(id, self.link.fetch([id], self.timeouts)[0])
         not_spared = {self.link.context.node, id.node} & mean.sizes.keys()
-        self._spared_bytes += sum(mean.sizes.values()) - sum(mean.sizes[n] for n in not_spared)
+        self._spared_bytes += mean.total_size - sum(mean.sizes[n] for n in not_spared)
         self._spared_fetches += len(mean.sizes) - len(not_spared)
         return own if isinstance(own, Received) else None
 
@@ -140,12 +156,16 @@ class SharedMean:
         adds_alike = self.compressor.needs_same_sums
         terms = Sum(new_mixture(self.options, VACANT, is_exact=True, in_parts=adds_alike))
         sizes = {}
+        names = set()  # of the arrays of each model
         wanted = [ModelId(round, source.slot, source.node) for source in sources]
         answers = self.link.fetch_each(wanted, self.timeouts)
         for source, id, answer in zip(sources, wanted, answers, strict=True):
             if not isinstance(answer, Missing):
                 sizes[id.node] = sent_bytes(answer)
-            terms.add(replace(source, weight=1.0 / len(sources)), self.fetcher.accept(id, answer))
+            accepted = self.fetcher.accept(id, answer)
+            terms.add(replace(source, weight=1.0 / len(sources)), accepted)
+            if isinstance(accepted, Received):
+                names.add(self._names(accepted.model))
         # This node is counted like all others, in _own().
         self._spared_bytes -= self.link.traffic.bytes_fetched - before.bytes_fetched
         self._spared_fetches -= self.link.traffic.fetches - before.fetches
@@ -154,12 +174,26 @@ class SharedMean:
         missing = {source.slot: why for source, why in terms.missing}
         kinds = [why.kind for why in missing.values()]
         # A reader prefers its own model if none has examples, or if the shapes of records differ.
-        is_common = heard.has_examples(without=missing) and "refused" not in kinds
+        # Without weights, its own arrays also stand in for those that only some models lack.
+        is_common = heard.has_examples(missing) if self.options.weighted_by else len(names) == 1
         mean = _Mean(
-            model=terms.finish() if is_common else {},
+            model=terms.finish() if is_common and "refused" not in kinds else {},
             missing=missing,
             sizes=sizes,
+            total_size=sum(sizes.values()),
             heard=heard.without_missing(),
             all_failed=kinds.count(FAILED) == len(sources),
         )
         return mean, terms.missing, heard
+
+    def _names(self, model: Model) -> frozenset[str]:
+        roles = self.options.roles
+        return frozenset(name for name, one in model.items() if not roles.is_placeholder(name, one))
+
+
+def _keep(key: Hashable, mean: _Mean, most: int) -> None:
+    """Make a mean the one that was used last, and drop all but the ``most`` latest."""
+    _latest.pop(key, None)
+    _latest[key] = mean
+    for old in list(_latest)[:-most]:
+        _latest.pop(old, None)

@@ -35,6 +35,8 @@ def num_parts(topology: Topology, live: Sequence[int]) -> int:
 
     Only the first rounds of a topology with a long period, or with none, are looked at.
     """
+    if live and topology.spec == "complete":  # its rows would take quadratic time and memory
+        return 1
     rounds = range(1, min(topology.period or MOST_PHASES, MOST_PHASES) + 1)
     rows = [(node, topology.weights(node, round)) for round in rounds for node in live]
     if rows and _has_hub(rows, live):

@@ -33,6 +33,9 @@ from ..run.outcome import Contributions
 Floats = NDArray[np.float64]
 Ints = NDArray[np.int64]
 
+_ON_THE_CLOCK = ("lost", "offline")
+"""The kinds of the models that a simulated network withholds."""
+
 _MOST_PHASES = 32
 
 
@@ -207,9 +210,12 @@ class _Trace:
         """Return the weight of each slot's update of this round in the final model."""
         plan, round = self._plan, turn.round
         lacking = self._by_reader(round, missing)
-        unread = {one.slot for one in missing if one.used == FOR_ALL_NODES}
+        for_all = [one for one in missing if one.used.endswith(FOR_ALL_NODES)]
+        unread = {one.slot for one in for_all}
+        # A simulated network lists all that it has withheld from a reader who differs from most.
+        unsent = {one.slot for one in for_all if one.kind not in _ON_THE_CLOCK}
         if round == self._last:
-            self._mixed = self._final_weights(turn, lacking, unread)
+            self._mixed = self._final_weights(turn, lacking, unread, unsent)
 
         mixed, untrained = self._mixed.copy(), np.zeros(plan.num_slots)
         mixed[list(lacking)] = 0.0
@@ -222,7 +228,7 @@ class _Trace:
             elif entry.used_node is not None and entry.used_round is not None:
                 self._replace(entry.used_node, entry.used_round, weight)
             else:
-                row = self._row(turn, slot, unread | {one.slot for one in own})
+                row = self._row(turn, slot, unsent | {one.slot for one in own})
                 trained[list(row)] += weight * np.array(list(row.values()))
         for slot, weight in self._replacing.pop(round, {}).items():
             trained[slot] += weight
@@ -239,19 +245,23 @@ class _Trace:
         readers = self._plan.active(min(round + 1, self._last))
         found: dict[int, list[MissingModel]] = {}
         for one in missing:
-            is_own = readers[one.reader_slot] == one.reader and one.used != FOR_ALL_NODES
-            if is_own and self._mixed[one.reader_slot]:
+            is_own = readers[one.reader_slot] == one.reader
+            if is_own and self._mixed[one.reader_slot] and not one.used.endswith(FOR_ALL_NODES):
                 found.setdefault(one.reader_slot, []).append(one)
         return found
 
     def _final_weights(
-        self, turn: Lineup, lacking: Mapping[int, list[MissingModel]], unread: Collection[int]
+        self,
+        turn: Lineup,
+        lacking: Mapping[int, list[MissingModel]],
+        unread: set[int],
+        unsent: set[int],
     ) -> Floats:
         """Return a: a mixed model counts by the examples of its slot's own last model."""
         if not self._is_weighted:
             return _normalized(self._mixed)
         weights = self._mixed * turn.examples
-        weights[list(unread)] = 0.0
+        weights[list(unread.difference(lacking) | unsent)] = 0.0
         weights[[slot for slot, own in lacking.items() if any(m.slot == slot for m in own)]] = 0.0
         return _normalized(weights if weights.any() else self._mixed)
 
@@ -266,8 +276,10 @@ class _Trace:
         if plan.is_complete and (turn.examples.any() or not self._is_weighted):
             # All rows are the same, and with thousands of slots W would not fit into memory.
             weights = turn.examples if self._is_weighted else 1.0 * (turn.nodes != VACANT)
+            rest = 0.0 if self._is_weighted else len(unread) / (weights.sum() or 1.0)
             weights[list(unread)] = 0.0
-            return float(mixed.sum()) * _normalized(weights)
+            own = rest * mixed * (weights > 0)  # each slot gives that rest to its own model
+            return own + float(mixed.sum() - own.sum()) * _normalized(weights)
         topology, own_round = plan.topology_in(turn.round)
         is_even = (turn.nodes != VACANT).all() and (mixed == mixed[0]).all()
         if is_even and topology.symmetric and not self._is_weighted:  # its columns sum to 1 too

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from statistics import mode
 
 from ...server_free.messages import (
     FROM_SCRATCH,
+    MOST_READERS,
     Arrived,
     MissingModel,
     Replacement,
@@ -15,7 +16,7 @@ from ...server_free.messages import (
     replaced_by,
 )
 from ...server_free.peers.types import Kind, ModelId
-from ...server_free.plans import VACANT, Plan
+from ...server_free.plans import VACANT, Plan, Source
 from ...server_free.simulation.network.timeline import Step
 from ..run.outcome import Outcome
 
@@ -41,62 +42,55 @@ class Deliveries:
     trained: dict[int, ModelId]
     before: dict[int, ModelId]
     allows_stale: bool
-    _untrained: set[int] = field(init=False)  # of the slots that have a holder
-    _gaps: dict[int, set[int]] = field(init=False)  # reader -> its missing and stale slots
+    _untrained: dict[int, str] = field(init=False)  # of the slots that have a holder
     _has_gaps: bool = field(init=False)
+    _shared: dict[int, dict[int, str]] = field(default_factory=dict)  # by the id of the reasons
 
     def __post_init__(self) -> None:
         held = self.plan.active(self.step.round - 1)
         untrained = [slot for slot in range(self.plan.num_slots) if not self._is_trained(slot)]
-        self._untrained = {slot for slot in untrained if held[slot] != VACANT}
-        self._gaps = defaultdict(set)
-        for reader, _, slot in (*self.step.missing, *self.step.stale):
-            self._gaps[reader].add(slot)
-        self._has_gaps = bool(self._gaps or untrained)
+        self._untrained = {slot: "untrained" for slot in untrained if held[slot] != VACANT}
+        self._has_gaps = bool(self.step.missing.by_reader or self.step.stale or untrained)
 
     def arrived(self, reader: int) -> Arrived | None:
         """Return how the models of a slot's row differ from the plan; None if they do not."""
         if not self._has_gaps:
             return None
-        round, missing, older = self.step.round - 1, {}, {}
+        round = self.step.round - 1
         row = self.plan.row(reader, round)
-        if self.plan.is_complete and not self.allows_stale:  # its rows are long
-            slots = sorted(self._untrained.union(self._gaps.get(reader, ())))
+        if self.plan.is_complete and not self.allows_stale:
+            missing, older = self._missing_in_complete(reader), dict[int, int]()
         else:
-            slots = [source.slot for source in row]
-        for slot in slots:
-            if reason := self.step.missing.get((reader, round, slot)):
-                missing[slot] = reason
-            elif used := self.step.stale.get((reader, round, slot)):
-                older[slot] = used
-            elif self._is_trained(slot):
-                continue
-            # The timeline says nothing of readers that do not train next, but they may evaluate.
-            elif self.allows_stale and slot in self.trained:
-                older[slot] = self.trained[slot].round
-            else:
-                missing[slot] = "untrained"
+            missing, older = self._gaps_in(row, reader)
         own = self.before.get(reader) if len(missing) == len(row) else None
         fallback = (own.round, own.node) if own else None
         return Arrived(round, missing, older, fallback) if missing or older or own else None
 
     def old_models(self) -> frozenset[ModelId]:
         """Return the models of earlier rounds that this exchange, or a later one, may read."""
-        readers = {reader for reader, _, _ in self.step.missing}
+        readers = self.step.missing.by_reader
         kept = [id for s, id in self.before.items() if s in readers or not self._is_trained(s)]
         kept += [replace(id, kind=kind) for id in kept for kind in (Kind.PRIVATE, Kind.BASE)]
         stale = (ModelId(used, slot, slot) for (_, _, slot), used in self.step.stale.items())
         return frozenset([*kept, *stale])
 
     def outcome(self, readers: Mapping[int, int], is_weighted: bool) -> Outcome:
-        """Return the missing and stale models of the ``readers``, slot -> node."""
+        """Return the missing and stale models of the ``readers``, slot -> node.
+
+        In a large exact average, the models that most readers lack are listed once for all of them.
+        """
         missing: list[MissingModel] = []
         stale: list[StaleModel] = []
-        for reader, node in readers.items():
-            if (arrived := self.arrived(reader)) is None:
-                continue
-            round, holders = arrived.round, self.plan.active(arrived.round)
-            used = self._replacement(reader, arrived, is_weighted)
+        gaps = {reader: one for reader in readers if (one := self.arrived(reader))}
+        alike = self._alike(gaps) if len(gaps) == len(readers) else []
+        for reader in alike[1:]:
+            del gaps[reader]
+        for reader, arrived in gaps.items():
+            round, holders, node = arrived.round, self.plan.active(arrived.round), readers[reader]
+            if reader in alike[:1]:
+                used = Replacement.for_all_nodes(is_weighted)
+            else:
+                used = self._replacement(reader, arrived, is_weighted)
             for slot, reason in arrived.missing.items():
                 kind, text = "lost" if reason == "lost" else "offline", f"simulated: {reason}"
                 entry = MissingModel(round, slot, holders[slot], node, reader, kind, text, *used)
@@ -108,6 +102,44 @@ class Deliveries:
     def is_online(self, slot: int) -> bool:
         """Return whether a node takes part for a slot in this exchange."""
         return is_online(self.step, self.allows_stale, slot)
+
+    def _missing_in_complete(self, reader: int) -> dict[int, str]:
+        """Return slot -> the reason; as one object for the readers of the same average."""
+        reasons = self.step.missing.by_reader.get(reader)
+        if reasons is None:  # it may not train next, but evaluate
+            return self._untrained
+        if id(reasons) not in self._shared:
+            self._shared[id(reasons)] = dict(sorted({**self._untrained, **reasons}.items()))
+        return self._shared[id(reasons)]
+
+    def _gaps_in(self, row: Sequence[Source], reader: int) -> tuple[dict[int, str], dict[int, int]]:
+        """Return ``missing`` and ``older`` of :class:`.Arrived`."""
+        round, missing, older = self.step.round - 1, {}, {}
+        for slot in (source.slot for source in row):
+            if reason := self.step.missing.get((reader, round, slot)):
+                missing[slot] = reason
+            elif used := self.step.stale.get((reader, round, slot)):
+                older[slot] = used
+            elif self._is_trained(slot):
+                continue
+            # The timeline says nothing of readers that do not train next, but they may evaluate.
+            elif self.allows_stale and slot in self.trained:
+                older[slot] = self.trained[slot].round
+            else:
+                missing[slot] = "untrained"
+        return missing, older
+
+    def _alike(self, gaps: Mapping[int, Arrived]) -> list[int]:
+        """Return the readers of a large exact average that lack the usual models, but not all."""
+        size = len(self.plan.row(0, self.step.round - 1))
+        if not (gaps and self.plan.is_complete and size > MOST_READERS) or self.allows_stale:
+            return []
+        distinct = {id(one.missing): one.missing for one in gaps.values()}
+        usual = distinct[mode(id(one.missing) for one in gaps.values())].keys()
+        if len(usual) == size:
+            return []
+        same = {key for key, missing in distinct.items() if missing.keys() == usual}
+        return [reader for reader, one in gaps.items() if id(one.missing) in same]
 
     def _replacement(self, reader: int, arrived: Arrived, is_weighted: bool) -> Replacement:
         """Return the replacement as a client reports it."""

@@ -100,9 +100,6 @@ from .timekeeper import Timekeeper
 MAX_NEIGHBOURS = 256
 """Limit of the whole models that a node mixes on average. The work grows with their square."""
 
-MAX_WITH_FAULTS = 512
-"""Limit of a group in trees if models can go missing: each simulated client then adds up all."""
-
 
 @dataclass(frozen=True, slots=True)
 class ClockOptions:
@@ -263,7 +260,7 @@ class RunClock(Timekeeper):
         options: ClockOptions,
         pin: Callable[[str, frozenset[ModelId]], None],
     ) -> None:
-        _check_density(plan, network, _whole_bytes(spec))
+        _check_density(plan, _whole_bytes(spec))
         self.network = network
         self.spec = spec
         self.totals = Totals()
@@ -528,8 +525,7 @@ def _adding(spec: RunSpec, exchange: Step, slots: Sequence[int]) -> list[int]:
     plan, round = exchange.plan, exchange.round - 1
     holders = plan.active(round)
     if slots and is_common(plan, round, _whole_bytes(spec)):
-        lacks_none = all(reader != slots[0] for reader, _, _ in exchange.missing)
-        slots = slots[:1] if lacks_none else slots
+        slots = slots if slots[0] in exchange.missing.by_reader else slots[:1]
     return [holders[slot] for slot in slots]
 
 
@@ -553,20 +549,12 @@ def _whole_bytes(spec: RunSpec) -> int:
     return spec.model_bytes if spec.allows_parts else 0
 
 
-def _check_density(plan: Plan, network: Network, whole_bytes: int) -> None:
+def _check_density(plan: Plan, whole_bytes: int) -> None:
     """Raise ``PlanError`` if the clock would take too long for the transfers of a round."""
     if plan.num_slots <= MAX_NEIGHBOURS:
         return
     # On other graphs, the models of the last round travel whole.
     if plan.is_complete and any(parts.group(plan, s, 1, whole_bytes) for s in held_slots(plan, 1)):
-        has_faults = network.availability is not None or network.loss_probability > 0
-        if has_faults and plan.num_slots > MAX_WITH_FAULTS:
-            raise PlanError(
-                f"{plan.num_slots:,} nodes average exactly on a network with outages or lost "
-                f"transfers; allowed are {MAX_WITH_FAULTS:,}, since each is simulated with its own "
-                "missing models. Use fewer active nodes, a sparse topology such as 'base-graph:3', "
-                "or a network without these faults."
-            )
         return
     left = MAX_NEIGHBOURS * plan.num_slots
     for slot in range(plan.num_slots):

@@ -526,16 +526,12 @@ def test_a_dense_topology_of_many_nodes_is_refused() -> None:
 
 
 @pytest.mark.slow
-def test_an_exact_average_is_limited_only_if_models_can_go_missing(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_an_exact_average_in_parts_has_no_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(simulated_time, "MAX_NEIGHBOURS", 8)
-    monkeypatch.setattr(simulated_time, "MAX_WITH_FAULTS", 16)
     result = run(Gossip("complete"), Network(server_bytes_per_s=1e6), 17, 2)
     # The last round goes through the trees too, and the mean needs no further models.
     assert result.traffic.bytes_between_clients == 2 * 2 * 16 * BYTES
-    with pytest.raises(PlanError, match="17 nodes average exactly on a network with outages"):
-        run(Gossip("complete"), ROUGH, 17, 1)
+    assert run(Gossip("complete"), ROUGH, 17, 1).missing_models
 
 
 def test_staleness_sends_whole_models() -> None:

@@ -10,12 +10,15 @@ from flwr.serverapp.strategy import FedAvg
 from common import reference
 from common.apps import Crash, CrashingApp, play
 from flwr_gossip.clients import gossip_mod
+from flwr_gossip.clients.exchange import shared_mean
 from flwr_gossip.clients.exchange.fetcher import Fetcher
 from flwr_gossip.server_free.flower_internals import from_record
+from flwr_gossip.server_free.messages import FOR_ALL_NODES
 from flwr_gossip.server_free.peers.types import Missing
 from flwr_gossip.server_free.runs.verdict import Verdict, with_shares
-from flwr_gossip.server_free.simulation import Network, OnlineTrace
+from flwr_gossip.server_free.simulation import Network, OnlineTrace, OnOff
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
+from flwr_gossip.strategies.runtimes import deliveries
 
 NODES = 5
 WEIGHTED = {"weighting": "examples"}
@@ -174,6 +177,30 @@ def test_without_faults_the_shares_are_as_intended(make):
 def test_many_simulated_nodes_that_share_one_mean():
     strategy = Gossip("complete", fraction_evaluate=0, **WEIGHTED)
     assert_real(marked(strategy, 3, 10, lambda node, round: node == round and RuntimeError))
+
+
+@pytest.mark.parametrize("name", ["complete", "weighted complete"])
+@pytest.mark.slow
+def test_a_large_average_on_a_rough_network_is_computed_and_listed_once(name, monkeypatch):
+    nodes, network = 24, Network.mobile(availability=OnOff(15, 3), loss_probability=0.02)
+
+    def run(most_readers):
+        monkeypatch.setattr(shared_mean, "MIN_SLOTS", most_readers + 1)
+        for module in (shared_mean, deliveries):
+            monkeypatch.setattr(module, "MOST_READERS", most_readers)
+        strategy = STRATEGIES[name](fraction_evaluate=0, peer_timeout=1.0)
+        fails = lambda node, round: node == round and RuntimeError  # noqa: E731
+        return marked(strategy, 4, nodes, fails, grid={"network": network})
+
+    shared, alone = run(16), run(nodes)
+    assert_real(shared)
+    np.testing.assert_allclose(shared.arrays["w"].numpy(), alone.arrays["w"].numpy(), 1e-12)
+    assert shared.simulated_seconds == alone.simulated_seconds
+    holders = [{(one.round, one.holder) for one in r.missing_models} for r in (shared, alone)]
+    assert holders[0] == holders[1]
+    assert len(shared.missing_models) < len(alone.missing_models) / 3
+    # Some readers have got other models than most.
+    assert {one.used.endswith(FOR_ALL_NODES) for one in shared.missing_models} == {True, False}
 
 
 @pytest.mark.parametrize("error", [RuntimeError, Crash])

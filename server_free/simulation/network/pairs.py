@@ -9,6 +9,9 @@ from typing import NamedTuple
 Pair = tuple[int, int]
 """(receiving slot, sending slot)."""
 
+MissingEdge = tuple[int, int, int]
+"""(receiving slot, round t, sending slot): a model of round t that a slot had to mix without."""
+
 
 class Average(NamedTuple):
     """The time at which a slot had an average, and the slots whose models are in it."""
@@ -41,3 +44,28 @@ class Arrivals(Mapping[Pair, float]):
     def __len__(self) -> int:
         whole = sum(reader not in self.averages for reader, _ in self.direct)
         return whole + sum(len(average.slots) for average in self.averages.values())
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class MissingEdges(Mapping[MissingEdge, str]):
+    """``Step.missing``: the models of one round that slots had to mix without, and the reasons."""
+
+    round: int
+    by_reader: Mapping[int, Mapping[int, str]]
+    """Receiving slot -> sending slot -> the reason. Readers of one average share one mapping."""
+
+    def __getitem__(self, edge: MissingEdge) -> str:
+        match edge:
+            case (reader, self.round, source) if source in self.by_reader.get(reader, ()):
+                return self.by_reader[reader][source]
+        raise KeyError(edge)
+
+    def __iter__(self) -> Iterator[MissingEdge]:
+        for reader, sources in self.by_reader.items():
+            yield from ((reader, self.round, source) for source in sources)
+
+    def __len__(self) -> int:
+        return sum(map(len, self.by_reader.values()))
+
+    def __repr__(self) -> str:
+        return repr(dict(self))

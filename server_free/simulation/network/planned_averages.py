@@ -13,7 +13,7 @@ from ...plans import VACANT, Plan
 from .clock import Clock
 from .jobs import Job, Round
 from .networks import Network
-from .pairs import Arrivals, Pair
+from .pairs import Arrivals, MissingEdges, Pair
 from .tree_average import Group, GroupMember, KnownSpeeds, TreeAverage
 
 
@@ -80,11 +80,17 @@ class PlannedAverages:
             direct |= {pair: at for pair, at in group.direct.items() if pair[0] in averages}
         return Arrivals(direct, averages)
 
-    def missing(self, reader: Job) -> dict[int, str]:
-        """Return slot -> the reason, for the models that a job has mixed without."""
-        if average := self.of(reader.round.number, reader.slot):
-            return average.missing(reader.slot)
-        return {one.slot: one.reason for one in reader.inputs if one.reason}
+    def missing(self, round: int, readers: Sequence[Job]) -> MissingEdges:
+        """Return ``Step.missing`` for these jobs of a round."""
+        by_reader = {}
+        for job in readers:
+            if average := self.of(round, job.slot):
+                reasons = average.missing(job.slot)
+            else:
+                reasons = {one.slot: one.reason for one in job.inputs if one.reason}
+            if reasons:
+                by_reader[job.slot] = reasons
+        return MissingEdges(round - 1, by_reader)
 
     def has_parts(self, plan: Plan, round: int) -> bool:
         """Return whether any models of a round are averaged in parts."""

@@ -39,12 +39,10 @@ from .description import add_work
 from .distributions import Floats
 from .jobs import Job, Round, Transfer
 from .networks import Network
+from .pairs import MissingEdge, MissingEdges
 from .planned_averages import PlannedAverages, SlotBytes
 from .staleness import StaleFetcher
 from .tree_average import KnownSpeeds
-
-MissingEdge = tuple[int, int, int]
-"""(receiving slot, round t, sending slot): a model of round t that a slot had to mix without."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -91,7 +89,7 @@ class Step(OldStep):
     finish: NDArray[np.float64]
     seconds: float
     arrivals: Mapping[tuple[int, int], float]
-    missing: Mapping[MissingEdge, str]
+    missing: MissingEdges
     sent: Mapping[int, int]
     received: Mapping[int, int]
     offline: frozenset[int]
@@ -481,11 +479,7 @@ class Timeline:
             finish=finish,
             seconds=round.ended_at,
             arrivals=self._averages.arrivals(round.number, readers),
-            missing={
-                (reader.slot, round.number - 1, slot): reason
-                for reader in readers
-                for slot, reason in self._averages.missing(reader).items()
-            },
+            missing=self._averages.missing(round.number, readers),
             sent=sent,
             received=received,
             offline=frozenset(offline),

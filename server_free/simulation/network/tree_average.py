@@ -166,7 +166,8 @@ class TreeAverage:
         self._trained: dict[int, bool] = {}
         self._published: dict[tuple[int, int], dict[int, Lacking]] = {}  # by member and step
         self._waiting = defaultdict[tuple[int, int], list[_Request]](list)  # the same
-        self._reasons: dict[tuple[int, int], str] = {}  # by reader, or NOBODY for any, and source
+        self._reasons = defaultdict[int, dict[int, str]](dict)  # by reader, or NOBODY, and source
+        self._missing: dict[Lacking, dict[int, str]] = {}  # the reasons that readers share
         self._times = defaultdict[int, list[float]](list)  # of the transfers, by step
         self._timed: dict[tuple[int, int], tuple[int, float]] = {}  # bytes and seconds, by nodes
         self._links = _Links(network, round, is_repeated=repeats > 0)
@@ -222,16 +223,15 @@ class TreeAverage:
             self._present[lacking] = frozenset(self._members[place].slot for place in places)
         return Average(self._ended_at[self._places[slot]], self._present[lacking])
 
-    def missing(self, slot: int) -> dict[int, str]:
+    def missing(self, slot: int) -> Mapping[int, str]:
         """Return slot -> the reason, for the models that the reader of a slot does without."""
-        place, found = self._places[slot], {}
-        reader = NOBODY if self.has_average(slot) else place
-        for source in sorted(self.lacking(slot)):
-            reason = self._reasons.get((place, source)) or self._reasons.get((reader, source))
-            if self._trained.get(source) is False:
-                reason = "untrained"
-            found[self._members[source].slot] = reason or "receiver offline"
-        return found
+        lacking, own = self.lacking(slot), self._reasons[self._places[slot]]
+        if not self.has_average(slot):
+            return self._explained(lacking, own)
+        if lacking not in self._missing:
+            self._missing[lacking] = self._explained(lacking, self._reasons[NOBODY])
+        shared, seen = self._missing[lacking], self._explained(lacking.intersection(own), own)
+        return shared if seen.items() <= shared.items() else shared | seen
 
     def transfer_s(self) -> float:
         """Return the sum of the steps' mean times for a transfer."""
@@ -244,6 +244,13 @@ class TreeAverage:
             found[reader][holder] = size / seconds if seconds > 0 else inf
         return found
 
+    def _explained(self, lacking: Lacking, reasons: Mapping[int, str]) -> dict[int, str]:
+        found = {}
+        for source in sorted(lacking):
+            reason = "untrained" if self._trained.get(source) is False else reasons.get(source)
+            found[self._members[source].slot] = reason or "receiver offline"
+        return found
+
     # --- the members on the clock ---------------------------------------------------------------
 
     def _continue(self, place: int, answers: list[Lacking | None] | None) -> None:
@@ -254,7 +261,7 @@ class TreeAverage:
         try:
             asks = next(work) if answers is None else work.send(answers)
         except StopIteration as end:
-            lacks_own = self._members[place].own_bytes and (place, place) in self._reasons
+            lacks_own = self._members[place].own_bytes and place in self._reasons[place]
             self._end(place, end.value | {place} if lacks_own else end.value)
             self._on_end(self._readers[place])
             return
@@ -309,7 +316,7 @@ class TreeAverage:
             return
         if step != MODEL:
             there = self._published.get((source, step), {})
-        elif self._trained[source] and (fetch.place, source) not in self._reasons:
+        elif self._trained[source] and source not in self._reasons[fetch.place]:
             there = dict.fromkeys(parts, NONE)
         else:
             there = {}
@@ -352,7 +359,7 @@ class TreeAverage:
                 self._times[step].append(transfer.arrived - transfer.began)
                 self._time_parts(request, len(sent), transfer)
         elif step == MODEL:
-            self._reasons[fetch.place, source] = self._reasons[NOBODY, source] = transfer.reason
+            self._reasons[fetch.place][source] = self._reasons[NOBODY][source] = transfer.reason
         self._settle(fetch)
 
     def _time_parts(self, request: _Request, count: int, transfer: Transfer) -> None:

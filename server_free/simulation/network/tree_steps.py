@@ -73,7 +73,7 @@ class TreeSteps:
         path, everything = self.top.path(beside), range(len(self.top.owners))
         parts = yield from self._run(member, path, 0, everything, NONE, further)
         lacking = self._union(parts.values())
-        if again := [part for part in everything if parts[part] != lacking]:
+        if again := [part for part in everything if parts[part] is not lacking]:
             if self.top.children:
                 parts = yield from self._run(member, path, 2 * self._depth, again, lacking)
             else:

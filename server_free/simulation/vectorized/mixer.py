@@ -24,7 +24,7 @@ from ...compression import Quantizer, as_decoded, coding_words
 from ...plans import VACANT, Plan, weights_read
 from ...topologies import Topology
 from ..network.distributions import Floats, Ints
-from ..network.timeline import MissingEdge
+from ..network.pairs import MissingEdge
 from .batched import Layout
 
 _CACHE_NUMBERS = 1 << 20

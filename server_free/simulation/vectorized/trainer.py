@@ -19,7 +19,8 @@ from ...runs.verdict import MissingTally
 from ...schedules import check_seed
 from ...support.validation import check_int
 from ..network.distributions import Floats, Ints, Words
-from ..network.timeline import MissingEdge, NodeUsage, Step, Timeline, untrained_edges
+from ..network.pairs import MissingEdge
+from ..network.timeline import NodeUsage, Step, Timeline, untrained_edges
 from .batched import BatchedModel
 from .jsonl import Record
 from .mixer import Compression, Mixer
