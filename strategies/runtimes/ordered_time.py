@@ -11,8 +11,9 @@ a deployment would have each model, and moves it only when a training or the Ser
   is small. Other nodes that train it fetch it from those, and each passes it on to two more.
 - Reading a mean at the server costs one upload; the final model is always read. A changed model
   costs two downloads, and passing it on.
-- A lost transfer of a model is repeated after 10 s. A node that reports and then stays offline for
-  10 s is left out of the mean, and listed in ``result.missing_models``.
+- A lost transfer of a model is repeated after ``peer_timeout``. A node that stays offline for so
+  long is given up. If it has reported, it is left out of the mean, and listed in
+  ``result.missing_models``.
 - With ``wait_for``, a late node's update is fetched from that node in each round that uses it.
 - If all nodes that have a model are offline, the run waits for one, unless the server has that
   model too.
@@ -103,8 +104,9 @@ class Whereabouts:
 
     def fork(self) -> Whereabouts:
         """Return a copy with a clock of its own, to try out further steps."""
-        clock = TransferClock(self.clock.network, self.clock.num_nodes, lambda _: None)
-        clock.now = self.clock.now
+        own = self.clock
+        clock = TransferClock(own.network, own.num_nodes, lambda _: None, own.nodes.timeout_s)
+        clock.now = own.now
         copies = dict(self.holders), set(self.at_server), set(self.started)
         return Whereabouts(clock, self.leases, self.speeds.copy(), *copies, self.averaging)
 
@@ -240,7 +242,8 @@ class OrderClock(Timekeeper):
         self._max_seconds = options.max_seconds or inf
         states = DeviceStates(num_nodes, network.online) if options.is_recorded else None
         self._traffic = TrafficCounter(states)
-        self.clock = TransferClock(network, num_nodes, self._traffic.add)
+        timeout_s = spec.settings.peer_timeout
+        self.clock = TransferClock(network, num_nodes, self._traffic.add, timeout_s)
         self.clock.run_until(network.message_s)  # the message that asks the nodes who they are
         self._offers = NodeOffers(self.clock, roster)
         self._where = Whereabouts(self.clock, lease_times(spec), KnownSpeeds())

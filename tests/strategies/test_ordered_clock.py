@@ -174,15 +174,16 @@ def test_offline_nodes_are_not_offered():
     assert result.simulated_seconds == pytest.approx(1 + 10.5 + 3)
 
 
-def test_a_node_that_leaves_after_its_report_is_missing_in_the_mean():
+@pytest.mark.parametrize("options", [{}, {"peer_timeout": 2.0}])
+def test_a_node_that_leaves_after_its_report_is_missing_in_the_mean(options):
     trace = OnlineTrace({0: ALWAYS, 1: [(0, 2)]})
     network = Network(compute_s=[3, 1], availability=trace)
-    result, project = run(serverless(Own()), network, num_nodes=2, rounds=1)
+    result, project = run(serverless(Own(), **options), network, num_nodes=2, rounds=1)
     assert [(one.round, one.holder, one.kind) for one in result.missing_models] == [
         (1, 1, "offline")
     ]
     assert_close(result.arrays, project.train(INITIAL, 0, 1, {}))
-    assert result.simulated_seconds == 3 + 10
+    assert result.simulated_seconds == 3 + options.get("peer_timeout", 10)
 
 
 def test_the_timeout_counts_simulated_seconds():

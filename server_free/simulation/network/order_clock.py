@@ -1,8 +1,8 @@
 """The clock of a run in which a strategy orders each step: averaging, training, and collecting.
 
 The steps follow each other, as the orders of a deployment do. An order and its report follow the
-rules of :mod:`.server_clock`, with the same random numbers, so the same nodes fail as with a
-server. A transfer of a model that is lost is repeated after the timeout.
+rules of :mod:`.server_clock`, with the same random numbers, so with the same timeout the same
+nodes fail as with a server. A transfer of a model that is lost is repeated after the timeout.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from ...errors import NoNodesLeft
 from ...ordered_models import COPIES, KEEPERS, Holders, passing_tree
 from .jobs import Job, Node, Round, Transfer
 from .networks import Network
-from .server_clock import LOST_MESSAGE, LOST_REPLY, OFFLINE, WaitingClock
+from .server_clock import LOST_MESSAGE, LOST_REPLY, OFFLINE, TIMEOUT_S, WaitingClock
 from .server_link import ServerFlows
 from .tree_average import (
     DRAWS_PER_STEP,
@@ -103,13 +103,18 @@ class TrainingEnd(NamedTuple):
 class TransferClock(WaitingClock):
     """Plays transfers and trainings, and tells each caller whether its work was done.
 
-    ``on_end`` gets each transfer and each job when it has ended.
+    ``on_end`` gets each transfer and each job when it has ended. An offline node or a lost transfer
+    is given up after ``timeout_s``.
     """
 
     def __init__(
-        self, network: Network, num_nodes: int, on_end: Callable[[Transfer | Job], None]
+        self,
+        network: Network,
+        num_nodes: int,
+        on_end: Callable[[Transfer | Job], None],
+        timeout_s: float = TIMEOUT_S,
     ) -> None:
-        super().__init__(network, num_nodes, inf, self._job_ended)
+        super().__init__(network, num_nodes, inf, self._job_ended, timeout_s)
         self._on_end = on_end
         self.flows = ServerFlows(self._server)
         self._working: dict[Job, Callable[[bool], None]] = {}

@@ -80,8 +80,9 @@ class WaitingClock(Clock):
         num_nodes: int,
         max_seconds: float,
         on_job_end: Callable[[Job], None],
+        timeout_s: float = TIMEOUT_S,
     ) -> None:
-        super().__init__(network, TIMEOUT_S, on_job_end)
+        super().__init__(network, timeout_s, on_job_end)
         rate = network.server_bytes_per_s or inf
         self.network = network
         self.num_nodes = num_nodes
