@@ -101,7 +101,7 @@ class OrderedSteps:
     def mean(self, round: int, weights: Mapping[int, float], names: Names) -> ModelAtNodes | None:
         """Return the mean of the latest round's replies with these weights, by slot.
 
-        The result is None if late nodes cannot be given a weight; see :meth:`.Attendance.completed`.
+        It is None if late nodes cannot be given a weight; see :meth:`.Attendance.completed`.
         """
         attendance, chosen = self._attendance, {slot: float(one) for slot, one in weights.items()}
         complete = attendance.completed(chosen) if attendance else chosen
