@@ -19,7 +19,7 @@ from flwr_gossip.server_free.arrays import trees
 from flwr_gossip.server_free.peers.client.fetch import Fetch
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import Kind, Missing, ModelId
-from flwr_gossip.server_free.simulation import Network
+from flwr_gossip.server_free.simulation import InProcessGrid, Network
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
 
 from .test_stop_in_segment import StoppedRun
@@ -220,6 +220,17 @@ def test_the_nodes_mix_together_after_a_stop(hosts, received, tmp_path, monkeypa
     # Nodes may begin to average the last round for the next one, before they learn of the stop.
     assert received.most(lambda id: id.round >= last and id.kind == Kind.PART) <= 2
     assert received.most(is_for_mean) <= 2
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("early_parts")
+def test_nodes_that_only_evaluate_get_the_mean_from_one_that_has_averaged(hosts, received) -> None:
+    strategy = serverless(FedAvg(fraction_train=0.75))
+    with InProcessGrid(quadratic_app(), NODES, **apps.over_grpc(hosts)) as grid:
+        result = strategy.start(grid, apps.initial("float64"), 2)
+    idle = set(range(NODES)).difference(result.plan.active(1))
+    models = received.by_node(lambda id: id.round == 1)
+    assert {round(models[node], 2) for node in idle} == {1}
 
 
 @pytest.mark.slow

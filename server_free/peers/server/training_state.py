@@ -367,8 +367,9 @@ class TrainingState:
         if held is not None:
             return Ready(held.model, state.state(self.missing.reasons(segment)))
         # Between two segments, nodes mix the last round once more. That may be the round of a
-        # resume, and after a stop they may have published sums for the next one.
-        may_follow = not segment and id.kind in (Kind.MIXED, Kind.MEAN, *SUM_KINDS)
+        # resume, and they may have published sums under the next round before they have the mean.
+        results = (Kind.MIXED, Kind.MEAN, Kind.ORDERED, Kind.BESIDE)
+        may_follow = not segment and id.kind in (*results, *SUM_KINDS)
         if 0 < id.round < state.newest - may_follow:
             return NotComing(
                 "dropped", f"it has published round {state.newest} and no longer has it"
