@@ -53,9 +53,9 @@ HOLDER_WAIT_S = 30.0
 """Sites get their messages at different times, so a holder that is not registered is waited for."""
 DIAL_S = 20.0
 KNOCK_S = 7.0
-"""Another request for a connection is made so often beside those without an answer. TCP repeats one
-at doubling intervals, so it would notice the end of an outage up to 8 s late. More of them would
-fill a proxy, which may go on with each for two minutes."""
+"""A site that registers asks for another connection so often while it has no answer. TCP repeats a
+request at doubling intervals, so it would notice the end of an outage up to 8 s late. More of them
+would fill a proxy, which may go on with each for two minutes."""
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.1, 2.0
 MAX_ANSWERS = 1024
 """Tunnels that other nodes of a run may have to this site at a time."""
@@ -111,7 +111,10 @@ class Site:
         if run not in self._runs:
             return "this site has no ticket for a relay"
         joined = self._runs[run]
-        await joined.wait_while_cut_off()
+        try:
+            await asyncio.wait_for(joined.wait_while_cut_off(), DIAL_S)
+        except TimeoutError as error:
+            return "; ".join(f"the relay {one}: {_in_words(error)}" for one in joined.tickets)
         return await try_relays([Read(ticket, node) for ticket in joined.tickets.values()])
 
     async def close(self) -> None:
@@ -144,13 +147,12 @@ class _Run:
         return bool(self._connected)
 
     async def wait_while_cut_off(self) -> None:
-        """Wait, for at most the time of a dial, while all relays are silent.
+        """Wait while all relays are silent.
 
         The attempts to register show when that ends. If each reader dialled too, their abandoned
         requests would use up the connections of a proxy.
         """
-        ends = time.monotonic() + DIAL_S
-        while self._silent.issuperset(self.tickets) and time.monotonic() < ends:
+        while self._silent.issuperset(self.tickets):
             await asyncio.sleep(FIRST_PAUSE_S)
 
     def use(self, tickets: Sequence[Ticket]) -> None:
@@ -313,7 +315,8 @@ async def _dial(hello: Hold | Read | Answer) -> Connection:
             async with asyncio.timeout(DIAL_S):
                 if proxy := find_proxy(relay):
                     where += f" through the proxy {proxy.address}"
-                connection = await _knock(relay, proxy)
+                num_attempts = math.ceil(DIAL_S / KNOCK_S) if isinstance(hello, Hold) else 1
+                connection = await _connect(relay, proxy, num_attempts)
                 on_failure.callback(connection.close)
                 certificate = await connection.start_tls(context, relay.host)
                 if hashlib.sha256(certificate or b"").digest() != ticket.pin:
@@ -333,7 +336,7 @@ async def _dial(hello: Hold | Read | Answer) -> Connection:
         raise TunnelError(f"{where}: {_in_words(error)}") from None
 
 
-async def _knock(relay: HostPort, proxy: Proxy | None) -> Connection:
+async def _connect(relay: HostPort, proxy: Proxy | None, num_attempts: int) -> Connection:
     """Return the first connection to ``relay`` that opens, or raise the first error."""
     opened: list[Connection] = []
 
@@ -348,7 +351,7 @@ async def _knock(relay: HostPort, proxy: Proxy | None) -> Connection:
         opened.append(connection)
 
     try:
-        await race(*(attempt(place * KNOCK_S) for place in range(math.ceil(DIAL_S / KNOCK_S))))
+        await race(*(attempt(place * KNOCK_S) for place in range(num_attempts)))
         return opened.pop(0)
     finally:
         for spare in opened:
