@@ -23,6 +23,7 @@ import argparse
 import math
 import sys
 from collections.abc import Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -129,8 +130,7 @@ def train(training: Training) -> Outcome:
         "codec": training.codec,
         "momentum": training.momentum,
     }
-    least = parts.MIN_SAVED_BYTES if training.in_parts else sys.maxsize
-    with patch.object(parts, "MIN_SAVED_BYTES", least):
+    with nullcontext() if training.in_parts else patch.object(parts, "count", return_value=0):
         result = simulate(
             network(data.num_features, training.seed),
             torch.nn.functional.cross_entropy,

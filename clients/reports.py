@@ -77,10 +77,12 @@ def interim_report(rounds: Sequence[RoundOutcome], usage: Usage, with_names: boo
     tell it that the segment will not begin again with other shapes.
     """
     names = [one.training.names for one in rounds if one.training.names is not None]
+    published = [one.published for one in rounds if one.published]
     report = Report(
         reached=rounds[-1].round,
         bytes_fetched=usage.traffic.bytes_fetched,
         missing_models=missing_to_table(usage.missing),
+        published=published[-1].sizes if published else (0, 0),
         returned=names[0] if names and with_names else None,
     )
     return _with_metrics(report, rounds)
@@ -163,6 +165,7 @@ def _measured(
         evaluation_s=max((one.seconds for one in evaluations), default=0.0),
         links=dict(mixing.links),
         rates=dict(mixing.rates),
+        peak_rates=dict(mixing.peak_rates),
         fetches=mixing.fetches,
         bytes_fetched=mixing.bytes_fetched,
         memory=0 if run.local else process_bytes(peak=True) + usage.child_memory,

@@ -22,6 +22,7 @@ import msgspec
 
 from .arrays.layouts import ArrayLayout, Names
 from .arrays.models import Signature, signature_bytes
+from .arrays.parts import Cutting
 from .arrays.roles import BY_NAME, Roles
 from .compat.members import OldStaleModel
 from .errors import PlanError, PlanMismatch
@@ -216,6 +217,8 @@ class ExchangeOptions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
         Whether nodes that average exactly exchange large models in parts.
     sharing : Sharing
         Who adds up these parts.
+    cuttings : dict of int to Cutting
+        First round -> the facts by which the models are cut from then on.
     mean_in_parts : bool
         Whether large mixed models are offered in parts, so that nodes can share the work of a mean.
     silence_s, start_s, ceiling_s : float
@@ -230,6 +233,7 @@ class ExchangeOptions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     roles: Roles = BY_NAME
     in_parts: bool = False
     sharing: Sharing = Sharing()
+    cuttings: dict[Count, Cutting] = {}
     mean_in_parts: bool = False
     silence_s: float = 10.0
     start_s: float = 120.0
@@ -576,6 +580,8 @@ class Measured(msgspec.Struct, frozen=True, kw_only=True):
         the moment when they were ready. Empty if the models stay in one process.
     rates : dict of int to float
         Holder -> the bytes per second of the parts that it has sent, as far as they were timed.
+    peak_rates : dict of int to float
+        Holder -> the bytes per second of its quickest transfer, with the time for the request.
     fetches, bytes_fetched : int
         The number and size of all models that were fetched from other nodes for mixing.
     memory, peer_memory : int
@@ -587,6 +593,7 @@ class Measured(msgspec.Struct, frozen=True, kw_only=True):
     evaluation_s: Seconds = 0.0
     links: dict[Count, tuple[Annotated[int, msgspec.Meta(ge=1, le=MAX_COUNT)], Seconds]] = {}
     rates: dict[Count, Annotated[float, msgspec.Meta(gt=0, le=1e15)]] = {}
+    peak_rates: dict[Count, Annotated[float, msgspec.Meta(gt=0, le=1e15)]] = {}
     fetches: Count = 0
     bytes_fetched: Count = 0
     memory: Count = 0

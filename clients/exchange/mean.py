@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from ...server_free.arrays.layouts import ArrayLayout
 from ...server_free.arrays.models import Model, Signature, content_digest, with_metadata
+from ...server_free.arrays.parts import cutting_in
 from ...server_free.compression import Direct
 from ...server_free.errors import PeerError
 from ...server_free.messages import ExchangeOptions, MeanTeam
@@ -126,7 +127,8 @@ class MeanExchange:
         options, is_weighted = self.options, bool(self.options.weighted_by)
         # They are never compressed, and a codec with feedback would keep a copy of each.
         validator = ModelValidator(self.signature, Direct(), options.roles, is_weighted)
-        return Offers(self.plan, round, options.mean_in_parts, self.link, self.timeouts, validator)
+        in_parts, cutting = options.mean_in_parts, cutting_in(options.cuttings, round)
+        return Offers(self.plan, round, in_parts, cutting, self.link, self.timeouts, validator)
 
     def _store(self, round: int, message: Model) -> None:
         free_memory(self.link, self.signature)  # the own peer is about to hold the most models

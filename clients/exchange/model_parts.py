@@ -1,6 +1,6 @@
 """The parts in which half-step models are published, their ids, and the nodes that average them.
 
-All nodes derive the parts from the plan and the size of the model, so nothing has to be agreed on.
+All nodes derive the parts from the plan, the signature and the order, so they need not talk.
 In ids, a slot stands for a part: the group's first slot for the first part, and so on.
 """
 
@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 
 from ...server_free.arrays import parts, trees
 from ...server_free.arrays.models import Signature, signature_bytes
-from ...server_free.arrays.parts import Part
+from ...server_free.arrays.parts import Cuttings, Part, cutting_in
 from ...server_free.messages import ExchangeOptions, Sharing
 from ...server_free.peers.types import Kind, ModelId, Traffic
 from ...server_free.plans import VACANT, Plan
@@ -85,22 +85,24 @@ class ModelParts:
     signature: Signature
     model_bytes: int
     sharing: Sharing = field(default_factory=Sharing)
+    cuttings: Cuttings = field(default_factory=dict)
 
     @staticmethod
     def of(plan: Plan, signature: Signature, options: ExchangeOptions) -> ModelParts:
         """Return the parts of a run with these options."""
         model_bytes = signature_bytes(signature) if options.in_parts else 0
-        return ModelParts(plan, signature, model_bytes, options.sharing)
+        return ModelParts(plan, signature, model_bytes, options.sharing, options.cuttings)
 
     def group(self, slot: int, round: int) -> tuple[int, ...]:
         """Return the slots whose models of ``round`` are averaged in parts, or () for none."""
-        one_each = self.sharing.one_part_each
-        return parts.group(self.plan, slot, round, self.model_bytes, one_each=one_each)
+        cutting, one_each = cutting_in(self.cuttings, round), self.sharing.one_part_each
+        return parts.group(self.plan, slot, round, self.model_bytes, cutting, one_each=one_each)
 
     def part_slots(self, slot: int, round: int) -> tuple[int, ...]:
         """Return the slots that name the parts of a model, or () if it is published whole."""
-        group, one_each = self.group(slot, round), self.sharing.one_part_each
-        return group[: parts.count(len(group), self.model_bytes, one_each=one_each)]
+        group = self.group(slot, round)
+        cutting, one_each = cutting_in(self.cuttings, round), self.sharing.one_part_each
+        return group[: parts.count(len(group), self.model_bytes, cutting, one_each=one_each)]
 
     def with_rest(self, slot: int, round: int) -> int:
         """Return the slot that names the part of a model with its bool and integer tensors."""
@@ -112,7 +114,9 @@ class ModelParts:
         names = self.part_slots(part_slot, round)
         has_rest = of_slot is not None and part_slot == self.with_rest(of_slot, round)
         place = names.index(part_slot)
-        return Part(self.signature, len(names), place, has_rest, self.sharing.one_part_each)
+        omitted = cutting_in(self.cuttings, round).omitted
+        one_each = self.sharing.one_part_each
+        return Part(self.signature, len(names), place, has_rest, one_each, omitted)
 
     def team(self, slot: int, round: int, is_closing: bool = False) -> Team:
         """Return the nodes that average the models of a slot's group."""

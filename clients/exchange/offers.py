@@ -37,6 +37,7 @@ class Offers:
     plan: Plan
     round: int
     in_parts: bool
+    cutting: parts.Cutting
     link: OmittingLink
     timeouts: FetchTimeouts
     validator: ModelValidator
@@ -46,7 +47,8 @@ class Offers:
         """The parts of a model, or 0 if it is whole."""
         if not self.in_parts:
             return 0
-        return mean_trees.num_parts(self.plan, self.round, signature_bytes(self._signature))
+        size = signature_bytes(self._signature)
+        return mean_trees.num_parts(self.plan, self.round, size, self.cutting)
 
     @property
     def places(self) -> range:
@@ -123,7 +125,8 @@ class Offers:
         return self.validator.signature
 
     def _part(self, place: int) -> parts.Part:
-        return parts.Part(self._signature, self.num_parts, place, has_rest=place == 0)
+        has_rest, omitted = place == 0, self.cutting.omitted
+        return parts.Part(self._signature, self.num_parts, place, has_rest, omitted=omitted)
 
     def _slices(self, place: int) -> dict[str, slice]:
         return dict(self._part(place).slices()) if self.num_parts else {}

@@ -9,9 +9,8 @@ In a simulation, all nodes share one copy of the unchanged arrays between their 
 limits:
 
 - Arrays of less than 64 bytes travel, and so do the records in ``travelling``.
-- In averages in parts, each large array is spread over all parts, but the small ones are cut
-  together, with those that do not travel. If only a few small arrays are trained, one node may
-  average them for all. The simulated clock assumes equal parts.
+- Averages in parts follow the arrays that travel from the second order on. If many more begin to
+  travel, a segment with leases ends early; without them, the parts follow from the next one on.
 - In parts, ties beyond the first 256 hold only up to rounding, and tied arrays of less than 16 kB
   may travel. In a round in which only some nodes tie a larger one, each node fetches the whole
   models.

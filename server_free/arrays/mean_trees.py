@@ -26,9 +26,9 @@ class Transfers(NamedTuple):
     """The size, as a share of a whole model."""
 
 
-def num_parts(plan: Plan, round: int, model_bytes: int) -> int:
+def num_parts(plan: Plan, round: int, model_bytes: int, cutting: parts.Cutting) -> int:
     """Return the parts of a mixed model, the same for all means of a round; 0 if it is whole."""
-    return parts.count(sum(node != VACANT for node in plan.active(round)), model_bytes)
+    return parts.count(sum(node != VACANT for node in plan.active(round)), model_bytes, cutting)
 
 
 def tree(speeds: tuple[float, ...], num_parts: int) -> trees.Cell:

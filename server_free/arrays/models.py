@@ -149,6 +149,8 @@ def same_bits(one: NDArray[Any], other: NDArray[Any]) -> bool:
         return False
     if one.flat[:_FIRST].tobytes() != other.flat[:_FIRST].tobytes():
         return False
+    if one.nbytes > _BLOCK and (one.ctypes.data, one.strides) == (other.ctypes.data, other.strides):
+        return True  # such as the same slice of a frozen array, in the parts of two models
     left, right = (np.ascontiguousarray(array).reshape(-1).view(np.uint8) for array in (one, other))
     starts = range(0, left.size, _BLOCK)
     return all(

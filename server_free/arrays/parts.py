@@ -8,20 +8,29 @@ all-reduce algorithms for clusters of workstations", 2009).
 
 Whole models are still exchanged
 
-- by few nodes with a small model, for which parts would save less than ``MIN_SAVED_BYTES``,
+- by few nodes with a small model on fast lines: parts would save each of them less than
+  ``MIN_SAVED_BYTES``, and none needs more than ``MOST_WHOLE_S`` to send its model to all,
+- by up to 16 nodes whose model is too small for two parts,
 - after the last round, unless the graph is complete,
 - with ``robust``, ``travelling``, ``max_staleness``, gradient tracking or a ``choco`` codec,
 - in simulations without a simulated network, where a transfer costs nothing,
 - in the rare rounds that :mod:`...clients.exchange.all_reduce` lists.
+
+The size of a model is that of its arrays that travel. The ServerApp learns these and the rates of
+the lines from the reports, so they count from the next order on (:class:`Cutting`). Such a change
+alters the order of the additions, and a codec's random rounding. A simulated clock knows both from
+the first round on.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from math import inf
+from typing import Annotated
 
+import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
@@ -39,10 +48,47 @@ Their second transfer begins only after the first, and doubles the CPU time of t
 line of 20 Mbit/s sends this much in 0.16 s.
 """
 
+MOST_WHOLE_S = 0.1
+"""A line is fast if it sends a small model to all other nodes of the group in this time."""
+
 _MIN_STRIPE_BYTES = 1 << 16
 """A tensor whose slices would be smaller is not cut by itself, since each slice costs time."""
 
 Array = NDArray[np.generic]
+
+
+class Cutting(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The facts about a run by which its models are cut.
+
+    Attributes
+    ----------
+    omitted : frozenset of int
+        The places in the signature of the arrays that no node sends: frozen ones and copies.
+    sent_bytes : int, optional
+        The size of the other arrays, before any compression. By default that of the whole model.
+    line_rate : float, optional
+        The bytes per second that the slowest node can send. By default all lines count as fast.
+    """
+
+    omitted: frozenset[int] = frozenset()
+    sent_bytes: Annotated[int, msgspec.Meta(ge=0)] | None = None
+    line_rate: Annotated[float, msgspec.Meta(gt=0)] | None = None
+
+    def size(self, model_bytes: int) -> int:
+        """Return the bytes that travel of a model of this size."""
+        return model_bytes if self.sent_bytes is None else self.sent_bytes
+
+
+NOTHING_KNOWN = Cutting()
+
+Cuttings = Mapping[int, Cutting]
+"""First round -> the cutting from then on. A model keeps that of its round, whenever it is read."""
+
+
+def cutting_in(cuttings: Cuttings, round: int) -> Cutting:
+    """Return the cutting of the models of a round."""
+    firsts = [first for first in cuttings if first <= round]
+    return cuttings[max(firsts)] if firsts else NOTHING_KNOWN
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,8 +96,9 @@ class Part:
     """Part number ``place`` of ``count`` of a model with the signature ``whole``.
 
     A part has a slice of some of the float tensors, flattened. All parts have about the same size.
-    Each large tensor is spread over all of them, so they stay equal if only some tensors travel, as
-    with a frozen backbone. Parts that are ``one_each`` (see :func:`count`) are cut from end to end.
+    Each large tensor is spread over all of them, and so are the small ones that travel, apart from
+    those that are ``omitted``. So the parts are equal both with a frozen backbone and after it has
+    thawed. Parts that are ``one_each`` (see :func:`count`) are cut from end to end.
 
     Bool and integer tensors are not averaged, so they are whole and only in one part of each model
     (``has_rest``), which the next holder of its slot reads.
@@ -62,6 +109,7 @@ class Part:
     place: int
     has_rest: bool = False
     one_each: bool = False
+    omitted: frozenset[int] = frozenset()
 
     def number(self, slot: int, num_slots: int) -> int:
         """Return the number that selects the random bits for this part of the model of ``slot``.
@@ -72,7 +120,7 @@ class Part:
 
     def slices(self) -> tuple[tuple[str, slice], ...]:
         """Return the name of each tensor, and the slice of it when it is flattened."""
-        return _slices(self.whole, self.count, self.one_each)[self.place]
+        return _slices(self.whole, self.count, self.one_each, self.omitted)[self.place]
 
     def signature(self) -> Signature:
         """Return the names, shapes and dtypes of its tensors."""
@@ -100,7 +148,13 @@ class Part:
 
 
 def group(
-    plan: Plan, slot: int, round: int, model_bytes: int, *, one_each: bool = False
+    plan: Plan,
+    slot: int,
+    round: int,
+    model_bytes: int,
+    cutting: Cutting = NOTHING_KNOWN,
+    *,
+    one_each: bool = False,
 ) -> tuple[int, ...]:
     """Return the slots whose models of ``round`` are averaged in parts with that of ``slot``.
 
@@ -112,23 +166,30 @@ def group(
     if has_repeats(plan, round):  # a part is known by its node, and not by its slot
         return ()
     slots = plan.group(slot, round)
-    return slots if count(len(slots), model_bytes, one_each=one_each) else ()
+    return slots if count(len(slots), model_bytes, cutting, one_each=one_each) else ()
 
 
-def count(num_slots: int, model_bytes: int, *, one_each: bool = False) -> int:
+def count(
+    num_slots: int, model_bytes: int, cutting: Cutting = NOTHING_KNOWN, *, one_each: bool = False
+) -> int:
     """Return the number of parts in which a group averages its models; 0 if it sends them whole.
 
-    ``model_bytes`` is the size of a model before any compression. Trainings that began before
+    ``model_bytes`` is the size of a whole model without compression. Trainings that began before
     version 0.9 have stored ``one_each``: a part for each slot, or whole models.
     """
-    if num_slots < 3:
+    if num_slots < 3 or not model_bytes:
         return 0
     if one_each:
         return num_slots if model_bytes >= num_slots * MIN_PART_BYTES else 0
-    saved = (num_slots - 1) * (num_slots - 2) / num_slots * model_bytes
-    if num_slots <= trees.MOST_IN_CELL and saved < MIN_SAVED_BYTES:
-        return 0
-    return max(1, min(num_slots, trees.MOST_IN_CELL, model_bytes // MIN_PART_BYTES))
+    size = cutting.size(model_bytes)
+    num_parts = max(1, min(num_slots, trees.MOST_IN_CELL, size // MIN_PART_BYTES))
+    as_whole = (num_slots - 1) * size
+    saved = as_whole * (num_slots - 2) / num_slots
+    if num_slots > trees.MOST_IN_CELL or saved >= MIN_SAVED_BYTES:
+        return num_parts
+    is_slow = as_whole / (cutting.line_rate or inf) > MOST_WHOLE_S
+    # The owner of a single part would send as much as with whole models, only later.
+    return num_parts if is_slow and num_parts > 1 else 0
 
 
 def empty(whole: Signature) -> dict[str, Array]:
@@ -138,12 +199,15 @@ def empty(whole: Signature) -> dict[str, Array]:
 
 @lru_cache(maxsize=64)
 def _slices(
-    whole: Signature, count: int, end_to_end: bool
+    whole: Signature, count: int, end_to_end: bool, omitted: frozenset[int]
 ) -> tuple[tuple[tuple[str, slice], ...], ...]:
     """Return the slices of all parts, in the order of the tensors."""
     floats = [spec for spec in whole if _is_float(spec)]
     least = inf if end_to_end else count * _MIN_STRIPE_BYTES
-    cuts = _cuts([spec for spec in floats if signature_bytes((spec,)) < least], count)
+    small = [spec for spec in floats if signature_bytes((spec,)) < least]
+    at_rest = {spec.name for place, spec in enumerate(whole) if place in omitted}
+    cuts = _cuts([spec for spec in small if spec.name not in at_rest], count)
+    cuts |= _cuts([spec for spec in small if spec.name in at_rest], count)
     for spec in floats:
         if spec.name not in cuts:
             cuts |= _cuts([spec], count)

@@ -56,6 +56,14 @@ def parse_host_port(text: str, field: str) -> HostPort:
     return HostPort(host, int(port))
 
 
+def is_on_loopback(address: str) -> bool:
+    """Return whether this is a ``host:port`` that only this machine can reach."""
+    try:
+        return parse_host_port(address, "the address").is_loopback
+    except ValueError:
+        return False
+
+
 def check_can_listen(address: HostPort, field: str) -> None:
     """Raise ``PeerError`` with the system's reason if ``address`` cannot be listened on now.
 

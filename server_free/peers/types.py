@@ -322,7 +322,8 @@ class Traffic:
     same by holder. ``indirect`` is as in :class:`RelayAccess`. ``links`` maps a holder to the
     number of models that it sent as a stream, and the seconds from when they were ready until they
     were here. ``waited_s`` is how long the client has waited for models that were not ready.
-    ``rates`` maps a holder to the bytes per second of the parts that were timed.
+    ``rates`` maps a holder to the bytes per second of the parts that were timed, and
+    ``peak_rates`` to those of its quickest transfer, from the request on.
     """
 
     bytes_fetched: int = 0
@@ -334,6 +335,7 @@ class Traffic:
     relayed: Mapping[int, int] = field(default_factory=dict)
     indirect: tuple[int, ...] = ()
     rates: Mapping[int, float] = field(default_factory=dict)
+    peak_rates: Mapping[int, float] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)

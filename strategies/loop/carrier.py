@@ -11,6 +11,7 @@ from flwr.app import ConfigRecord, Message, MessageType, RecordDict
 from msgspec.structs import asdict, replace
 
 from ...server_free.arrays.layouts import ArrayLayout
+from ...server_free.arrays.parts import Cutting
 from ...server_free.arrays.weighting import EXAMPLES
 from ...server_free.membership import Membership
 from ...server_free.messages import (
@@ -51,6 +52,7 @@ class Briefing:
     codec: str
     checkpoint: int
     """The round of the checkpoint, whose models the peers must keep; -1 if there is none."""
+    cuttings: dict[int, Cutting]
 
 
 @dataclass(slots=True)
@@ -182,6 +184,7 @@ class MessageCarrier:
             roles=spec.initial.roles,
             in_parts=peers.in_parts,
             sharing=peers.sharing,
+            cuttings=briefing.cuttings,
             mean_in_parts=self.runtime.deployed and not spec.whole_models,
             silence_s=settings.peer_timeout,
             start_s=peers.start_s,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from ...server_free.arrays.parts import cutting_in
 from ..planning import mean_model
 from ..planning.mean_model import held_slots
 from ..run.order import Task
@@ -29,7 +30,7 @@ def mix_again(run: TrainingRun, with_mean: bool) -> None:
         # ended the run where no evaluation was planned.
         for node in sorted(run.roster.removed.intersection(plan.active(last))):
             run.roster.mark_absent(node, "it was removed, so it has no part in the mean model")
-        run.request(run.planner.mixing_tasks(spec, plan, last, with_mean))
+        run.request(run.planner.mixing_tasks(spec, run.state, last, with_mean))
     if with_mean and not run.collected.models and (slots := held_slots(plan, last)):
         collect_mean(run, slots)
     run.apply(Outcome(served=run.mean_model()))
@@ -63,5 +64,6 @@ def collect_mean(run: TrainingRun, slots: Sequence[int], is_candidate: bool = Fa
     for node in run.planner.averagers(list(nodes))[:_MAX_TRIES]:
         if run.collected.models:
             return
-        team = run.planner.mean_team(run.spec, plan, last, wanted)
+        cutting = cutting_in(run.state.cuttings, last)
+        team = run.planner.mean_team(run.spec, plan, last, wanted, cutting)
         run.request(mean_model.with_mean({node: task}, team, node))

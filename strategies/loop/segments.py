@@ -17,6 +17,7 @@ from ...server_free.support.logs import log, warn_once
 from ..nodes.interims import EndedRounds
 from ..nodes.messenger import Answers
 from ..planning.budgets import ends_run, quorum_of
+from ..planning.cutting import next_cutting
 from ..planning.mean_model import held_slots, is_shared
 from ..records.provenance import Provenance
 from ..results import METRICS
@@ -239,9 +240,14 @@ class SegmentLoop:
         run.apply(self._provenance.add_segment(run.spec, state, order.first, answers))
 
     def _adapt(self, answers: Answers) -> None:
-        """Adapt the codec of later segments to the times of this one."""
+        """Adapt the codec and the parts of later segments to the sizes and times of this one."""
         run, last = self.run, answers.last
-        run.codecs.update_sizes(last, [one.report for one in answers.reports.values()])
+        reports = [one.report for one in answers.reports.values()]
+        run.codecs.update_sizes(last, reports)
+        if run.runtime.deployed:
+            line_rate = run.runtime.line_rate()
+            changed = next_cutting(run.spec, run.state.cuttings, last, reports, line_rate)
+            run.apply(Outcome(cuttings=changed))
         run.apply(run.runtime.time.end_segment(run.state.plan, answers, run.codecs))
         if not run.state.is_over:
             measured = run.runtime.time.measured(answers, run.codecs)

@@ -19,6 +19,7 @@ from ..nodes.interims import EndedRounds
 from ..nodes.messenger import Answers, Underway
 from ..nodes.replies import ByRound
 from ..planning.codec_choice import CodecChoice
+from ..planning.cutting import GrowthWatch
 from ..planning.early_end import EarlyEnd
 from ..planning.planner import OrderPlanner
 from ..planning.renewal import Renewal
@@ -68,6 +69,7 @@ class TrainingRun:
         self.runtime = self.planner.runtime
         self.evaluations = self.planner.evaluations
         self.codecs = self._new_codecs()
+        self._growth = GrowthWatch()
 
     def apply(self, outcome: Outcome) -> None:
         """Apply an outcome to the state, and pass it on to the records."""
@@ -143,7 +145,9 @@ class TrainingRun:
         self.answers = Answers()  # the models in the earlier ones would stay in memory meanwhile
         saved = self.checkpoint.round if self.checkpoint else -1
         layout = self.state.layout(self.spec)
-        briefing = Briefing(self.spec, self.state.plan, layout, self.codecs.current, saved)
+        briefing = Briefing(
+            self.spec, self.state.plan, layout, self.codecs.current, saved, self.state.cuttings
+        )
         send = partial(self.carrier.carry_out, briefing=briefing, meanwhile=meanwhile)
         answers = self.runtime.carry_out(self.state.plan, order, records, send)
         self.record_outages()
@@ -208,8 +212,9 @@ class TrainingRun:
     def _is_outdated(self, underway: Underway, is_due: bool) -> bool:
         """Look for new nodes, and return whether the rest of a segment needs another order.
 
-        That is so when the members change, when the others have left a late node behind, and when
-        a renewal ``is_due``. Without leases, another order would cost more than it gains.
+        That is so when the members change, when the others have left a late node behind, when
+        far more arrays travel than before, and when a renewal ``is_due``. Without leases, another
+        order would cost more than it gains.
         """
         arrivals, leases = self.planner.arrivals, self.runtime.leases
         if leases and leases.contact.is_in_outage:  # no peer would hear of the change
@@ -219,7 +224,8 @@ class TrainingRun:
         if not (underway.has_begun and self.runtime.all_live):
             arrivals.look()
             return False
-        return arrivals.has_changes() or underway.has_late_node or is_due
+        has_grown = self._growth.has_grown(self.state, underway.ended)
+        return arrivals.has_changes() or underway.has_late_node or has_grown or is_due
 
     def _begin_again(self, shapes: Signature) -> None:
         """Go on as a new training with these shapes, of which the peers have no models yet."""

@@ -37,6 +37,8 @@ class EndedRounds:
     """Node -> its latest interim reply."""
     bytes_fetched: int
     """By all nodes in this segment so far."""
+    model_bytes: int = 0
+    """The size of the largest model that a node has published in it."""
 
 
 class Interims:
@@ -70,6 +72,7 @@ class Interims:
         self._distrusted: set[int] = set()
         self._replies: dict[int, Message] = {}
         self._bytes: dict[int, int] = {}
+        self._model_bytes = 0
         self._trained: ByRound = {}
         self._evaluated: ByRound = {}
         self._sketches: dict[int, dict[int, NDArray[Any]]] = {}
@@ -121,6 +124,7 @@ class Interims:
         self._reached[node] = report.reached
         self._replies[node] = reply
         self._bytes[node] = report.bytes_fetched
+        self._model_bytes = max(self._model_bytes, report.published[0])
         late = (one for one in reported.missing if one.kind == "late")
         if any(one.round >= self._rounds.start for one in late):
             self._late_from = self._began_at + reported.request.run.options.ceiling_s
@@ -151,6 +155,7 @@ class Interims:
             sketches=_popped(self._sketches, before),
             replies=dict(self._replies),
             bytes_fetched=sum(self._bytes.values()),
+            model_bytes=self._model_bytes,
         )
 
     def deadline(self, timeout_s: float, last: int, silent: Collection[int]) -> float:

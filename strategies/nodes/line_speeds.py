@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 from ...server_free.arrays import speeds
@@ -17,6 +17,7 @@ class LineSpeeds:
     """Keeps the rate of each node's line from the latest order in which it was timed."""
 
     _rates: dict[int, float] = field(default_factory=dict)
+    _peak_rates: dict[int, float] = field(default_factory=dict)  # of all orders, by holder
     _relayed: dict[int, frozenset[int]] = field(default_factory=dict)  # reader -> holders
 
     def add(self, reports: Mapping[int, Report]) -> None:
@@ -24,7 +25,17 @@ class LineSpeeds:
         for reader, report in reports.items():
             if report.measured.fetches:
                 self._relayed[reader] = frozenset(report.relayed)
+            for holder, rate in report.measured.peak_rates.items():
+                self._peak_rates[holder] = max(self._peak_rates.get(holder, 0.0), rate)
         self._rates |= speeds.of_lines({n: one.measured.rates for n, one in reports.items()})
+
+    def slowest(self, nodes: Iterable[int]) -> float | None:
+        """Return ``Cutting.line_rate`` for these nodes; None if none of them was timed.
+
+        Each counts with its quickest transfer, so that a busy moment does not make a line slow.
+        """
+        known = self._peak_rates
+        return min((known[node] for node in nodes if node in known), default=None)
 
     def speeds(self) -> dict[int, float]:
         """Return ``Sharing.speeds``."""

@@ -113,7 +113,10 @@ def read_reply(request: WorkRequest, content: RecordDict, asked: Asked | None = 
         if (holder := max([*report.relayed, *report.indirect], default=0)) >= num_nodes:
             raise ValueError(f"it has a route to node {holder} of {num_nodes} nodes")
         name = "measured"
-        if (holder := max([0, *report.measured.links, *report.measured.rates])) >= num_nodes:
+        measured = report.measured
+        if (
+            holder := max([0, *measured.links, *measured.rates, *measured.peak_rates])
+        ) >= num_nodes:
             raise ValueError(f"it has a link to node {holder} of {num_nodes} nodes")
         name = "stale_models"
         for stale in report.stale_models:

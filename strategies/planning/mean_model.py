@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterable, Mapping
 
 from msgspec.structs import replace
 
-from ...server_free.arrays import parts
 from ...server_free.messages import MeanTeam
 from ...server_free.plans import VACANT, Plan
 from ...server_free.topologies import num_parts
@@ -29,15 +28,11 @@ def is_shared(spec: RunSpec, plan: Plan) -> bool:
     return num_parts(plan.topology, range(plan.num_slots)) == 1
 
 
-def is_common(plan: Plan, round: int, whole_bytes: int) -> bool:
-    """Return whether a holder that mixes all models of ``round`` has their mean, and knows it.
-
-    ``whole_bytes`` is the size of a model if the nodes average in parts where they can, else 0.
-    """
+def is_common(plan: Plan, in_parts: bool) -> bool:
+    """Return whether a holder that mixes all models of a round has their mean, and knows it."""
     algorithm = plan.algorithm
-    if not plan.is_complete or (algorithm.own and not algorithm.steps_after_mixing):
-        return False
-    return any(parts.group(plan, slot, round, whole_bytes) for slot in held_slots(plan, round)[:1])
+    has_own_state = algorithm.own and not algorithm.steps_after_mixing
+    return in_parts and plan.is_complete and not has_own_state
 
 
 def held_slots(plan: Plan, round: int) -> list[int]:

@@ -10,6 +10,7 @@ from msgspec import structs
 
 from ...server_free.arrays import mean_trees
 from ...server_free.arrays.models import signature_bytes
+from ...server_free.arrays.parts import Cutting, cutting_in
 from ...server_free.messages import MeanTeam
 from ...server_free.plans import VACANT, Plan
 from ...server_free.support.logs import log, node_list
@@ -76,7 +77,7 @@ class OrderPlanner:
         pauses = policy.pauses_after(last, plan.num_rounds)
         if pauses and spec.has_common_model and not self.runtime.sequential:
             with_mean = policy.fetches_mean or last == plan.num_rounds
-            for node, task in self.mixing_tasks(spec, plan, last, with_mean).items():
+            for node, task in self.mixing_tasks(spec, state, last, with_mean).items():
                 tasks[node] = _with_measurements(task, tasks[node])
         can_be_late = self.runtime.deployed and not plan.robust and spec.has_final_model
         return SegmentOrder(
@@ -90,9 +91,10 @@ class OrderPlanner:
         )
 
     def mixing_tasks(
-        self, spec: RunSpec, plan: Plan, round: int, with_mean: bool
+        self, spec: RunSpec, state: RunState, round: int, with_mean: bool
     ) -> dict[int, Task]:
         """Return the tasks in which the holders mix the models of ``round`` once more."""
+        plan, cutting = state.plan, cutting_in(state.cuttings, round)
         serving = self.serving(spec, mean_model.held_slots(plan, round)) if with_mean else []
         # In a deployment, whatever follows reads these models instead of mixing them again.
         tasks = mean_model.mixing_tasks(plan, round, serving, all_offer=self.runtime.deployed)
@@ -101,12 +103,16 @@ class OrderPlanner:
             return tasks
         active = plan.active(round)
         holder = self.averagers([active[slot] for slot in serving])[0]
-        return mean_model.with_mean(tasks, self.mean_team(spec, plan, round, serving), holder)
+        team = self.mean_team(spec, plan, round, serving, cutting)
+        return mean_model.with_mean(tasks, team, holder)
 
-    def mean_team(self, spec: RunSpec, plan: Plan, round: int, slots: list[int]) -> MeanTeam:
+    def mean_team(
+        self, spec: RunSpec, plan: Plan, round: int, slots: list[int], cutting: Cutting
+    ) -> MeanTeam:
         """Return the team for the mean of ``slots``; without adders if one node reads all."""
         is_shared = self.runtime.deployed and not spec.whole_models
-        if not (is_shared and mean_trees.num_parts(plan, round, signature_bytes(spec.signature))):
+        size = signature_bytes(spec.signature)
+        if not (is_shared and mean_trees.num_parts(plan, round, size, cutting)):
             return MeanTeam(slots, adders=[])
         active, staying = plan.active(round), self.roster.live - self.arrivals.leaving()
         return MeanTeam(slots, [active[slot] for slot in slots if active[slot] in staying])

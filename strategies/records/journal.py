@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from ...server_free.algorithms import name_of, options_of
 from ...server_free.arrays.layouts import Names
+from ...server_free.arrays.parts import Cutting
 from ...server_free.backoff import Backoff
 from ...server_free.messages import JoinReply, MissingModel, PrivacySpent, StaleModel
 from ...server_free.migrations.formats import CHECKPOINT
@@ -106,6 +107,7 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
     privacy: dict[int, PrivacySpent] = {}
     stale_models: tuple[StaleModel, ...] = ()
     codecs: dict[int, str] = {}
+    cuttings: dict[int, Cutting] = {}
     node_evaluations: dict[int, NodeEvaluation | None] = {}
     first_trained: list[tuple[int, int]] = []
     contributions: tuple[Contributions, ...] = ()
@@ -149,6 +151,7 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
             privacy=outcome.privacy,
             stale_models=outcome.stale_models,
             codecs=outcome.codecs,
+            cuttings=outcome.cuttings,
             node_evaluations=outcome.node_evaluations,
             first_trained=list(outcome.first_trained.items()),
             contributions=outcome.contributions,
@@ -189,6 +192,7 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
             privacy=self.privacy,
             stale_models=self.stale_models,
             codecs=self.codecs,
+            cuttings=self.cuttings,
             node_evaluations=self.node_evaluations,
             first_trained=dict(self.first_trained),
             contributions=self.contributions,

@@ -15,6 +15,7 @@ import msgspec
 from flwr.app import ArrayRecord, MetricRecord
 
 from ...server_free.arrays.layouts import Names
+from ...server_free.arrays.parts import Cutting
 from ...server_free.backoff import Backoff
 from ...server_free.messages import JoinReply, MissingModel, PrivacySpent, Report, StaleModel
 from ...server_free.ordered_models import ModelAtNodes, Update
@@ -151,6 +152,7 @@ class Outcome:
     """Node -> the update that stands in for it if it is late in the next round."""
     clipped: dict[int, int] = field(default_factory=dict)
     codecs: dict[int, str] = field(default_factory=dict)
+    cuttings: dict[int, Cutting] = field(default_factory=dict)
 
     # Nodes
     members: Members | None = None

@@ -9,6 +9,7 @@ from flwr.app import ArrayRecord
 from msgspec.structs import replace
 
 from ...server_free.arrays.layouts import ArrayLayout, Names
+from ...server_free.arrays.parts import Cutting
 from ...server_free.backoff import Backoff
 from ...server_free.ordered_models import ModelAtNodes, Update
 from ...server_free.plans import Plan
@@ -40,6 +41,7 @@ class RunState:
     devices: DevicesRow | None = None
     current: ModelAtNodes | None = None
     updates: Mapping[int, Update] = field(default_factory=dict)
+    cuttings: dict[int, Cutting] = field(default_factory=dict)
 
     @property
     def is_over(self) -> bool:
@@ -92,6 +94,7 @@ class RunState:
             self.served = outcome.served
         if outcome.devices is not None:
             self.devices = outcome.devices
+        self.cuttings = self.cuttings | outcome.cuttings
         self.first_trained.update(outcome.first_trained)
         self.contributions += outcome.contributions
         _add_to_result(self.result, outcome, self.plan)

@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 from ...server_free.messages import SegmentRequest, Sharing, WorkRequest
+from ...server_free.peers.addresses import is_on_loopback
 from ...server_free.peers.types import MAX_HOLD_S
 from ...server_free.plans import Plan
 from ...server_free.reachability import targets
@@ -142,6 +143,12 @@ class Deployment(Runtime):
         if self._relays:
             self._relays.add_reports(reports)
         return super().add_answers(answers, before)
+
+    def line_rate(self) -> float | None:
+        """Return the rate of the slowest live node. On loopback, times only show the processor."""
+        members = self._roster.members
+        peers = {node: members[node].join_reply.peer for node in self._roster.live}
+        return self._lines.slowest(node for node in peers if not is_on_loopback(peers[node]))
 
     def shorten(self, spec: RunSpec, requests: Sequence[WorkRequest]) -> int | None:
         """Ask the peers to end the segment soon; return its last round, or raise ``PeerError``."""

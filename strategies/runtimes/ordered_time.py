@@ -41,6 +41,7 @@ from flwr.app import Message, MetricRecord, RecordDict
 from msgspec import structs
 
 from ...server_free.arrays import parts
+from ...server_free.compression.codec import NONE
 from ...server_free.errors import NoNodesLeft, PlanError
 from ...server_free.flower_internals import content_bytes, unavailable
 from ...server_free.messages import OTHER_MODELS, Measured, MissingModel
@@ -51,7 +52,7 @@ from ...server_free.simulation.network import order_clock
 from ...server_free.simulation.network.description import add_work
 from ...server_free.simulation.network.jobs import Job, Transfer
 from ...server_free.simulation.network.lease_times import LeaseTimes
-from ...server_free.simulation.network.networks import Network
+from ...server_free.simulation.network.networks import Network, cutting_on
 from ...server_free.simulation.network.order_clock import (
     SERVER,
     Averaged,
@@ -256,6 +257,7 @@ class OrderClock(Timekeeper):
         self._closed = 0
         self._missing: list[MissingModel] = []
         self._transfer_s = 0.0
+        self._sent_bytes = spec.model_bytes  # of the arrays that travel, without a codec
         self._latest = INITIAL_NUMBER  # the model that was trained or averaged last
         self._is_finished = False
 
@@ -305,6 +307,7 @@ class OrderClock(Timekeeper):
 
     def end_segment(self, plan: Plan, answers: Answers, codecs: CodecChoice) -> Outcome:
         """Return the time and the traffic so far."""
+        self._sent_bytes = codecs.sizes[NONE]
         return self.take()
 
     def measured(self, answers: Answers, codecs: CodecChoice) -> list[Measured]:
@@ -382,8 +385,10 @@ class OrderClock(Timekeeper):
         if round.is_shared or not spec.allows_parts or has_repeats(plan, round.number):
             return MeanWork(sizes)
         averagers = sorted(active[slot] for slot in round.sizes)
-        group = parts.group(plan, min(slots), round.number, spec.model_bytes)
-        return MeanWork(sizes, averagers, [active[slot] for slot in group], spec.model_bytes)
+        cutting = cutting_on(self._network, averagers, self._sent_bytes)
+        group = parts.group(plan, min(slots), round.number, spec.model_bytes, cutting)
+        members = [active[slot] for slot in group]
+        return MeanWork(sizes, averagers, members, spec.model_bytes, cutting=cutting)
 
     def _train(
         self,
@@ -476,8 +481,9 @@ class OrderClock(Timekeeper):
         sizes = dict.fromkeys(nodes, max(round.sizes.values(), default=size))
         mean = MeanWork(sizes)
         if self.spec.allows_parts:
-            group = sorted(turns) if parts.count(len(turns), size) else []
-            mean = MeanWork(sizes, nodes, group, size, is_read=True)
+            cutting = cutting_on(self._network, nodes, self._sent_bytes)
+            group = sorted(turns) if parts.count(len(turns), size, cutting) else []
+            mean = MeanWork(sizes, nodes, group, size, is_read=True, cutting=cutting)
         where.average(_NEXT_MEAN, mean, round.number + 1)
         return _NEXT_MEAN
 

@@ -94,6 +94,10 @@ class Runtime(ABC):
         """Return whether a node has a lease now, which may still be starting."""
         return False
 
+    def line_rate(self) -> float | None:
+        """Return ``Cutting.line_rate``, if transfers between the nodes' own peers were timed."""
+        return None
+
     def take_crashed(self) -> set[int]:
         """Return the nodes whose ClientApps have died in a lease since the last call."""
         return set()

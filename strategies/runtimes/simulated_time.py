@@ -391,7 +391,7 @@ class RunClock(Timekeeper):
             missing = deliveries.outcome(readers, self.spec.settings.weighting == EXAMPLES)
             sent = state.sent_bytes(self.spec)
             # A pause after the last round has brought the mean already.
-            serving = [] if self.totals.has_mean else _adding(self.spec, deliveries.step, served)
+            serving = [] if self.totals.has_mean else _adding(deliveries.step, served)
             back_s, between, through = ahead.way_back(serving, trained, sent)
             seconds += back_s
             self.totals.add_traffic(between, through)  # the last row has the run's traffic
@@ -517,14 +517,14 @@ def _serving(spec: RunSpec, exchange: Step) -> list[int]:
     """Return the nodes that add up a mean after this exchange."""
     online = partial(is_online, exchange, spec.settings.max_staleness > 0)
     slots = spread(held_slots(exchange.plan, exchange.round - 1), spec.settings, online)
-    return _adding(spec, exchange, slots)
+    return _adding(exchange, slots)
 
 
-def _adding(spec: RunSpec, exchange: Step, slots: Sequence[int]) -> list[int]:
+def _adding(exchange: Step, slots: Sequence[int]) -> list[int]:
     """Return the holders of ``slots``; only the first if the exchange has given it their mean."""
     plan, round = exchange.plan, exchange.round - 1
     holders = plan.active(round)
-    if slots and is_common(plan, round, _whole_bytes(spec)):
+    if slots and is_common(plan, exchange.in_parts):
         slots = slots if slots[0] in exchange.missing.by_reader else slots[:1]
     return [holders[slot] for slot in slots]
 

@@ -36,7 +36,8 @@ def release_sites(run: TrainingRun, checkpoint: Checkpoint | None) -> None:
 
     # A revoked run is resumed after all if the SuperLink has only forgotten it.
     mark = EXPIRING if training.ending == "revoked" else RELEASED
-    briefing = Briefing(run.spec, state.plan, state.layout(run.spec), run.codecs.current, mark)
+    layout = state.layout(run.spec)
+    briefing = Briefing(run.spec, state.plan, layout, run.codecs.current, mark, state.cuttings)
     order = SegmentOrder.after(state.last, dict.fromkeys(sorted(run.roster.live), Task()), ())
     try:
         run.carrier.carry_out(order, UserRecords(run.spec.train_config), briefing, give_up)

@@ -51,12 +51,18 @@ class TrafficForecast:
     def _coded_bytes(self) -> int:
         return self.run.codecs.sizes[self.run.codecs.current]
 
+    @property
+    def _cutting(self) -> parts.Cutting:
+        """The cutting to which the rehearsal has led."""
+        return parts.cutting_in(self.run.state.cuttings, self.run.state.last + 1)
+
     def of_plan(self, half_step: float) -> NodeBytes:
         """Return the traffic of nodes that mix by the plan; a model has ``half_step`` bytes.
 
         If they average in parts, that is the size of some parts, so the codec's size counts.
         """
-        if self._group(self.run.state.plan, 0, 1):
+        rehearsed = self.run.state.plan
+        if parts.group(rehearsed, 0, 1, self.whole_bytes) or self._group(rehearsed, 0, 1):
             half_step = self._coded_bytes
         return _by_node(self._planned(half_step))
 
@@ -68,7 +74,7 @@ class TrafficForecast:
 
     def _group(self, plan: Plan, slot: int, round: int) -> tuple[int, ...]:
         """Return the slots that average in parts with ``slot``."""
-        return parts.group(plan, slot, round, self.whole_bytes)
+        return parts.group(plan, slot, round, self.whole_bytes, self._cutting)
 
     def _planned(self, half_step: float) -> Iterator[Transfers]:
         plan, arguments, run = self.plan, self.arguments, self.run
@@ -134,7 +140,7 @@ class TrafficForecast:
     ) -> Iterator[Transfers]:
         """Yield the parts, the sums and the averages of a group; ``readers`` is slot -> node."""
         nodes = [readers.get(slot, VACANT) for slot in group]
-        count = parts.count(len(group), self.run.spec.model_bytes)
+        count = parts.count(len(group), self.run.spec.model_bytes, self._cutting)
         top = trees.tree(tuple(float(node != VACANT) for node in nodes), count)
         models, sums, averages = Counter[Pair](), Counter[Pair](), Counter[Pair]()
         for level, term, owner, num_parts in edges(top):
@@ -154,12 +160,13 @@ class TrafficForecast:
         serving = [active[slot] for slot in slots]
         able = list(run.roster.live) if run.runtime.sequential else serving
         reader = run.planner.averagers(able)[0]
-        if plan.robust or is_common(plan, round, self.whole_bytes):  # robust: the server gets all
+        in_parts = bool(self._group(plan, slots[0], round))
+        if plan.robust or is_common(plan, in_parts):  # robust: the server gets all
             return reader, []
-        if not run.planner.mean_team(run.spec, plan, round, slots).adders:
+        if not run.planner.mean_team(run.spec, plan, round, slots, self._cutting).adders:
             whole = Counter((reader, holder) for holder in serving if holder != reader)
             return reader, [(whole, self._mean_bytes)]
-        count = mean_trees.num_parts(plan, round, run.spec.model_bytes)
+        count = mean_trees.num_parts(plan, round, run.spec.model_bytes, self._cutting)
         top = mean_trees.tree((1.0,) * len(serving), count)
         pairs: Counter[Pair] = Counter()
         for step in mean_trees.transfers(top, serving.index(reader)):

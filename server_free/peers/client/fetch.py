@@ -21,6 +21,7 @@ from typing import Any
 import grpc
 
 from ...arrays.models import Model
+from ...arrays.parts import MIN_PART_BYTES
 from ...arrays.serialization import Decoder
 from ...arrays.speeds import MIN_STREAMED_BYTES, MIN_TIMED_S
 from ...errors import WireError
@@ -86,6 +87,7 @@ class TrafficMeter:
         self._relayed: Counter[int] = Counter()
         self._links: dict[int, tuple[int, float]] = {}
         self._timed: dict[int, tuple[int, float]] = {}  # bytes and seconds of parts
+        self._peak_rates: dict[int, float] = {}
         self._waited_s = 0.0
         self._waited_until = 0.0
 
@@ -109,6 +111,11 @@ class TrafficMeter:
         before, before_s = self._timed.get(node, (0, 0.0))
         self._timed[node] = before + nbytes, before_s + seconds
 
+    def time_request(self, node: int, nbytes: int, seconds: float) -> None:
+        """Note the time from a request until a model was here that had been ready."""
+        if nbytes >= MIN_PART_BYTES and seconds > 0:  # a smaller one only shows the latency
+            self._peak_rates[node] = max(self._peak_rates.get(node, 0.0), nbytes / seconds)
+
     def total(self) -> Traffic:
         """Return the counters up to now; may be called in any thread."""
         relayed = dict(self._relayed)
@@ -120,6 +127,7 @@ class TrafficMeter:
             waited_s=self._waited_s,
             relayed=relayed,
             rates={node: size / seconds for node, (size, seconds) in dict(self._timed).items()},
+            peak_rates=dict(self._peak_rates),
         )
 
 
@@ -435,6 +443,9 @@ class Fetch:
             shared.meter.add_model(deadline.id.node, header.nbytes, seconds, is_relayed)
             if part_s := self._part_s(header.nbytes, seconds):
                 shared.meter.time_part(deadline.id.node, header.nbytes, part_s)
+            if seconds is not None and not self._waits_from:
+                asked_s = time.monotonic() - self._asked_at
+                shared.meter.time_request(deadline.id.node, header.nbytes, asked_s)
         return model
 
     def _part_s(self, nbytes: int, streamed_s: float | None) -> float | None:

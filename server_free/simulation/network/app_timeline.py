@@ -19,7 +19,7 @@ from ...runs.devices import DeviceStates
 from .clock import Clock
 from .distributions import Floats
 from .jobs import Job, Round, Transfer
-from .networks import Network
+from .networks import Network, cutting_on
 from .planned_averages import SlotBytes
 from .server_link import simultaneous_s
 from .timeline import Step, Timeline
@@ -283,7 +283,8 @@ class AppTimeline(Timeline):
             return 0.0, 0, 0
         nodes = np.array(holders, np.int64)
         up, down = network.rates(nodes)
-        num_parts = mean_trees.num_parts(self._plan, round, self._mean_bytes)
+        cutting = cutting_on(network, holders, sent)
+        num_parts = mean_trees.num_parts(self._plan, round, self._mean_bytes, cutting)
         known = {}
         if self._first > 1 and sent >= speeds.MIN_STREAMED_BYTES:  # an earlier order timed them
             known = speeds.unusual(dict(enumerate(np.minimum(up, down).tolist())))

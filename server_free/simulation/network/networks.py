@@ -7,7 +7,7 @@ which 16 are active costs no more than one of 16 nodes.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from math import inf, nan
 from typing import Any, TypeAlias
@@ -16,6 +16,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from ...arrays.models import read_only
+from ...arrays.parts import Cutting
 from ...errors import PlanError
 from ...schedules import check_seed
 from ...support.validation import check_int, check_number
@@ -271,6 +272,12 @@ class Network:
         """
         more = {"availability": OnOff(600, 60), "compute_jitter": LogNormal(1.0, 0.2)}
         return _example(more | changes, 0.025, LogNormal(1.25e6, 0.7), LogNormal(5e6, 0.7))
+
+
+def cutting_on(network: Network, nodes: Collection[int], sent_bytes: int) -> Cutting:
+    """Return the cutting at which a deployment arrives if these nodes send so many bytes."""
+    upload, _ = network.rates(np.fromiter(nodes, np.int64))
+    return Cutting(sent_bytes=sent_bytes, line_rate=float(upload.min(initial=inf)))
 
 
 def _example(changes: dict[str, Any], latency_s: float, up: Quantity, down: Quantity) -> Network:

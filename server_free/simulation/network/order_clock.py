@@ -69,6 +69,8 @@ class MeanWork(NamedTuple):
         The size of a model without a codec.
     is_read : bool
         Whether the same order asks for the mean, which one node then sends as soon as it has it.
+    cutting : Cutting
+        Decides the number of parts and, without a codec, their size.
     """
 
     sizes: Mapping[int, int]
@@ -76,6 +78,7 @@ class MeanWork(NamedTuple):
     group: Sequence[int] = ()
     whole_bytes: int = 0
     is_read: bool = False
+    cutting: parts.Cutting = parts.NOTHING_KNOWN
 
 
 class Averaged(NamedTuple):
@@ -251,8 +254,9 @@ def _average_in_parts(
         GroupMember(node, holders.get(node), readers.get(node), mean.sizes.get(node, 0))
         for node in mean.group
     ]
-    num_parts = parts.count(len(members), mean.whole_bytes)
-    group = Group(members, num_parts, mean.whole_bytes, ceil(fmean(mean.sizes.values())))
+    num_parts = parts.count(len(members), mean.whole_bytes, mean.cutting)
+    sum_bytes = mean.cutting.size(mean.whole_bytes)
+    group = Group(members, num_parts, sum_bytes, ceil(fmean(mean.sizes.values())))
     speeds.begin_order(round)
     top = speeds.tree(group, round)
     ended: list[Job] = []

@@ -9,10 +9,10 @@ from statistics import fmean
 from typing import NamedTuple
 
 from ...arrays import parts
-from ...plans import VACANT, Plan
+from ...plans import Plan
 from .clock import Clock
 from .jobs import Job, Round
-from .networks import Network
+from .networks import Network, cutting_on
 from .pairs import Arrivals, MissingEdges, Pair
 from .tree_average import Group, GroupMember, KnownSpeeds, TreeAverage
 
@@ -46,9 +46,16 @@ class PlannedAverages:
     ) -> dict[int, TreeAverage]:
         """Create the exchanges whose readers are the jobs of ``round``, and return them by slot."""
         averages = self._by_round[round.number] = {}
+        if not self.whole_bytes or (before.number == plan.num_rounds and not plan.is_complete):
+            return averages
+        holders = [job.node.node for job in before.jobs.values()]
+        cutting = cutting_on(self.network, holders, max(sizes.exact))
         for slot in round.jobs:
-            if slot not in averages and (slots := self._group(plan, slot, before.number)):
-                averages |= self._of_group(plan, clock, slots, before, round, sizes)
+            if slot in averages:
+                continue
+            if slots := parts.group(plan, slot, before.number, self.whole_bytes, cutting):
+                num_parts = parts.count(len(slots), self.whole_bytes, cutting)
+                averages |= self._of_group(plan, clock, slots, num_parts, before, round, sizes)
         return averages
 
     def end(self, round: int) -> None:
@@ -92,21 +99,16 @@ class PlannedAverages:
                 by_reader[job.slot] = reasons
         return MissingEdges(round - 1, by_reader)
 
-    def has_parts(self, plan: Plan, round: int) -> bool:
-        """Return whether any models of a round are averaged in parts."""
-        held = (slot for slot, node in enumerate(plan.active(round)) if node != VACANT)
-        return any(self._group(plan, slot, round) for slot in held)
-
-    def _group(self, plan: Plan, slot: int, round: int) -> tuple[int, ...]:
-        if round == plan.num_rounds and not plan.is_complete:
-            return ()
-        return parts.group(plan, slot, round, self.whole_bytes)
+    def has_parts(self, round: int) -> bool:
+        """Return whether any models are averaged in parts in the exchange before ``round``."""
+        return bool(self._by_round.get(round))
 
     def _of_group(
         self,
         plan: Plan,
         clock: Clock,
         slots: Sequence[int],
+        num_parts: int,
         before: Round,
         round: Round,
         sizes: SlotBytes,
@@ -119,7 +121,6 @@ class PlannedAverages:
         sent = ceil(fmean([one.model_bytes for one in members if one.model_bytes] or [0]))
         # An algorithm with state would keep a codec's error, and so would the final model.
         is_exact = plan.algorithm.keeps_errors or round.number > plan.num_rounds
-        num_parts = parts.count(len(slots), self.whole_bytes)
         group = Group(members, num_parts, exact, average_bytes=exact if is_exact else sent)
         top = self.speeds.tree(group, min(round.number, plan.num_rounds))
         # Nodes that return fetch the averages too, unless peers keep those only for the owners.

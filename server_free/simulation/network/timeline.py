@@ -80,6 +80,8 @@ class Step(OldStep):
     mixed : (k,) float64, optional
         With overlap: times at which each slot had the models of round t - 1. Its own is published
         at this time or at ``finish``, whichever is later. Without overlap, this time is ``start``.
+    in_parts : bool
+        Whether any models of round t - 1 were averaged in parts.
     """
 
     round: int
@@ -95,6 +97,7 @@ class Step(OldStep):
     offline: frozenset[int]
     stale: Mapping[MissingEdge, int] = field(default_factory=dict)
     mixed: NDArray[np.float64] | None = None
+    in_parts: bool = False
 
     @property
     def bytes(self) -> int:
@@ -485,6 +488,7 @@ class Timeline:
             offline=frozenset(offline),
             stale=self._stale_fetcher.take(round.number),
             mixed=mixed if self._overlaps else None,
+            in_parts=self._averages.has_parts(round.number),
         )
 
 

@@ -24,6 +24,7 @@ from ...compression import Quantizer, as_decoded, coding_words
 from ...plans import VACANT, Plan, weights_read
 from ...topologies import Topology
 from ..network.distributions import Floats, Ints
+from ..network.networks import Network, cutting_on
 from ..network.pairs import MissingEdge
 from .batched import Layout
 
@@ -140,9 +141,19 @@ class Compression:
         Of a model, and of each further array that is mixed beside it.
     whole_bytes : int
         Size of a model without compression, if nodes average in parts where they can; otherwise 0.
+    network : Network, optional
+        On slow lines, they do so with smaller models.
     """
 
-    def __init__(self, quantizer: Quantizer, seed: int, layout: Layout, whole_bytes: int) -> None:
+    def __init__(
+        self,
+        quantizer: Quantizer,
+        seed: int,
+        layout: Layout,
+        whole_bytes: int,
+        network: Network | None,
+    ) -> None:
+        self._network = network
         self._quantizer, self._seed, self._layout = quantizer, seed, layout
         self._whole_bytes, self._whole = whole_bytes, layout.signature
 
@@ -152,13 +163,14 @@ class Compression:
         Models that are no longer finite stay as they are. Raises ``ModelError`` if a number is too
         large for the codec.
         """
+        cutting = self._cutting(plan, round)
         by_size = defaultdict[int, list[int]](list)
         for slot in slots.tolist():
-            by_size[len(parts.group(plan, slot, round, self._whole_bytes))].append(slot)
+            by_size[len(parts.group(plan, slot, round, self._whole_bytes, cutting))].append(slot)
         if whole := by_size.pop(0, None):  # these slots are in no group
             self._compress(h, whole, round, [None], [whole])
         for size, rows in by_size.items():
-            in_parts = self._parts(size)
+            in_parts = self._parts(size, cutting)
             numbers = [[part.number(slot, plan.num_slots) for slot in rows] for part in in_parts]
             self._compress(h, rows, round, in_parts, numbers)
 
@@ -168,20 +180,26 @@ class Compression:
         Each part is compressed by the node that averages it, and all of the group see the result.
         """
         slots = range(plan.num_slots)
-        found = {parts.group(plan, slot, round, self._whole_bytes) for slot in slots}
+        cutting = self._cutting(plan, round)
+        found = {parts.group(plan, slot, round, self._whole_bytes, cutting) for slot in slots}
         by_size = defaultdict[int, list[tuple[int, ...]]](list)
         for group in sorted(found - {()}):
             by_size[len(group)].append(group)
         for size, groups in by_size.items():
-            in_parts = self._parts(size)
+            in_parts = self._parts(size, cutting)
             numbers = list(zip(*groups, strict=True))[: len(in_parts)]
             self._compress(z, numbers[0], round, in_parts, numbers)
             for group in groups:
                 z[list(group)] = z[group[0]].clone()
 
-    def _parts(self, num_slots: int) -> list[Part]:
+    def _cutting(self, plan: Plan, round: int) -> parts.Cutting:
+        if self._network is None:
+            return parts.NOTHING_KNOWN
+        return cutting_on(self._network, set(plan.active(round)) - {VACANT}, self._whole_bytes)
+
+    def _parts(self, num_slots: int, cutting: parts.Cutting) -> list[Part]:
         """Return the parts in which a group of this size averages."""
-        count = parts.count(num_slots, self._whole_bytes)
+        count = parts.count(num_slots, self._whole_bytes, cutting)
         return [Part(self._whole, count, place) for place in range(count)]
 
     def _compress(

@@ -227,7 +227,7 @@ def simulate(
     quantizer = Codec(options.codec).quantizer
     compression = None
     if quantizer is not None:
-        compression = Compression(quantizer, options.seed, batched.layout, whole_bytes)
+        compression = Compression(quantizer, options.seed, batched.layout, whole_bytes, network)
     array_bytes = coded_bytes(parts.empty(batched.layout.signature), quantizer)
     model_bytes = (1 + len(plan.algorithm.mixed)) * array_bytes
     slot_bytes = len(plan.algorithm.own) * batched.layout.num_bytes

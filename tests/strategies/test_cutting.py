@@ -1,0 +1,184 @@
+"""Exact averages follow the arrays that travel and the lines: over real peers, and on the clock."""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import numpy as np
+import pytest
+from flwr.app import Context, Message, MetricRecord, RecordDict
+from flwr.clientapp import ClientApp
+from flwr.serverapp.strategy import FedAvg
+
+from common.apps import over_grpc, peers, play
+from flwr_gossip.clients import gossip_mod
+from flwr_gossip.server_free.flower_internals import from_record, to_record
+from flwr_gossip.server_free.peers.client.fetch import Fetch, TrafficMeter
+from flwr_gossip.server_free.peers.types import Kind
+from flwr_gossip.server_free.simulation import Network
+from flwr_gossip.strategies import Gossip, serverless
+from flwr_gossip.strategies.nodes.line_speeds import LineSpeeds
+from flwr_gossip.strategies.runtimes import deployment
+
+pytestmark = pytest.mark.usefixtures("patient_probes", "running_clock")
+
+NODES, LAYERS, LAYER_BYTES = 4, 24, 100_000
+IN_PARTS, WHOLE = 2 * (NODES - 1) / NODES, NODES - 1
+"""The models that a node sends for an exact average."""
+
+Model = dict[str, np.ndarray]
+Trained = Callable[[int], int]
+"""Returns how many of the last layers are trained in a round."""
+
+STRATEGIES: dict[str, Callable[..., Any]] = {
+    "planned": lambda **options: Gossip("complete", rounds_per_message=2, **options),
+    "ordered": lambda **options: serverless(Own(fraction_evaluate=0.0), **options),
+}
+
+
+class Own(FedAvg):
+    def aggregate_train(self, server_round: int, replies: Any) -> Any:
+        return super().aggregate_train(server_round, replies)
+
+
+def layers(count: int = LAYERS) -> Model:
+    rng = np.random.default_rng(0)
+    return {f"w{number}": rng.normal(size=LAYER_BYTES // 8) for number in range(count)}
+
+
+def step(model: Model, node: int, count: int) -> Model:
+    return model | {name: 0.9 * model[name] + node for name in list(model)[-count:]}
+
+
+def run(strategy: Any, model: Model, trained: Trained, rounds: int, grid: Any) -> Any:
+    """Train, and check the result against a loop."""
+    app = ClientApp(mods=[gossip_mod])
+
+    @app.train()
+    def train(message: Message, context: Context) -> Message:
+        node, round = context.node_config["partition-id"], message.content["config"]["server-round"]
+        h = step(dict(from_record(message.content["arrays"])), node, trained(round))
+        content = {"arrays": to_record(h), "metrics": MetricRecord({"num-examples": 1})}
+        return Message(RecordDict(content), reply_to=message)
+
+    result = play(strategy, app, NODES, rounds, to_record(model), grid=grid)
+    for round in range(1, rounds + 1):
+        model = step(model, (NODES - 1) / 2, trained(round))
+    for name, array in from_record(result.arrays).items():
+        np.testing.assert_allclose(array, model[name], rtol=1e-12, atol=1e-12)
+    assert not result.missing_models
+    return result
+
+
+class Sent(dict[int, Counter[int]]):
+    """Round -> node -> the bytes that it has sent for the average of that round's models."""
+
+    def layers(self, round: int) -> list[float]:
+        return [self[round][node] / LAYER_BYTES for node in range(NODES)]
+
+
+@pytest.fixture
+def sent(monkeypatch: pytest.MonkeyPatch) -> Sent:
+    found, receive = Sent(), Fetch._receive
+
+    async def counted(self: Fetch, line: Any, call: Any, header: Any, *rest: Any) -> Any:
+        model, id = await receive(self, line, call, header, *rest), self.deadline.id
+        is_exchange = id.kind in (Kind.HALF_STEP, Kind.PART, Kind.AVERAGE)
+        if model is not None and is_exchange and not self.shared.context.is_own(id):
+            round = id.round - (id.kind == Kind.AVERAGE and id.slot % 2 == 0)
+            found.setdefault(round, Counter())[id.node] += header.nbytes
+        return model
+
+    monkeypatch.setattr(Fetch, "_receive", counted)
+    monkeypatch.setattr(LineSpeeds, "speeds", lambda self: {})  # load must not move the work
+    return found
+
+
+@pytest.fixture
+def grid() -> Iterator[dict[str, Any]]:
+    with peers(NODES) as hosts:
+        yield over_grpc(hosts)
+
+
+def about(layers: float) -> Any:
+    return pytest.approx([layers] * NODES, rel=0.02)
+
+
+@pytest.mark.parametrize("kind", STRATEGIES)
+@pytest.mark.slow
+def test_all_nodes_share_the_work_on_a_trained_head(kind, grid, sent) -> None:
+    run(STRATEGIES[kind](), layers(), lambda round: 4, 4, grid)
+    assert sent.layers(3) == about(4 * IN_PARTS)
+
+
+@pytest.mark.slow
+def test_tied_arrays_do_not_count(grid, sent) -> None:
+    model = layers(4) | {f"tied {name}": array for name, array in layers(4).items()}
+    run(STRATEGIES["planned"](), model, lambda round: 8, 4, grid)
+    assert sent.layers(3) == about(4 * IN_PARTS)
+
+
+@pytest.mark.slow
+def test_a_small_head_travels_whole_until_the_backbone_thaws(grid, sent, tmp_path) -> None:
+    def trained(round: int) -> int:
+        return 1 if round < 4 else LAYERS
+
+    run(STRATEGIES["planned"](checkpoint=tmp_path), layers(), trained, 4, grid)
+    assert sent.layers(3) == about(WHOLE)
+    # The resumed run reads the whole models of round 4, and cuts its own.
+    run(STRATEGIES["planned"](resume=tmp_path), layers(), trained, 6, grid)
+    assert sent.layers(5) == about(LAYERS * IN_PARTS)
+
+
+@pytest.mark.parametrize(("rate", "models"), [(2.5e6, IN_PARTS), (125e6, WHOLE)])
+@pytest.mark.slow
+def test_small_models_travel_whole_only_on_fast_lines(rate, models, grid, sent, monkeypatch):
+    time_request = TrafficMeter.time_request
+
+    def at_rate(meter: TrafficMeter, node: int, nbytes: int, seconds: float) -> None:
+        time_request(meter, node, nbytes, nbytes / (rate if node == 2 else 125e6))
+
+    monkeypatch.setattr(TrafficMeter, "time_request", at_rate)
+    monkeypatch.setattr(deployment, "is_on_loopback", lambda address: False)
+    run(STRATEGIES["planned"](), layers(1), lambda round: 1, 6, grid)
+    assert sent.layers(1) == about(WHOLE)
+    assert sent.layers(5) == about(models)
+
+
+@pytest.mark.parametrize("kind", STRATEGIES)
+@pytest.mark.parametrize("count", [1, LAYERS], ids=["small", "frozen"])
+@pytest.mark.parametrize(("preset", "models"), [(Network.home, IN_PARTS), (Network.lan, WHOLE)])
+@pytest.mark.slow_but_first
+def test_the_clock_follows_the_lines_and_the_arrays(kind, count, preset, models) -> None:
+    traffic = [
+        run(STRATEGIES[kind](), layers(count), lambda round: 1, rounds, {"network": preset()})
+        for rounds in (2, 3)
+    ]
+    before, after = (one.traffic.bytes_between_clients for one in traffic)
+    assert (after - before) / NODES / LAYER_BYTES == pytest.approx(models, rel=0.05)
+
+
+@pytest.mark.slow
+def test_a_thaw_ends_a_long_segment(grid, sent, monkeypatch) -> None:
+
+    asked = threading.Event()
+    shorten = deployment.Deployment.shorten
+
+    def noted(*arguments: Any) -> int | None:
+        try:
+            return shorten(*arguments)
+        finally:
+            asked.set()
+
+    def trained(round: int) -> int:
+        if round == 6:
+            assert asked.wait(60)
+        return 1 if round < 4 else 8
+
+    monkeypatch.setattr(deployment.Deployment, "shorten", noted)
+    run(Gossip("complete"), layers(8), trained, 10, grid)
+    assert sent.layers(3) == about(WHOLE)
+    assert sent.layers(9) == about(8 * IN_PARTS)
