@@ -54,7 +54,7 @@ class Team:
 
     def sum_id(self, node: int, place: int, cell: trees.Cell, attempt: int) -> ModelId:
         """Return the id of a part's sum over a cell; that over the top cell is its average."""
-        step = attempt * _LEVELS + (0 if cell is self.top else 1 + cell.level)
+        step = attempt * _LEVELS + (0 if cell.level == self.top.level else 1 + cell.level)
         number = (step * _BASE + cell.members.start) * _BASE + self.slots[place]
         return ModelId(self._id_round, 2 * number + self.is_closing, node, Kind.AVERAGE)
 

@@ -11,6 +11,10 @@ do not grow with the group, and those of an owner grow with the number of levels
 
 The cells depend only on the size of the group. Speeds decide who computes a sum, but not the order
 of its terms.
+
+If nodes fail, parts may lack different models, and a group with levels makes further passes. While
+nodes keep leaving, passes along many trees never agree. Then all parts take :func:`one_tree`: it is
+slower, but each owner sees all parts of a model, and can leave it out as a whole.
 """
 
 from __future__ import annotations
@@ -23,6 +27,11 @@ from itertools import count, pairwise
 from typing import NamedTuple
 
 MOST_IN_CELL = 16
+
+MOST_PASSES = 3
+
+_MOST_DISPUTED = 2
+"""If more models are in only some parts than a broken link explains, it would happen again."""
 
 NOBODY = -1
 """The owner of a part in a cell of which no member is there."""
@@ -73,6 +82,24 @@ def tree(speeds: tuple[float, ...], num_parts: int, is_flat: bool = False) -> Ce
     size = len(speeds)
     depth = 1 if is_flat else next(one for one in count(1) if MOST_IN_CELL**one >= size)
     return _cell(range(size), depth - 1, speeds, num_parts, sent=[num_parts] * size)
+
+
+def needs_one_tree(num_passes: int, num_disputed: int) -> bool:
+    """Return whether the next pass takes one tree, given how many models only some parts have."""
+    return num_passes + 1 == MOST_PASSES or num_disputed > _MOST_DISPUTED
+
+
+@lru_cache(maxsize=16)
+def one_tree(top: Cell, without: frozenset[int]) -> Cell:
+    """Return the same cells with one owner in each: a fast member, but none of ``without``."""
+    owned = Counter(owner for cell in top.cells() if not cell.level for owner in cell.owners)
+    speeds = [0.0 if member in without else owned[member] for member in top.members]
+
+    def widened(cell: Cell) -> Cell:
+        children = tuple(map(widened, cell.children))
+        return Cell(cell.members, cell.owners * len(top.owners), children, cell.level)
+
+    return widened(_cell(top.members, top.level, speeds, 1, sent=[1] * len(speeds)))
 
 
 class Edge(NamedTuple):

@@ -4,17 +4,20 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from itertools import count
+from threading import local
 
 import numpy as np
 import pytest
 
 from flwr_gossip.clients.exchange import Exchange, HalfStep, Notes
+from flwr_gossip.clients.exchange.all_reduce.part_sums import PartSums
+from flwr_gossip.clients.exchange.fetcher import Fetcher
 from flwr_gossip.clients.exchange.model_parts import ModelParts
 from flwr_gossip.server_free.arrays import models, parts, trees
 from flwr_gossip.server_free.messages import ExchangeOptions, Sharing
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.server.host import PeerHost
-from flwr_gossip.server_free.peers.types import Kind, RunContext
+from flwr_gossip.server_free.peers.types import Kind, Missing, RunContext
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.schedules import AllActive, Teleport
 from flwr_gossip.server_free.topologies import from_spec
@@ -171,6 +174,39 @@ def test_the_others_do_the_work_of_a_node_that_dies(hosts, cells, when, node, mo
         return
     check(mixed, survivors, missing=[node] * is_missing)
     assert np.mean([received(exchanges[one]) for one in survivors]) < 4
+
+
+LOSSES = {
+    "one in each pass": {0: [(4, 0)], 1: [(7, 1)], 2: [(2, 2)]},
+    "several at once": {0: [(1, 0), (4, 1), (8, 2)], 1: [(6, 1)]},
+}
+"""Pass -> the nodes that lose a part of their model then, each with that part."""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "codec"), list(zip(LOSSES, ["none", "bf16"], strict=True)))
+def test_parts_that_keep_going_missing_agree_in_one_tree(hosts, monkeypatch, name, codec):
+    losses, over, fetch_parts, now = LOSSES[name], PartSums.over, Fetcher.fetch_parts, local()
+
+    def noting_the_pass(sums, cell, place, attempt, own=None):
+        now.number = attempt.number
+        return over(sums, cell, place, attempt, own)
+
+    def losing(fetcher, sources, round, part):
+        lost = [one for number, some in losses.items() if number <= now.number for one in some]
+        for source, answer in zip(sources, fetch_parts(fetcher, sources, round, part), strict=True):
+            yield Missing(answer.id, "damaged", "lost") if (source.node, part) in lost else answer
+
+    monkeypatch.setattr(PartSums, "over", noting_the_pass)
+    monkeypatch.setattr(Fetcher, "fetch_parts", losing)
+    mixed, exchanges = play(hosts, codec=codec)
+    missing = sorted(node for some in losses.values() for node, _ in some)
+    if codec == "none":
+        check(mixed, range(NODES), missing)
+    for one in mixed.values():
+        np.testing.assert_array_equal(one.model["w"], mixed[0].model["w"])
+    np.testing.assert_allclose(mixed[0].model["w"], mean({*range(NODES)} - {*missing}), atol=0.02)
+    assert np.mean([received(one) for one in exchanges.values()]) < 6  # whole models would add 8
 
 
 @pytest.mark.slow

@@ -10,7 +10,8 @@ If an owner does not deliver, its readers do its work. Different parts may lack 
 - In a group with one cell, a node averages such parts again itself, and so gets what it would get
   with whole models.
 - With levels that would cost too much. All nodes start again without the models that any part
-  lacks, so a model that one owner misses is missing for all.
+  lacks, so a model that one owner misses is missing for all. If there are several such models, or
+  if it happens again, all parts take one tree.
 
 A node fetches the whole models of all others if that does not settle it, if only some models tie a
 large array, or if a training has changed integers that are averaged.

@@ -5,12 +5,11 @@ from __future__ import annotations
 from functools import cache, partial
 from statistics import mode
 
+from ....server_free.arrays import trees
 from ....server_free.arrays.models import metadata_of, with_metadata
 from ....server_free.peers.types import Missing
 from .part_sums import Attempt
 from .walk import Walk
-
-_MOST_ATTEMPTS = 3
 
 _NEXT = "next"
 """The metadata that describes a node's next attempt; it is empty if there is none."""
@@ -52,14 +51,19 @@ def _in_levels(walk: Walk, attempt: Attempt) -> frozenset[int] | None:
         missing = frozenset[int]().union(*lacking.values())
         places = [place for place in sorted(lacking) if lacking[place] != missing]
         # Most models must not go missing because a few owners are cut off.
-        is_hopeless = attempt.number + 1 == _MOST_ATTEMPTS or 2 * len(missing) > len(team.slots)
+        number = attempt.number + 1
+        is_hopeless = number == trees.MOST_PASSES or 2 * len(missing) > len(team.slots)
         if not places or is_hopeless or _needs_whole(walk):
             _announce(walk, attempt, "")
             return None if places or _needs_whole(walk) else missing
-        step = repr((places, sorted(missing)))
+        one_tree = None
+        if trees.needs_one_tree(number, len(missing - missing.intersection(*lacking.values()))):
+            one_tree = trees.one_tree(team.top, frozenset(map(team.member, missing)))
+            places = sorted(lacking)
+        step = repr((places, sorted(missing), bool(one_tree)))
         _announce(walk, attempt, step)
         takes_part = cache(partial(_takes_part, walk, attempt, step))
-        attempt = Attempt(attempt.number + 1, places, missing, takes_part)
+        attempt = Attempt(number, places, missing, takes_part, one_tree)
 
 
 def _needs_whole(walk: Walk) -> bool:

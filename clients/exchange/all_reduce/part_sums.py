@@ -34,12 +34,14 @@ class Attempt:
     """One pass through the trees, for the parts in ``places`` and ``without`` some slots.
 
     ``takes_part`` tells whether another node makes the same attempt, so that it can be waited for.
+    ``one_tree`` replaces the team's trees.
     """
 
     number: int
     places: Sequence[int]
     without: frozenset[int] = frozenset()
     takes_part: Callable[[int], bool] = lambda node: True
+    one_tree: Cell | None = None
 
 
 @dataclass(slots=True)
@@ -79,9 +81,21 @@ class PartSums:
             found = own if owner == node else None
             if (owner, place, child) in asked:
                 found, _ = next(answers)
-            found = found or self.over(child, place, attempt)
+            if found is None or self._has_any(found, child, attempt.without):
+                found = self.over(child, place, attempt)
             terms.add_sum(found, len(child.members))
         return terms.finish(team.sum_id(node, place, cell, attempt.number))
+
+    def alike(self, cell: Cell, sums: dict[int, Received], attempt: Attempt) -> dict[int, Received]:
+        """Return part -> its sum over a cell, without the models that any of these sums lacks."""
+        while True:  # each turn but the last finds further missing models
+            lacking = {place: set(one.notes.missing_slots or ()) for place, one in sums.items()}
+            missing = frozenset[int]().union(*lacking.values())
+            places = [place for place in sums if lacking[place] != missing]
+            if not places:
+                return sums
+            again = replace(attempt, without=attempt.without | missing)
+            sums = sums | {place: self.over(cell, place, again) for place in places}
 
     def fetch(
         self, wanted: Sequence[tuple[int, int, Cell]], attempt: Attempt
@@ -146,6 +160,11 @@ class PartSums:
         # Without an own slot, the others share the weight of the missing models.
         mixture = new_mixture(self.options, VACANT, is_exact=True, in_parts=True)
         return _Terms(Sum(mixture), self.parts.signature, len(self.team.slots))
+
+    def _has_any(self, found: Received, cell: Cell, slots: frozenset[int]) -> bool:
+        """Return whether a sum over a cell has the model of one of these slots."""
+        unwanted = slots.difference(found.notes.missing_slots or ())
+        return any(self.team.member(slot) in cell.members for slot in unwanted)
 
     def _is_over(self, cell: Cell, notes: Notes) -> bool:
         """Return whether the notes can be those of a sum over a cell."""

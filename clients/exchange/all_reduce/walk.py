@@ -6,7 +6,7 @@ earlier in this order, so nodes never wait for each other in a circle.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
 from ....server_free.arrays import parts
@@ -34,17 +34,16 @@ class Walk:
     _path: list[Cell] = field(init=False)
 
     def __post_init__(self) -> None:
-        team = self.sums.team
         self._model = parts.empty(self.sums.parts.signature)
-        self._path = team.top.path(team.member(self.sums.slot))
 
     def add_up(self, attempt: Attempt) -> None:
         """Compute and publish the sums that this node owns; those of the top cell are averages."""
         team, signature = self.sums.team, self.sums.parts.signature
+        self._path = (attempt.one_tree or team.top).path(team.member(self.sums.slot))
         below: dict[int, Received] = {}
         for cell, parent in zip(self._path, [*self._path[1:], None], strict=True):
-            for place in (one for one in attempt.places if self._owns(cell, one)):
-                found = self.sums.over(cell, place, attempt, below.pop(place, None))
+            owned = [place for place in attempt.places if self._owns(cell, place)]
+            for place, found in self._added(cell, owned, attempt, below):
                 if parent is None:
                     self._pass_down(place, attempt, *self._encoded(place, found))
                     continue
@@ -64,8 +63,7 @@ class Walk:
             asked: set[tuple[int, int]] = set()
             for cell in self._path[level:]:
                 lacking = list(self._ask(cell, lacking, attempt, asked))
-            for place in lacking:
-                found = self.sums.over(self.sums.team.top, place, attempt)
+            for place, found in self._added(self._path[-1], lacking, attempt, {}):
                 self._pass_down(place, attempt, *self._encoded(place, found))
 
     def compute_alone(self, place: int, attempt: Attempt) -> None:
@@ -82,6 +80,13 @@ class Walk:
         """Publish a message for other nodes of the team."""
         others = set(readers) - {id.node, VACANT}
         self.sums.link.publish(id, message, others, keep=self.sums.team.is_closing)
+
+    def _added(
+        self, cell: Cell, places: Sequence[int], attempt: Attempt, below: dict[int, Received]
+    ) -> Iterable[tuple[int, Received]]:
+        """Return each part with its sum; one at a time, unless they must have the same models."""
+        sums = ((one, self.sums.over(cell, one, attempt, below.pop(one, None))) for one in places)
+        return self.sums.alike(cell, dict(sums), attempt).items() if attempt.one_tree else sums
 
     def _ask(
         self, cell: Cell, places: Sequence[int], attempt: Attempt, asked: set[tuple[int, int]]

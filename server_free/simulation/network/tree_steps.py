@@ -6,10 +6,13 @@ from the top level down. It waits only for earlier steps of others, so there is 
 - If an owner does not deliver a sum, its parent fetches the terms of that cell itself.
 - If it does not deliver an average, its children ask the next ancestor. If none delivers, they
   compute the top sum themselves.
-- With levels, a model that is missing in any part is left out of all. The trees run once more for
-  the parts that have such a model.
+- With levels, a model that is missing in any part is left out of all. The trees run again for
+  the parts that have such a model, or one tree for all parts.
 - With one level, a member follows its own part, or else most parts. It computes those again that
   were averaged from other models. If they still differ, it fetches whole models.
+
+With levels, real clients also fetch whole models if the parts still differ after the last pass, or
+differ while most models are missing. That is rare, and not played: it would take quadratic time.
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ from dataclasses import dataclass, field
 from statistics import mode
 from typing import TypeVar
 
+from ...arrays import trees
 from ...arrays.trees import Cell
 
 MODEL = -1
@@ -50,11 +54,12 @@ class TreeSteps:
     counted: Collection[int]
     publish: Callable[[int, int, dict[int, Lacking]], None]
     _unions: dict[frozenset[Lacking], Lacking] = field(default_factory=dict)
+    _disputed: dict[frozenset[Lacking], int] = field(default_factory=dict)
 
     @property
     def all(self) -> range:
-        """The steps of both runs through the trees."""
-        return range(4 * self._depth)
+        """The steps of all passes through the trees."""
+        return range(2 * self._depth * trees.MOST_PASSES)
 
     @property
     def _depth(self) -> int:
@@ -72,12 +77,17 @@ class TreeSteps:
         """
         path, everything = self.top.path(beside), range(len(self.top.owners))
         parts = yield from self._run(member, path, 0, everything, NONE, further)
-        lacking = self._union(parts.values())
-        if again := [part for part in everything if parts[part] is not lacking]:
-            if self.top.children:
-                parts = yield from self._run(member, path, 2 * self._depth, again, lacking)
-            else:
+        for number in range(1, trees.MOST_PASSES):
+            lacking = self._union(parts.values())
+            again = [part for part in everything if parts[part] is not lacking]
+            if not again:
+                break
+            if not self.top.children:
                 parts = yield from self._agree_alone(member, parts)
+                break
+            if trees.needs_one_tree(number, self._num_disputed(parts.values())):
+                path, again = trees.one_tree(self.top, lacking).path(beside), list(everything)
+            parts |= yield from self._run(member, path, number * 2 * self._depth, again, lacking)
         return self._union(parts.values())
 
     def _run(
@@ -102,7 +112,7 @@ class TreeSteps:
                 needed = [part for part in needed if path[cell.level - 1].owners[part] == member]
             found = found | (yield from self._averages(first, path[cell.level :], needed))
             lost = [part for part in needed if part not in found]
-            found |= yield from self._sums(first, self.top, lost, left_out)
+            found |= yield from self._sums(first, path[-1], lost, left_out)
             self.publish(member, self._step_down(first, cell.level - 1), found)
         return found
 
@@ -169,6 +179,14 @@ class TreeSteps:
     def _step_down(self, first: int, level: int) -> int:
         """Return the step after which the owners on a level have their averages."""
         return first + 2 * self.top.level - level
+
+    def _num_disputed(self, sets: Iterable[Lacking]) -> int:
+        """Return how many models only some of these averages lack."""
+        key = frozenset(sets)
+        if key not in self._disputed:
+            union = self._union(key)
+            self._disputed[key] = len(union - union.intersection(*key))
+        return self._disputed[key]
 
     def _union(self, sets: Iterable[Lacking]) -> Lacking:
         """Return the union; as one object for all, or comparing would take quadratic time."""

@@ -109,6 +109,18 @@ def test_a_model_that_one_part_lacks_is_left_out_of_all() -> None:
     assert second.bytes == (1 + 3 * 2 * 15) * TWO_PARTS // 2
 
 
+def test_all_parts_take_one_tree_if_several_models_are_in_only_some() -> None:
+    # As above, in three cells. Only the busy nodes 1, 4 and 7 lack a model, each one of its cell.
+    leavers, busy = {2, 5, 8}, {1, 4, 7}
+    online = {node: [(0.0, 2.5 if node in leavers else inf)] for node in range(17)}
+    compute_s = [3 if node in busy else 1 for node in range(17)]
+    network = Network(compute_s=compute_s, latency_s=0.5, availability=OnlineTrace(online))
+    _, second, _ = played(network, complete(17), TWO_PARTS)
+    assert second.missing.keys() == set(product(set(range(17)) - leavers, [1], leavers))
+    # The 14 others go through both trees, and then with both parts through one.
+    assert second.bytes == (3 + 4 * 2 * 13) * TWO_PARTS // 2
+
+
 def test_in_one_cell_only_the_reader_of_a_lost_transfer_does_without_the_model() -> None:
     network, plan = Network(loss_probability=0.1), complete(8)
     _, in_parts, _ = played(network, plan, 10**6)
