@@ -213,7 +213,8 @@ class Settings:
         a quarter of that time more. A late node goes on training, and its newest update stands in
         for it until 20 rounds after that update's arrival; statistics such as BatchNorm's come from
         the nodes that were on time. If the strategy samples, late nodes are left out. Evaluations
-        close by the same rule, except the last one. Each peer holds three more models. Only for
+        close by the same rule, except in round ``num_rounds``. A node whose training fails, or
+        begins when the others are two rounds ahead, is left out until its next update. Only for
         exact averages; see docs/go-faster.md.
     codec : str (default: "none")
         Compression of the models that clients exchange. "none" sends them unchanged, "fp16" and

@@ -144,7 +144,7 @@ class StandInLink:
             fits = z is not None and (step.dtype, step.shape) == (z.dtype, (z.size,))
             if z is None or not fits or not self._validator.roles.is_trained(name, z):
                 return Missing(id, "refused", f"the update of node {id.node} has other arrays")
-            model[name] = np.add(z.reshape(-1), step).reshape(z.shape)
+            model[name] = self._moved(name, z, step)
         for name in ties.left_out(notes.tied, signature) & model.keys():
             if id.kind == Kind.PART:
                 del model[name]
@@ -152,6 +152,12 @@ class StandInLink:
                 model[name] = model[notes.tied[name]]
         own = Notes(examples=update.examples, names=notes.names, tied=notes.tied)
         return own.attached_to(model, signature)
+
+    def _moved(self, name: str, z: Array, step: Array) -> Array:
+        """Return a part of z with its step, which must not make a possible variance negative."""
+        roles, moved = self._validator.roles, np.add(z.reshape(-1), step).reshape(z.shape)
+        may_be_variance = roles.is_positive(name, self._start[name])  # the same in all parts
+        return roles.kept_positive(name, moved, z) if may_be_variance else moved
 
     def _piece(
         self, node: int, update: Update, cut: Cut, fetched: Model | Missing

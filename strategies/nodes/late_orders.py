@@ -11,14 +11,38 @@ import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from flwr.app import Message
+from flwr.app import Message, MetricRecord
 
 from ...server_free.closing import Closing, ReadyCount, StillWorking
 from ...server_free.flower_internals import unavailable
 from ...server_free.messages import SegmentRequest, WorkRequest
 from ..live.contact import Stopwatch
 from .pending_messages import PendingMessages
+from .replies import Reported
 from .roster import Roster
+
+
+def has_result(reported: Reported, reply: Message) -> bool:
+    """Return whether a node counts as ready. One without examples is fast, but adds nothing."""
+    request, report = reported.request, reported.report
+    if report.failure or report.failed_rounds:
+        return False
+    if not isinstance(request, SegmentRequest):
+        return True
+    metrics = reply.content.metric_records.get("metrics", MetricRecord())
+    return bool(report.rounds) and metrics.get(request.run.options.weighted_by) != [0]
+
+
+def missed_start(reported: Reported, last: int) -> int | None:
+    """Return the round of a training before ``last`` that began when its model was gone.
+
+    Peers keep a model for two rounds. The node has then trained a mean of whatever was left.
+    """
+    request = reported.request
+    if not isinstance(request, SegmentRequest) or request.last >= last:
+        return None
+    own = (one for one in reported.missing if one.reader == request.node)
+    return request.last if any(one.kind == "dropped" for one in own) else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +119,10 @@ class ClosingWait:
 
         The ``silent`` nodes have not replied to this order. They are late only if it has closed.
         """
-        overdue = {n for n, one in self._orders.items() if one.stopwatch.now() >= one.deadline}
+        # An evaluation does not read the replies to trainings, which may have come in time.
+        trains = self.closing.earlier is not None
+        polled = {n: one for n, one in self._orders.items() if trains or not one.is_wanted}
+        overdue = {n for n, one in polled.items() if one.stopwatch.now() >= one.deadline}
         overdue.update(() if self.is_closed else silent)
         orders = {node: one for node, one in self._orders.items() if node not in overdue}
         self._forget(self._orders[node] for node in overdue & self._orders.keys())

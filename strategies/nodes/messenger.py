@@ -33,7 +33,7 @@ from .client_errors import lacks_evaluate, reason_of
 from .first_shapes import agreed_shapes, may_change_shapes
 from .interims import EndedRounds, Interims
 from .joining import OFFLINE
-from .late_orders import ClosingWait, LateOrder
+from .late_orders import ClosingWait, LateOrder, has_result, missed_start
 from .pending_messages import PendingMessages
 from .replies import ByRound, Reported, read_reply, records_by_round
 from .roster import Roster
@@ -310,10 +310,10 @@ class _Inbox:
         return not self._holds_back
 
     def is_ready(self, node: int) -> bool:
-        """Return whether a node has replied with a valid report of work that has succeeded."""
+        """Return whether a node has replied with a valid report of work that counts."""
         held = (one for one in self._held if one.request.node == node)
         found = self.reports.get(node) or next(held, None)
-        return found is not None and not (found.report.failure or found.report.failed_rounds)
+        return found is not None and has_result(found, self.replies[node])
 
     def add(self, reply: Message) -> int:
         """Validate a reply, pass its report or failure on to the roster, and return its node."""
@@ -334,6 +334,10 @@ class _Inbox:
             self._fail(node, str(error), evaluating=isinstance(request, EvaluationRequest))
             return node
         self.interims.add_reply(node, reported.report)
+        if (round := missed_start(reported, self.last)) is not None:
+            text = "it began so late that the others no longer had its model, and is asked again"
+            self._roster.record_failure(node, f"round {round}: {text}")
+            return node
         self._held.append(reported)
         if reported.report.returned is not None:
             self._holds_back = False

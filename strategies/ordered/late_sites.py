@@ -14,13 +14,17 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import isclose
 
+import numpy as np
+
 from ...server_free.closing import Closing, StillWorking
 from ...server_free.ordered_models import Update
+from ...server_free.support.logs import listed, warn_once
 from ..loop.training_run import TrainingRun
 from ..nodes.messenger import Answers
 from ..records.provenance import examples_of
 from ..results import LateUpdate
 from ..run.outcome import Contributions, Outcome
+from ..run.spec import RunSpec
 
 MAX_AGE = 20
 
@@ -35,7 +39,7 @@ class Attendance:
     replied: Mapping[int, Update] = field(default_factory=dict)
     """The updates that have arrived in this round."""
     late: Mapping[int, Update | None] = field(default_factory=dict)
-    """The nodes that have not replied yet, with the updates that stand in for them."""
+    """The nodes that were too late for this round, with the updates that stand in for them."""
     reuses: bool = False
     """False if late nodes are left out, so that no node stores its updates."""
 
@@ -100,7 +104,7 @@ class LateSites:
         return Closing(self.share, self.working.training.intersection(nodes if self.reuses else ()))
 
     def for_evaluation(self) -> Closing | None:
-        """Return how an evaluation closes. The last one waits, so that it is of all nodes."""
+        """Return how an evaluation closes. The last planned one waits, and is of all nodes."""
         return None if self.share == 1 or self.run.state.is_over else Closing(self.share)
 
     def take_places(self, nodes: Collection[int]) -> dict[int, int]:
@@ -131,4 +135,30 @@ class LateSites:
             elif node in answers.working.late | answers.working.training:
                 update = self.run.state.updates.get(node)
                 late[slot] = update if update and round - update.arrived <= MAX_AGE else None
+            elif node not in answers.asked:  # its earlier training has ended without an update
+                late[slot] = None
         return Attendance(round, nodes, replied, late, self.reuses)
+
+
+def warn_of_rounding(
+    spec: RunSpec, attendance: Attendance, weights: Mapping[int, float], warned: set[str]
+) -> None:
+    """Warn once if late nodes have so much weight that coarse statistics may stop changing.
+
+    The mean is rounded before the nodes take the stand-ins out of its statistics.
+    """
+    late = sum(weights.get(slot, 0.0) for slot in attendance.stand_ins)
+    if 2 * late <= sum(weights.values()):
+        return
+    roles, coarse = spec.initial.roles, []
+    for one in spec.signature:
+        like = np.broadcast_to(np.zeros((), one.dtype), one.shape)
+        is_coarse = like.dtype.kind in "iu" or like.dtype.itemsize < 4
+        if is_coarse and roles.is_averaged(one.name, like) and not roles.is_trained(one.name, like):
+            coarse.append(repr(one.name))
+    if coarse:
+        text = (
+            "With wait_for, late nodes have most of the weight in round %d, so rounding may "
+            "swallow the changes of %s. Keep such arrays as float32, or raise wait_for."
+        )
+        warn_once(warned, "rounding", text, attendance.round, listed(coarse, 3))

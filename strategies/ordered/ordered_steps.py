@@ -21,7 +21,7 @@ from ..nodes.messenger import Answers
 from ..run.order import EvaluationOrder, EvaluationTask, SegmentOrder, Task, UserRecords
 from ..run.outcome import Contributions, Outcome
 from .ending import save_at_nodes, served_model
-from .late_sites import Attendance, LateSites
+from .late_sites import Attendance, LateSites, warn_of_rounding
 from .model_store import ModelRef, ModelStore
 
 
@@ -60,6 +60,7 @@ class OrderedSteps:
         self._run = loop.run
         self.store = ModelStore(loop.run, name)
         self._late = LateSites(loop.run, reuses)
+        self._warned: set[str] = set()
         self._attendance: Attendance | None = None  # of the latest round, if it could close early
         self._start: ModelAtNodes | None = None
         self._averaged: frozenset[int] = frozenset()  # the slots in its latest mean
@@ -68,6 +69,11 @@ class OrderedSteps:
     def closes_early(self) -> bool:
         """True if orders need not wait for all their nodes. A training has then only one wave."""
         return self._late.share < 1
+
+    @property
+    def reuses_updates(self) -> bool:
+        """True if the updates of late nodes are added to the models of later rounds."""
+        return self.closes_early and self._late.reuses
 
     def train(self, round: int, nodes: Sequence[int], waves: Sequence[Wave]) -> RoundReplies:
         """Let the waves train; ``nodes`` has the node of each slot."""
@@ -83,6 +89,7 @@ class OrderedSteps:
             answers = self._train_wave(order, wave, averagers, nodes)
             trained |= {wave.slots[n]: one for n, one in _trained(run, answers).items()}
             late |= _silent(answers)
+            late |= wave.slots.keys() - answers.asked - answers.replies.keys()
         if waves:
             timely = trained.keys() - (self._attendance.stand_ins if self._attendance else ())
             averagers = tuple(n if slot in timely else VACANT for slot, n in enumerate(nodes))
@@ -111,6 +118,7 @@ class OrderedSteps:
         self._run.apply(Outcome(contributions=(Contributions(weights={round: complete}),)))
         mean = ModelAtNodes(round=round, weights=complete, names=names)
         if attendance and attendance.stand_ins:
+            warn_of_rounding(self._run.spec, attendance, complete, self._warned)
             return structs.replace(mean, stand_ins=attendance.stand_ins, start=self._start)
         return mean
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from ...server_free.closing import Closing, StillWorking
 from ...server_free.simulation.network.late_turns import LateTurns
 from ...server_free.simulation.network.order_clock import TrainingEnd, TrainingOrder
+from ..nodes.late_orders import has_result
 from ..nodes.messenger import Answers
 
 
@@ -33,8 +34,8 @@ class LateAnswers:
         is_briefed: bool,
     ) -> TrainingEnd:
         """Play the order with these ``answers`` until it closes."""
-        failing = {node for node, one in answers.reports.items() if not one.report.rounds}
-        failing |= answers.replies.keys() - answers.reports.keys()
+        ready = {n for n, one in answers.reports.items() if has_result(one, answers.replies[n])}
+        failing = answers.replies.keys() - ready
         end, self._working = self._turns.play(order, closing, failing, timeout_s, is_briefed)
         self._wanted = closing.earlier or frozenset()
         return end

@@ -15,6 +15,7 @@ a deployment would have each model, and moves it only when a training or the Ser
   long is given up. If it has reported, it is left out of the mean, and listed in
   ``result.missing_models``.
 - With ``wait_for``, a late node's update is fetched from that node in each round that uses it.
+  The run ends without waiting for its last training, which a deployment does.
 - If all nodes that have a model are offline, the run waits for one, unless the server has that
   model too.
 - The time of a round in the report includes its mean, and the upload if your code reads it.

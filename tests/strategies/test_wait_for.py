@@ -6,7 +6,8 @@ import re
 import threading
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
-from unittest.mock import patch
+from types import SimpleNamespace
+from unittest.mock import Mock, patch
 
 import numpy as np
 import pytest
@@ -18,17 +19,20 @@ from common.apps import CrashingApp, by_flower, over_grpc, peers
 from common.reference import late_mean
 from flower_projects import INITIAL, SIZES, Project, assert_close
 from flwr_gossip.clients import gossip_mod
+from flwr_gossip.clients.exchange import Exchange
 from flwr_gossip.server_free.arrays import trees
-from flwr_gossip.server_free.closing import ReadyCount
+from flwr_gossip.server_free.closing import Closing, ReadyCount, StillWorking
 from flwr_gossip.server_free.errors import PlanError
-from flwr_gossip.server_free.flower_internals import from_record
+from flwr_gossip.server_free.flower_internals import from_record, to_record
 from flwr_gossip.server_free.forecast import MeasuredSpeed
+from flwr_gossip.server_free.messages import SegmentRequest
 from flwr_gossip.server_free.report.page import page
 from flwr_gossip.server_free.report.reading import read_all
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.runs.lateness import Lateness
 from flwr_gossip.server_free.simulation import InProcessGrid, LogNormal, Network, OnOff
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
+from flwr_gossip.strategies.nodes.late_orders import ClosingWait, LateOrder
 from flwr_gossip.strategies.results import lateness
 from flwr_gossip.strategies.trials import rehearsal
 from flwr_gossip.strategies.trials.late_forecast import share_without_slow_nodes
@@ -70,6 +74,7 @@ class Sites:
 
     num_nodes: int = 4
     size: int = SMALL
+    slow: object = None
     before: object = lambda kind, node, round: None
     given: dict = field(default_factory=dict)
     evaluated: list = field(default_factory=list)
@@ -77,7 +82,8 @@ class Sites:
     def run(self, strategy, rounds, *, network=None, hosts=None, **start):
         options = over_grpc(hosts) if hosts else {"network": network, "max_workers": 1}
         initial = ArrayRecord({n: Array(one) for n, one in first_model(self.size).items()})
-        with InProcessGrid(self.app(), self.num_nodes, **options) as grid:
+        timing = self.slow.only_late_node() if self.slow else ExitStack()
+        with InProcessGrid(self.app(), self.num_nodes, **options) as grid, timing:
             return strategy.start(grid, initial, rounds, **start)
 
     def app(self):
@@ -86,6 +92,8 @@ class Sites:
         def read(kind, message, context):
             node = context.node_config["partition-id"]
             round = message.content["config"]["server-round"]
+            if self.slow:
+                self.slow(kind, node, round)
             self.before(kind, node, round)
             return dict(from_record(message.content["arrays"])), node, round
 
@@ -296,6 +304,51 @@ def test_the_verdict_counts_the_updates_that_stood_in():
     assert "ode 3 has 12.5 % of the training instead of 25.0 %" in str(result.verdict)
 
 
+def train(strategy, first, step, rounds, sizes=(10, 10, 10, 10), network=ONE_SLOW):
+    """Run an app whose training is ``step(arrays)`` at all nodes."""
+    app = CrashingApp(mods=[gossip_mod])
+
+    @app.train()
+    def _(message, context):
+        trained = step(dict(from_record(message.content["arrays"])))
+        metrics = MetricRecord({"num-examples": sizes[context.node_config["partition-id"]]})
+        return Message(
+            RecordDict({"arrays": to_record(trained), "metrics": metrics}), reply_to=message
+        )
+
+    with InProcessGrid(app, len(sizes), network=network, max_workers=1) as grid:
+        return strategy.start(grid, to_record(first), rounds)
+
+
+def test_nodes_without_examples_do_not_close_a_round():
+    strategy = without_server(0.5, fraction_evaluate=0)
+    network, sizes = Network(compute_s=[0.1, 0.1, 1.0, 1.0]), (0, 0, 10, 10)
+    result = train(strategy, {"w": np.zeros(3)}, lambda z: {"w": z["w"] + 1}, 4, sizes, network)
+    assert from_record(result.arrays)["w"].tolist() == [4.0] * 3
+
+
+def test_an_old_update_keeps_a_variance_of_any_name_positive():
+    seen = []
+
+    def shrink(z):
+        seen.append(z["sigma2"].min())
+        return {"sigma2": 0.5 * z["sigma2"] + 0.005}
+
+    train(without_server(fraction_evaluate=0), {"sigma2": np.ones(16)}, shrink, 9)
+    assert min(seen) > 0
+
+
+@pytest.mark.parametrize(("slow_size", "warnings"), [(300, 1), (10, 0)])
+def test_a_run_warns_if_rounding_may_freeze_an_array(slow_size, warnings, caplog):
+    strategy = Gossip(wait_for=0.75, weighting="examples", fraction_evaluate=0)
+    first = {"w": np.zeros(3), "table": np.zeros(4, np.int64)}
+    result = train(
+        strategy, first, lambda z: {n: a + 3 for n, a in z.items()}, 7, (10, 10, 10, slow_size)
+    )
+    assert sum("swallow the changes of 'table'" in one for one in caplog.messages) == warnings
+    assert warnings or from_record(result.arrays)["table"][0] == 21
+
+
 def test_the_log_and_the_report_say_how_old_the_updates_were(tmp_path, caplog):
     with caplog.at_level(logging.INFO, logger="flwr"):
         Sites().run(Gossip(wait_for=0.75, folder=tmp_path / "run"), 11, network=ONE_SLOW)
@@ -377,6 +430,21 @@ def test_a_strategy_with_weights_of_its_own_is_stopped():
         Sites().run(serverless(Equal(), wait_for=0.75), 2, network=ONE_SLOW)
 
 
+def test_a_strategy_that_changes_the_mean_is_stopped_but_one_that_reads_it_is_not():
+    class Scaling(FedAvg):
+        factor = 1.0
+
+        def aggregate_train(self, server_round, replies):
+            mean, metrics = super().aggregate_train(server_round, replies)
+            return to_record({n: self.factor * a for n, a in from_record(mean).items()}), metrics
+
+    sites, strategy = Sites(), Scaling()
+    sites.check(sites.run(serverless(strategy, wait_for=0.75), 6, network=ONE_SLOW), 6)
+    strategy.factor = 2.0
+    with pytest.raises(PlanError, match="changes or replaces the averaged model in round 2"):
+        Sites().run(serverless(strategy, wait_for=0.75), 6, network=ONE_SLOW)
+
+
 def test_a_strategy_with_a_model_for_each_node_is_stopped():
     class Personal(FedAvg):
         def configure_train(self, server_round, arrays, config, grid):
@@ -396,7 +464,19 @@ class Slow:
 
     def __init__(self, node, until):
         self.node, self.until = node, until  # kind and round -> that later round
-        self.reached, self.changed = 0, threading.Condition()
+        self.reached, self.wanted, self.changed = 0, 0, threading.Condition()
+
+    def only_late_node(self):
+        """Keep each order open while a node is merely slowed down by a busy machine."""
+        is_closed = ClosingWait.is_closed.fget
+
+        def patiently(wait):
+            trains = wait.closing.earlier is not None
+            at_work = {n for n, one in wait._orders.items() if trains or not one.is_training}
+            held = {self.node} if self.reached < self.wanted else set()
+            return is_closed(wait) and at_work | wait._held.keys() <= held
+
+        return patch.object(ClosingWait, "is_closed", property(patiently))
 
     def __call__(self, kind, node, round):
         with self.changed:
@@ -404,6 +484,7 @@ class Slow:
                 self.reached = max(self.reached, round)
                 self.changed.notify_all()
             wanted = self.until(kind, round) if node == self.node else 0
+            self.wanted = max(self.wanted, wanted)
             assert self.changed.wait_for(lambda: self.reached >= wanted, WAIT_S)
 
 
@@ -480,6 +561,56 @@ def test_an_update_is_cut_anew_when_a_node_has_gone():
     assert 4 not in result.plan.active(10)
     assert uses(result, 1)[10] == uses(result, 1)[11] == 1
     assert not result.missing_models
+
+
+def late_once(rounds=3):
+    return Slow(3, lambda kind, round: rounds if (kind, round) == ("train", 1) else 0)
+
+
+def fail_late(kind, node, round):
+    if (kind, node, round) == ("train", 3, 1):
+        raise RuntimeError("out of memory")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_sampled", [False, True], ids=["it fails", "it was given up"])
+def test_nobody_waits_for_a_late_training_that_ends_without_an_update(is_sampled):
+    sites = Sites(slow=late_once()) if is_sampled else Sites(slow=late_once(), before=fail_late)
+    sampling = {"fraction_train": 0.9, "min_train_nodes": 4} if is_sampled else {}
+    with peers(4) as hosts:
+        result = sites.run(without_server(**sampling), 5, hosts=hosts)
+    sites.check(result, 5)
+    assert uses(result, 3) == {1: None, 2: None, 3: None}
+    assert list(result.failures) == ([] if is_sampled else [3])
+    assert not [one for one in result.missing_models if one.round > 1]
+
+
+@pytest.mark.slow
+def test_a_training_that_begins_when_its_model_is_gone_gives_no_update(monkeypatch):
+    slow = Slow(3, lambda kind, round: 6 if (kind, round) == ("begin", 2) else 0)
+    sites, mix = Sites(slow=slow), Exchange.mix
+
+    def mix_late(self, slot, round, **options):
+        slow("begin", self.link.context.node, round + 1)
+        return mix(self, slot, round, **options)
+
+    monkeypatch.setattr(Exchange, "mix", mix_late)
+    with peers(4) as hosts, by_flower():
+        result = sites.run(without_server(fraction_evaluate=0), 8, hosts=hosts)
+    del sites.given[3, 2]
+    sites.check(result, 8)
+    assert uses(result, 3) == {2: 1, 3: 1, 4: 1, 5: 1, 6: None}
+    assert "round 2: it began so late" in result.failures[3][0]
+    assert not result.missing_models
+
+
+def test_an_evaluation_does_not_call_a_training_overdue_whose_reply_it_has_not_read():
+    message = SimpleNamespace(metadata=SimpleNamespace(dst_node_id=7))
+    roster = SimpleNamespace(grid=None, members=[SimpleNamespace(node_id=7)], live={0})
+    training = LateOrder(Mock(SegmentRequest), message, Mock(now=lambda: 9.0), 5.0, True)
+    wait = ClosingWait(Closing(0.5), roster, Mock(), {0: training}, 5.0)
+    wait.begin([])
+    assert wait.end(()) == ({0: training}, StillWorking(training=frozenset({0})), set())
 
 
 @pytest.mark.slow

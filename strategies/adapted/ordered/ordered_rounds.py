@@ -7,7 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
-from weakref import WeakValueDictionary
+from weakref import WeakSet, WeakValueDictionary
 
 from flwr.app import RecordDict
 
@@ -33,6 +33,10 @@ _Means = WeakValueDictionary[Hashable, ModelRef]
 """The means of one round, by their shares."""
 
 _ONE_MODEL = "With wait_for, all nodes of a round train the same model once: leave that option out."
+_UNCHANGED = (
+    "wait_for adds a late node's update to several means, which a step or noise at the server "
+    "would count each time: leave that option out."
+)
 _BY_EXAMPLES = "wait_for cannot tell the weight of a node without a reply: leave that option out."
 
 
@@ -68,6 +72,8 @@ class OrderedRounds:
         self._trained: TrainedModels | None = None
         self._is_complete = True
         self._stepped: list[ModelRef] = []  # the optimizer's results since the last training
+        self._unchanged: WeakSet[ModelRef] = WeakSet()  # the first model, and all means
+        self._has_begun = False
         self._held = HeldModel(initial)
         if run.state.current is not None:
             resumed = self._known.content(self._store.add(run.state.current), self._is_old)
@@ -103,6 +109,8 @@ class OrderedRounds:
         if len(waves) > 1 and self._steps.closes_early:
             deed = "sends different models, or several messages to a node,"
             self._refusals.refuse(deed, round, _ONE_MODEL)
+        if waves and self._steps.reuses_updates:
+            self._check_unchanged(waves[0].model, round)
         self._is_complete = False
         orders = [wave.order(sent, timeout_s, slots) for wave in waves]
         replied, late = self._steps.train(round, nodes, orders)
@@ -244,6 +252,13 @@ class OrderedRounds:
         if not (is_followed and all(map(self._store.is_at_nodes, sent))):
             self._refusals.refuse("changes or replaces the averaged model", round, STEPS_AT_NODES)
 
+    def _check_unchanged(self, sent: ModelRef, round: int) -> None:
+        """Stop unless a training goes on from a mean, or from a model that was trained before."""
+        if self._has_begun and sent not in self._unchanged:
+            self._refusals.refuse("changes or replaces the averaged model", round, _UNCHANGED)
+        self._has_begun = True
+        self._unchanged.add(sent)
+
     def _ref_of(self, content: Any, round: int) -> ModelRef:
         try:
             return self._known.ref_of(content)
@@ -260,6 +275,7 @@ class OrderedRounds:
             self._refusals.refuse(deed, round, _BY_EXAMPLES)
         key = shares_of(weights)
         ref = means[key] = means.get(key) or self._store.add_mean(ordered)
+        self._unchanged.add(ref)
         if self._strategy.optimizer:
             self._stepped.append(ref)
         mean = self._known.content(ref, self._is_old)
