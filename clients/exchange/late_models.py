@@ -202,12 +202,15 @@ class StandInLink:
         if start.number == INITIAL_NUMBER:
             return initial_arrays(self._link, self._timeouts)
         has_own = node in self._active and node not in self._slots
+        advice = "Check that this peer can reach theirs."
         for holder in dict.fromkeys([*([node] if has_own else []), *start.holders]):
             id = ModelId(start.stored, start.number, holder, Kind.ORDERED)
             (answer,) = self._link.fetch([id], without_waiting(self._timeouts))
             if isinstance(found := self._validator.accept(id, answer), Received):
                 return found.model
+            if found.kind == "dropped":
+                advice = "This node began so late that they no longer had it."
         raise PeerError(
             f"no node has delivered the model from which round {self._mean.round} began; it was at "
-            f"{node_list(start.holders)}. Check that this peer can reach theirs."
+            f"{node_list(start.holders)}. {advice}"
         )
