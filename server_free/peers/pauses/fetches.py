@@ -167,19 +167,27 @@ class PausingFetches:
             return self._count
 
     async def _check_in_step(self, id: ModelId, limit_s: float) -> None:
-        """Raise ``LeftBehind`` if a model is missing because the others have gone on."""
-        voters = self._voters | {id.node}
+        """Raise ``LeftBehind`` if a model is missing because the others have gone on.
+
+        A node without a vote can tell that too: it may be one of only two that went on.
+        """
+        context, voters = self._context, self._voters | {id.node}
+        live = set(range(len(context.addresses))) - context.known.keys() - context.members.removed
+        asked = voters | live
         has_paused = self._stalled_at > -math.inf
 
+        def is_left(count: Headcount) -> bool:
+            return is_left_behind(replace(count, in_step=count.in_step & voters), has_paused)
+
         def is_enough(count: Headcount) -> bool:
-            unheard = voters - count.heard - count.down
+            unheard = asked - count.heard - count.down
             at_best = replace(count, in_step=count.in_step | unheard)
             at_worst = replace(count, gone_on=count.gone_on | unheard)
-            return is_left_behind(at_best, has_paused) == is_left_behind(at_worst, has_paused)
+            return is_left(at_best) == is_left(at_worst)
 
         limit_s = max(limit_s, self._stalled_at + RETURN_S - time.monotonic())
-        count = await self._counter.count(voters, limit_s, is_enough, needs_replies=True)
-        if is_left_behind(count, has_paused):
+        count = await self._counter.count(asked, limit_s, is_enough, needs_replies=True)
+        if is_left(count):
             raise LeftBehind(f"{node_list(count.gone_on)} went on without it")
 
     def _stall(self, id: ModelId, reason: str) -> None:

@@ -353,6 +353,25 @@ def test_one_half_goes_on_and_the_other_rejoins(
     assert_is_reference(trial, result)
 
 
+def test_a_node_without_a_vote_shows_that_the_others_have_gone_on(monkeypatch: Any) -> None:
+    """Node 1 has none, as if it had just returned. The word of node 0 alone is not enough."""
+
+    async def without_node_1(self: Any, *arguments: Any) -> None:
+        self._voters -= {1}
+        await check(self, *arguments)
+
+    check = fetches.PausingFetches._check_in_step
+    monkeypatch.setattr(fetches.PausingFetches, "_check_in_step", without_node_1)
+    strategy = Gossip("one-peer-exponential", **QUICK)
+    with falling_apart(strategy, 4, {0, 1, SERVER}, {2, 3}, holds=[9]) as trial:
+        wait_until(lambda: len(trial.held) == 2)
+        before = trial.rounds_of(2)
+        trial.network.heal()
+        result = trial.result()
+    assert sorted(result.failures) == [2, 3]
+    assert [round for round in trial.rounds_of(2) if round < 9] == before
+
+
 def test_a_half_that_is_slow_to_begin_after_its_return_is_waited_for(
     shortened: Event, rejoining: list[int], monkeypatch: Any
 ) -> None:
