@@ -9,7 +9,8 @@
     model of 308 kB and trainings of 1 s. Both have an ``evaluate_fn``, so the mean goes to the
     server in each round. The last column is without it.
 ``cpu``
-    The CPU seconds of a whole ordered run with a tiny model, without and with a network.
+    The CPU seconds of a whole run with a tiny model: an ordered one without and with a network, and
+    a planned one, which has no ``evaluate_fn``.
 
     python benchmarks/exact_average.py [--tables traffic time cpu] [--rounds 5] [--seeds 1]
 """
@@ -103,10 +104,10 @@ def _first_weight(round: int, arrays: ArrayRecord) -> MetricRecord:
     return MetricRecord({"first": float(arrays.to_numpy_ndarrays()[0][0])})
 
 
-def cpu_s(network: Network | None, nodes: int, rounds: int) -> float:
-    """Return the CPU seconds of an ordered run with a tiny model."""
+def cpu_s(network: Network | None, nodes: int, rounds: int, reads_mean: bool = True) -> float:
+    """Return the CPU seconds of a run with a tiny model."""
     began = time.process_time()
-    simulated_s(network, nodes, nodes, rounds, model_bytes=TINY_BYTES)
+    simulated_s(network, nodes, nodes, rounds, reads_mean=reads_mean, model_bytes=TINY_BYTES)
     return time.process_time() - began
 
 
@@ -143,11 +144,12 @@ def time_table(rounds: int, seeds: int) -> tuple[Table, list[str]]:
 def cpu_table(sizes: Sequence[int]) -> tuple[Table, list[str]]:
     """Return the table for two rounds on ``mobile``."""
     network = Network.mobile(server_bytes_per_s=SERVER_BYTES_PER_S)
-    table = Table("devices", "CPU s", "with clock", "ms for each device")
+    table = Table("devices", "CPU s", "with clock", "ms for each device", "planned")
     cpu_s(network, 20, 2)  # the imports
     for nodes in sizes:
         plain, timed = cpu_s(None, nodes, 2), cpu_s(network, nodes, 2)
-        table.add_row(f"{nodes:,}", f"{plain:.1f}", f"{timed:.1f}", f"{1e3 * timed / nodes:.1f}")
+        figures = plain, timed, 1e3 * timed / nodes, cpu_s(network, nodes, 2, reads_mean=False)
+        table.add_row(f"{nodes:,}", *(f"{one:.1f}" for one in figures))
     return table, []
 
 
