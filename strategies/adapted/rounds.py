@@ -65,7 +65,7 @@ class Rounds(Protocol):
     """Carries out what a strategy does. Models are contents; see :mod:`.arrays.deferred`."""
 
     def train(self, round: int, sent: Sequence[Sent], timeout_s: float) -> list[Reply | None]:
-        """Return the reply to each message; None if a simulated node was offline."""
+        """Return each message's reply; None if a simulated node was offline, or not awaited."""
 
     def evaluate(self, sent: Sequence[Sent], timeout_s: float) -> list[Reply | None]:
         """Do the same for an evaluation after the current round."""

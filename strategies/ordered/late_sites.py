@@ -12,13 +12,14 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
+from logging import INFO
 from math import isclose
 
 import numpy as np
 
 from ...server_free.closing import Closing, StillWorking
 from ...server_free.ordered_models import Update
-from ...server_free.support.logs import listed, warn_once
+from ...server_free.support.logs import listed, log, node_list, warn_once
 from ..loop.training_run import TrainingRun
 from ..nodes.messenger import Answers
 from ..records.provenance import examples_of
@@ -88,6 +89,7 @@ class LateSites:
     run: TrainingRun
     reuses: bool
     working: StillWorking = field(default_factory=StillWorking)
+    logged: set[str] = field(default_factory=set)
     _places: dict[int, int] = field(default_factory=dict)  # node -> that of its latest training
 
     @property
@@ -119,6 +121,25 @@ class LateSites:
     def add(self, working: StillWorking) -> None:
         """Take note of the nodes that are at work after an order has closed."""
         self.working = working
+
+    def announce(self, round: int, nodes: Collection[int]) -> None:
+        """Say once that a round has closed without these nodes, and what becomes of their work."""
+        text = f"Round {round} goes on without {node_list(nodes)}, as wait_for allows."
+        if not self.reuses:
+            more = "Since the strategy samples, a late training is discarded, and its data with it."
+            warn_once(self.logged, "late", "%s %s", text, more)
+        elif "late" not in self.logged:
+            self.logged.add("late")
+            log(INFO, "%s A late node's newest update stands in for it, once it has one.", text)
+
+    def warn_of_evaluation(self, round: int, lacking: Collection[int]) -> None:
+        """Warn once that evaluations are of different nodes, which looks like a change in loss."""
+        if lacking:
+            text = (
+                "With wait_for, the evaluation after round %d lacks %s. Its metrics cannot be "
+                "compared with those of all nodes: stop early or choose a model by evaluate_fn."
+            )
+            warn_once(self.logged, "evaluation", text, round, node_list(lacking))
 
     def attendance(self, round: int, nodes: Sequence[int], answers: Answers) -> Attendance:
         """Return the nodes of a round with these ``answers``; ``nodes`` is by slot."""

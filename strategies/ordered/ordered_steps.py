@@ -42,11 +42,18 @@ class TrainedReply(NamedTuple):
     form: ReplyForm | None
 
 
+class Silent(NamedTuple):
+    """The nodes without a reply: those that have missed the timeout, and those not waited for."""
+
+    overdue: set[int]
+    unawaited: set[int]
+
+
 class RoundReplies(NamedTuple):
-    """Slot -> its training, and the nodes from which Flower would have no reply at all."""
+    """Slot -> its training, and the nodes without a reply."""
 
     by_slot: dict[int, TrainedReply]
-    late: set[int]
+    silent: Silent
 
 
 class OrderedSteps:
@@ -60,7 +67,6 @@ class OrderedSteps:
         self._run = loop.run
         self.store = ModelStore(loop.run, name)
         self._late = LateSites(loop.run, reuses)
-        self._warned: set[str] = set()
         self._attendance: Attendance | None = None  # of the latest round, if it could close early
         self._start: ModelAtNodes | None = None
         self._averaged: frozenset[int] = frozenset()  # the slots in its latest mean
@@ -84,20 +90,21 @@ class OrderedSteps:
         order = run.planner.next_order(run.spec, run.state, self._loop.policy)
         self._attendance, self._averaged = None, frozenset()
         trained: dict[int, TrainedReply] = {}
-        late: set[int] = set()
+        silent = Silent(set(), set())
         for wave, averagers in zip(waves, fused, strict=True):
             answers = self._train_wave(order, wave, averagers, nodes)
             trained |= {wave.slots[n]: one for n, one in _trained(run, answers).items()}
-            late |= _silent(answers)
-            late |= wave.slots.keys() - answers.asked - answers.replies.keys()
+            overdue, unawaited = _silent(wave, answers)
+            silent = Silent(silent.overdue | overdue, silent.unawaited | unawaited)
         if waves:
             timely = trained.keys() - (self._attendance.stand_ins if self._attendance else ())
             averagers = tuple(n if slot in timely else VACANT for slot, n in enumerate(nodes))
-            store.add_round(round, averagers, frozenset(late))
+            store.add_round(round, averagers, frozenset(silent.overdue))
         else:
             self._loop.carry_out(structs.replace(order, tasks={}), UserRecords(ConfigRecord()))
-        working = self._late.working
-        return RoundReplies(dict(sorted(trained.items())), late | working.late | working.training)
+        if silent.unawaited and self.closes_early:
+            self._late.announce(round, silent.unawaited)
+        return RoundReplies(dict(sorted(trained.items())), silent)
 
     def end_training(self) -> None:
         """Tell the records that the round has its metrics; raise if the run is hopeless."""
@@ -118,12 +125,12 @@ class OrderedSteps:
         self._run.apply(Outcome(contributions=(Contributions(weights={round: complete}),)))
         mean = ModelAtNodes(round=round, weights=complete, names=names)
         if attendance and attendance.stand_ins:
-            warn_of_rounding(self._run.spec, attendance, complete, self._warned)
+            warn_of_rounding(self._run.spec, attendance, complete, self._late.logged)
             return structs.replace(mean, stand_ins=attendance.stand_ins, start=self._start)
         return mean
 
-    def evaluate(self, wave: Wave) -> tuple[Evaluated, set[int]]:
-        """Return the evaluations of a wave's nodes, and the nodes that are late."""
+    def evaluate(self, wave: Wave) -> tuple[Evaluated, Silent]:
+        """Return the evaluations of a wave's nodes, and the nodes without a reply."""
         run, store = self._run, self.store
         closing = self._late.for_evaluation()
         busy = self._late.working.busy if closing else frozenset()
@@ -135,9 +142,11 @@ class OrderedSteps:
         records = replace(wave.records, late=store.last.late, closing=closing)
         evaluated = evaluate_at_nodes(run, order, records)
         store.add_answers(wave.model, model, run.answers)
+        silent = _silent(wave, run.answers)
         if closing:
             self._note_working(run.answers)
-        return evaluated, {*busy, *run.answers.asked} - run.answers.replies.keys()
+            self._late.warn_of_evaluation(order.round, silent.unawaited)
+        return evaluated, silent
 
     def end_round(self) -> None:
         """Record which updates have stood in for late nodes, and which may do so from now on."""
@@ -203,6 +212,8 @@ def _timely(answers: Answers) -> Answers:
     return replace(answers, reports={n: one for n, one in answers.reports.items() if n in asked})
 
 
-def _silent(answers: Answers) -> set[int]:
-    """Return the nodes that have missed the timeout."""
-    return set(answers.asked) - answers.replies.keys() - answers.working.late - answers.working.busy
+def _silent(wave: Wave, answers: Answers) -> Silent:
+    """Return the wave's nodes without a reply. One that was not asked is at an older order."""
+    silent, working = wave.slots.keys() - answers.replies.keys(), answers.working
+    overdue = silent.intersection(answers.asked) - working.late - working.busy
+    return Silent(overdue, silent - overdue)

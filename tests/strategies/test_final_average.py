@@ -61,14 +61,13 @@ def test_all_nodes_get_the_same_bytes(strategy: Decentralized) -> None:
 
 @pytest.mark.slow
 def test_each_node_fetches_it_once() -> None:
-    """Without it, each node would fetch the models of its two neighbours for the evaluation."""
+    """Without it, each node evaluates the model that it has mixed already."""
     size = sum(array.numpy().nbytes for array in initial("float64").values())
     own, mean = (
         train(Gossip("ring", final_average=final, evaluate_every=ROUNDS), Calls()).traffic
         for final in (False, True)
     )
-    saved = own.bytes_between_clients - mean.bytes_between_clients
-    assert saved == (2 * NODES - (NODES - 1)) * size
+    assert mean.bytes_between_clients - own.bytes_between_clients == (NODES - 1) * size
 
 
 def test_the_server_gets_a_single_model() -> None:

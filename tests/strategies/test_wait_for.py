@@ -226,7 +226,8 @@ def test_the_old_api_waits_as_little():
     def final(strategy):
         return Project(rounds=7, simulated={"network": ONE_SLOW}).serve(strategy)[0]
 
-    rounds = {"on_fit_config_fn": lambda round: {"round": round}}
+    # A late node is no failure.
+    rounds = {"on_fit_config_fn": lambda round: {"round": round}, "accept_failures": False}
     project = Project(rounds=7, simulated={"network": ONE_SLOW})
     assert_close(
         final(serverless(old.FedAvg(**rounds), wait_for=0.75)),
@@ -269,7 +270,7 @@ def test_any_times_outages_and_losses_give_the_reference(seed):
     assert any(one.trained for one in result.late_updates)
 
 
-def test_with_sampling_late_nodes_are_left_out():
+def test_with_sampling_late_nodes_are_left_out(caplog):
     random.seed(1)
     sites = Sites(num_nodes=6)
     network = Network(compute_s=[1.0] * 5 + [3.0])
@@ -277,6 +278,7 @@ def test_with_sampling_late_nodes_are_left_out():
     sites.check(result, 8)
     assert {(one.node, one.trained) for one in result.late_updates} == {(5, None)}
     assert result.verdict.left_out == (5,)
+    assert sum("a late training is discarded" in one for one in caplog.messages) == 1
 
 
 def test_the_update_of_a_dropped_reply_is_not_reused():
@@ -359,6 +361,8 @@ def test_the_log_and_the_report_say_how_old_the_updates_were(tmp_path, caplog):
         "Node 3 came too late for a round 11 times. Earlier updates stood in 7 times, and were up "
         "to 8 rounds old."
     ) in caplog.messages
+    assert sum("Round 1 goes on without node 3" in one for one in caplog.messages) == 1
+    assert sum("evaluation after round 2 lacks node 3" in one for one in caplog.messages) == 1
     table = page(read_all([tmp_path / "run"])).partition("Late updates")[2].partition("</table>")[0]
     assert re.findall(r'"number">([\d.]+)</td>', table) == ["11", "4", "5.6", "8"]
 

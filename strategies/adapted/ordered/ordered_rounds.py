@@ -19,7 +19,7 @@ from ...loop.preparation import readmit
 from ...loop.segments import SegmentLoop
 from ...ordered.ending import served_model
 from ...ordered.model_store import ModelRef
-from ...ordered.ordered_steps import OrderedSteps, Wave
+from ...ordered.ordered_steps import OrderedSteps, Silent, Wave
 from ...run.outcome import Outcome
 from ..arrays.sealed import TrainedModels, Weights, shares_of
 from ..facade import Serverless
@@ -113,7 +113,7 @@ class OrderedRounds:
             self._check_unchanged(waves[0].model, round)
         self._is_complete = False
         orders = [wave.order(sent, timeout_s, slots) for wave in waves]
-        replied, late = self._steps.train(round, nodes, orders)
+        replied, silent = self._steps.train(round, nodes, orders)
         forms = {slot: one.form for slot, one in replied.items() if one.form}
         trained = {slot: replied[slot].records for slot in forms}
         self._strategy.add_round(round, trained)
@@ -124,7 +124,7 @@ class OrderedRounds:
         return [
             Reply.of(trained[slots[place]], models, slots[place])
             if slots.get(place) in trained
-            else Reply.failed(run.roster, one.node_id, late)
+            else self._without_result(one, silent)
             for place, one in enumerate(sent)
         ]
 
@@ -133,14 +133,14 @@ class OrderedRounds:
         run, round = self._run, self._run.state.last
         self._let_in(sent, timeout_s, trains=False)
         records: dict[int, RecordDict] = {}
-        late: set[int] = set()
+        silent = Silent(set(), set())
         everyone = Evaluated(round, {}, {})
         for wave in self._waves(sent, round, trains=False):
-            evaluated, silent = self._steps.evaluate(wave.order(sent, timeout_s, {}))
+            evaluated, (overdue, unawaited) = self._steps.evaluate(wave.order(sent, timeout_s, {}))
             for node, reported in run.answers.reports.items():
                 if not reported.report.failure:
                     records[wave.places[node]] = evaluated.replies[node].content
-            late |= silent
+            silent = Silent(silent.overdue | overdue, silent.unawaited | unawaited)
             replies, metrics = (
                 everyone.replies | evaluated.replies,
                 everyone.metrics | evaluated.metrics,
@@ -150,9 +150,7 @@ class OrderedRounds:
             add_evaluation(self._strategy, run, everyone)
         run.roster.check_alive()
         return [
-            Reply.of(records[place])
-            if place in records
-            else Reply.failed(run.roster, one.node_id, late)
+            Reply.of(records[place]) if place in records else self._without_result(one, silent)
             for place, one in enumerate(sent)
         ]
 
@@ -207,6 +205,13 @@ class OrderedRounds:
         if self._run.state.last:
             ref = self._known.ref_of(self._held.confirmed().model)
             self._run.apply(Outcome(served=served_model(self._store, ref)))
+
+    def _without_result(self, sent: Sent, silent: Silent) -> Reply | None:
+        """Return the failure of a message; None if ``wait_for`` has closed its order before."""
+        roster = self._run.roster
+        if self._steps.closes_early and roster.node_of(sent.node_id) in silent.unawaited:
+            return None
+        return Reply.failed(roster, sent.node_id, silent.overdue)
 
     def _fetch_kept(self) -> None:
         if self._trained:
