@@ -55,25 +55,24 @@ def gossip(**options):
     return Gossip("complete", weighting="examples", fraction_evaluate=0.0, **options)
 
 
-def assert_like_fedavg(result, model, error, **faults):
+def assert_like_fedavg(result, model, error, rms=None, **faults):
     found = from_record(result.arrays)
     expected = run(FedAvg(fraction_evaluate=0.0, min_available_nodes=NODES), model, **faults)
     for name, array in from_record(expected.arrays).items():
         np.testing.assert_allclose(found[name], array, rtol=0, atol=error)
+        assert np.sqrt(np.mean(np.square(found[name] - array))) <= (rms or error)
     return found
 
 
 @pytest.mark.parametrize(
-    ("codec", "error"),
-    [
-        ("none", 1e-5),
-        *(pytest.param(c, 0.2, marks=pytest.mark.slow) for c in ("bf16", "update:int4")),
-    ],
+    ("codec", "error", "rms"),
+    # The largest error of int4 depends on the random rounding: 0.18 to 0.24, at an RMS of 0.041.
+    [("none", 1e-5, None), ("bf16", 0.2, None), ("update:int4", 0.3, 0.045)],
 )
 @pytest.mark.slow
-def test_a_tied_array_costs_no_bytes(grid, codec, error):
+def test_a_tied_array_costs_no_bytes(grid, codec, error, rms):
     tied = run(gossip(codec=codec), TIED, grid)
-    found = assert_like_fedavg(tied, TIED, error)
+    found = assert_like_fedavg(tied, TIED, error, rms)
     np.testing.assert_array_equal(found["head.weight"], found["embedding.weight"])
     untied = run(gossip(codec="none" if codec == "bf16" else codec), UNTIED, grid)
     assert tied.traffic.bytes_between_clients < 1.05 * untied.traffic.bytes_between_clients
