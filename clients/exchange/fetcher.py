@@ -155,13 +155,13 @@ class Fetcher:
         return Missing(id, "refused", f"its round is {text!r}, allowed are {oldest} to {last}")
 
     def fetch_parts(
-        self, sources: Sequence[Source], round: int, part_slot: int
+        self, asked: Sequence[tuple[Source, int]], round: int
     ) -> Iterator[Received | Missing]:
-        """Yield the same part of the model of each source, under the id of the whole model."""
-        wanted = [ModelId(round, part_slot, source.node, Kind.PART) for source in sources]
+        """Yield for each source the part that a slot names, under the id of the whole model."""
+        wanted = [ModelId(round, part_slot, source.node, Kind.PART) for source, part_slot in asked]
         own = self._latest.parts if self._latest else {}
         remote = self._link.fetch_each([id for id in wanted if id not in own], self._timeouts)
-        for source, id in zip(sources, wanted, strict=True):
+        for (source, part_slot), id in zip(asked, wanted, strict=True):
             part = self._parts.part(round, part_slot, of_slot=source.slot).signature()
             model_id = ModelId(round, source.slot, source.node)
             yield self._validator.accept(model_id, own[id] if id in own else next(remote), part)

@@ -186,18 +186,19 @@ LOSSES = {
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "codec"), list(zip(LOSSES, ["none", "bf16"], strict=True)))
 def test_parts_that_keep_going_missing_agree_in_one_tree(hosts, monkeypatch, name, codec):
-    losses, over, fetch_parts, now = LOSSES[name], PartSums.over, Fetcher.fetch_parts, local()
+    losses, now = LOSSES[name], local()
+    each_over, fetch_parts = PartSums.each_over, Fetcher.fetch_parts
 
-    def noting_the_pass(sums, cell, place, attempt, own=None):
+    def noting_the_pass(sums, cell, places, attempt, own):
         now.number = attempt.number
-        return over(sums, cell, place, attempt, own)
+        return each_over(sums, cell, places, attempt, own)
 
-    def losing(fetcher, sources, round, part):
+    def losing(fetcher, asked, round):
         lost = [one for number, some in losses.items() if number <= now.number for one in some]
-        for source, answer in zip(sources, fetch_parts(fetcher, sources, round, part), strict=True):
+        for (source, part), answer in zip(asked, fetch_parts(fetcher, asked, round), strict=True):
             yield Missing(answer.id, "damaged", "lost") if (source.node, part) in lost else answer
 
-    monkeypatch.setattr(PartSums, "over", noting_the_pass)
+    monkeypatch.setattr(PartSums, "each_over", noting_the_pass)
     monkeypatch.setattr(Fetcher, "fetch_parts", losing)
     mixed, exchanges = play(hosts, codec=codec)
     missing = sorted(node for some in losses.values() for node, _ in some)

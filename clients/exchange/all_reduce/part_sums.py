@@ -7,7 +7,7 @@ read few of the models themselves, what a typical one has noted.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import mode
 
@@ -62,29 +62,31 @@ class PartSums:
     """Holder -> its messages that have arrived."""
     _rest: Model | None = None  # the bool and integer tensors of the slot's own model
 
-    def over(
-        self, cell: Cell, place: int, attempt: Attempt, own: Received | None = None
-    ) -> Received:
-        """Return a part's sum over a cell; ``own`` is that over one of its children, if known."""
-        if not cell.children:
-            return self._of_models(cell, place, attempt)
-        team, node = self.team, self.link.context.node
-        owners = {child: team.owner(child, place) for child in cell.children}
-        asked = [
-            (owner, place, child)
-            for child, owner in owners.items()
-            if owner not in (VACANT, node) and attempt.takes_part(owner)
-        ]
-        answers = self.fetch(asked, attempt)
-        terms = self._new_terms()
-        for child, owner in owners.items():
-            found = own if owner == node else None
-            if (owner, place, child) in asked:
-                found, _ = next(answers)
-            if found is None or self._has_any(found, child, attempt.without):
-                found = self.over(child, place, attempt)
-            terms.add_sum(found, len(child.members))
-        return terms.finish(team.sum_id(node, place, cell, attempt.number))
+    def over(self, cell: Cell, place: int, attempt: Attempt) -> Received:
+        """Return a part's sum over a cell."""
+        (found,) = self.each_over(cell, [place], attempt, {})
+        return found
+
+    def each_over(
+        self, cell: Cell, places: Sequence[int], attempt: Attempt, own: dict[int, Received]
+    ) -> Iterator[Received]:
+        """Yield the sums of these parts over a cell.
+
+        Their terms are asked for together, so the line is not idle while the last term of one part
+        arrives. ``own`` is part -> this node's sum over one of the children; used ones are removed.
+        """
+        if cell.children:
+            asked = {place: self._child_owners(cell, place, attempt) for place in places}
+            wanted = [(node, at, child) for at in places for child, node in asked[at].items()]
+            sums = self.fetch(wanted, attempt)
+            for place in places:
+                yield self._of_sums(cell, place, attempt, own.pop(place, None), asked[place], sums)
+            return
+        slots = self.team.slots
+        parts = [(one, slots[at]) for at in places for one in self._sources(cell, at, attempt)]
+        answers = self.fetcher.fetch_parts(parts, self.team.round)
+        for place in places:
+            yield self._of_models(cell, place, attempt, answers)
 
     def alike(self, cell: Cell, sums: dict[int, Received], attempt: Attempt) -> dict[int, Received]:
         """Return part -> its sum over a cell, without the models that any of these sums lacks."""
@@ -122,27 +124,64 @@ class PartSums:
             return self._rest
         round = self.team.round
         source = Source(slot, self.parts.plan.active(round)[slot], 0.0)
-        (answer,) = self.fetcher.fetch_parts([source], round, self.parts.with_rest(slot, round))
+        (answer,) = self.fetcher.fetch_parts([(source, self.parts.with_rest(slot, round))], round)
         self.heard |= heard_in(answer)
         if isinstance(answer, Missing):
             return None
         self.transfers[source.node] += 1
         return _without_floats(answer.model)
 
-    def _of_models(self, cell: Cell, place: int, attempt: Attempt) -> Received:
-        team, plan = self.team, self.parts.plan
-        part_slot, active = team.slots[place], plan.active(team.round)
-        slots = team.slots[cell.members.start : cell.members.stop]
+    def _child_owners(self, cell: Cell, place: int, attempt: Attempt) -> dict[Cell, int]:
+        """Return child -> the other node that is asked for its sum, if there is one."""
+        owners = {child: self.team.owner(child, place) for child in cell.children}
+        return {
+            child: owner
+            for child, owner in owners.items()
+            if owner not in (VACANT, self.link.context.node) and attempt.takes_part(owner)
+        }
+
+    def _of_sums(
+        self,
+        cell: Cell,
+        place: int,
+        attempt: Attempt,
+        own: Received | None,
+        asked: Collection[Cell],
+        answers: Iterator[tuple[Received | None, Model]],
+    ) -> Received:
+        """Add up the sums of a cell's children; the next ``answers`` are for those ``asked``."""
+        team, node = self.team, self.link.context.node
+        terms = self._new_terms()
+        for child in cell.children:
+            found = own if team.owner(child, place) == node else None
+            if child in asked:
+                found, _ = next(answers)
+            if found is None or self._has_any(found, child, attempt.without):
+                found = self.over(child, place, attempt)
+            terms.add_sum(found, len(child.members))
+        return terms.finish(team.sum_id(node, place, cell, attempt.number))
+
+    def _sources(self, cell: Cell, place: int, attempt: Attempt) -> list[Source]:
+        """Return the models of a cell that count, in the order in which a part of them is added."""
+        active = self.parts.plan.active(self.team.round)
+        slots = self.team.slots[cell.members.start : cell.members.stop]
         sources = in_turn(
             tuple(Source(slot, active[slot], 1.0 / len(slots)) for slot in slots),
             slots[place % len(slots)],
         )
-        wanted = [source for source in sources if source.slot not in attempt.without]
+        return [source for source in sources if source.slot not in attempt.without]
+
+    def _of_models(
+        self, cell: Cell, place: int, attempt: Attempt, answers: Iterator[Received | Missing]
+    ) -> Received:
+        """Add up a part of a cell's models, which are the next ``answers``."""
+        team = self.team
+        part_slot, slots = team.slots[place], team.slots[cell.members.start : cell.members.stop]
         terms = self._new_terms()
         terms.missing.update(attempt.without.intersection(slots))
         not_arrived = []
-        answers = self.fetcher.fetch_parts(wanted, team.round, part_slot)
-        for source, answer in zip(wanted, answers, strict=True):
+        for source in self._sources(cell, place, attempt):
+            answer = next(answers)
             self.heard |= heard_in(answer)
             terms.add_model(source, answer)
             if isinstance(answer, Missing):

@@ -85,7 +85,7 @@ class Walk:
         self, cell: Cell, places: Sequence[int], attempt: Attempt, below: dict[int, Received]
     ) -> Iterable[tuple[int, Received]]:
         """Return each part with its sum; one at a time, unless they must have the same models."""
-        sums = ((one, self.sums.over(cell, one, attempt, below.pop(one, None))) for one in places)
+        sums = zip(places, self.sums.each_over(cell, places, attempt, below), strict=True)
         return self.sums.alike(cell, dict(sums), attempt).items() if attempt.one_tree else sums
 
     def _ask(
