@@ -1,15 +1,18 @@
 """Measure the peak memory of each site over a whole run, in models. Linux only.
 
-Four sites on loopback run ``Gossip.start`` with ``gossip_mod``: two segments, an evaluation after
+Some sites on loopback run ``Gossip.start`` with ``gossip_mod``: two segments, an evaluation after
 each, the mean model and the final model. As in a deployment, a site has a long-lived peer and a
 client process for each message. The train function returns a changed copy of its arrays, and has no
 model or optimizer of its own. With "complete", models are weighted by examples, as in FedAvg.
+With several numbers of ``--sites``, the table shows whether a site's memory grows with them; more
+than 16 average in levels.
 
 A site's memory is the anonymous memory of its processes, beyond that of an idle peer for each, plus
 the files in shared memory, which count as the peer's. It is sampled every 20 ms. The SuperNode's
 own process, through which the initial and the mean model pass, is not part of it.
 
     python benchmarks/site_memory.py [--quick] [--parameters 25000000,100000000] [--topologies ...]
+    python benchmarks/site_memory.py --parameters 20000000 --topologies complete --sites 4,8,17
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ import tempfile
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from itertools import product
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -97,7 +101,9 @@ def sampled(sites: list[Machine]) -> Iterator[list[list[tuple[int, int]]]]:
         thread.join()
 
 
-def measure(topology: str, parameters: int, **options: Any) -> np.ndarray:
+def measure(
+    topology: str, parameters: int, num_sites: int = NUM_SITES, **options: Any
+) -> np.ndarray:
     """Return the models in memory, (samples, sites, 2): those of the client and of the peer."""
     rng = np.random.default_rng(0)
     size = parameters // NUM_TENSORS
@@ -111,7 +117,7 @@ def measure(topology: str, parameters: int, **options: Any) -> np.ndarray:
     )
     with ExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory())
-        sites = [Machine(Path(tempfile.mkdtemp(dir=folder)), DIRECT) for _ in range(NUM_SITES)]
+        sites = [Machine(Path(tempfile.mkdtemp(dir=folder)), DIRECT) for _ in range(num_sites)]
         for site in sites:
             stack.callback(site.stop)
             site.start_peer()
@@ -130,19 +136,26 @@ def main() -> None:
     parser.add_argument("--quick", action="store_true", help="only 10 million parameters")
     parser.add_argument("--parameters", default="25000000,100000000", help="separated by commas")
     parser.add_argument("--topologies", default="complete,ring,auto", help="separated by commas")
+    parser.add_argument("--sites", default=str(NUM_SITES), help="separated by commas")
     options = parser.parse_args()
     logging.getLogger("flwr").setLevel(logging.ERROR)
-    table = Table("topology", "parameters", "peak of each site", "client", "peer", "median", "load")
-    for parameters in [10_000_000] if options.quick else map(int, options.parameters.split(",")):
-        for topology in options.topologies.split(","):
-            load = os.getloadavg()[0]
-            models = measure(
-                topology, parameters, weighting="examples" if topology == "complete" else "equal"
-            )
-            of_sites = models.sum(axis=2)
-            peaks = "  ".join(f"{peak:.1f}" for peak in of_sites.max(axis=0))
-            figures = (*models.max(axis=(0, 1)), np.median(of_sites), load)
-            table.add_row(topology, f"{parameters:,}", peaks, *(f"{one:.1f}" for one in figures))
+    table = Table("topology", "sites", "parameters", "peaks of the sites", "client", "peer")
+    for column in ("median", "load"):
+        table.add_column(column)
+    sizes = [10_000_000] if options.quick else map(int, options.parameters.split(","))
+    cases = product(sizes, options.topologies.split(","), map(int, options.sites.split(",")))
+    for parameters, topology, num_sites in cases:
+        load = os.getloadavg()[0]
+        weighting = "examples" if topology == "complete" else "equal"
+        models = measure(topology, parameters, num_sites, weighting=weighting)
+        of_sites = models.sum(axis=2)
+        peaks = of_sites.max(axis=0)
+        figures = (*models.max(axis=(0, 1)), np.median(of_sites), load)
+        table.add_row(
+            *(topology, str(num_sites), f"{parameters:,}"),
+            f"{np.median(peaks):.1f} ({peaks.min():.1f} to {peaks.max():.1f})",
+            *(f"{one:.1f}" for one in figures),
+        )
     Console(width=None if sys.stdout.isatty() else 110).print(table)
 
 

@@ -1,25 +1,39 @@
-"""Measure an exact average over gRPC if one of the sites has a tenth of the others' bandwidth.
+"""Measure an exact average over gRPC on slow lines, and compare it with the simulated clock.
 
 Each site is a network namespace with a limited link. A round is the time from when all have their
-model until all have the average. Rounds take turns: in one, each site adds up one part; in the
-next, the parts follow the speeds that the ServerApp derives from the transfers so far. The limit is
-the time in which the slow line sends one model and then receives one, as it would with a server.
-Times are medians.
+model until all have the average. The cases:
 
-    sudo python benchmarks/slow_line.py [--parameters 2000000] [--sites 8] [--rate 200]
+``equal``
+    Eight sites, all on slow lines.
+``one-slow``
+    Eight sites, of which all but one have ten times the bandwidth.
+``levels``
+    Eighteen sites on slow lines, which add up in two levels.
+
+Rounds take turns: in one, the work is shared equally; in the next, it follows the speeds that the
+ServerApp derives from the transfers so far. The clock plays both, and gets only the rates of the
+links. The limit is the time in which a slow line sends one model and then receives one, as it would
+with a server. Times are medians.
+
+    sudo python benchmarks/slow_line.py [--cases one-slow] [--parameters 2000000] [--rate 20]
 """
 
 from __future__ import annotations
 
 import argparse
+import os
+import sys
+from collections.abc import Sequence
 from contextlib import ExitStack
 from statistics import median
+from typing import NamedTuple
 
 import numpy as np
 from rich.console import Console
 from rich.table import Table
 
 from common.workers import Worker
+from edge_clock import BYTES_PER_MBIT, TOLERANCE
 from flwr_gossip.clients.exchange import Exchange, HalfStep
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.arrays import models
@@ -29,10 +43,19 @@ from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import RunContext
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.schedules import AllActive
+from flwr_gossip.server_free.simulation import Network, Timeline
 from flwr_gossip.strategies.nodes.line_speeds import LineSpeeds
 from harness.machines import Link, as_script, machines
 
-PORT, ROUNDS, SLOW = 9400, 1000, 2
+PORT, ROUNDS = 9400, 1000
+
+CASES = {"equal": [1] * 8, "one-slow": [10, 10, 1, 10, 10, 10, 10, 10], "levels": [1] * 18}
+"""The rate of each site's line, as a multiple of a slow one."""
+
+
+def plan_of(num_sites: int) -> Plan:
+    """Return the plan in which all sites average exactly."""
+    return Plan(topologies.complete(num_sites), AllActive(num_sites), ROUNDS)
 
 
 class Site:
@@ -44,19 +67,17 @@ class Site:
         self._link = connect(self._host.local_address, context)
         self._model = {"w": np.random.default_rng(node).random(num_parameters, np.float32)}
         self._node = node
-        self._plan = Plan(topologies.complete(len(addresses)), AllActive(len(addresses)), ROUNDS)
+        self._plan = plan_of(len(addresses))
 
-    def average(self, round: int, speeds: dict[int, float]) -> tuple[int, dict[int, float]]:
-        """Publish and mix a model; return the bytes that were received, and the rates so far."""
-        before = self._link.traffic.bytes_fetched
+    def average(self, round: int, speeds: dict[int, float]) -> dict[int, float]:
+        """Publish and mix a model; return the rates so far."""
         options = ExchangeOptions(in_parts=True, sharing=Sharing(speeds=speeds))
         exchange = Exchange(self._plan, self._link, models.signature(self._model), options)
         exchange.publish(self._node, round, HalfStep(self._model))
         exchange.mix(self._node, round, trains=True)
         if exchange.missing:
             raise RuntimeError(exchange.missing[0].reason)
-        traffic = self._link.traffic
-        return traffic.bytes_fetched - before, dict(traffic.rates)
+        return dict(self._link.traffic.rates)
 
     def close(self) -> None:
         """Stop the client and the peer."""
@@ -64,51 +85,70 @@ class Site:
         self._host.stop()
 
 
-def measure(options: argparse.Namespace) -> dict[bool, tuple[float, float, dict[int, float]]]:
-    """Return with and without speeds: the seconds, the slow site's bytes, and those speeds."""
-    names = [f"s{number}" for number in range(options.sites)]
-    slow = {names[SLOW]: Link(f"{options.rate / 10:g}mbit")}
-    with machines(names, Link(f"{options.rate:g}mbit"), slow) as network, ExitStack() as stack:
+class Times(NamedTuple):
+    """The seconds of a round whose work is shared equally, and of one that follows the speeds."""
+
+    equally: float
+    by_speed: float
+
+
+def real(mbits: Sequence[float], parameters: int, repeat: int) -> tuple[Times, dict[int, float]]:
+    """Return the times of sites with these lines, and the speeds that the ServerApp has found."""
+    links = {f"s{number}": Link(f"{rate:g}mbit") for number, rate in enumerate(mbits)}
+    with machines(list(links), others=links) as network, ExitStack() as stack:
         addresses = tuple(f"{machine.address}:{PORT}" for machine in network.all)
         sites = []
         for number, machine in enumerate(network.all):
             with machine.inside():
-                worker = Worker(Site, number, addresses, options.parameters)
-            sites.append(stack.enter_context(worker))
-        lines, found = LineSpeeds(), {}
-        seconds: dict[bool, list[float]] = {False: [], True: []}
-        for round in range(1, 2 * options.repeat + 2):
-            follows = round % 2 == 0
-            speeds = lines.speeds() if follows else {}
+                sites.append(stack.enter_context(Worker(Site, number, addresses, parameters)))
+        lines, seconds = LineSpeeds(), []
+        for round in range(1, 2 * repeat + 2):
+            speeds = lines.speeds() if round % 2 else {}
             for site in sites:
                 site.start("average", round, speeds)
             took = [site.wait() for site in sites]
-            rates = (Measured(rates=one.result[1]) for one in took)
+            rates = (Measured(rates=one.result) for one in took)
             lines.add({node: Report(measured=one) for node, one in enumerate(rates)})
-            if round > 1:  # the first one connects the sites
-                seconds[follows].append(max(one.wall_s for one in took))
-                found[follows] = median(seconds[follows]), took[SLOW].result[0], speeds
-        return found
+            seconds.append(max(one.wall_s for one in took))
+        # The first round connects the sites.
+        return Times(median(seconds[1::2]), median(seconds[2::2])), speeds
+
+
+def simulated(mbits: Sequence[float], parameters: int) -> Times:
+    """Return the clock's times; each round is an order, and the first exchange shows the speeds."""
+    rates, size = [BYTES_PER_MBIT * rate for rate in mbits], 4 * parameters
+    network = Network(compute_s=0.0, upload_bytes_per_s=rates, download_bytes_per_s=rates)
+    timeline = Timeline(network, plan_of(len(mbits)), size, whole_bytes=size, replan_every=1)
+    return Times(*np.diff([timeline.play(round).seconds for round in (1, 2, 3)]).tolist())
 
 
 def main() -> None:
-    """Print a table."""
+    """Print a table, and fail if the clock is too far from a real round."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
     parser.add_argument("--parameters", type=int, default=2_000_000)
-    parser.add_argument("--sites", type=int, default=8)
-    parser.add_argument("--rate", type=float, default=200.0, help="Mbit/s of the fast links")
+    parser.add_argument("--rate", type=float, default=20.0, help="Mbit/s of a slow line")
     parser.add_argument("--repeat", type=int, default=3)
     options = parser.parse_args()
-    if options.sites <= SLOW or min(options.parameters, options.rate, options.repeat) <= 0:
-        parser.error(f"--sites must be more than {SLOW}, and the other numbers positive")
-    size = 4 * options.parameters
-    limit_s = 2 * 8 * size / (options.rate / 10 * 1e6)
-    columns = ("parts", "round, s", "round / limit", "models that the slow site receives", "speeds")
-    table = Table(*columns, title=f"The limit is {limit_s:.2f} s")
-    for follows, (seconds, received, speeds) in sorted(measure(options).items()):
-        numbers = (f"{one:.2f}" for one in (seconds, seconds / limit_s, received / size))
-        table.add_row("by speed" if follows else "one each", *numbers, str(speeds or ""))
+    if min(options.parameters, options.rate, options.repeat) <= 0:
+        parser.error("all numbers must be positive")
+    limit_s = 2 * 4 * options.parameters / (options.rate * BYTES_PER_MBIT)
+    columns = ("case", "work", "round, s", "clock, s", "error", "round / limit", "speeds", "load")
+    table, missed = Table(*columns, title=f"The limit is {limit_s:.2f} s"), []
+    for case in options.cases:
+        mbits, load = [options.rate * one for one in CASES[case]], os.getloadavg()[0]
+        times, speeds = real(mbits, options.parameters, options.repeat)
+        clock = simulated(mbits, options.parameters)
+        for work, real_s, clock_s in zip(("equally", "by speed"), times, clock, strict=True):
+            error = clock_s / real_s - 1
+            figures = f"{real_s:.2f}", f"{clock_s:.2f}", f"{error:+.0%}", f"{real_s / limit_s:.2f}"
+            used = str(speeds) if speeds and work == "by speed" else ""
+            table.add_row(case, work, *figures, used, f"{load:.1f}")
+            if abs(error) > TOLERANCE:
+                missed.append(f"{case}, {work}")
     Console(width=110).print(table)
+    if missed:
+        sys.exit(f"The clock is off by more than {TOLERANCE:.0%}: {'; '.join(missed)}.")
 
 
 if __name__ == "__main__":
