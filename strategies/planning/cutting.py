@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
+from math import inf
 
 from msgspec.structs import replace
 
@@ -20,6 +21,9 @@ from ..nodes.interims import EndedRounds
 from ..run.spec import RunSpec
 from ..run.state import RunState
 
+_FEW = 8
+"""Cuttings after which lines only count as slower, since each order carries all of them."""
+
 
 def next_cutting(
     spec: RunSpec, cuttings: Cuttings, last: int, reports: Iterable[Report], line_rate: float | None
@@ -31,11 +35,13 @@ def next_cutting(
     if lists := [set(one.omitted) for one in reports if last in one.rounds]:
         cutting = _without(cutting, spec, set.intersection(*lists))
         # An array that has travelled counts for good, so that there are only few changes.
-        if cuttings and not cutting.omitted <= latest.omitted:
+        has_omitted = any(one.omitted for one in cuttings.values())
+        if has_omitted and not cutting.omitted <= latest.omitted:
             before = {spec.signature[place].name for place in latest.omitted}
             cutting = _without(cutting, spec, before.intersection(*lists))
     timed = replace(cutting, line_rate=line_rate or cutting.line_rate)
-    if _counts(spec, timed) != _counts(spec, cutting):
+    is_slower = (timed.line_rate or inf) < (cutting.line_rate or inf)
+    if (is_slower or len(cuttings) < _FEW) and _counts(spec, timed) != _counts(spec, cutting):
         cutting = timed
     return {} if cutting == latest else {last + 1: cutting}
 
@@ -60,13 +66,16 @@ class GrowthWatch:
     """
 
     _noticed: Cutting | None = None
+    _after: int = 0  # the round after which that segment began
 
     def has_grown(self, state: RunState, ended: EndedRounds | None) -> bool:
-        """Return True once for each cutting, so that a false report ends only one segment."""
+        """Return True in one segment for each cutting, so that a false report ends only that."""
         cutting = cutting_in(state.cuttings, state.last + 1)
-        if ended is None or cutting.sent_bytes is None or cutting == self._noticed:
+        if cutting == self._noticed:
+            return state.last == self._after
+        if ended is None or cutting.sent_bytes is None:
             return False
         if ended.model_bytes <= 2 * cutting.sent_bytes + parts.MIN_SAVED_BYTES:
             return False
-        self._noticed = cutting
+        self._noticed, self._after = cutting, state.last
         return True

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -15,12 +16,16 @@ from flwr.serverapp.strategy import FedAvg
 
 from common.apps import over_grpc, peers, play
 from flwr_gossip.clients import gossip_mod
+from flwr_gossip.server_free.arrays.models import signature as signature_of
+from flwr_gossip.server_free.arrays.parts import Cutting
 from flwr_gossip.server_free.flower_internals import from_record, to_record
+from flwr_gossip.server_free.messages import Report
 from flwr_gossip.server_free.peers.client.fetch import Fetch, TrafficMeter
 from flwr_gossip.server_free.peers.types import Kind
 from flwr_gossip.server_free.simulation import Network
 from flwr_gossip.strategies import Gossip, serverless
 from flwr_gossip.strategies.nodes.line_speeds import LineSpeeds
+from flwr_gossip.strategies.planning.cutting import GrowthWatch, next_cutting
 from flwr_gossip.strategies.runtimes import deployment
 
 pytestmark = pytest.mark.usefixtures("patient_probes", "running_clock")
@@ -182,3 +187,33 @@ def test_a_thaw_ends_a_long_segment(grid, sent, monkeypatch) -> None:
     run(Gossip("complete"), layers(8), trained, 10, grid)
     assert sent.layers(3) == about(WHOLE)
     assert sent.layers(9) == about(8 * IN_PARTS)
+
+
+def spec_of(num_arrays):
+    signature = signature_of({f"w{i}": np.empty(10_000, "f4") for i in range(num_arrays)})
+    sizes = {"signature": signature, "model_bytes": 40_000 * num_arrays}
+    return SimpleNamespace(**sizes, one_part_each=False, whole_models=False)
+
+
+def test_a_slow_node_that_comes_and_goes_leaves_few_cuttings() -> None:
+    spec, cuttings = spec_of(2), {}
+    for last in range(1, 101):
+        rate = 1e5 if last % 2 else 1e8
+        cuttings |= next_cutting(spec, cuttings, last, [Report(rounds=[last])], rate)
+    assert [one.line_rate for one in cuttings.values()] == [1e5, 1e8] * 4 + [1e5]
+
+
+@pytest.mark.parametrize("rate", [1e6, 1e9])
+def test_arrays_that_are_frozen_later_count_on_any_line(rate) -> None:
+    spec, frozen = spec_of(8), [f"w{i}" for i in range(1, 8)]
+    cuttings = next_cutting(spec, {}, 1, [Report(rounds=[1])], rate)
+    found = next_cutting(spec, cuttings, 2, [Report(rounds=[2], omitted=frozen)], rate)
+    assert found[3].omitted == set(range(1, 8))
+
+
+def test_a_thaw_is_known_for_the_rest_of_its_segment_and_in_no_other() -> None:
+    watch, grown = GrowthWatch(), SimpleNamespace(model_bytes=12_000_000)
+    looks = [(1, None), (1, grown), (1, None), (9, grown)]
+    cuttings = {2: Cutting(sent_bytes=40_000)}
+    found = [watch.has_grown(SimpleNamespace(cuttings=cuttings, last=t), one) for t, one in looks]
+    assert found == [False, True, True, False]

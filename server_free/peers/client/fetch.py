@@ -458,15 +458,16 @@ class Fetch:
         return max(MIN_TIMED_S, time.monotonic() - self._asked_at)
 
     def _hear_chunk(self, line: Line, timer: asyncio.Timeout) -> None:
-        """Count a chunk of any model of this holder as a sign of life, if it came on the same line.
+        """Count a chunk of any model of this holder as a sign of life.
 
-        On a slow line, the answers to this fetch queue up behind the chunks of another one.
+        On a slow line, the answers to this fetch queue up behind the chunks of another one, also
+        after a redial has moved it. Only a transfer that has begun must hear them on its own line.
         """
         now, silence_s = asyncio.get_running_loop().time(), self.deadline.timeouts.silence_s
         when = timer.when()
         if when is None or when > now + 0.9 * silence_s or timer.expired():
             return
-        if line is not self._line:
+        if line is not self._line and self._ends < inf:
             return
         if self._ends < inf or self.shared.missing.reason(self.deadline.id) is None:
             self.deadline.restart_silence(time.monotonic())
