@@ -56,6 +56,7 @@ class _Held:
     keep: bool
     of_this_run: bool = True  # a model of an earlier run may be replaced
     retry_until: dict[int, float] = field(default_factory=dict)  # reader -> monotonic time
+    was_read: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -389,6 +390,7 @@ class TrainingState:
         """Record that ``reader`` was sent the model, and may ask again for ``retry_s`` seconds."""
         if (held := self._find(id)) is not None:
             held.readers.discard(reader)
+            held.was_read = True
             if retry_s > 0.0:
                 held.retry_until[reader] = time.monotonic() + retry_s
 
@@ -415,9 +417,9 @@ class TrainingState:
 
         Parts of models and their averages go as soon as all nodes have come to the next round.
         Delivered models are kept a little longer, within ``RETRY_ROUNDS`` and ``RETRY_BYTES``, for
-        readers whose connection broke. With ``low_memory`` they are not. ``incoming`` is the round
-        of a model that is about to be stored; it counts as one of the newest two rounds. Returns
-        the ids of the dropped models.
+        readers whose connection broke. With ``low_memory`` they are not, nor are the sums of a
+        mean, which needs their room. ``incoming`` is the round of a model that is about to be
+        stored; it counts as one of the newest two rounds. Returns the ids of the dropped models.
         """
         # A sum does not begin a round here: it may come before other nodes have ended the last one.
         begun = {
@@ -458,7 +460,11 @@ class TrainingState:
                 else:
                     self._discard(id)
                     dropped.append(id)
-        return dropped
+        return dropped + (self.drop(self._is_read_sum) if low_memory else [])
+
+    def _is_read_sum(self, id: ModelId) -> bool:
+        """Return whether this is a delivered sum for a mean. That mean itself has number 0."""
+        return id.kind == Kind.MEAN and id.slot > 0 and self._rounds[id.round][id].was_read
 
     def drop(self, is_dropped: Callable[[ModelId], bool]) -> list[ModelId]:
         """Drop the selected models, and return their ids."""
