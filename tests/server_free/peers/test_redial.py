@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AsyncExitStack, ExitStack, closing
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -17,6 +19,7 @@ from flwr_gossip.server_free.membership import Membership
 from flwr_gossip.server_free.peers import wire
 from flwr_gossip.server_free.peers.client import node_peers, redial
 from flwr_gossip.server_free.peers.client.connect import PeerClient, connect
+from flwr_gossip.server_free.peers.client.fetch import Fetch
 from flwr_gossip.server_free.peers.event_loop import LoopThread
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.tunnel import server, site
@@ -272,6 +275,19 @@ def test_a_slow_transfer_is_not_begun_anew(sites: Any) -> None:
     nat.rate = 400_000  # a chunk takes three times as long as the silence before a redial
     np.testing.assert_equal(run.exchange(model, PATIENT), model)
     assert nat.connections > 1 and nat.forwarded < 1.1 * model["w"].nbytes
+
+
+@pytest.mark.parametrize("has_begun", [False, True])
+def test_a_request_that_was_moved_still_hears_the_transfer_it_waits_for(has_begun: bool) -> None:
+    async def hear() -> None:
+        Fetch._hear_chunk(fetch, "the old line", timer)
+
+    fetch = Mock(_line="the new line", _ends=1e18 if has_begun else math.inf)
+    fetch.deadline.timeouts.silence_s = 10.0
+    fetch.shared.missing.reason.return_value = None
+    timer = Mock(when=lambda: 0.0, expired=lambda: False)
+    asyncio.run(hear())
+    assert timer.reschedule.called != has_begun
 
 
 def test_heartbeats_keep_the_connection(sites: Any, monkeypatch: pytest.MonkeyPatch) -> None:
