@@ -20,7 +20,7 @@ from common.apps import Calls, over_grpc, peers, play, quadratic_app, to_vector
 from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.compression import Codec
 from flwr_gossip.server_free.errors import GossipError, PlanError
-from flwr_gossip.server_free.options import TABLE, Ignored, Option, Refused, check_run
+from flwr_gossip.server_free.options import TABLE, Ignored, Limited, Option, Refused, check_run
 from flwr_gossip.server_free.peers.in_process_peer import InProcessPeer
 from flwr_gossip.server_free.simulation import InProcessGrid, Network
 from flwr_gossip.strategies import Gossip, Settings, Teleportation, TeleportationSearch
@@ -273,7 +273,7 @@ def test_a_runtime_does_what_the_table_says(
         assert any(place.value in line for place in places)
         assert outcome == without
     else:
-        assert warned == []
+        assert len(warned) == sum(isinstance(rule, Limited) for rule in rules)
         is_exact = runtime == "vectorized with a network"
         needs_more = (name, value) in (*NEEDS_A_SLOW_NODE, NEEDS_A_NEW_NODE, NEEDS_A_PARTIAL_REPLY)
         assert outcome != without or (needs_more and not is_exact)

@@ -32,7 +32,8 @@ def next_cutting(
     if spec.one_part_each or spec.whole_models:
         return {}
     latest = cutting = cutting_in(cuttings, last + 1)
-    if lists := [set(one.omitted) for one in reports if last in one.rounds]:
+    # A round that was adopted after a resume is not published again, so its report cannot tell.
+    if lists := [set(one.omitted) for one in reports if last in one.rounds and one.published[0]]:
         cutting = _without(cutting, spec, set.intersection(*lists))
         # An array that has travelled counts for good, so that there are only few changes.
         has_omitted = any(one.omitted for one in cuttings.values())

@@ -87,6 +87,11 @@ def send_everything(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(OmittingLink, "_shortened", lambda self, model, slices: model)
 
 
+def cut_alike(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the parts of round 1. Others would be added up in another order; see test_cutting."""
+    monkeypatch.setattr("flwr_gossip.strategies.loop.segments.next_cutting", lambda *_: {})
+
+
 EXACT = {"topology": "complete", "weighting": "examples"}
 SETTINGS = [
     {**EXACT, "codec": "block-int8:lossy"},
@@ -111,6 +116,7 @@ SETTINGS = [
 def test_a_frozen_backbone_costs_no_bytes_and_changes_no_bit(
     hosts: list[PeerHost], options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    cut_alike(monkeypatch)
     options = {**options, "rounds_per_message": 2}
     found, head = (run(options, model, **over_grpc(hosts)) for model in (MODEL, HEAD))
     send_everything(monkeypatch)
@@ -127,6 +133,7 @@ def test_a_frozen_backbone_costs_no_bytes_and_changes_no_bit(
 def test_an_array_travels_from_the_round_in_which_it_changes(
     hosts: list[PeerHost], options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    cut_alike(monkeypatch)
     found = [run(options, MODEL, round, **over_grpc(hosts)) for round in (0, 3, 2)]
     never, late, early = (one.traffic.bytes_between_clients for one in found)
     transfers = 2 * NODES if options["topology"] == "ring" else 2 * (NODES - 1)
@@ -210,7 +217,7 @@ def test_the_mean_that_simulated_nodes_share_counts_the_bytes_that_travel() -> N
 @pytest.mark.parametrize("is_deployed", [False, True])
 @pytest.mark.parametrize("was_whole", [False, True], ids=["short models", "models of a release"])
 def test_a_run_resumes(
-    hosts: list[PeerHost], is_deployed: bool, was_whole: bool, tmp_path: Path
+    hosts: list[PeerHost], is_deployed: bool, was_whole: bool, tmp_path: Path, monkeypatch: Any
 ) -> None:
     def dies(round: int, arrays: object) -> None:
         if round == 2:
@@ -218,6 +225,8 @@ def test_a_run_resumes(
 
     options = {**EXACT, "rounds_per_message": 1, "evaluate_every": 1}
     grid = over_grpc(hosts) if is_deployed else {}
+    if was_whole:
+        cut_alike(monkeypatch)
     with pytest.MonkeyPatch.context() as patch, pytest.raises(InterruptedError):
         if was_whole:
             send_everything(patch)

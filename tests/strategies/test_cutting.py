@@ -207,7 +207,9 @@ def test_a_slow_node_that_comes_and_goes_leaves_few_cuttings() -> None:
 def test_arrays_that_are_frozen_later_count_on_any_line(rate) -> None:
     spec, frozen = spec_of(8), [f"w{i}" for i in range(1, 8)]
     cuttings = next_cutting(spec, {}, 1, [Report(rounds=[1])], rate)
-    found = next_cutting(spec, cuttings, 2, [Report(rounds=[2], omitted=frozen)], rate)
+    found = next_cutting(
+        spec, cuttings, 2, [Report(rounds=[2], published=(1, 0), omitted=frozen)], rate
+    )
     assert found[3].omitted == set(range(1, 8))
 
 
