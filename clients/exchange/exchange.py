@@ -23,7 +23,6 @@ from .averaging import Averaging, Company, HalfStep, Mixed, Published
 from .bases import Bases
 from .fallback import Fallback
 from .fetcher import Fetcher, free_memory, initial_arrays
-from .late_models import StandInLink
 from .mean import MeanExchange, Ordered, OrderedExchange
 from .mean_sums import Mean
 from .model_parts import ModelParts
@@ -33,6 +32,7 @@ from .publisher import Publisher
 from .server_step import ServerStep
 from .shared_mean import SharedMean
 from .simulated_link import WITHHELD, SimulatedLink
+from .stand_in_link import StandInLink
 from .stored_updates import UpdatePublisher
 from .validator import ModelValidator
 from .whole_models import WholeModels

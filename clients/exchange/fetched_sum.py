@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -26,6 +27,15 @@ def new_mixture(
     if options.weighted_by:
         return WeightedMixture(own, is_exact, options.roles, in_parts)
     return Mixture(own, roles=options.roles, in_parts=in_parts)
+
+
+def mean_examples(terms: Iterable[tuple[Notes, int]]) -> float | None:
+    """Return the examples per model of a sum, from each term's notes and number of models."""
+    known = [(notes.examples, count) for notes, count in terms if notes.examples is not None]
+    if not known:
+        return None
+    mean = sum(q * count for q, count in known) / sum(count for _, count in known)
+    return min(mean, max(q for q, _ in known))  # rounding must not take it beyond the limit
 
 
 @dataclass(slots=True)

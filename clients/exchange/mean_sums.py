@@ -20,7 +20,7 @@ from ...server_free.messages import ExchangeOptions, MeanTeam
 from ...server_free.peers.types import Kind, Missing, ModelId
 from ...server_free.plans import VACANT, Source
 from . import ties
-from .fetched_sum import Sum, new_mixture
+from .fetched_sum import Sum, mean_examples, new_mixture
 from .frozen import only_rounded
 from .notes import Notes
 from .offers import Offers
@@ -210,15 +210,8 @@ class _Terms:
         mean = self.sum.finish()
         mean |= only_rounded(self._frozen, mean)
         notes = Notes(
-            examples=self._mean_examples(),
+            examples=mean_examples((one.notes, len(one.slots)) for one in self._added),
             frozen=frozenset(self._frozen),
             tied=ties.common([one.notes.tied for one in self._added], self.signature),
         )
         return _Term(frozenset[int]().union(*(one.slots for one in self._added)), mean, notes)
-
-    def _mean_examples(self) -> float | None:
-        known = [(q, len(t.slots)) for t in self._added if (q := t.notes.examples) is not None]
-        if not known:
-            return None
-        mean = sum(q * count for q, count in known) / sum(count for _, count in known)
-        return min(mean, max(q for q, _ in known))  # rounding must not take it beyond the limit

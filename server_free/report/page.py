@@ -84,7 +84,7 @@ def page(readings: Sequence[Reading], target: str | None = None) -> str:
         charted=charted,
         devices=simulated_network,
         epsilon_text=epsilon_text,
-        latest=_latest,
+        late_nodes=_late_nodes,
         link_text=link_text,
         marked=any(marked),
         max_listed=MAX_LISTED,
@@ -163,7 +163,7 @@ def _shares(reading: Reading) -> list[tuple[int, float, float]]:
     return sorted(rows, key=lambda row: -abs(row[1] - row[2]))[:MAX_NODES]
 
 
-def _latest(reading: Reading) -> list[tuple[int, Lateness]]:
+def _late_nodes(reading: Reading) -> list[tuple[int, Lateness]]:
     """Return the nodes that were late most often."""
     return sorted(reading.run.late.items(), key=lambda one: -one[1].rounds)[:MAX_NODES]
 

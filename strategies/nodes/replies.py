@@ -114,9 +114,8 @@ def read_reply(request: WorkRequest, content: RecordDict, asked: Asked | None = 
             raise ValueError(f"it has a route to node {holder} of {num_nodes} nodes")
         name = "measured"
         measured = report.measured
-        if (
-            holder := max([0, *measured.links, *measured.rates, *measured.peak_rates])
-        ) >= num_nodes:
+        holder = max([0, *measured.links, *measured.rates, *measured.peak_rates])
+        if holder >= num_nodes:
             raise ValueError(f"it has a link to node {holder} of {num_nodes} nodes")
         name = "stale_models"
         for stale in report.stale_models:

@@ -100,7 +100,7 @@ class LateSites:
 
     def for_training(self, nodes: Collection[int], is_initial: bool) -> Closing | None:
         """Return how the order closes in which these nodes are to train; None if it waits."""
-        # Zeros that stand in for the initial arrays are no start of an update.
+        # An update needs the real starting model, and the initial arrays may be placeholders.
         if self.share == 1 or (is_initial and self.run.spec.initial.layout.has_stand_ins):
             return None
         return Closing(self.share, self.working.training.intersection(nodes if self.reuses else ()))

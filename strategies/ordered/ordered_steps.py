@@ -48,6 +48,10 @@ class Silent(NamedTuple):
     overdue: set[int]
     unawaited: set[int]
 
+    def union(self, other: Silent) -> Silent:
+        """Return the nodes of both."""
+        return Silent(self.overdue | other.overdue, self.unawaited | other.unawaited)
+
 
 class RoundReplies(NamedTuple):
     """Slot -> its training, and the nodes without a reply."""
@@ -94,8 +98,7 @@ class OrderedSteps:
         for wave, averagers in zip(waves, fused, strict=True):
             answers = self._train_wave(order, wave, averagers, nodes)
             trained |= {wave.slots[n]: one for n, one in _trained(run, answers).items()}
-            overdue, unawaited = _silent(wave, answers)
-            silent = Silent(silent.overdue | overdue, silent.unawaited | unawaited)
+            silent = silent.union(_silent(wave, answers))
         if waves:
             timely = trained.keys() - (self._attendance.stand_ins if self._attendance else ())
             averagers = tuple(n if slot in timely else VACANT for slot, n in enumerate(nodes))

@@ -22,7 +22,7 @@ from ..run.spec import RunSpec
 from ..run.state import RunState
 
 _FEW = 8
-"""Cuttings after which lines only count as slower, since each order carries all of them."""
+"""Each order carries all cuttings, so beyond this many a faster line adds no new one."""
 
 
 def next_cutting(

@@ -53,6 +53,7 @@ def test_an_unanswered_join_request_is_repeated(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(arrivals, "_REPEAT_S", 1e-9)
     with Lossy() as grid:
         result = Gossip("ring", fraction_evaluate=0.0).start(grid, initial(), num_rounds=8)
+    assert len(grid.asked) > 1
     assert 2 not in result.plan.active(3)
     assert 2 in result.plan.active(8)
 

@@ -19,7 +19,7 @@ from ....server_free.peers.types import FAILED, Missing, ModelId
 from ....server_free.plans import VACANT, Source, in_turn
 from .. import ties
 from ..fallback import report_dead_nodes
-from ..fetched_sum import Sum, new_mixture
+from ..fetched_sum import Sum, mean_examples, new_mixture
 from ..fetcher import Fetcher
 from ..model_parts import ModelParts, Team
 from ..notes import NOTHING_HEARD, Heard, Notes
@@ -251,7 +251,7 @@ class _Terms:
         left_out = {name for one in added for name in ties.left_out(one.notes.tied, self.signature)}
         notes = replace(
             _typical([one.notes for one in added]),
-            examples=self._mean_examples(),
+            examples=mean_examples((one.notes, count) for one, count in self._added),
             tied=tied,
             needs_whole=any(one.notes.needs_whole for one in added) or not left_out <= tied.keys(),
             missing_slots=tuple(sorted(self.missing)),
@@ -267,13 +267,6 @@ class _Terms:
         floats = {name: term.model[name] for name in names if term.model[name].dtype.kind in "fc"}
         self.sum.add(source, replace(term, model=floats))
         self._added.append((replace(term, model={}), count))
-
-    def _mean_examples(self) -> float | None:
-        known = [(q, count) for one, count in self._added if (q := one.notes.examples) is not None]
-        if not known:
-            return None
-        mean = sum(q * count for q, count in known) / sum(count for _, count in known)
-        return min(mean, max(q for q, _ in known))  # rounding must not take it beyond the limit
 
 
 def witnessed(notes: Notes, round: int, holders: Sequence[int]) -> Heard:

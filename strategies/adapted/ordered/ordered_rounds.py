@@ -136,11 +136,11 @@ class OrderedRounds:
         silent = Silent(set(), set())
         everyone = Evaluated(round, {}, {})
         for wave in self._waves(sent, round, trains=False):
-            evaluated, (overdue, unawaited) = self._steps.evaluate(wave.order(sent, timeout_s, {}))
+            evaluated, of_wave = self._steps.evaluate(wave.order(sent, timeout_s, {}))
             for node, reported in run.answers.reports.items():
                 if not reported.report.failure:
                     records[wave.places[node]] = evaluated.replies[node].content
-            silent = Silent(silent.overdue | overdue, silent.unawaited | unawaited)
+            silent = silent.union(of_wave)
             replies, metrics = (
                 everyone.replies | evaluated.replies,
                 everyone.metrics | evaluated.metrics,
