@@ -210,12 +210,29 @@ class Settings:
         model. Only for :class:`Gossip`, in a deployment or in :func:`simulate` on a network.
     wait_for : float (default: 1.0)
         The share of the nodes that a round waits for, rounded down and at least one. The others get
-        a quarter of that time more. A late node goes on training, and its newest update stands in
-        for it until 20 rounds after that update's arrival; statistics such as BatchNorm's come from
-        the nodes that were on time. If the strategy samples, late nodes are left out. Evaluations
-        close by the same rule, except in round ``num_rounds``. A node whose training fails, or
-        begins when the others are two rounds ahead, is left out until its next update. Only for
-        exact averages; see docs/go-faster.md.
+        a quarter of that time more. Only for exact averages; docs/go-faster.md says when to use it.
+
+        A late node goes on training, and its data keep their weight: the mean gets the round's
+        starting model plus the change that the node's newest training has made (Gu et al. 2021,
+        arXiv:2106.04159). That update is used until 20 rounds after its arrival. Statistics such as
+        BatchNorm's come from the nodes that were on time. An optimizer that a node keeps in
+        ``context.state`` is fine.
+
+        - If the strategy samples, late nodes are left out. A node whose training fails, or begins
+          when the others are two rounds ahead, is left out until its next update.
+        - Evaluations close by the same rule, except in round ``num_rounds``.
+        - Your strategy gets a late reply in the round in which it arrives. It is stopped if it
+          changes the mean, as central differential privacy does, weights replies by anything but
+          their examples, or sends the nodes different models.
+        - The run ends, also after a stop, only when a late node's training has, so that this node
+          gets the final model. The simulated clock leaves that wait out.
+        - The timing decides which updates are used, so two real runs differ.
+          ``result.late_updates`` lists them, which is enough to recompute a run without failures.
+          The report shows how old they were.
+        - With differential privacy at the nodes, a late node's epsilon counts as infinite unless
+          ``max_epsilon`` is set.
+        - Each peer holds three more models. A late node sends its update again in each round.
+        - A rehearsal waits for all nodes, and so does a simulation without a network.
     codec : str (default: "none")
         Compression of the models that clients exchange. "none" sends them unchanged, "fp16" and
         "bf16" use two bytes per number, and "block-int8:lossy" uses one. The last one leaves an
