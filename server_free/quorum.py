@@ -5,6 +5,9 @@ model because of silence counts them. With a majority it goes on without that mo
 it pauses, and tells the ServerApp whom it hears. So at most one side goes on by itself, and the
 ServerApp chooses one only if none can.
 
+If exactly half reach each other, the ServerApp tells one half to go on, within a minute, unless the
+relay is away. If all groups are smaller, it may let the largest go on after ten minutes.
+
 The rule is the same for all topologies. Hearing a neighbour is not enough in a sparse one, since
 both arcs of a broken ring would then train on.
 

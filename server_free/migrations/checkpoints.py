@@ -1,4 +1,16 @@
-"""Upgrades of a checkpoint's journal, as a list of its records."""
+"""Upgrades of a checkpoint's journal, as a list of its records.
+
+A run that resumes an old checkpoint writes the current formats, one file at a time. If it is killed
+or the checkpoint's disk fills up, resume it again.
+
+Two releases have the number 0.1.0. The first, which has no option ``--version``, wrote checkpoints
+of format 1. If you resume one:
+
+- ``Gossip()`` was a ring then, and such a run resumes on a ring.
+- The run goes on exchanging whole models, even if a new run would exchange them in parts.
+- Its rounds have no privacy count. So the resumed run has no finite epsilon, and the log warns of
+  that.
+"""
 
 from __future__ import annotations
 

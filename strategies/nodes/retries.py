@@ -1,5 +1,10 @@
 """Decides when nodes whose training has failed try again, and when failures end a run.
 
+A model is missing if its train function fails, or if it has NaN, infinite values or a wrong shape.
+The node then tries again. A client whose process has died is started anew. A node whose reply is
+invalid is left out, and ``result.failures`` names the field. A few missing models make the training
+noisier, not wrong.
+
 A failed training leaves the node's ``private`` layers as they were. With gradient tracking and
 exact diffusion, the node passes its model on untrained instead of having none.
 

@@ -23,6 +23,8 @@ sites have finished since are adopted; see :mod:`..loop.adoption`.
   just the last segment, which they cannot tell from a crash.
 - Once a finished run is extended, a site that was away no longer gets its former final model. In
   Teleportation the metrics then differ at first, since idle nodes have that final model.
+- The result, or the old API's ``History``, has the metrics of all rounds. The log's traffic counts
+  from round 1, and its time from the resume.
 """
 
 from __future__ import annotations

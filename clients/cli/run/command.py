@@ -1,5 +1,13 @@
 """The arguments, signals and exit codes of ``flwr-gossip run``.
 
+- If the ServerApp dies, the command resumes the run. After five deaths in a row without a new
+  round, it gives up with the exit code 1.
+- If the SuperLink is away, it waits and then resumes. After six hours, it gives up with 1.
+- If the app raises an error, or the model cannot be saved, it ends with 1 and keeps the checkpoint.
+- Ctrl-C and ``flwr stop`` stop the sites within two rounds and save the model. The exit code is 0,
+  or 130 without a model.
+- SIGTERM, as in a reboot, leaves the run alone. The exit code is 143.
+
 Each ``start`` of the app gets a private checkpoint, unless it names its own. The log says if a
 strategy cannot be resumed, such as one with its own ``start``. A training that was stopped with its
 model counts as finished. If other files or options begin a new training, the old one's checkpoint

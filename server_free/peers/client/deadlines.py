@@ -1,6 +1,16 @@
 """The waiting rules of a fetch: apply :class:`..types.FetchTimeouts` to the heartbeats of a peer.
 
-They cover the time until the model is available, and the time of its transfer.
+They cover the time until the model is available, and the time of its transfer. The log names a node
+for which the run has waited 30 s. By default, a model counts as missing
+
+- after 10 s (``peer_timeout``) if its node sends nothing, not even a heartbeat,
+- after 2 minutes if the node is alive, but its client has not started,
+- after 15 minutes (a quarter of ``timeout``) if the node is training, is overloaded, or works for
+  another run,
+- after 30 to 45 minutes in each segment (half to three quarters of ``timeout``) if the node is
+  waiting for others itself,
+- during its transfer, if 256 KiB take longer than ``peer_timeout``, or all of it longer than a
+  quarter of ``timeout``.
 
 A holder is late only if it has *worked* for longer than ``ceiling_s``. Time in which it waits for
 other nodes does not count. Otherwise one node that hangs would make a whole chain of nodes late:
