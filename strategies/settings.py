@@ -173,7 +173,8 @@ class Settings:
         Number of slots whose models are averaged. The mean is the final model and the one that
         ``evaluate_fn`` gets. Default: all slots. The nodes add up their models, and send
         only the mean to the server. With ``robust`` the server gets the models themselves, and the
-        default is at most 16. Fewer slots than all are evenly spaced.
+        default is at most 16. Fewer slots than all are evenly spaced, and the nodes then no longer
+        count alike.
     final_average : bool (default: True)
         After the last round, all nodes get this mean and evaluate it. If False, each node evaluates
         the model of its slot, as it does during the run. So it does with ``robust`` and "alone".

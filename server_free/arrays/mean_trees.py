@@ -3,6 +3,15 @@
 It is the upward half of an exact average in parts (:mod:`.trees`). Each part is added up along a
 tree, and the holder fetches the sums of the top cell. So a node sends about one model and receives
 one, and the holder receives one more. Few nodes with a small model send it whole to the holder.
+So do all nodes if many of the model's numbers are averaged integers, or if a vector of it grows in
+the first training. On a complete graph, the holder often has the mean already. If the run pauses
+for an evaluation, the nodes mix once more, and store the result for the evaluation and the mean.
+
+The holder also fetches whole models in the place of nodes that it cannot reach, or that cannot
+reach each other. The mean has all models that reach it.
+
+Gossip and Teleportation do not average bools and step counters, such as that of BatchNorm. The mean
+has those of the lowest slot whose model arrived, in Gossip usually node 0's.
 """
 
 from __future__ import annotations

@@ -9,7 +9,8 @@ all-reduce algorithms for clusters of workstations", 2009).
 Whole models are still exchanged
 
 - by few nodes with a small model on fast lines: parts would save each of them less than
-  ``MIN_SAVED_BYTES``, and none needs more than ``MOST_WHOLE_S`` to send its model to all,
+  ``MIN_SAVED_BYTES``, and none needs more than ``MOST_WHOLE_S`` to send its model to all (four
+  nodes do so up to 260 kB, in half the CPU time),
 - by up to 16 nodes whose model is too small for two parts,
 - after the last round, unless the graph is complete,
 - with ``robust``, ``travelling``, ``max_staleness``, gradient tracking or a ``choco`` codec,

@@ -9,8 +9,10 @@ So each part crosses each edge once in each direction, and g members send 2 (g -
 A member that owns nothing sends one model and receives one, as it would with a server. Its calls
 do not grow with the group, and those of an owner grow with the number of levels.
 
-The cells depend only on the size of the group. Speeds decide who computes a sum, but not the order
-of its terms.
+The cells depend only on the size of the group, and a model has at most 16 parts. A run does without
+levels if it knows of two nodes that cannot connect. Speeds decide who computes a sum, but not the
+order of its terms. The nodes time their parts, and the next order follows these times. Sites behind
+a relay get less work too.
 
 If nodes fail, parts may lack different models, and a group with levels makes further passes. While
 nodes keep leaving, passes along many trees never agree. Then all parts take :func:`one_tree`: it is

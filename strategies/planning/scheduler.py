@@ -4,6 +4,10 @@ Between two orders, all nodes wait for the slowest one and for the ServerApp: a 
 leases, and seconds with Flower's messages. So one order asks for a segment of several rounds, in
 which the clients exchange their models without the server.
 
+Without leases, a segment lasts a minute or 25 pauses between segments, whichever is longer, and at
+most ten minutes. Metrics, stops and changes of the members wait for its end. Segments are also that
+short with ``should_stop`` or an overridden ``aggregate_train``.
+
 A segment also ends where ``evaluate_fn`` or ``should_stop`` is called. The first one has two
 rounds, and so has the one after a node was lost. In Flower's simulation, each has one round. A
 subclass that overrides ``aggregate_train`` gets the replies to whole segments, and its metrics wait

@@ -11,7 +11,7 @@ If an owner does not deliver, its readers do its work. Different parts may lack 
   with whole models.
 - With levels that would cost too much. All nodes start again without the models that any part
   lacks, so a model that one owner misses is missing for all. If there are several such models, or
-  if it happens again, all parts take one tree.
+  if it happens again, all parts take one tree. That makes up to two more passes.
 
 A node fetches the whole models of all others if that does not settle it, if only some models tie a
 large array, or if a training has changed integers that are averaged.
