@@ -55,8 +55,6 @@ nav:
       - Convert a project: convert.md
       - Keep your own server code: server-code.md
       - Simulate: simulate.md
-      - Simulate edge devices: edge.md
-      - Simulated time: clock.md
       - Results: results.md
       - Add noise for privacy: privacy.md
   - Choose:
@@ -75,6 +73,7 @@ nav:
       - Which options work together: options.md
       - Roles of arrays: arrays.md
       - Topologies: topologies.md
+      - Simulated time: clock.md
       - Input files and limits: files.md
       - Ports, keys and files: security.md
       - Stored data: upgrade.md

@@ -5,6 +5,9 @@ time from when all nodes have their half-step model until all have the average. 
 time that the link needs for the bytes of an all-reduce, 2 (g - 1) / g models. Rounds with parts and
 with whole models take turns; times are medians.
 
+With 4 MB (``--parameters 1000000 --rate 20``), four and eight nodes need 3.6 and 4.8 s in parts,
+and 6.6 and 14.5 s with whole models.
+
     sudo python benchmarks/chunked.py [--parameters 1000000,10000000] [--nodes 4,8] [--rate 100]
 """
 

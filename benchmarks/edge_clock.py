@@ -6,6 +6,20 @@ on the simulated clock. Nothing is fitted to the times that are compared: the si
 rates of the links, the time of the sleep, and the cost of a Flower message. That cost is measured
 between the strategies, as a round of FedAvg with one parameter and no training. Needs root.
 
+The rows of the table in docs/deployment-measured.md are single runs with these settings. The first
+is ``--topology ring --active 3 --parameters 1000000 --rate 6 --server-rate 8 --rounds 6``.
+
+    topology               active   model        rounds      node, server Mbit/s   message
+    ring                   3        4 MB         6 of 3 s    6, 8                  9.1 s
+    one-peer-exponential   2        6 MB         7 of 3 s    16, 12                10.6 s
+    one-peer-exponential   2        4 MB         10 of 2 s   10, 20                9.9 s
+    one-peer-exponential   2        4 MB, bf16   7 of 4 s    6, 16                 15.7 s
+
+Gossip and Teleportation were measured and simulated with a Flower message for each segment. The
+order is right in all rows but the last, where the clock has a tie. An empty round probably
+overstates a message: Flower looks for replies only every 3 s, and all nodes start their processes
+at once.
+
     sudo python benchmarks/edge_clock.py [--nodes 8] [--parameters 5000000] [--codec bf16]
 """
 

@@ -7,6 +7,12 @@ All strategies have the same data, links and cost of a Flower message. For each,
 rates are tried to find the first round in which it can reach the target. The timed run ends with
 that round, so it includes the way of the first model from the server and of the last one back.
 
+The results are in docs/accuracy.md, for trainings of 0.2 s. Gossip wins with 4 devices only because
+it happens to need three rounds fewer. A slower server widens the gap: with ``--server-rate 150``,
+FedAvg needs 8.7, 5.4, 9.3 and 17.0 s for 4, 8, 16 and 24 devices, and ``serverless(FedAvg)`` 9.5,
+5.5, 6.0 and 9.3 s. Sampling relieves the server too. With an ``evaluate_fn``, ``serverless`` would
+also upload the mean in each round. The longer a round, the less messages matter.
+
     python benchmarks/edge_crossover.py [--nodes 4 8 16 32] [--server-rate 250] [--seeds 3]
 """
 

@@ -12,6 +12,14 @@
     The CPU seconds of a whole run with a tiny model: an ordered one without and with a network, and
     a planned one, which has no ``evaluate_fn``.
 
+The times are in docs/deployment-measured.md, for one draw of each network. A server waits for
+offline devices once in a round. Without one, each level of the average can wait ``peer_timeout`` on
+the way up and on the way down, in up to three passes.
+
+A device sends 1.75 to 2 models in a round on average (computed for 8 to 1,000 devices and models of
+100 kB to 100 MB). Two rounds on ``mobile`` take 2.4, 13 and 79 CPU seconds for 500, 2,000 and
+10,000 devices, and 2.8, 11 and 60 with an ``evaluate_fn``.
+
     python benchmarks/exact_average.py [--tables traffic time cpu] [--rounds 5] [--seeds 1]
 """
 

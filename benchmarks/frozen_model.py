@@ -7,6 +7,12 @@ app does, it returns a new copy of the whole state dict, but it changes only the
 of distilgpt2. The peak is that of the whole process during the run. The traffic is compared with
 that of a model that has only this vector. The exit code is 1 if the final models differ. It needs
 Linux, transformers and about 6 GB of memory, and downloads the model.
+
+The results for four nodes and two rounds:
+
+             peak memory   through the server   CPU time
+    FedAvg       5.52 GB              7.71 GB     11.0 s
+    Gossip       2.86 GB              0.48 GB     18.3 s
 """
 
 from __future__ import annotations

@@ -24,7 +24,8 @@ and storing models costs another 0.3 to 0.8 ms.
 
 A second table is about the ShardedGrid. "together" is the share of a round in which both halves of
 the nodes trained. The updates per second with 16 and 64 cores are computed: the ServerApp's process
-works alone, and the rest of the CPU time is divided by the number of shards.
+works alone, and the rest of the CPU time is divided by the number of shards. With the torch model,
+two shards made 1.4 times as many updates as one process.
 
 With --scaling, the only table has the CPU seconds of a round with all nodes in an InProcessGrid,
 for Flower's FedAvg and for serverless(FedAvg()). The time of a run of one round is subtracted.

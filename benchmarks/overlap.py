@@ -12,6 +12,15 @@ its start and its final mean.
 ``accuracy`` trains small networks on 16 nodes in the vectorized simulation. If a transfer takes as
 long as a training, 60 rounds with overlap take the time of 30 without. The learning rate of each
 row is tuned on training data that are held out from all nodes.
+
+The shares of ``time --rounds 8``, in rounds 3 to 7 and with the codecs of version 0.8, are:
+
+                                                             without overlap   with overlap
+    "one-peer-exponential"                                              50 %           98 %
+    "complete", averaged in parts                                       50 %           96 %
+    the same with "update:int4", on a slower link                       49 %           91 %
+    without a codec, with a DataLoader that forks each epoch            48 %           90 %
+    all four, over the whole run                                  34 to 45 %     47 to 70 %
 """
 
 from __future__ import annotations

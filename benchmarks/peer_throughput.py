@@ -22,6 +22,16 @@ gigabyte. Memory is the peak of each process, in models, in addition to:
 The last row is the CPU time of two idle peers, with a model and two attached clients, in ten
 seconds.
 
+With a model of 1 GB, a fetch needs no memory beyond the client's models. The rates that
+docs/deployment-measured.md does not have, and the CPU times, are:
+
+                                      GB/s   CPU s per GB
+    publish to the node's own peer    4.89           0.20
+    fetch from another peer                          0.96
+    first fetch over a connection     0.38           3.55
+    bare gRPC stream                                 1.09
+    raw TCP                           2.41           0.57
+
     python benchmarks/peer_throughput.py [--quick] [--megabytes 100,1000] [--repeat N]
 """
 

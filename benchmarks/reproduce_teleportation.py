@@ -12,6 +12,12 @@ Y. Takezawa, S. U. Stich, ICLR 2025, arXiv:2501.15259. Prints the tables and wri
   methods are tuned in the same way, and judged by the models of all nodes.
 - ``clocks``: the same in equal simulated time, with slow and fast nodes and links.
 
+In ``clocks``, the learning rates are chosen as in ``networks``, and all nodes have equally many
+examples, which are split at random if they are "similar". A run lasts 200 s with equal nodes, 1,000
+s with slow links, and 2,000 s otherwise, and is evaluated about 20 times. A slow link receives a
+model in half a second. Teleportation on "complete" makes the updates of FedAvg with four nodes, but
+its traffic and transfer times are not those of a server.
+
 Each takes minutes.
 """
 

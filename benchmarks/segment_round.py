@@ -14,6 +14,9 @@ ratio is the median of those of the turns.
 messages of the same size. They send zeros and throw them away: nothing is published, read from a
 file, checked or mixed.
 
+With four nodes, bare gRPC takes 1.5 times gloo's CPU time on a ring with 10 million parameters. On
+"complete" it takes 1.8 times, and 1.9 times with 60,000 parameters.
+
     python benchmarks/segment_round.py [--quick] [--cases 4:60000,8:60000,...] [--topologies ring]
 """
 

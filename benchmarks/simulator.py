@@ -23,6 +23,8 @@ faster than its limit, because the gradients of a chunk are still in the cache. 
 costs little once a shape is recorded. With two threads on busy cores, the CPU time grows several
 times, because threads wait for each other.
 
+A round of Teleportation takes the same time with 100 and with 100,000 nodes.
+
 Seconds are medians per round, and CPU seconds are those of all threads. "At best" is the fastest
 round, which says more if other programs use the machine.
 

@@ -5,8 +5,9 @@ point below the accuracy without a slow site in the last fifth of its rounds. A 
 start of round 2, and accuracies are means of the seeds and of five rounds. The recall is that of
 the slow site's class in the last fifth. With ``timeout``, FedAvg drops the slow site's replies.
 
-The runs use a simulated network of 100 Mbit/s. With ``--real``, they use a SuperLink and SuperNodes
-on loopback instead, where a training sleeps. That leaves out the runs that would only wait.
+A training takes 2 s at the other sites. The runs use a simulated network of 100 Mbit/s. With
+``--real``, they use a SuperLink and SuperNodes on loopback instead, where a training sleeps. That
+leaves out the runs that would only wait.
 
     python benchmarks/slow_site.py [--real] [--seeds 3] [--rounds 100] [--seconds 2] [--quick]
 """

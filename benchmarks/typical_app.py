@@ -15,6 +15,23 @@ Each final model is compared with that of FedAvg in a simulation of the unconver
 have open ports and certificates of a CA. With "closed", they are behind NATs and a proxy, and use a
 relay on the SuperLink's machine. ``--round-trip-ms`` is the time between any two machines and back.
 
+The main results are in docs/deployment-measured.md. These are further ones, from one run each. A
+round is without its training, and the models are those through the server in a round:
+
+                                                      whole run   a round   models
+    old-api, converted                                     50 s    0.26 s      1.2
+    5 million parameters, 20 rounds: FedAvg               410 s    19.9 s     12.0
+    the same, evaluate-fn, converted                       53 s    1.06 s      1.2
+
+- The last two rows are from ``--variants evaluate-fn --parameters 5000000 --rounds 20``. In no run
+  does a weight differ from FedAvg's by more than 0.000002.
+- A Flower message to all nodes takes seconds because a SuperNode starts a process for each.
+  ``deployment.py`` and ``edge_clock.py`` measure its cost in other setups.
+- A converted site sends 1.5 models to the others in a round. It first trains after 21 to 26 s, and
+  with FedAvg after 9 s.
+- With ``--round-trip-ms 200``, a round takes 1.6 s with open ports (``--sites ca``), and 2.4 to 2.9
+  s through a relay (``--sites closed``).
+
     python benchmarks/typical_app.py [--quick] [--variants plain,evaluate-fn,old-api] [--rounds 50]
         [--parameters 60000] [--nodes 4] [--only-converted] [--log]
         [--sites loopback|ca|closed] [--round-trip-ms 0]

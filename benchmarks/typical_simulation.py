@@ -4,6 +4,9 @@ The first three apps are the variants of ``typical_app.py``. Their training take
 so they show the largest ratio that an app of this size can have. The last one trains a small
 network with PyTorch. Each figure is the median of whole processes, and the two sides take turns.
 
+With 16 nodes and six rounds without training, the converted apps take 1.1 to 1.6 times FedAvg's CPU
+time, at most 0.8 s more. With the PyTorch network, they take 1.02 times as much.
+
     python benchmarks/typical_simulation.py [--quick] [--nodes 16] [--rounds 6] [--turns 5]
 """
 

@@ -10,6 +10,9 @@ to hold at the end of the measured range that speaks against it.
 - If it is on, the advice is against it if the same rounds take less than a tenth longer without it.
   That is so if training or exchange takes more than 10 times the other.
 
+A run of three rounds or more on a simulated network, also of the function ``simulate``, ends with
+this advice.
+
 The keys in ``forecast.savings`` are "overlap=True" and "overlap=False"; the latter's value may be
 below 0.
 """

@@ -6,6 +6,9 @@ world only through an HTTP proxy with a password. Each runs a stock flower-super
 recomputed, and the relay's link is searched for a marker that is in every model. At the end, and
 after Ctrl-C, everything is stopped and removed. Needs root, iproute2, nftables, tinyproxy, nginx,
 openssl and ssh-keygen.
+
+With ``--starts 4``, also with ``--all-closed``, ``--delay-ms 50`` and ``--events``, the sites miss
+no model and get the result of a loop in numpy, and no model is readable on the relay's link.
 """
 
 from __future__ import annotations

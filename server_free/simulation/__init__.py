@@ -4,6 +4,24 @@
 - :func:`simulate` trains one torch model on all nodes at once. It needs torch (the extra
   ``[torch]``), which is imported on first use.
 - :class:`Network` adds simulated time: slow nodes, limited bandwidth and nodes that go offline.
+
+Simulations compute the same rounds as a deployment, with these exceptions:
+
+- The final model of :func:`simulate` is always the mean of all slots. Elsewhere ``fetch_models`` or
+  ``robust`` can limit their number.
+- With a codec, real peers that average in parts round twice: each part, and then its average. So
+  the weights differ from a simulation's by the codec's random rounding.
+- With ``max_staleness`` or ``wait_for``, the timing decides which models are mixed, so no
+  simulation repeats a deployment exactly.
+- If a node of Gossip gets neither a neighbour's model nor its own, as when all of them were offline
+  for part of a segment, it continues from its own last model on a simulated network. Elsewhere it
+  takes the current model of a node further away. A node that was absent when the segment began
+  starts alike everywhere.
+- With ``"complete"`` and more than 256 active nodes, or at least nine with
+  ``weighting="examples"``, each process computes the mean of a round once for all its nodes, so the
+  cost grows linearly with the nodes. The last bits may differ from a deployment's. Without a
+  network, the reported traffic is that of nodes that each fetch all models, and
+  ``result.missing_models`` lists a missing model once for each process, and not for each reader.
 """
 
 from __future__ import annotations

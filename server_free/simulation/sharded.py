@@ -251,8 +251,11 @@ class ShardedGrid(InProcessGrid):
 
     Notes
     -----
-    If a shard dies, its nodes count as missing, and a new process takes its place. What they kept
-    in their contexts is lost.
+    It needs ``flwr-gossip[simulation]``, and pays if the training takes most of the time.
+    Teleportation with few active nodes gets slower, because its rounds are too short to share out.
+
+    If a shard dies, for instance for lack of memory, its nodes count as missing until a new process
+    has taken its place. What they kept in their contexts is lost.
     """
 
     def __init__(

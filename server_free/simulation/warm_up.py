@@ -1,4 +1,9 @@
-"""Measured training times without the warm-up of a process, such as imports and loading data."""
+"""Measured training times without the warm-up of a process, such as imports and loading data.
+
+With ``--slowdown``, a run's first training in each process or worker thread counts as the median of
+the other trainings of its round, or else of the round before. If there are none yet, it counts as 0
+s, and the log says so. What an app loads once for each node is not discounted.
+"""
 
 from __future__ import annotations
 

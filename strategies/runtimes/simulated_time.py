@@ -52,6 +52,12 @@ costs its timeout.
 
 The nodes that train alone for ``compare`` have a clock of their own. The time of a search is the
 sum of its passes, and a search refuses ``max_seconds``.
+
+The ClientApp of a node that was given up is not called, and waiting for it takes no real time.
+``result.stale_models`` lists the older models that were mixed with ``max_staleness``, and
+``result.plan`` has the nodes of each segment. If more than 256 nodes average on "complete",
+``result.missing_models`` lists once what most of them lack, and ``used`` ends with "as all nodes
+did". A node that has got other models has its own entries.
 """
 
 from __future__ import annotations

@@ -2,6 +2,39 @@
 
 A grid with a network passes its calls to a :class:`ServerTiming`. The clients run at once, and
 their replies are held back until they arrive on the clock.
+
+These rules hold in both APIs, and the old API's ``History`` has ``simulated_seconds`` too:
+
+- A train message is downloaded, trained on, and answered by an upload, each with its real size.
+  Transfers share the server's link and the node's. The server adds no latency and aggregates in no
+  time.
+- ``message_s`` counts once for each message. Nodes poll out of step, so each spends up to 3 s of it
+  before its download, and the rest after its upload.
+- Evaluations cost no time and no traffic, and ``configure_evaluate`` may sample offline nodes too.
+  The old API's requests for parameters and properties are free as well. A query costs its
+  transfers.
+- Offline nodes are not offered for training. A node that goes offline pauses its work. After 10 s
+  it is given up, like a lost transfer, and the strategy gets an error reply. Its ClientApp has run
+  all the same, unless the download was lost, so what it keeps in its context has changed.
+- ``timeout`` and ``round_timeout`` count simulated seconds. Late replies are dropped, and the run
+  folder names their nodes.
+- A late node stays busy. Like a SuperNode, it fetches its next train message only after its reply,
+  and skips those that have expired: after ``round_timeout``, or after 12 hours with ``timeout``. So
+  with ``timeout`` it works through rounds that have long ended. Unlike a SuperNode, it evaluates
+  meanwhile, and its ClientApp runs for skipped messages too.
+- Waiting for a minimum of nodes takes simulated time only. A warning says how much, since Gossip
+  does not wait for offline nodes. If they do not come, the run ends with ``NoNodesLeft``. An app
+  that waits for them before its ``start`` is shown all nodes instead, with a warning.
+- A loop of your own reads the time from ``grid.simulated_seconds``. ``pull_messages`` advances to
+  the next reply, and a ``sleep`` between two polls passes on the clock. At ``max_seconds``, the
+  loop leaves the grid's ``with`` block, or the ServerApp. A ``start`` of your own returns its
+  ``Result`` as it is then.
+
+A ``Server`` of the old API that calls its clients in its own threads, without Flower's
+``fit_clients``, also gets replies that come too late; a warning says so. The times do not depend on
+the order of threads or messages. Flower samples nodes with Python's ``random``, so call
+``random.seed`` to repeat a run in which only some of them train. If no node goes offline or is
+late, the same seed gives ``serverless`` the same nodes, failures and models.
 """
 
 from __future__ import annotations

@@ -91,6 +91,8 @@ def simulate(
     a codec would change them. Its result has a ``verdict``, which says if the final model is
     untrained, if no model arrived, or if a node of Gossip never trained.
 
+    The strategy's ``codec`` is applied to the models, and their size is the codec's usual one.
+
     Parameters
     ----------
     model : torch.nn.Module
@@ -152,7 +154,8 @@ def simulate(
         Simulates how fast nodes compute and send, when they are offline and which transfers fail.
         The history then has simulated seconds, and the result has the usage of each node. Models
         that do not arrive are missing from the mixing, as in a deployment. If the strategy has
-        ``max_staleness``, nodes do not wait for slow ones, which skip rounds.
+        ``max_staleness``, nodes do not wait for slow ones, which skip rounds and do not count as
+        ``active`` in them.
     max_seconds : float, optional
         Simulated seconds after which the training ends, if that is before ``num_rounds``. Only
         rounds whose exchange would be over by then in a longer training are counted. After the last
