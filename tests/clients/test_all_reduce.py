@@ -27,7 +27,8 @@ from flwr_gossip.server_free.schedules import AllActive, Schedule, Teleport
 from flwr_gossip.server_free.topologies import from_spec
 
 KEY = b"k" * 32
-TIMEOUTS = {"silence_s": 5.0, "start_s": 60.0, "ceiling_s": 120.0}
+TIMEOUTS = {"silence_s": 120.0, "start_s": 120.0, "ceiling_s": 240.0}
+"""No test waits for these. All nodes share one event loop, in which their heartbeats queue up."""
 
 
 def model(seed: int) -> Model:
@@ -93,7 +94,7 @@ def one_round(
             rounds = {"first": 1, "last": 2}
             lost = {"known": known, "cut": others, "unread_by": frozenset(others)}
             context = RunContext(name, KEY, node, "s", addresses, **rounds, **lost)
-            link = stack.enter_context(connect(hosts[node].local_address, context))
+            link = stack.enter_context(connect(hosts[node].local_address, context, timeout_s=120))
             signature = SIGNATURE if node != foreign else models.signature(FOREIGN)
             options = ExchangeOptions(codec=codec, in_parts=True, **TIMEOUTS)
             exchanges[node] = Exchange(plan, link, signature, options)

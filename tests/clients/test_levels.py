@@ -102,7 +102,7 @@ def play(hosts, plan=None, *, dies=None, fails=(), cut=(), closes=False, rounds=
             context = RunContext(
                 name, b"k" * 32, node, "s", addresses, 1, plan.num_rounds, cut=others
             )
-            link = stack.enter_context(connect(hosts[node].local_address, context))
+            link = stack.enter_context(connect(hosts[node].local_address, context, timeout_s=120))
             exchange_options = ExchangeOptions(in_parts=True, **options)
             exchanges[node] = Exchange(plan, link, signature, exchange_options)
         with ThreadPoolExecutor(NODES) as pool:
