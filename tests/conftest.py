@@ -6,6 +6,7 @@ import ast
 import gc
 import logging
 import os
+import sys
 import threading
 import time
 from collections.abc import Generator, Iterator
@@ -80,9 +81,10 @@ def pytest_configure(config: pytest.Config) -> None:
         gc.set_threshold(20_000)  # with the default, collections take a twentieth of the time
     # Ray lowers the priority of its workers, so beside other tests they would hardly run.
     os.environ["RAY_worker_niceness"] = "0"  # noqa: SIM112
-    # For sitecustomize.py, which lets Flower's programs start faster.
-    paths = [str(TESTS / "startup"), os.environ.get("PYTHONPATH")]
+    startup = str(TESTS / "startup")  # for sitecustomize.py
+    paths = [startup, os.environ.get("PYTHONPATH")]
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
+    sys.path.insert(0, startup)  # the child process of a client gets this as its PYTHONPATH
 
 
 @pytest.hookimpl(wrapper=True)
@@ -131,10 +133,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 @pytest.fixture
-def running_clock() -> Iterator[RunningClock]:
+def running_clock(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningClock]:
     """Let time pass only while this process runs; see :mod:`running_clock`."""
-    with closing(RunningClock()) as clock, pytest.MonkeyPatch.context() as patch:
+    file = tmp_path_factory.mktemp("clock") / "tick"
+    with closing(RunningClock(file)) as clock, pytest.MonkeyPatch.context() as patch:
         patch.setattr(time, "monotonic", clock)
+        patch.setenv(f"RUNNING_CLOCK_OF_{os.getpid()}", str(file))  # for sitecustomize.py
         yield clock
 
 

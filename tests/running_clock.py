@@ -3,30 +3,43 @@
 On a busy machine a process may get none for seconds. By the usual clock all time limits have then
 passed, and healthy nodes count as silent, since they live in the same process and stood still too.
 By this clock no time has passed, so a test can keep its limits short.
+
+With ``overlap``, a client fetches its models in a child process. That follows the same clock, or it
+would give up on peers in this process for which no time has passed.
 """
 
 from __future__ import annotations
 
 import gc
+import mmap
+import struct
 import sys
 import threading
 import time
+from collections.abc import Callable
+from pathlib import Path
 
 TICK_S = 0.05
 LONGEST_S = 0.2
 """The most that may pass between two ticks; the rest of a longer pause does not count."""
 
+Tick = tuple[float, ...]
+"""The time by the usual clock, by this one, and the most that may pass until the next tick."""
+_TICK = struct.Struct("3d")
+
 
 class RunningClock:
     """Call it in place of ``time.monotonic``. A thread of its own ticks until :meth:`close`.
 
-    It does not affect time limits in C code, such as the ``timeout`` of a gRPC call.
+    It does not affect time limits in C code, such as the ``timeout`` of a gRPC call. Other
+    processes can :func:`follow` it through the ``file``.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, file: Path) -> None:
         self._real = time.monotonic
-        # By the usual clock, by this one, and the most that may pass until the next tick.
-        self._tick = (self._real(), self._real(), LONGEST_S)
+        self._tick: Tick = (self._real(), self._real(), LONGEST_S)
+        file.write_bytes(_TICK.pack(*self._tick))
+        self._shared = _mapped(file)
         self._loop_thread: int | None = None
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._run, name="running-clock", daemon=True)
@@ -34,18 +47,14 @@ class RunningClock:
 
     def __call__(self) -> float:
         """Return the seconds in which the process has run, from an arbitrary start."""
-        return self._at(self._real())
-
-    def _at(self, real: float) -> float:
-        ticked, now, longest_s = self._tick
-        # Less than 0 if this thread stood still between reading the usual clock and the tick.
-        return now + min(max(real - ticked, 0.0), longest_s)
+        return _at(self._real(), self._tick)
 
     def _run(self) -> None:
         while not self._closed.wait(TICK_S):
             longest_s = 0.0 if self._is_loop_at_work() else LONGEST_S
             real = self._real()
-            self._tick = (real, self._at(real), longest_s)
+            self._tick = (real, _at(real, self._tick), longest_s)
+            self._shared[:] = _TICK.pack(*self._tick)
 
     def _is_loop_at_work(self) -> bool:
         if self._loop_thread is None:
@@ -78,3 +87,21 @@ class RunningClock:
         """Stop the thread."""
         self._closed.set()
         self._thread.join()
+        self._shared.close()
+
+
+def follow(file: Path) -> Callable[[], float]:
+    """Return a replacement for ``time.monotonic`` that shows the clock of another process."""
+    shared, real = _mapped(file), time.monotonic
+    return lambda: _at(real(), _TICK.unpack(shared[:]))
+
+
+def _at(real: float, tick: Tick) -> float:
+    ticked, now, longest_s = tick
+    # Less than 0 if this thread stood still between reading the usual clock and the tick.
+    return now + min(max(real - ticked, 0.0), longest_s)
+
+
+def _mapped(file: Path) -> mmap.mmap:
+    with file.open("r+b") as opened:
+        return mmap.mmap(opened.fileno(), _TICK.size)

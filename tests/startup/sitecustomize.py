@@ -1,7 +1,8 @@
 """Let the programs of Flower and Ray start faster. ``conftest.py`` puts this on PYTHONPATH.
 
 A SuperNode starts a process for every message, so a small deployment mostly imports modules.
-Other programs, including ``flwr-gossip`` and its peers, start as they do for users.
+Other programs, including ``flwr-gossip`` and its peers, start as they do for users, except that
+the child process of a client follows the ``running_clock`` of its test.
 """
 
 import atexit
@@ -56,3 +57,13 @@ if program == "flwr-simulation" and installs_packages:
     # Flower has five seconds to delete the run's packages and then report the result. On a busy
     # machine that is too short, and a finished run counts as failed for lack of a heartbeat.
     flwr.supercore.exit.exit.FORCE_EXIT_TIMEOUT_SECONDS = 120
+
+clock_of_parent = os.environ.get(f"RUNNING_CLOCK_OF_{os.getppid()}")
+is_child = sys.orig_argv[-2:-1] == ["flwr_gossip.server_free.peers.client.subprocess"]
+if is_child and clock_of_parent:
+    import time
+    from pathlib import Path
+
+    from running_clock import follow
+
+    time.monotonic = follow(Path(clock_of_parent))
