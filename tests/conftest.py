@@ -9,8 +9,9 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import closing
+from dataclasses import replace
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -188,6 +189,26 @@ def whole_segments(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let members change only at a segment's planned end, so that no round depends on timing."""
     has_changes = "flwr_gossip.strategies.nodes.arrivals.Arrivals.has_changes"
     monkeypatch.setattr(has_changes, lambda arrivals: arrivals.look())
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _equal_lines() -> Iterator[Callable[..., Any]]:
+    """Keep the times of transfers from moving the work of exact averages; yield the real method.
+
+    Under load, a busy node would count as one with a slow line, and send and receive other bytes.
+    """
+    from flwr_gossip.strategies.nodes.line_speeds import LineSpeeds
+
+    speeds = LineSpeeds.speeds
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(LineSpeeds, "speeds", lambda lines: speeds(replace(lines, _rates={})))
+        yield speeds
+
+
+@pytest.fixture
+def measured_lines(_equal_lines: Callable[..., Any], monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the work of exact averages follow the times of transfers, as it does for users."""
+    monkeypatch.setattr("flwr_gossip.strategies.nodes.line_speeds.LineSpeeds.speeds", _equal_lines)
 
 
 @pytest.fixture(autouse=True)

@@ -24,7 +24,6 @@ from flwr_gossip.server_free.peers.client.fetch import Fetch, TrafficMeter
 from flwr_gossip.server_free.peers.types import Kind
 from flwr_gossip.server_free.simulation import Network
 from flwr_gossip.strategies import Gossip, serverless
-from flwr_gossip.strategies.nodes.line_speeds import LineSpeeds
 from flwr_gossip.strategies.planning.cutting import GrowthWatch, next_cutting
 from flwr_gossip.strategies.runtimes import deployment
 
@@ -98,7 +97,6 @@ def sent(monkeypatch: pytest.MonkeyPatch) -> Sent:
         return model
 
     monkeypatch.setattr(Fetch, "_receive", counted)
-    monkeypatch.setattr(LineSpeeds, "speeds", lambda self: {})  # load must not move the work
     return found
 
 
@@ -151,6 +149,20 @@ def test_small_models_travel_whole_only_on_fast_lines(rate, models, grid, sent, 
     run(STRATEGIES["planned"](), layers(1), lambda round: 1, 6, grid)
     assert sent.layers(1) == about(WHOLE)
     assert sent.layers(5) == about(models)
+
+
+@pytest.mark.usefixtures("measured_lines")
+@pytest.mark.slow
+def test_a_node_whose_parts_arrive_slowly_gets_no_work(grid, sent, monkeypatch) -> None:
+    time_part = TrafficMeter.time_part
+
+    def at_rate(meter: TrafficMeter, node: int, nbytes: int, seconds: float) -> None:
+        time_part(meter, node, nbytes, nbytes / (1e5 if node == 2 else 1e6))
+
+    monkeypatch.setattr(TrafficMeter, "time_part", at_rate)
+    run(STRATEGIES["planned"](), layers(12), lambda round: 12, 4, grid)
+    assert sent.layers(1) == about(12 * IN_PARTS)
+    assert sent.layers(3)[2] == pytest.approx(12, rel=0.02)  # only its own model
 
 
 @pytest.mark.parametrize("kind", STRATEGIES)

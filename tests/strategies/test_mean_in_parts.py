@@ -21,7 +21,6 @@ from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.types import Kind, Missing, ModelId
 from flwr_gossip.server_free.simulation import InProcessGrid, Network
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
-from flwr_gossip.strategies.nodes.line_speeds import LineSpeeds
 
 from .test_stop_in_segment import StoppedRun
 
@@ -67,7 +66,6 @@ def received(monkeypatch: pytest.MonkeyPatch) -> Received:
         return model
 
     monkeypatch.setattr(Fetch, "_receive", counted)
-    monkeypatch.setattr(LineSpeeds, "speeds", lambda self: {})  # load must not move the work
     return found
 
 
