@@ -6,7 +6,6 @@ import ast
 import gc
 import logging
 import os
-import sys
 import threading
 import time
 from collections.abc import Callable, Generator, Iterator
@@ -82,10 +81,9 @@ def pytest_configure(config: pytest.Config) -> None:
         gc.set_threshold(20_000)  # with the default, collections take a twentieth of the time
     # Ray lowers the priority of its workers, so beside other tests they would hardly run.
     os.environ["RAY_worker_niceness"] = "0"  # noqa: SIM112
-    startup = str(TESTS / "startup")  # for sitecustomize.py
-    paths = [startup, os.environ.get("PYTHONPATH")]
+    # For sitecustomize.py, which lets Flower's programs start faster.
+    paths = [str(TESTS / "startup"), os.environ.get("PYTHONPATH")]
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
-    sys.path.insert(0, startup)  # the child process of a client gets this as its PYTHONPATH
 
 
 @pytest.hookimpl(wrapper=True)
