@@ -2,9 +2,10 @@
 
 The nodes are on loopback, each with a client process and a peer process. They form a ring, or
 average exactly ("complete"). The clients do what a ClientApp does within a segment: publish a
-model, fetch those of the others and mix them. The training only adds a number to each tensor, which
-is not counted. The time of a round is the median over all nodes and all rounds except the first
-few. CPU seconds are those of all clients and peers together, per node and round.
+model, fetch those of the others, mix them, and ask whether the run was stopped. The training only
+adds a number to each tensor, which is not counted. The time of a round is the median over all nodes
+and all rounds except the first few. CPU seconds are those of all clients and peers together, per
+node and round.
 
 "gloo" is PyTorch's ``torch.distributed`` with as many nodes. It sends one flat tensor, and neither
 checks nor keeps anything. The speed of a shared machine drifts, so all sides take turns, and a
@@ -45,9 +46,11 @@ from common.workers import Worker, cpu_s
 from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.arrays import models, parts
 from flwr_gossip.server_free.arrays.serialization import CHUNK_BYTES
+from flwr_gossip.server_free.membership import Membership
 from flwr_gossip.server_free.messages import ExchangeOptions
 from flwr_gossip.server_free.peers.client.channels import open_channel
 from flwr_gossip.server_free.peers.client.connect import connect
+from flwr_gossip.server_free.peers.own_keys import make_key
 from flwr_gossip.server_free.peers.server.network_service import MOST_CHUNKS, SOCKET_CHUNKS
 from flwr_gossip.server_free.peers.server.peer_process import PeerProcess
 from flwr_gossip.server_free.peers.types import RunContext
@@ -81,7 +84,9 @@ class Node:
     ) -> None:
         from flwr_gossip.clients.exchange import Exchange
 
-        self._link = connect(local, RunContext("t", KEY, node, "s", addresses, 1, MAX_ROUNDS))
+        members = Membership(1, server=make_key()[1].decode())  # only a ServerApp can stop a run
+        context = RunContext("t", KEY, node, "s", addresses, 1, MAX_ROUNDS, members=members)
+        self._link = connect(local, context)
         plan = plan_of(topology, len(addresses))
         sizes = np.full(NUM_TENSORS, parameters // NUM_TENSORS)
         rng = np.random.default_rng(node)
@@ -103,6 +108,7 @@ class Node:
             self._exchange.publish(self._node, self._round, HalfStep(self._model))
             self._model = {}
             self._model = self._exchange.mix(self._node, self._round, trains=True).model
+            self._link.begin(self._round + 1)
             seconds.append(time.perf_counter() - began)
         if self._exchange.missing:
             raise RuntimeError(f"models were missing: {self._exchange.missing[0]}")

@@ -483,20 +483,24 @@ class PublishFrame(_message.Message):
     def __init__(self, header: _Optional[_Union[PublishHeader, _Mapping]] = ..., checksums: _Optional[_Union[Checksums, _Mapping]] = ...) -> None: ...
 
 class Publications(_message.Message):
-    __slots__ = ("headers", "checksums", "open_files")
+    __slots__ = ("headers", "checksums", "open_files", "begin")
     HEADERS_FIELD_NUMBER: _ClassVar[int]
     CHECKSUMS_FIELD_NUMBER: _ClassVar[int]
     OPEN_FILES_FIELD_NUMBER: _ClassVar[int]
+    BEGIN_FIELD_NUMBER: _ClassVar[int]
     headers: _containers.RepeatedCompositeFieldContainer[PublishHeader]
     checksums: _containers.RepeatedCompositeFieldContainer[Checksums]
     open_files: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, headers: _Optional[_Iterable[_Union[PublishHeader, _Mapping]]] = ..., checksums: _Optional[_Iterable[_Union[Checksums, _Mapping]]] = ..., open_files: _Optional[_Iterable[str]] = ...) -> None: ...
+    begin: BeginRequest
+    def __init__(self, headers: _Optional[_Iterable[_Union[PublishHeader, _Mapping]]] = ..., checksums: _Optional[_Iterable[_Union[Checksums, _Mapping]]] = ..., open_files: _Optional[_Iterable[str]] = ..., begin: _Optional[_Union[BeginRequest, _Mapping]] = ...) -> None: ...
 
 class PublishReply(_message.Message):
-    __slots__ = ("paths",)
+    __slots__ = ("paths", "begun")
     PATHS_FIELD_NUMBER: _ClassVar[int]
+    BEGUN_FIELD_NUMBER: _ClassVar[int]
     paths: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, paths: _Optional[_Iterable[str]] = ...) -> None: ...
+    begun: BeginReply
+    def __init__(self, paths: _Optional[_Iterable[str]] = ..., begun: _Optional[_Union[BeginReply, _Mapping]] = ...) -> None: ...
 
 class ReportMissingRequest(_message.Message):
     __slots__ = ("training", "segment", "missing", "found", "run")

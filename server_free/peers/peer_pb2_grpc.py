@@ -605,6 +605,7 @@ class LocalPeerServicer(object):
 
     def Begin(self, request, context):
         """The client asks before it trains a round. The answer waits while the ServerApp holds it.
+        A publication can ask instead, see Publications.begin.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

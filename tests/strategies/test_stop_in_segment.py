@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, ExitStack
 from pathlib import Path
-from threading import Event
+from threading import Event, Semaphore
 from typing import Any
 
 import grpc
@@ -19,18 +19,20 @@ from common.apps import Calls, initial, local_update, over_grpc, quadratic_app, 
 from common.offices import Office
 from common.reference import dense, overlap
 from common.tunnels import running_relay
+from flwr_gossip.clients.exchange import Exchange
 from flwr_gossip.server_free.arrays import parts
 from flwr_gossip.server_free.membership import Membership
 from flwr_gossip.server_free.peers import peer_pb2 as pb
 from flwr_gossip.server_free.peers.auth import stop_text
 from flwr_gossip.server_free.peers.client.connect import connect
+from flwr_gossip.server_free.peers.client.local_peer import MIN_FILE_BYTES
 from flwr_gossip.server_free.peers.client.stop import SegmentStop
 from flwr_gossip.server_free.peers.event_loop import LoopThread
 from flwr_gossip.server_free.peers.own_keys import make_key, sign
 from flwr_gossip.server_free.peers.peer_pb2_grpc import PeerStub
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.tunnel.tickets import TOKEN_VARIABLE
-from flwr_gossip.server_free.peers.types import Kind, RunContext
+from flwr_gossip.server_free.peers.types import MAX_HOLD_S, Kind, ModelId, RunContext
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
 from flwr_gossip.strategies.runtimes.deployment import Deployment
@@ -168,6 +170,33 @@ def test_idle_nodes_that_wait_for_parts_end_too(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("in_parts", [False, True])
+def test_nodes_that_wait_for_a_slow_one_do_not_count_as_a_round_ahead(
+    stopped: StoppedRun, start: Any, monkeypatch, in_parts: bool
+) -> None:
+    if in_parts:
+        monkeypatch.setattr(parts, "MIN_PART_BYTES", 1)
+        monkeypatch.setattr(parts, "MIN_SAVED_BYTES", 0)
+    publish, stop, published = Exchange.publish, stopped.before_train, Semaphore(0)
+
+    def publish_and_tell(self: Exchange, slot: int, round: int, *rest: Any) -> Any:
+        result = publish(self, slot, round, *rest)
+        if round == STOP_IN:
+            published.release()
+        return result
+
+    def stop_after_the_others(node: int, round: int) -> None:
+        if (node, round) == (0, STOP_IN):
+            assert all(published.acquire(timeout=100.0) for _ in range(2))
+            stop(node, round)
+
+    monkeypatch.setattr(Exchange, "publish", publish_and_tell)
+    monkeypatch.setattr(stopped, "before_train", stop_after_the_others)
+    result = stopped.play(Gossip, [start() for _ in range(3)], topology="complete")
+    assert_is_reference(result, STOP_IN + 1)
+
+
+@pytest.mark.slow
 def test_a_strategy_of_flower_stops_too(stopped: StoppedRun, start: Any) -> None:
     strategy = serverless(FedAvg(), rounds_per_message=ROUNDS, folder=str(stopped.folder / "run"))
     app = quadratic_app(None, before_train=stopped.before_train)
@@ -286,6 +315,38 @@ def test_only_the_serverapp_gives_orders_and_a_hold_lapses(start: Any) -> None:
         stop(order(last=6))
         link.begin(5)
         assert link.context.last == 6
+
+
+@pytest.mark.parametrize("size", [1, MIN_FILE_BYTES])
+def test_a_publication_begins_a_round_unless_the_client_is_held(start: Any, size: int) -> None:
+    host, (secret, certificate) = start(own_key=False), make_key()
+    members = Membership(1, server=certificate.decode())
+    context = RunContext("t", bytes(32), 0, "s", (host.address,), 1, 9, members=members)
+    with (
+        connect(host.local_address, context) as link,
+        grpc.insecure_channel(host.address, [("grpc.enable_http_proxy", 0)]) as channel,
+    ):
+
+        def begun_at(**order: Any) -> int:
+            request = pb.StopRequest(training="t", segment="s", **order)
+            request.signature = sign(secret, stop_text(request))
+            return int(PeerStub(channel).Stop(request).begun)
+
+        def publish_average(round: int) -> None:
+            link.begin_soon(round)
+            link.publish(ModelId(round, 0, 0, Kind.AVERAGE), {"w": np.ones(size, np.uint8)}, [1])
+
+        publish_average(2)
+        assert begun_at(hold_s=MAX_HOLD_S) == 2
+        publish_average(3)
+        assert begun_at(last=3) == 2
+        assert link.context.last == 9
+        link.begin(3)
+        assert (begun_at(), link.context.last) == (3, 3)
+
+    with connect(host.local_address, context) as link:
+        publish_average(3)
+        assert link.context.last == 3
 
 
 @pytest.mark.slow

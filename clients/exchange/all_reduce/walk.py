@@ -113,6 +113,8 @@ class Walk:
         if owned := self._path[: self._num_owned(place)]:
             readers = {team.nodes[member] for cell in owned for member in cell.terms(place)}
             id = team.sum_id(self.sums.link.context.node, place, team.top, attempt.number)
+            if not team.is_closing:  # only an average shows that all trainings have ended
+                self.sums.link.begin_soon(team.round + 1)
             self.publish(id, message, readers)
         self._take(place, average)
 

@@ -93,6 +93,13 @@ class PeerClient(Protocol):
         for the models of a later training then raises :class:`SegmentEnded`.
         """
 
+    def begin_soon(self, round: int) -> None:
+        """Let the next publication announce ``round``, which spares :meth:`begin` its call.
+
+        From then on the round counts as begun, so a stop ends the segment after the next one.
+        """
+        return
+
     def report_missing(self, missing: Mapping[int, str]) -> None:
         """Report missing nodes, with reasons, to the own peer, which tells the nodes that ask it.
 

@@ -131,6 +131,7 @@ class GrpcPeerClient(PeerClient):
         self._planned_last = context.last
         self._return_s = return_s
         self._bytes_published = 0
+        self._upcoming = 0  # see begin_soon
         self._own = OwnPeer(local, context, timeout_s, return_s, self._on_registered)
         self._missing = MissingNodes(context, self._pass_on)
         self._fetches = FetchState(context, self._missing)
@@ -174,13 +175,15 @@ class GrpcPeerClient(PeerClient):
     def publish_all(self, publications: Sequence[Publication], *, keep: bool = False) -> None:
         """Send the models to the own peer together, and wait for the acknowledgement."""
 
-        async def send(peer: LocalPeerClient) -> None:
-            sizes = await peer.publish(self.context, publications, keep)
+        async def send() -> None:
+            begins = self._upcoming if self._upcoming > self._own.begun else 0
+            sizes = await self._own.publish(publications, keep, begins)
+            self.context = self._own.context
             for one, nbytes in zip(publications, sizes, strict=True):
                 if one.id.kind != Kind.STATE:
                     self._bytes_published += nbytes
 
-        self._loop.run(partial(self._own.call, send))
+        self._loop.run(send)
 
     def fetch_each(
         self, wants: Sequence[ModelId], timeouts: FetchTimeouts, oldest: int = 0
@@ -227,10 +230,23 @@ class GrpcPeerClient(PeerClient):
         """Announce a round to the own peer; round 0 only asks for the end of the segment."""
 
         async def announce() -> None:  # in the loop, so that no thread brings back an older context
-            self.context = await self._own.begin(round)
+            await self._own.begin(round)
+            self.context = self._own.context
 
-        if self.context.segment and self.context.members.server:
+        is_announced = 0 < round <= self._own.begun
+        if self._may_end_early and not is_announced:
             self._loop.run(announce)
+
+    def begin_soon(self, round: int) -> None:
+        """Let the next publication announce a round."""
+        if self._may_end_early:
+            self._upcoming = round
+
+    @property
+    def _may_end_early(self) -> bool:
+        """True if a ServerApp can shorten the segment, which always keeps its first round."""
+        context = self.context
+        return bool(context.segment and context.members.server) and context.first < context.last
 
     def _check_needed(self, id: ModelId) -> None:
         """Raise ``SegmentEnded`` if ``id`` is for a training after an early end of the segment."""

@@ -53,6 +53,15 @@ class _Outgoing(NamedTuple):
         return self.nbytes < MIN_FILE_BYTES
 
 
+class Receipt(NamedTuple):
+    """The outcome of a publication."""
+
+    sizes: list[int]
+    """The bytes of each model."""
+    last: int | None
+    """The result of :meth:`LocalPeerClient.begin`, if the peer has let the client begin."""
+
+
 class LocalPeerClient:
     """Calls the own peer and translates gRPC errors into those of :mod:`...errors`.
 
@@ -129,51 +138,61 @@ class LocalPeerClient:
         return ended
 
     async def publish(
-        self, context: RunContext, publications: Sequence[Publication], keep: bool
-    ) -> list[int]:
-        """Store models in the peer's mailbox, in their order, and return their sizes in bytes.
+        self, context: RunContext, publications: Sequence[Publication], keep: bool, begins: int = 0
+    ) -> Receipt:
+        """Store models in the peer's mailbox, in their order, and try to announce round ``begins``.
 
         A call costs more than the bytes of a small model, so several models share one. Small ones
         go in a single message. Large ones go through files in shared memory if possible, or else
         each as a stream.
         """
         outgoing = [_outgoing(context, one, keep) for one in publications]
+        begin = _begin_request(context, begins) if begins else None
+        reply: pb.PublishReply | None = None
         for batch in _batches(outgoing):
             timeout_s = self._timeout_s + sum(one.nbytes for one in batch) / MIN_BYTES_PER_S
             if batch[0].is_small:
-                await self._answer(self._publish_whole(_packed(batch), timeout=timeout_s))
+                call = self._publish_whole(_packed(batch, begin), timeout=timeout_s)
+                reply = await self._answer(call)
                 continue
-            if self._takes_files and await self._answer(self._hand_over(batch, timeout_s)):
-                continue
+            if self._takes_files:
+                reply = await self._answer(self._hand_over(batch, begin, timeout_s))
+                if reply is not None:
+                    continue
             # Most likely the peer runs in another container, and it would fail again.
             self._takes_files = False
             for one in batch:
                 _, _, chunks = stream(one.model)
                 await self._answer(self._publish(_messages(one.header, chunks), timeout=timeout_s))
-        return [one.nbytes for one in outgoing]
+        last = reply.begun.last if reply is not None and reply.HasField("begun") else None
+        return Receipt([one.nbytes for one in outgoing], last)
 
-    async def _hand_over(self, batch: Sequence[_Outgoing], timeout_s: float) -> bool:
-        """Write models into files that the peer has created; return whether that worked."""
+    async def _hand_over(
+        self, batch: Sequence[_Outgoing], begin: pb.BeginRequest | None, timeout_s: float
+    ) -> pb.PublishReply | None:
+        """Write models into files that the peer has created; return None if that did not work."""
         headers = [one.header for one in batch]
         call = self._stub.HandOver(timeout=timeout_s)
         try:
-            await call.write(pb.Publications(headers=headers, open_files=self._files.open_files()))
+            open_files = self._files.open_files()
+            await call.write(pb.Publications(headers=headers, open_files=open_files, begin=begin))
             offer = await call.read()
             if offer is grpc.aio.EOF or len(offer.paths) != len(batch):
-                return False
+                return None
             models = {path: one.model for path, one in zip(offer.paths, batch, strict=True)}
             try:
                 owner = os.stat(self._local.removeprefix("unix:")).st_uid
                 checksums = await self._files.write(models, owner)
             except OSError:
-                return False
+                return None
             await call.write(pb.Publications(checksums=[pb.Checksums(crc32=c) for c in checksums]))
-            return await call.read() is not grpc.aio.EOF
+            reply = await call.read()
         except asyncio.InvalidStateError:
             # The peer had ended the call before a write. Reading raises its actual error.
-            return await call.read() is not grpc.aio.EOF
+            reply = await call.read()
         finally:
             call.cancel()
+        return None if reply is grpc.aio.EOF else reply
 
     async def set_waiting(self, waiting: bool) -> None:
         """Tell the peer that this client waits for other nodes, or no longer does."""
@@ -189,9 +208,7 @@ class LocalPeerClient:
 
     async def begin(self, context: RunContext, round: int) -> int:
         """Announce a round; return the last one if the ServerApp has named one, or else 0."""
-        request = pb.BeginRequest(
-            training=context.training, segment=context.segment, node=context.node, round=round
-        )
+        request = _begin_request(context, round)
         call = self._stub.Begin(request, timeout=self._timeout_s + (MAX_HOLD_S if round else 0.0))
         return int((await self._answer(call)).last)
 
@@ -278,6 +295,12 @@ def own_peer_error(local: str, cause: grpc.aio.AioRpcError | str) -> PeerError:
     )
 
 
+def _begin_request(context: RunContext, round: int) -> pb.BeginRequest:
+    return pb.BeginRequest(
+        training=context.training, segment=context.segment, node=context.node, round=round
+    )
+
+
 def _outgoing(context: RunContext, publication: Publication, keep: bool) -> _Outgoing:
     id, model, readers = publication
     tensors = signature(model)
@@ -303,9 +326,9 @@ def _batches(outgoing: Iterable[_Outgoing]) -> Iterator[list[_Outgoing]]:
         yield batch
 
 
-def _packed(batch: Sequence[_Outgoing]) -> bytes:
+def _packed(batch: Sequence[_Outgoing], begin: pb.BeginRequest | None) -> bytes:
     """Return the request of PublishWhole."""
-    request = pb.Publications(headers=[one.header for one in batch])
+    request = pb.Publications(headers=[one.header for one in batch], begin=begin)
     pieces = []
     for one in batch:
         chunks = list(stream(one.model)[2])

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -19,6 +19,7 @@ from .. import wire as frames
 from ..event_loop import Tasks
 from ..types import PeerInfo, RunContext, Unregistered
 from .channels import check_own_peer, open_channel
+from .interface import Publication
 from .local_peer import CLOSE_S, LocalPeerClient
 from .redial import RedialingChannel
 
@@ -43,7 +44,7 @@ class OwnPeer:
     address : str
         The local address of the peer.
     context : RunContext
-        The role of the client. :meth:`begin` may replace it by one with an earlier ``last``.
+        The role of the client. Its ``last`` becomes an earlier one if the segment ends early.
     timeout_s, return_s : float
         As in :func:`.connect.connect`.
     on_registered : Callable[[Registration], None]
@@ -62,6 +63,7 @@ class OwnPeer:
     ) -> None:
         self.address = address
         self.context = context
+        self.begun = 0  # the newest round that the peer has let this client begin
         self._timeout_s = timeout_s
         self._return_s = return_s
         self._on_registered = on_registered
@@ -95,12 +97,26 @@ class OwnPeer:
 
         self._notifications.start(notify())
 
-    async def begin(self, round: int) -> RunContext:
-        """Announce a round; return the context, whose segment the ServerApp may have shortened."""
+    async def publish(
+        self, publications: Sequence[Publication], keep: bool, begins: int
+    ) -> list[int]:
+        """Store models and return their bytes; announce the round ``begins`` too, if possible."""
+        receipt = await self.call(
+            lambda peer: peer.publish(self.context, publications, keep, begins)
+        )
+        if receipt.last is not None:
+            self._note_begun(begins, receipt.last)
+        return receipt.sizes
+
+    async def begin(self, round: int) -> None:
+        """Announce a round, and learn whether the ServerApp has shortened the segment."""
         last = await self.call(lambda peer: peer.begin(self.context, round))
+        self._note_begun(round, last)
+
+    def _note_begun(self, round: int, last: int) -> None:
         if 0 < last < self.context.last:
             self.context = replace(self.context, last=last)
-        return self.context
+        self.begun = max(self.begun, round)
 
     async def diagnose(self, node: int, timeout_s: float) -> str:
         """Return why no relay leads to ``node``, or "" if one does."""

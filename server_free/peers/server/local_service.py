@@ -238,7 +238,7 @@ class LocalService(LocalPeerServicer):
             chunks = _copied(data[: content.nbytes], content.chunk_bytes, checksums.crc32)
             data = data[content.nbytes :]
             await self._put(header, tensors, chunks)
-        return pb.PublishReply()
+        return self._stored(about)
 
     async def HandOver(
         self, requests: AsyncIterator[pb.Publications], context: grpc.aio.ServicerContext
@@ -249,14 +249,24 @@ class LocalService(LocalPeerServicer):
         """
         # A file is closed with its last reference. None must be left while the reply is being sent,
         # since its model may have been dropped by then.
-        if await self._take_over(aiter(requests), context):
-            await context.write(pb.PublishReply())
+        messages = aiter(requests)
+        opening = await anext(messages, pb.Publications())
+        if await self._take_over(opening, messages, context):
+            await context.write(self._stored(opening))
+
+    def _stored(self, request: pb.Publications) -> pb.PublishReply:
+        """Return the reply to a publication. It never waits for a hold, unlike :meth:`Begin`."""
+        if not request.HasField("begin"):
+            return pb.PublishReply()
+        return pb.PublishReply(begun=self._stops.begin_unless_held(request.begin))
 
     async def _take_over(
-        self, messages: AsyncIterator[pb.Publications], context: grpc.aio.ServicerContext
+        self,
+        opening: pb.Publications,
+        messages: AsyncIterator[pb.Publications],
+        context: grpc.aio.ServicerContext,
     ) -> bool:
         """Do all of :meth:`HandOver` but its last reply; return False if there are no files."""
-        opening = await anext(messages, pb.Publications())
         headers = opening.headers
         specs = [self._tensors(header) for header in headers]
         if self._shared_files is None:

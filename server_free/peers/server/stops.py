@@ -2,6 +2,10 @@
 
 A client asks its peer before it trains a round. The ServerApp first *holds* all clients there and
 learns how far they are. Then it names a last round that none of them has begun.
+
+An average in parts saves that call: its publication asks. The parts of all models are there by
+then, so no node is still in the previous training. The publication of a half-step model cannot ask.
+A fast node would count as being a round ahead of a slow one, and a stop would take a round longer.
 """
 
 from __future__ import annotations
@@ -26,6 +30,10 @@ class _Progress:
     held_until: float = 0.0  # monotonic time
     decided: asyncio.Event = field(default_factory=asyncio.Event)
 
+    def begin(self, round: int) -> pb.BeginReply:
+        self.begun = max(self.begun, round)
+        return pb.BeginReply(last=self.last)
+
 
 class Stops:
     """The progress of this peer's clients. All methods belong to one event loop."""
@@ -39,8 +47,14 @@ class Stops:
         if request.round and (left_s := progress.held_until - time.monotonic()) > 0:
             with suppress(TimeoutError):
                 await asyncio.wait_for(progress.decided.wait(), left_s)
-        progress.begun = max(progress.begun, request.round)
-        return pb.BeginReply(last=progress.last)
+        return progress.begin(request.round)
+
+    def begin_unless_held(self, request: pb.BeginRequest) -> pb.BeginReply | None:
+        """Do :meth:`begin` if that need not wait; else note nothing, and return None."""
+        progress = self._progress(request)
+        if progress.held_until > time.monotonic() and not progress.last:
+            return None
+        return progress.begin(request.round)
 
     def obey(self, order: pb.StopRequest) -> pb.StopReply:
         """Carry out an order whose signature was checked. A replay of it changes nothing."""
