@@ -7,6 +7,10 @@ model until all have the average. The cases:
     Eight sites, all on slow lines.
 ``one-slow``
     Eight sites, of which all but one have ten times the bandwidth.
+``four``
+    Four sites on slow lines.
+``mixed``
+    Ten sites with one, one and a half, two or three times that bandwidth.
 ``levels``
     Eighteen sites on slow lines, which add up in two levels.
 
@@ -52,7 +56,13 @@ from harness.machines import Link, as_script, machines
 
 PORT, ROUNDS = 9400, 1000
 
-CASES = {"equal": [1] * 8, "one-slow": [10, 10, 1, 10, 10, 10, 10, 10], "levels": [1] * 18}
+CASES: dict[str, Sequence[float]] = {
+    "equal": [1] * 8,
+    "one-slow": [10, 10, 1, 10, 10, 10, 10, 10],
+    "four": [1] * 4,
+    "mixed": [1, 2, 1.5, 1, 3, 1, 1.5, 2, 1, 1],
+    "levels": [1] * 18,
+}
 """The rate of each site's line, as a multiple of a slow one."""
 
 

@@ -10,6 +10,11 @@ bandwidth that one transfer leaves unused to the others, so simulated times are 
 return, a change affects only the transfers of two nodes, not all of them. Both models agree if all
 transfers have the same size and start in waves, and either all uploads or all downloads are the
 bottleneck, as is common in Gossip and Teleportation.
+
+An average in parts can fill both at once. TCP's connections then drift apart, the last ones cannot
+use the lines that the others have left, and the next step waits for them. So a part that shares
+both its lines is slower: by ``CROWDING_LOSS`` if its two shares are equal, and in proportion to
+their ratio otherwise.
 """
 
 from __future__ import annotations
@@ -19,6 +24,9 @@ from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from itertools import count
 from math import inf, isnan, nan
+
+CROWDING_LOSS = 0.2
+"""Fitted to the case ``equal`` of ``benchmarks/slow_line.py``; its other cases check it."""
 
 
 @dataclass(slots=True, eq=False)
@@ -150,6 +158,8 @@ class Transfer:
         The job that needs the model.
     slot : int
         The slot whose model it is.
+    is_part : bool
+        Whether it belongs to an average in parts.
     offered : bool
         Whether the model is trained, so that the reader can fetch it.
     fails : bool
@@ -172,6 +182,7 @@ class Transfer:
     reader: Job
     slot: int
     latency: float = 0.0
+    is_part: bool = False
     offered: bool = False
     fails: bool = False
     then: Callable[[Transfer], None] | None = None
@@ -323,8 +334,12 @@ class Flows:
 
     def _update_rates(self, transfers: Iterable[Transfer], now: float) -> None:
         for transfer in transfers:
-            up, down = transfer.sender.up_share, transfer.receiver.down_share
-            if (rate := up if up < down else down) != transfer.rate:
+            sender, receiver = transfer.sender, transfer.receiver
+            up, down = sender.up_share, receiver.down_share
+            rate, other = (up, down) if up < down else (down, up)
+            if transfer.is_part and other < inf and len(sender.out) > 1 and len(receiver.into) > 1:
+                rate *= 1 - CROWDING_LOSS * rate / other
+            if rate != transfer.rate:
                 self._update_left(transfer, now)
                 transfer.rate = rate
                 transfer.due = now + transfer.left / rate

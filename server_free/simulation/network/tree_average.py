@@ -327,7 +327,7 @@ class TreeAverage:
         reader, member = self._readers[fetch.place], self._members[source]
         sender = self._holders[source] if step == MODEL else self._readers[source].node
         size = self._size(member, step, sent) + self._network.overhead_bytes
-        transfer = Transfer(sender, reader.node, size, reader, member.slot)
+        transfer = Transfer(sender, reader.node, size, reader, member.slot, is_part=True)
         if sender is reader.node:
             self._ended_transfer(request, sent, tries, transfer)
             return
