@@ -105,9 +105,11 @@ class Times(NamedTuple):
     by_speed: float
 
 
-def real(mbits: Sequence[float], parameters: int, repeat: int) -> tuple[Times, dict[int, float]]:
+def real(
+    mbits: Sequence[float], tcp: str, parameters: int, repeat: int
+) -> tuple[Times, dict[int, float]]:
     """Return the times of sites with these lines, and the speeds that the ServerApp has found."""
-    links = {f"s{number}": Link(f"{rate:g}mbit") for number, rate in enumerate(mbits)}
+    links = {f"s{number}": Link(f"{rate:g}mbit", tcp=tcp) for number, rate in enumerate(mbits)}
     with machines(list(links), others=links) as network, ExitStack() as stack:
         addresses = tuple(f"{machine.address}:{PORT}" for machine in network.all)
         sites = []
@@ -141,6 +143,7 @@ def main() -> None:
     parser.add_argument("--cases", nargs="+", choices=CASES, default=list(CASES))
     parser.add_argument("--parameters", type=int, default=2_000_000)
     parser.add_argument("--rate", type=float, default=20.0, help="Mbit/s of a slow line")
+    parser.add_argument("--tcp", default="cubic", help="the congestion control; Linux's default")
     parser.add_argument("--repeat", type=int, default=3)
     options = parser.parse_args()
     if min(options.parameters, options.rate, options.repeat) <= 0:
@@ -150,7 +153,7 @@ def main() -> None:
     table, missed = Table(*columns, title=f"The limit is {limit_s:.2f} s"), []
     for case in options.cases:
         mbits, load = [options.rate * one for one in CASES[case]], os.getloadavg()[0]
-        times, speeds = real(mbits, options.parameters, options.repeat)
+        times, speeds = real(mbits, options.tcp, options.parameters, options.repeat)
         clock = simulated(mbits, options.parameters)
         for work, real_s, clock_s in zip(("equally", "by speed"), times, clock, strict=True):
             error = clock_s / real_s - 1

@@ -85,11 +85,14 @@ class Link:
         Delay in each direction. There are two links between two machines.
     loss : float (default: 0.0)
         Probability that a packet is lost, 0 to 1.
+    tcp : str, optional
+        The congestion control of the machine's connections, by default that of the host.
     """
 
     rate: str = "200mbit"
     delay_s: float = 0.0
     loss: float = 0.0
+    tcp: str | None = None
 
     @property
     def is_plain(self) -> bool:
@@ -178,6 +181,8 @@ def _machine(
     configure(*inside, "addr", "add", f"{address}/24", "dev", "eth0")
     configure(*inside, "link", "set", "eth0", "up")
     configure(*inside, "link", "set", "lo", "up")
+    if link.tcp:
+        configure(*inside, "route", "replace", "10.77.0.0/24", "dev", "eth0", "congctl", link.tcp)
     configure("ip", "-n", switch, "link", "set", machine.port, "master", "br0", "up")
     _shape(machine.namespace, "eth0", link.rate)
     _shape(switch, machine.port, link.rate)
