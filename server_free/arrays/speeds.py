@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping
-from math import log2
+from dataclasses import dataclass
+from math import inf, log2
 from statistics import median_high, median_low
 
 from .trees import MOST_IN_CELL
@@ -23,6 +24,31 @@ _MOST_DOUBLINGS = 4
 
 _FAST = 50e6
 """Bytes per second from which lines count alike, since the processors are the limit then."""
+
+
+@dataclass(frozen=True, slots=True)
+class TimedParts:
+    """The parts that a reader has got from one holder. Time that they share counts once."""
+
+    nbytes: int = 0
+    seconds: float = 0.0
+    least_s: float = 0.0
+    latest: tuple[float, float] = (-inf, -inf)
+    """The latest span in which parts were on their way."""
+
+    def plus(self, nbytes: int, since: float, until: float, count: int = 1) -> TimedParts:
+        """Return these and ``count`` parts that have arrived after them, with ``nbytes`` in all."""
+        begin, end = self.latest if since <= self.latest[1] else (since, since)
+        seconds = self.seconds + max(0.0, begin - since) + until - end
+        least_s = count * MIN_TIMED_S if nbytes < count * MIN_STREAMED_BYTES else 0.0
+        span = min(begin, since), until
+        return TimedParts(self.nbytes + nbytes, seconds, self.least_s + least_s, span)
+
+    @property
+    def rate(self) -> float:
+        """The bytes per second."""
+        seconds = max(self.least_s, self.seconds)
+        return self.nbytes / seconds if seconds > 0 else inf
 
 
 def of_lines(rates: Mapping[int, Mapping[int, float]]) -> dict[int, float]:

@@ -103,3 +103,23 @@ def test_a_slow_upload_is_blamed_on_its_holder_only():
 def test_readers_take_turns_among_the_holders_and_ask_slow_ones_last():
     holders = Holders.of([3, 5, 8], {3: 0.25, 8: 2.0})
     assert [holders.asked_by(turn) for turn in range(2)] == [[8, 5, 3], [5, 8, 3]]
+
+
+LARGE, SMALL = speeds.MIN_STREAMED_BYTES, 16_000
+
+
+@pytest.mark.parametrize(
+    ("parts", "seconds"),
+    [
+        ([(LARGE, 0.0, 1.0), (LARGE, 5.0, 7.0)], 3.0),
+        ([(LARGE, 1.0, 2.0), (LARGE, 1.5, 3.0), (LARGE, 0.5, 4.0)], 3.5),
+        ([(SMALL, 0.0, 0.9), (SMALL, 0.0, 0.95), (SMALL, 0.0, 1.0)], 1.0),
+        ([(SMALL, 0.0, 0.001), (SMALL, 0.0, 0.002)], 2 * speeds.MIN_TIMED_S),
+    ],
+    ids=["in-turn", "overlapping", "together", "too-quick"],
+)
+def test_parts_that_travel_together_share_their_time(parts, seconds) -> None:
+    timed = speeds.TimedParts()
+    for part in parts:
+        timed = timed.plus(*part)
+    assert timed.rate == pytest.approx(sum(size for size, _, _ in parts) / seconds)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -154,10 +155,11 @@ def test_small_models_travel_whole_only_on_fast_lines(rate, models, grid, sent, 
 @pytest.mark.usefixtures("measured_lines")
 @pytest.mark.slow
 def test_a_node_whose_parts_arrive_slowly_gets_no_work(grid, sent, monkeypatch) -> None:
-    time_part = TrafficMeter.time_part
+    time_part, turns = TrafficMeter.time_part, itertools.count()
 
-    def at_rate(meter: TrafficMeter, node: int, nbytes: int, seconds: float) -> None:
-        time_part(meter, node, nbytes, nbytes / (1e5 if node == 2 else 1e6))
+    def at_rate(meter: TrafficMeter, node: int, nbytes: int, since: float, until: float) -> None:
+        since = 1000.0 * next(turns)  # long after the part before
+        time_part(meter, node, nbytes, since, since + nbytes / (1e4 if node == 2 else 1e5))
 
     monkeypatch.setattr(TrafficMeter, "time_part", at_rate)
     run(STRATEGIES["planned"](), layers(12), lambda round: 12, 4, grid)

@@ -23,7 +23,7 @@ import grpc
 from ...arrays.models import Model
 from ...arrays.parts import MIN_PART_BYTES
 from ...arrays.serialization import Decoder
-from ...arrays.speeds import MIN_STREAMED_BYTES, MIN_TIMED_S
+from ...arrays.speeds import MIN_STREAMED_BYTES, TimedParts
 from ...errors import WireError
 from ...support.logs import brief
 from .. import peer_pb2 as pb
@@ -86,7 +86,7 @@ class TrafficMeter:
         self._bytes = 0
         self._relayed: Counter[int] = Counter()
         self._links: dict[int, tuple[int, float]] = {}
-        self._timed: dict[int, tuple[int, float]] = {}  # bytes and seconds of parts
+        self._timed: dict[int, TimedParts] = {}
         self._peak_rates: dict[int, float] = {}
         self._waited_s = 0.0
         self._waited_until = 0.0
@@ -106,10 +106,10 @@ class TrafficMeter:
         if is_relayed:
             self._relayed[node] += nbytes
 
-    def time_part(self, node: int, nbytes: int, seconds: float) -> None:
+    def time_part(self, node: int, nbytes: int, since: float, until: float) -> None:
         """Note the time of a part, which tells how fast the lines are."""
-        before, before_s = self._timed.get(node, (0, 0.0))
-        self._timed[node] = before + nbytes, before_s + seconds
+        if until > since:  # a coarse clock may not have moved
+            self._timed[node] = self._timed.get(node, TimedParts()).plus(nbytes, since, until)
 
     def time_request(self, node: int, nbytes: int, seconds: float) -> None:
         """Note the time from a request until a model was here that had been ready."""
@@ -126,7 +126,7 @@ class TrafficMeter:
             links=dict(self._links),
             waited_s=self._waited_s,
             relayed=relayed,
-            rates={node: size / seconds for node, (size, seconds) in dict(self._timed).items()},
+            rates={node: timed.rate for node, timed in dict(self._timed).items()},
             peak_rates=dict(self._peak_rates),
         )
 
@@ -441,21 +441,21 @@ class Fetch:
             is_tunnelled = self.target is not None and bool(self.target.gateway)
             is_relayed = is_tunnelled or self._is_relayed
             shared.meter.add_model(deadline.id.node, header.nbytes, seconds, is_relayed)
-            if part_s := self._part_s(header.nbytes, seconds):
-                shared.meter.time_part(deadline.id.node, header.nbytes, part_s)
+            if since := self._part_began(header.nbytes, is_streamed=data is None):
+                shared.meter.time_part(deadline.id.node, header.nbytes, since, time.monotonic())
             if seconds is not None and not self._waits_from:
                 asked_s = time.monotonic() - self._asked_at
                 shared.meter.time_request(deadline.id.node, header.nbytes, asked_s)
         return model
 
-    def _part_s(self, nbytes: int, streamed_s: float | None) -> float | None:
-        """Return the time of a part that has just arrived; None if it says nothing of the lines."""
+    def _part_began(self, nbytes: int, is_streamed: bool) -> float | None:
+        """Return since when a part was on its way; None if its time says nothing of the lines."""
         kind = self.deadline.id.kind
         if nbytes >= MIN_STREAMED_BYTES:
-            return streamed_s if kind in (Kind.PART, Kind.AVERAGE) else None
+            return self._ready_at if is_streamed and kind in (Kind.PART, Kind.AVERAGE) else None
         if kind != Kind.PART or self._waits_from or not nbytes:  # a notice has no bytes
             return None
-        return max(MIN_TIMED_S, time.monotonic() - self._asked_at)
+        return self._asked_at
 
     def _hear_chunk(self, line: Line, timer: asyncio.Timeout) -> None:
         """Count a chunk of any model of this holder as a sign of life.

@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from math import ceil, inf, isnan
+from math import ceil, isnan
 from statistics import fmean
 from typing import NamedTuple
 
@@ -169,7 +169,7 @@ class TreeAverage:
         self._reasons = defaultdict[int, dict[int, str]](dict)  # by reader, or NOBODY, and source
         self._missing: dict[Lacking, dict[int, str]] = {}  # the reasons that readers share
         self._times = defaultdict[int, list[float]](list)  # of the transfers, by step
-        self._timed: dict[tuple[int, int], tuple[int, float]] = {}  # bytes and seconds, by nodes
+        self._timed: dict[tuple[int, int], speeds.TimedParts] = {}  # by reader and holder
         self._links = _Links(network, round, is_repeated=repeats > 0)
         nodes = {place: job.node for place, job in self._readers.items()}
         self._links.draw_edges(top, self._holders, nodes)
@@ -240,8 +240,8 @@ class TreeAverage:
     def rates(self) -> dict[int, dict[int, float]]:
         """Return the reader's node -> the holder -> the bytes per second of its parts."""
         found = defaultdict[int, dict[int, float]](dict)
-        for (reader, holder), (size, seconds) in self._timed.items():
-            found[reader][holder] = size / seconds if seconds > 0 else inf
+        for (reader, holder), timed in self._timed.items():
+            found[reader][holder] = timed.rate
         return found
 
     def _explained(self, lacking: Lacking, reasons: Mapping[int, str]) -> dict[int, str]:
@@ -363,17 +363,15 @@ class TreeAverage:
         self._settle(fetch)
 
     def _time_parts(self, request: _Request, count: int, transfer: Transfer) -> None:
-        """Time the parts of a transfer as a real reader does, which asks for each by itself."""
-        seconds = transfer.arrived - transfer.began
+        """Time the parts of a transfer as a real reader does."""
+        since = transfer.began
         if transfer.size >= count * speeds.MIN_STREAMED_BYTES:
-            seconds -= transfer.latency
-        elif request.step == MODEL and request.is_ready:
-            seconds = max(speeds.MIN_TIMED_S, seconds)
-        else:
+            since += transfer.latency
+        elif request.step != MODEL or not request.is_ready:
             return
         pair = (transfer.receiver.node, transfer.sender.node)
-        before, before_s = self._timed.get(pair, (0, 0.0))
-        self._timed[pair] = before + transfer.size, before_s + count * seconds
+        before = self._timed.get(pair, speeds.TimedParts())
+        self._timed[pair] = before.plus(transfer.size, since, transfer.arrived, count)
 
     def _size(self, source: GroupMember, step: int, parts: dict[int, Lacking]) -> int:
         group = self._group

@@ -124,15 +124,16 @@ def test_rounds_in_15_minutes_over_slow_links(plan: Plan, expected: int) -> None
 @pytest.mark.parametrize(
     ("plan", "expected"),
     [
-        (gossip(topologies.base_graph(64, max_degree=7), 999), 148),
-        (teleporting("complete", 64, 16, 999), 133),
+        (gossip(topologies.base_graph(64, max_degree=7), 999), 118),
+        (teleporting("complete", 64, 16, 999), 107),
         (gossip(topologies.ring(64), 999), 129),
     ],
     ids=["groups of 8", "16 of 64 active", "ring"],
 )
 @pytest.mark.slow
 def test_rounds_in_15_minutes_if_nodes_average_in_parts(plan: Plan, expected: int) -> None:
-    # A round of g nodes takes 0.1 s, and twice the time for g - 1 parts of 1/g.
+    # A round of g nodes takes 0.1 s, and twice the time for g - 1 parts of 1/g at 80 kB/s,
+    # since they crowd both their lines.
     size = 4 * 85_354
     timeline = Timeline(SLOW_LINKS, plan, size, whole_bytes=size)
     assert timeline.rounds_within(900.0) == expected
@@ -140,15 +141,22 @@ def test_rounds_in_15_minutes_if_nodes_average_in_parts(plan: Plan, expected: in
 
 def test_each_node_averages_one_part_for_its_group() -> None:
     # Parts have 100 bytes. Node 2 ends its training at 3 s, and until 5 s it exchanges two parts
-    # with each of the others. The exchange of the averages takes 2 s more.
+    # with each of the others. The averages crowd both their lines, so they take 2 / 0.8 s more.
     network = Network(compute_s=[1, 1, 3], upload_bytes_per_s=100, download_bytes_per_s=100)
     _, second = played(network, gossip(topologies.complete(3), 2), 300, whole_bytes=10**6)
     assert second.arrivals == {
         (0, 0): 1, (0, 1): 2, (0, 2): 5, (1, 0): 2, (1, 1): 1, (1, 2): 5,
         (2, 0): 5, (2, 1): 5, (2, 2): 3,
     }  # fmt: skip
-    assert second.start.tolist() == [7, 7, 7]
+    assert second.start.tolist() == [7.5, 7.5, 7.5]
     assert second.sent == {0: 400, 1: 400, 2: 400} == second.received
+
+
+@pytest.mark.parametrize(("download", "share"), [(100, 0.8), (400, 0.95), (inf, 1.0)])
+def test_parts_lose_less_the_more_room_the_other_line_has(download: float, share: float) -> None:
+    network = Network(compute_s=0.0, upload_bytes_per_s=100, download_bytes_per_s=download)
+    _, second = played(network, gossip(topologies.complete(3), 2), 300, whole_bytes=10**6)
+    assert second.start.tolist() == pytest.approx([4 / share] * 3)
 
 
 def test_a_group_with_a_node_that_is_offline() -> None:
