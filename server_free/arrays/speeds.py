@@ -57,18 +57,23 @@ def of_lines(rates: Mapping[int, Mapping[int, float]]) -> dict[int, float]:
     ``rates`` is reader -> holder -> the rate of its parts. A single reader cannot tell whose line
     is the limit, so the result is empty then.
     """
-    received: dict[int, float] = {}
-    sent: defaultdict[int, list[float]] = defaultdict(list)
-    for reader, by_holder in rates.items():
-        at_once = min(len(by_holder), MOST_IN_CELL - 1)  # they have shared the reader's line
-        for holder, rate in by_holder.items():
-            sent[holder].append(at_once * rate)
-            # Uploads are usually the limit, so only the fastest transfer tells about a download.
-            received[reader] = max(received.get(reader, 0.0), at_once * rate)
-    if len(received) < 2:
+    rates = {reader: by_holder for reader, by_holder in rates.items() if by_holder}
+    if len(rates) < 2:
         return {}
+    # Parts share their lines also with those that were not timed, so the count is the same for all.
+    at_once = min(max(map(len, rates.values())), MOST_IN_CELL - 1)
+    sent: defaultdict[int, list[float]] = defaultdict(list)
+    for by_holder in rates.values():
+        for holder, rate in by_holder.items():
+            sent[holder].append(rate)
     uploads = {node: median_high(one) for node, one in sent.items()}
-    return received | {node: min(one, received.get(node, one)) for node, one in uploads.items()}
+    # Uploads are usually the limit, so only the fastest transfer tells about a download.
+    downloads = {node: max(by_holder.values()) for node, by_holder in rates.items()}
+    usual = median_high(uploads.values())  # for a direction that was not timed
+    return {
+        node: at_once * min(uploads.get(node, usual), downloads.get(node, usual))
+        for node in sorted(uploads.keys() | downloads.keys())
+    }
 
 
 def unusual(rates: Mapping[int, float]) -> dict[int, float]:

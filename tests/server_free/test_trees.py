@@ -100,6 +100,11 @@ def test_a_slow_upload_is_blamed_on_its_holder_only():
     assert speeds.of_lines({0: rates[0]}) == {}
 
 
+def test_a_line_that_was_timed_in_one_direction_does_not_count_as_fast():
+    rates = {1: {0: 1e5}, 2: {0: 1e5, 1: 1e5}, 3: {0: 1e5, 1: 1e5, 2: 1e5}, 4: {0: 9e5}}
+    assert speeds.of_lines(rates) == dict.fromkeys(range(5), 3e5)
+
+
 def test_readers_take_turns_among_the_holders_and_ask_slow_ones_last():
     holders = Holders.of([3, 5, 8], {3: 0.25, 8: 2.0})
     assert [holders.asked_by(turn) for turn in range(2)] == [[8, 5, 3], [5, 8, 3]]

@@ -149,6 +149,17 @@ def test_a_slow_node_owns_nothing_once_it_was_timed(part_bytes: int) -> None:
     assert [step.sent[0] / size for step in steps[1:3]] == [1.875, 1.0]
 
 
+@pytest.mark.parametrize("nodes", [4, 8, 18])
+@pytest.mark.parametrize("spread_s", [0.0, 0.05, 2.0])
+@pytest.mark.slow_but_first
+def test_equal_lines_keep_equal_work_whoever_has_trained_first(nodes: int, spread_s: float) -> None:
+    # Small parts are timed only by readers that come after them, so each reader times other ones.
+    compute_s = [0.2 + spread_s * (7 * node % nodes) / nodes for node in range(nodes)]
+    network = Network(compute_s=compute_s, upload_bytes_per_s=1e5, download_bytes_per_s=1e5)
+    _, first, *later, _ = played(network, complete(nodes, 6), 300_000, replan_every=2)
+    assert [step.sent for step in later] == [first.sent] * 4
+
+
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.slow_but_first
 def test_every_round_ends_on_a_rough_network(seed: int) -> None:
