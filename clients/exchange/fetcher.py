@@ -14,10 +14,15 @@ from ...server_free.arrays.roles import Array, Roles
 from ...server_free.compression import claimed_signature, decompress, is_compressed
 from ...server_free.errors import ModelError, PeerError, WireError
 from ...server_free.peers.client.connect import PeerClient
+from ...server_free.peers.client.interface import Destinations
 from ...server_free.peers.types import INITIAL, FetchTimeouts, Kind, Missing, ModelId, Traffic
 from ...server_free.plans import Plan, Source
 from ...server_free.support.logs import RateLimitedLog, brief
-from ...server_free.support.platforms import keep_free_memory, return_free_memory
+from ...server_free.support.platforms import (
+    MESSAGE_BLOCK_BYTES,
+    keep_free_memory,
+    return_free_memory,
+)
 from ..user.records import MIN_COLLECTED_BYTES, join, plain, split
 from . import ties
 from .model_parts import ModelParts, in_models
@@ -53,7 +58,8 @@ def free_memory(link: PeerClient, signature: Signature) -> None:
         link.free_buffers()
         return_free_memory()
     else:
-        keep_free_memory(models.signature_bytes(signature))
+        # A round frees several small models at once, and their messages.
+        keep_free_memory(max(models.signature_bytes(signature), MESSAGE_BLOCK_BYTES))
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,10 +173,14 @@ class Fetcher:
             yield self._validator.accept(model_id, own[id] if id in own else next(remote), part)
 
     def fetch_sums(
-        self, wanted: Sequence[ModelId], signatures: Sequence[Signature], round: int
+        self,
+        wanted: Sequence[ModelId],
+        signatures: Sequence[Signature],
+        round: int,
+        into: Destinations,
     ) -> Iterator[tuple[Received | Missing, Model]]:
         """Yield sums of parts of ``round``, each with the message in which it has come."""
-        answers = self._link.fetch_each(wanted, self._timeouts)
+        answers = self._link.fetch_each(wanted, self._timeouts, 0, into)
         for id, signature, answer in zip(wanted, signatures, answers, strict=True):
             message = {} if isinstance(answer, Missing) else answer
             yield self._validator.accept(replace(id, round=round), answer, signature), message

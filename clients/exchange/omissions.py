@@ -47,7 +47,7 @@ from ...server_free.arrays.roles import Array, Roles
 from ...server_free.arrays.serialization import encoded_bytes
 from ...server_free.errors import PeerError, WireError
 from ...server_free.peers.client.connect import PeerClient
-from ...server_free.peers.client.interface import Publication
+from ...server_free.peers.client.interface import NO_DESTINATIONS, Destinations, Publication
 from ...server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId
 from ...server_free.support.logs import brief
 from ..user.records import plain
@@ -159,10 +159,14 @@ class OmittingLink:
         return list(map(self._restored, self._link.fetch(wants, timeouts), wants))
 
     def fetch_each(
-        self, wants: Sequence[ModelId], timeouts: FetchTimeouts, oldest: int = 0
+        self,
+        wants: Sequence[ModelId],
+        timeouts: FetchTimeouts,
+        oldest: int = 0,
+        into: Destinations = NO_DESTINATIONS,
     ) -> Iterator[Model | Missing]:
         """Yield the messages with all their arrays; one with an invalid note counts as missing."""
-        return map(self._restored, self._link.fetch_each(wants, timeouts, oldest), wants)
+        return map(self._restored, self._link.fetch_each(wants, timeouts, oldest, into), wants)
 
     def _message(self, id: ModelId, model: Model) -> Model:
         # The peer of a node that was away gets the final model, and may have no initial arrays.

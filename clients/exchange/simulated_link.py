@@ -9,6 +9,7 @@ from typing import Any
 from ...server_free.arrays.models import Model, metadata_of
 from ...server_free.messages import Arrived
 from ...server_free.peers.client.connect import PeerClient
+from ...server_free.peers.client.interface import NO_DESTINATIONS, Destinations
 from ...server_free.peers.types import FAILED, INITIAL, FetchTimeouts, Kind, Missing, ModelId
 from .validator import not_trained
 
@@ -31,7 +32,11 @@ class SimulatedLink:
         return [self._answer(id, timeouts) for id in wants]
 
     def fetch_each(
-        self, wants: Sequence[ModelId], timeouts: FetchTimeouts, oldest: int = 0
+        self,
+        wants: Sequence[ModelId],
+        timeouts: FetchTimeouts,
+        oldest: int = 0,
+        into: Destinations = NO_DESTINATIONS,
     ) -> Iterator[Model | Missing]:
         """Yield the answers. The network has decided about stale models, so ``oldest`` does not."""
         return (self._answer(id, timeouts) for id in wants)

@@ -24,6 +24,7 @@ from ...server_free.arrays.roles import Array
 from ...server_free.errors import PeerError, WireError
 from ...server_free.ordered_models import INITIAL_NUMBER, ModelAtNodes, Update
 from ...server_free.peers.client.connect import PeerClient
+from ...server_free.peers.client.interface import NO_DESTINATIONS, Destinations
 from ...server_free.peers.types import FetchTimeouts, Kind, Missing, ModelId
 from ...server_free.support.logs import node_list
 from . import ties
@@ -68,11 +69,15 @@ class StandInLink:
         return list(self.fetch_each(wants, timeouts))
 
     def fetch_each(
-        self, wants: Sequence[ModelId], timeouts: FetchTimeouts, oldest: int = 0
+        self,
+        wants: Sequence[ModelId],
+        timeouts: FetchTimeouts,
+        oldest: int = 0,
+        into: Destinations = NO_DESTINATIONS,
     ) -> Iterator[Model | Missing]:
         """Yield the answers; pieces of updates are fetched together with all other messages."""
         asked = [self._asked_for(id) for id in wants]
-        answers = iter(self._link.fetch_each([id for id in asked if id], timeouts, oldest))
+        answers = iter(self._link.fetch_each([id for id in asked if id], timeouts, oldest, into))
         for id, instead in zip(wants, asked, strict=True):
             if instead is None:
                 yield Missing(id, "known", f"node {id.node} is still training")

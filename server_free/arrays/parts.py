@@ -140,7 +140,10 @@ class Part:
         return part
 
     def write(self, part: Model, model: Model) -> None:
-        """Copy a ``part`` to its place in ``model``, whose tensors are in C order."""
+        """Copy a ``part`` to its place in ``model``, whose tensors are in C order.
+
+        numpy skips the slices that are views of that place already.
+        """
         for name, place in self.slices():
             model[name].reshape(-1)[place] = part[name]
         for spec in self.whole if self.has_rest else ():

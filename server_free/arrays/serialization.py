@@ -7,6 +7,7 @@ It is cut into chunks, which are sent or stored with their CRC-32.
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
@@ -189,13 +190,20 @@ class Decoder:
     memory : Callable[[int], NDArray[np.uint8]] (default: numpy allocates it)
         Allocates a buffer of the given size. It is called when the first chunk has arrived, so that
         a header alone cannot make this process allocate memory.
+    into : Model (default: none)
+        Writable arrays that receive the tensors instead of a buffer, if there is one in C order
+        with the name, shape and dtype of each. After an error they may have any content.
     """
 
     tensors: Sequence[TensorSpec]
     nbytes: int
     memory: Callable[[int], NDArray[np.uint8]] = lambda nbytes: np.empty(nbytes, np.uint8)
+    into: Model = field(default_factory=dict)
     _received: int = 0
     _buffer: bytes | memoryview | NDArray[np.uint8] = b""
+    _is_in_place: bool = False
+    _unfilled: deque[tuple[int, memoryview]] = field(default_factory=deque)
+    """The memory for the bytes that are still to come, by offset."""
 
     def feed(self, chunk: Chunk) -> None:
         """Validate and add the next chunk."""
@@ -211,13 +219,36 @@ class Decoder:
             is_constant = isinstance(getattr(chunk.data, "obj", chunk.data), bytes)
             self._buffer = chunk.data if is_constant else bytes(chunk.data)
         else:
-            if not isinstance(self._buffer, np.ndarray):
-                self._buffer = self.memory(self.nbytes)
-            self._buffer[self._received : end] = np.frombuffer(chunk.data, np.uint8)
+            if self._received == 0:
+                self._choose_memory()
+            self._copy(memoryview(chunk.data))
         self._received = end
 
+    def _choose_memory(self) -> None:
+        self._unfilled.clear()
+        self._is_in_place = all(_can_hold(self.into.get(one.name), one) for one in self.tensors)
+        if not self._is_in_place:
+            self._buffer = self.memory(self.nbytes)
+            self._unfilled.append((0, self._buffer.data))
+            return
+        for spec, start in zip(self.tensors, _offsets(self.tensors)[:-1], strict=True):
+            self._unfilled.append((start, self.into[spec.name].reshape(-1).view(np.uint8).data))
+
+    def _copy(self, data: memoryview) -> None:
+        """Copy the next bytes to their places; those between two tensors may have none."""
+        begin, end = self._received, self._received + len(data)
+        while self._unfilled:
+            start, place = self._unfilled[0]
+            stop = start + len(place)
+            low, high = max(start, begin), min(stop, end)
+            if low < high:
+                place[low - start : high - start] = data[low - begin : high - begin]
+            if stop > end:
+                return
+            self._unfilled.popleft()
+
     def finish(self, metadata: Mapping[str, str] | None = None) -> ReadOnlyModel:
-        """Return the model, whose arrays are read-only views of one buffer."""
+        """Return the model, whose arrays are read-only views of one buffer, or of ``into``."""
         if self._received != self.nbytes:
             raise WireError(f"the model ends after {self._received} of {self.nbytes} bytes")
         if isinstance(self._buffer, np.ndarray):
@@ -226,7 +257,9 @@ class Decoder:
         for spec, start in zip(self.tensors, starts, strict=True):
             dtype, count = DTYPES[spec.dtype], math.prod(spec.shape)
             try:
-                if count:
+                if self._is_in_place:
+                    model[spec.name] = read_only(self.into[spec.name].view())
+                elif count:
                     flat = np.frombuffer(self._buffer, dtype, count, start)
                     model[spec.name] = flat.reshape(spec.shape)
                 else:  # the buffer may be empty, which frombuffer refuses
@@ -236,6 +269,12 @@ class Decoder:
                 raise WireError(reason) from error
         model.metadata = metadata or {}
         return model
+
+
+def _can_hold(array: NDArray[np.generic] | None, spec: TensorSpec) -> bool:
+    if array is None or not array.flags.c_contiguous:
+        return False
+    return array.shape == spec.shape and array.dtype == DTYPES[spec.dtype]
 
 
 def check_specs(tensors: Sequence[TensorSpec], nbytes: int, max_bytes: int) -> None:

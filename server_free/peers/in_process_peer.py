@@ -23,7 +23,7 @@ from ..reachability import Unreachable
 from ..support.versions import plugin_version
 from .auth import fingerprint
 from .client.deadlines import FetchDeadline
-from .client.interface import PeerClient
+from .client.interface import NO_DESTINATIONS, Destinations, PeerClient
 from .server.base_host import BaseHost
 from .server.mailbox import DEFAULT_MAX_BYTES, Attachment, Mailbox
 from .server.store import Store
@@ -182,7 +182,11 @@ class InProcessPeerClient(PeerClient):
             self._bytes_published += shared.nbytes
 
     def fetch_each(
-        self, wants: Sequence[ModelId], timeouts: FetchTimeouts, oldest: int = 0
+        self,
+        wants: Sequence[ModelId],
+        timeouts: FetchTimeouts,
+        oldest: int = 0,
+        into: Destinations = NO_DESTINATIONS,
     ) -> Iterator[Model | Missing]:
         """Read all ``wants`` from the mailbox, and wait for those that may still come.
 

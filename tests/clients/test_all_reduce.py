@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 
 from flwr_gossip.clients.exchange import Exchange, HalfStep
+from flwr_gossip.clients.exchange.omissions import OmittingLink
 from flwr_gossip.clients.exchange.validator import ModelValidator
 from flwr_gossip.server_free.arrays import models, parts
 from flwr_gossip.server_free.arrays.mixing import mix
@@ -20,8 +21,9 @@ from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.compression import Codec, Direct
 from flwr_gossip.server_free.messages import ExchangeOptions
 from flwr_gossip.server_free.peers.client.connect import connect
+from flwr_gossip.server_free.peers.client.receive import ReceiveBuffers
 from flwr_gossip.server_free.peers.server.host import PeerHost
-from flwr_gossip.server_free.peers.types import Missing, ModelId, RunContext
+from flwr_gossip.server_free.peers.types import Kind, Missing, ModelId, RunContext
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.schedules import AllActive, Schedule, Teleport
 from flwr_gossip.server_free.topologies import from_spec
@@ -45,7 +47,6 @@ def model(seed: int) -> Model:
     }
 
 
-SIGNATURE = models.signature(model(0))
 FOREIGN = {"wide": np.ones(9_000, np.float32)}
 NUM_BYTES = models.num_bytes(model(0))
 
@@ -77,6 +78,7 @@ def one_round(
     crashes: int = -1,
     foreign: int = -1,
     cut: Collection[int] = (),
+    model_of: Callable[[int], Model] = model,
 ) -> tuple[dict[int, Any], dict[int, Exchange]]:
     """Let all nodes publish a model in round 1 and mix in round 2.
 
@@ -95,13 +97,13 @@ def one_round(
             lost = {"known": known, "cut": others, "unread_by": frozenset(others)}
             context = RunContext(name, KEY, node, "s", addresses, **rounds, **lost)
             link = stack.enter_context(connect(hosts[node].local_address, context, timeout_s=120))
-            signature = SIGNATURE if node != foreign else models.signature(FOREIGN)
+            signature = models.signature(model_of(0) if node != foreign else FOREIGN)
             options = ExchangeOptions(codec=codec, in_parts=True, **TIMEOUTS)
             exchanges[node] = Exchange(plan, link, signature, options)
         for node in live:
             if (slot := plan.slot(node, 1)) is None:
                 continue
-            h = model(slot) if node != foreign else FOREIGN
+            h = model_of(slot) if node != foreign else FOREIGN
             link = exchanges[node].link
             if node == crashes:
                 link.publish_all = partial(crash_after_two, link.publish_all)
@@ -215,6 +217,41 @@ def test_compressed_parts_give_all_nodes_the_same_model(hosts: list[PeerHost], c
             np.testing.assert_array_equal(mixed[name], found[0][name])
         assert_same(mixed, expected(plan, slot), rtol=0.05)
         assert exchanges[slot].link.traffic.bytes_fetched < 0.6 * 2 * 3 / 4 * NUM_BYTES
+
+
+def large_model(seed: int) -> Model:
+    """Return a model whose four parts have several chunks, and whose mean is not rounded."""
+    numbers = np.random.default_rng(seed).integers(1000, size=300_001).astype(np.float32)
+    return {"odd": numbers[:100_001], "rest": numbers[100_001:].reshape(400, 500)}
+
+
+@pytest.mark.parametrize("is_invalid", [False, True])
+def test_averages_are_received_in_their_places(
+    hosts: list[PeerHost], monkeypatch: Any, is_invalid: bool
+) -> None:
+    publish, allocate, buffers = OmittingLink.publish, ReceiveBuffers.allocate, []
+
+    def publish_nan(
+        link: OmittingLink, id: ModelId, message: Model, *rest: Any, keep: bool
+    ) -> None:
+        if is_invalid and (id.kind, id.node) == (Kind.AVERAGE, 1):
+            arrays = {name: np.full_like(array, np.nan) for name, array in message.items()}
+            message = models.with_metadata(arrays, **models.metadata_of(message))
+        publish(link, id, message, *rest, keep=keep)
+
+    def counted(self: ReceiveBuffers, nbytes: int) -> Any:
+        buffers.append(nbytes)
+        return allocate(self, nbytes)
+
+    monkeypatch.setattr(OmittingLink, "publish", publish_nan)
+    monkeypatch.setattr(ReceiveBuffers, "allocate", counted)
+    plan = Plan(from_spec("complete", 4), AllActive(4), 2)
+    found, _ = one_round(hosts, plan, f"in place {is_invalid}", model_of=large_model)
+    mean = mix({slot: large_model(slot) for slot in range(4)}, dict.fromkeys(range(4), 0.25), 0)
+    for slot in range(4):
+        assert_same(found[slot], mean, rtol=0.0)
+    # Only the parts of models need buffers. Three nodes fetch four more if they replace an average.
+    assert len(buffers) == 4 * 3 + (3 * 4 if is_invalid else 0)
 
 
 def test_a_node_that_returns_reads_the_parts_of_all_models(hosts: list[PeerHost]) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from itertools import pairwise
 from math import inf
 from threading import Barrier
 from typing import Any
@@ -66,7 +67,7 @@ def test_the_calls_of_an_exact_average(
     with peers(NODES) as hosts:
         deployed(strategy, hosts, None, ROUNDS, before_train=lambda *_: all_train.wait())
     # The first exchange also asks for the challenges of the peers.
-    for start, end in zip(marks[1:-1], marks[2:], strict=True):
+    for start, end in pairwise(marks[1:]):
         assert Counter(calls[start:end]) == {name: NODES * n for name, n in expected.items()}
     assert len(marks) == ROUNDS
 

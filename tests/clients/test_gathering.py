@@ -37,7 +37,7 @@ class Link:
     def fetch(self, wants: Any, timeouts: FetchTimeouts) -> list[Any]:
         return [LARGE if id == INITIAL else self.model for id in wants]
 
-    def fetch_each(self, wants: Any, timeouts: FetchTimeouts, oldest: int = 0) -> Any:
+    def fetch_each(self, wants: Any, timeouts: FetchTimeouts, *_: Any) -> Any:
         return iter(self.fetch(wants, timeouts))
 
     def report_missing(self, missing: Any) -> None:

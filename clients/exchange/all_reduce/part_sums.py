@@ -100,15 +100,18 @@ class PartSums:
             sums = sums | {place: self.over(cell, place, again) for place in places}
 
     def fetch(
-        self, wanted: Sequence[tuple[int, int, Cell]], attempt: Attempt
+        self, wanted: Sequence[tuple[int, int, Cell]], attempt: Attempt, into: Model | None = None
     ) -> Iterator[tuple[Received | None, Model]]:
-        """Yield the valid sum and its message for each node, part and cell; else None."""
+        """Yield the valid sum and its message for each node, part and cell; else None.
+
+        The parts may be received ``into`` their places in a whole model, whether valid or not.
+        """
         team = self.team
         ids = [team.sum_id(node, place, cell, attempt.number) for node, place, cell in wanted]
-        signatures = [
-            self.parts.part(team.round, team.slots[one]).signature() for _, one, _ in wanted
-        ]
-        answers = self.fetcher.fetch_sums(ids, signatures, team.round)
+        parts = [self.parts.part(team.round, team.slots[place]) for _, place, _ in wanted]
+        signatures = [part.signature() for part in parts]
+        views = {id: part.of(into) for id, part in zip(ids, parts, strict=True)} if into else {}
+        answers = self.fetcher.fetch_sums(ids, signatures, team.round, views)
         for (node, _, cell), (answer, message) in zip(wanted, answers, strict=True):
             if isinstance(answer, Received):
                 self.transfers[node] += 1

@@ -101,7 +101,8 @@ class Walk:
             else:
                 asked.add((owner, place))
                 wanted.append((owner, place, team.top))
-        answers = self.sums.fetch(wanted, attempt)
+        # An invalid average leaves its bytes in the model, until the one that replaces it is taken.
+        answers = self.sums.fetch(wanted, attempt, into=self._model)
         for (_, place, _), (found, message) in zip(wanted, answers, strict=True):
             if found:
                 self._pass_down(place, attempt, found, message)

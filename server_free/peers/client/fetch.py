@@ -75,6 +75,7 @@ class Wanted:
     oldest: int  # the oldest round whose model will do instead; 0 for none
     window: ReceiveWindow  # limits the models of that call that are received at a time
     position: int  # among these models
+    into: Model  # see Decoder
     on_heard: Callable[[], None] = lambda: None  # for each answer that shows the model on its way
 
 
@@ -416,7 +417,7 @@ class Fetch:
         # Bytes that arrive prove that the holder is alive, whatever others report about it now.
         shared.missing.waiting[deadline.id.node].discard(timer)
         self._transfers += 1
-        decoder = Decoder(header.tensors, header.nbytes, shared.buffers.allocate)
+        decoder = Decoder(header.tensors, header.nbytes, shared.buffers.allocate, wanted.into)
         checksums, silence_s = iter(header.checksums), deadline.timeouts.silence_s
         self._max_transfer_s = deadline.max_transfer_s(header.nbytes)
         self._ends = ends = clock() + self._max_transfer_s

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence, Set
-from types import TracebackType
+from types import MappingProxyType, TracebackType
 from typing import NamedTuple, Protocol, Self
 
 from ...arrays.models import Model
 from ...quorum import PauseState
 from ...reachability import Unreachable
 from ..types import FetchTimeouts, Missing, ModelId, PeerInfo, RunContext, Traffic
+
+Destinations = Mapping[ModelId, Model]
+"""Id -> the writable arrays in which the caller wants that model in the end."""
+NO_DESTINATIONS: Destinations = MappingProxyType({})
 
 
 class Pausing(NamedTuple):
@@ -50,7 +54,11 @@ class PeerClient(Protocol):
         return list(self.fetch_each(wants, timeouts))
 
     def fetch_each(
-        self, wants: Sequence[ModelId], timeouts: FetchTimeouts, oldest: int = 0
+        self,
+        wants: Sequence[ModelId],
+        timeouts: FetchTimeouts,
+        oldest: int = 0,
+        into: Destinations = NO_DESTINATIONS,
     ) -> Iterator[Model | Missing]:
         """Fetch as :meth:`fetch` does, but yield the answers one by one, in the order of ``wants``.
 
@@ -60,6 +68,9 @@ class PeerClient(Protocol):
         With ``oldest``, a model that its holder does not have is replaced by the newest one of the
         same slot, if that is of this round or a later one. Only if there is none does the caller
         wait.
+
+        A model may be received straight ``into`` the arrays under its id, which saves a copy. Its
+        answer then has views of them. They may be overwritten even if the model is missing.
         """
 
     def publish(

@@ -38,7 +38,7 @@ from ..types import (
 )
 from .channels import open_channel
 from .fetch import FetchState, Wanted
-from .interface import Pausing, PeerClient, Publication
+from .interface import NO_DESTINATIONS, Destinations, Pausing, PeerClient, Publication
 from .local_peer import CLOSE_S, LocalPeerClient
 from .missing import MissingNodes
 from .node_peers import NodeConnections, NodePeers
@@ -186,7 +186,11 @@ class GrpcPeerClient(PeerClient):
         self._loop.run(send)
 
     def fetch_each(
-        self, wants: Sequence[ModelId], timeouts: FetchTimeouts, oldest: int = 0
+        self,
+        wants: Sequence[ModelId],
+        timeouts: FetchTimeouts,
+        oldest: int = 0,
+        into: Destinations = NO_DESTINATIONS,
     ) -> Iterator[Model | Missing]:
         """Fetch all ``wants`` concurrently and yield the answers in their order.
 
@@ -195,11 +199,12 @@ class GrpcPeerClient(PeerClient):
         """
         with self._loop.in_use() as thread:
             window, loop = ReceiveWindow(), thread.loop
-            fetches = deque(
-                asyncio.run_coroutine_threadsafe(
-                    self._fetch(Wanted(id, oldest, window, position), timeouts), loop
-                )
+            wanted = (
+                Wanted(id, oldest, window, position, into.get(id, {}))
                 for position, id in enumerate(wants)
+            )
+            fetches = deque(
+                asyncio.run_coroutine_threadsafe(self._fetch(one, timeouts), loop) for one in wanted
             )
             try:
                 for position in range(len(wants)):

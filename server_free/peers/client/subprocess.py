@@ -38,7 +38,7 @@ from ...quorum import PauseState
 from ...reachability import Unreachable
 from ...support.platforms import process_bytes
 from ..types import FetchTimeouts, Missing, ModelId, PeerInfo, RunContext, SegmentEnded, Traffic
-from .interface import Pausing, PeerClient
+from .interface import NO_DESTINATIONS, Destinations, Pausing, PeerClient
 from .link import GrpcPeerClient
 from .spares import Spares
 
@@ -141,7 +141,11 @@ class PeerClientProcess(PeerClient):
         self._call("publish", id, list(readers), keep, model=model)
 
     def fetch_each(
-        self, wants: Sequence[ModelId], timeouts: FetchTimeouts, oldest: int = 0
+        self,
+        wants: Sequence[ModelId],
+        timeouts: FetchTimeouts,
+        oldest: int = 0,
+        into: Destinations = NO_DESTINATIONS,
     ) -> Iterator[Model | Missing]:
         """Fetch all ``wants`` concurrently and yield the answers in their order."""
         return self._results("fetch_each", (wants, timeouts, oldest), len(wants))

@@ -16,6 +16,7 @@ from flwr_gossip.server_free.arrays.models import Model, TensorSpec, signature
 from flwr_gossip.server_free.arrays.serialization import (
     DTYPES,
     Chunk,
+    Decoder,
     EncodedModel,
     check_specs,
     decode,
@@ -43,6 +44,35 @@ def test_every_model_survives_serialization_bit_for_bit(
     encoded = encode(model, chunk_bytes)
     assert same(decode(encoded), model)
     assert sum(len(chunk.data) for chunk in encoded.chunks) == encoded.nbytes
+
+
+def decoded_into(model: Model, into: Model, chunk_bytes: int) -> Model:
+    encoded = encode(model, chunk_bytes)
+    decoder = Decoder(encoded.tensors, encoded.nbytes, into=into)
+    for chunk in encoded.chunks:
+        decoder.feed(chunk)
+    return decoder.finish()
+
+
+@given(model=models, chunk_bytes=st.integers(1, 100))
+def test_a_model_of_several_chunks_is_decoded_in_place(model: Model, chunk_bytes: int) -> None:
+    into = {name: np.ones(array.shape, array.dtype) for name, array in model.items()}
+    found = decoded_into(model, into, chunk_bytes)
+    assert same(found, model)
+    if len(encode(model, chunk_bytes).chunks) > 1:
+        assert same(into, model)
+        assert not any(array.flags.writeable for array in found.values())
+
+
+@pytest.mark.parametrize(
+    "unfit",
+    [{}, {"b": np.zeros(5)}, {"b": np.zeros(4, np.int64)}, {"b": np.zeros(8)[::2]}],
+    ids=["name", "shape", "dtype", "order"],
+)
+def test_arrays_that_do_not_all_fit_stay_as_they_are(unfit: Model) -> None:
+    model, into = {"a": np.ones(3), "b": np.ones(4)}, {"a": np.zeros(3), **unfit}
+    assert same(decoded_into(model, into, chunk_bytes=16), model)
+    assert not any(array.any() for array in into.values())
 
 
 @pytest.mark.parametrize("chunk_bytes", [None, 64])
