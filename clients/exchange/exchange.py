@@ -123,8 +123,9 @@ class Exchange:
         )
         self._averaging: Averaging = whole
         if options.in_parts:
+            has_late_nodes = self._stand_ins is not None
             self._averaging = AllReduce(
-                plan, link, parts, options, compressor, fetcher, publisher, whole
+                plan, link, parts, options, compressor, fetcher, publisher, whole, has_late_nodes
             )
         elif is_simulated and not ordered:
             self._averaging = SharedMean(

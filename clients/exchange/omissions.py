@@ -134,14 +134,20 @@ class OmittingLink:
         return [name for name in model if name not in sent]
 
     def publish(
-        self, id: ModelId, model: Model, readers: Collection[int], *, keep: bool = False
+        self,
+        id: ModelId,
+        model: Model,
+        readers: Collection[int],
+        replaces: Collection[ModelId] = (),
+        *,
+        keep: bool = False,
     ) -> None:
         """Publish a message without the arrays that its readers have."""
-        self._link.publish(id, self._message(id, model), readers, keep=keep)
+        self._link.publish(id, self._message(id, model), readers, replaces, keep=keep)
 
     def publish_all(self, publications: Sequence[Publication], *, keep: bool = False) -> None:
         """Do :meth:`publish` for several messages together."""
-        short = [Publication(id, self._message(id, one), to) for id, one, to in publications]
+        short = [one._replace(message=self._message(one.id, one.message)) for one in publications]
         self._link.publish_all(short, keep=keep)
 
     def publish_parts(
@@ -149,8 +155,8 @@ class OmittingLink:
     ) -> None:
         """Publish and keep messages whose ids do not tell which ``slices`` of arrays they have."""
         short = [
-            Publication(id, self._shortened(message, its), readers)
-            for (id, message, readers), its in zip(publications, slices, strict=True)
+            one._replace(message=self._shortened(one.message, its))
+            for one, its in zip(publications, slices, strict=True)
         ]
         self._link.publish_all(short, keep=True)
 

@@ -64,7 +64,7 @@ class Publisher:
         outgoing = encode(slot, round, h, notes, bases)
         own_parts = {}
         publications = []
-        for id, message, readers in outgoing.publications:
+        for id, message, readers, _ in outgoing.publications:
             noted = outgoing.notes.attached_to(message, self.parts.signature)
             publications.append(Publication(id, noted, readers))
             if id.kind == Kind.PART and not readers:

@@ -171,12 +171,19 @@ class InProcessPeerClient(PeerClient):
             )
 
     def publish(
-        self, id: ModelId, model: Model, readers: Collection[int], *, keep: bool = False
+        self,
+        id: ModelId,
+        model: Model,
+        readers: Collection[int],
+        replaces: Collection[ModelId] = (),
+        *,
+        keep: bool = False,
     ) -> None:
         """Store a copy of ``model`` in the mailbox; later changes to the arrays do not matter."""
         self._check_open()
         find_host(self._host.address)  # raises PeerUnreachable if the host was stopped
         shared = SharedModel.of(model)
+        self._mailbox.free(self.context.training, replaces, id, run=self._run)
         self._mailbox.put(self.context.training, id, shared, readers, keep=keep, run=self._run)
         if id.kind != Kind.STATE:
             self._bytes_published += shared.nbytes

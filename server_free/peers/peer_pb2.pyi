@@ -453,20 +453,22 @@ class BeginReply(_message.Message):
     def __init__(self, last: _Optional[int] = ...) -> None: ...
 
 class PublishHeader(_message.Message):
-    __slots__ = ("training", "id", "readers", "header", "keep", "run")
+    __slots__ = ("training", "id", "readers", "header", "keep", "run", "replaces")
     TRAINING_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
     READERS_FIELD_NUMBER: _ClassVar[int]
     HEADER_FIELD_NUMBER: _ClassVar[int]
     KEEP_FIELD_NUMBER: _ClassVar[int]
     RUN_FIELD_NUMBER: _ClassVar[int]
+    REPLACES_FIELD_NUMBER: _ClassVar[int]
     training: str
     id: ModelId
     readers: _containers.RepeatedScalarFieldContainer[int]
     header: Header
     keep: bool
     run: bytes
-    def __init__(self, training: _Optional[str] = ..., id: _Optional[_Union[ModelId, _Mapping]] = ..., readers: _Optional[_Iterable[int]] = ..., header: _Optional[_Union[Header, _Mapping]] = ..., keep: bool = ..., run: _Optional[bytes] = ...) -> None: ...
+    replaces: _containers.RepeatedCompositeFieldContainer[ModelId]
+    def __init__(self, training: _Optional[str] = ..., id: _Optional[_Union[ModelId, _Mapping]] = ..., readers: _Optional[_Iterable[int]] = ..., header: _Optional[_Union[Header, _Mapping]] = ..., keep: bool = ..., run: _Optional[bytes] = ..., replaces: _Optional[_Iterable[_Union[ModelId, _Mapping]]] = ...) -> None: ...
 
 class Checksums(_message.Message):
     __slots__ = ("crc32",)

@@ -280,6 +280,7 @@ def publish_header(
     metadata: Mapping[str, str],
     readers: Iterable[int],
     keep: bool = False,
+    replaces: Iterable[ModelId] = (),
 ) -> pb.PublishHeader:
     """Return the header of a publication, without checksums."""
     header = pb.PublishHeader(
@@ -288,6 +289,7 @@ def publish_header(
         readers=sorted(readers),
         header=_header(tensors, nbytes, CHUNK_BYTES),
         keep=keep,
+        replaces=[to_id(one) for one in replaces],
         run=fingerprint(context.key),
     )
     header.header.metadata.update(metadata)

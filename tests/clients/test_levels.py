@@ -4,23 +4,30 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from itertools import count
-from threading import local
+from threading import Semaphore, local
 
 import numpy as np
 import pytest
+from flwr.app import ArrayRecord
+from flwr.serverapp.strategy import FedAvg
 
+from common import apps
 from flwr_gossip.clients.exchange import Exchange, HalfStep, Notes
 from flwr_gossip.clients.exchange.all_reduce.part_sums import PartSums
+from flwr_gossip.clients.exchange.all_reduce.walk import Walk
 from flwr_gossip.clients.exchange.fetcher import Fetcher
 from flwr_gossip.clients.exchange.model_parts import ModelParts
 from flwr_gossip.server_free.arrays import models, parts, trees
 from flwr_gossip.server_free.messages import ExchangeOptions, Sharing
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.server.host import PeerHost
+from flwr_gossip.server_free.peers.server.training_state import TrainingState
 from flwr_gossip.server_free.peers.types import Kind, Missing, RunContext
 from flwr_gossip.server_free.plans import Plan
 from flwr_gossip.server_free.schedules import AllActive, Teleport
 from flwr_gossip.server_free.topologies import from_spec
+from flwr_gossip.strategies import Gossip, serverless
+from flwr_gossip.strategies.nodes.line_speeds import LineSpeeds
 
 NODES = 9
 SIZE = 6_000
@@ -274,12 +281,78 @@ def test_a_node_that_returns_fetches_one_model(hosts):
 
 
 @pytest.mark.slow
-def test_peers_do_not_fill_up_over_many_rounds(hosts):
-    mixed, exchanges = play(hosts, rounds=8)
-    check(mixed, range(NODES), round=8)
+def test_between_two_averages_a_peer_holds_its_model_and_the_parts_that_it_owns(hosts):
+    mixed, exchanges = play(hosts, rounds=4)
+    check(mixed, range(NODES), round=4)
     for host, exchange in zip(hosts, exchanges.values(), strict=True):
-        held = host.mailbox.held(exchange.link.context.training)
-        assert len({id.round for id in held if id.kind == Kind.PART}) <= 3
+        state = host.mailbox.trainings.state(exchange.link.context.training)
+        assert state.nbytes / (8 * SIZE) == pytest.approx(1 + 1 / 3, abs=0.001)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_ordered", [False, True])
+def test_levels_cost_a_peer_at_most_one_part_more_than_a_single_cell(
+    hosts, monkeypatch, is_ordered
+):
+    """The peak is that of three nodes, but for the one part that a node may own at the top."""
+    peaks, put = Counter(), TrainingState.put
+
+    def counted(state, id, *arguments):
+        put(state, id, *arguments)
+        peaks[id.node] = max(peaks[id.node], state.nbytes)
+
+    monkeypatch.setattr(TrainingState, "put", counted)
+    monkeypatch.setattr(LineSpeeds, "speeds", lambda self: {})  # load must not move the work
+    strategy = Gossip("complete", folder="", rounds_per_message=2, evaluate_every=2)
+    if is_ordered:
+        strategy = serverless(FedAvg(fraction_evaluate=0.0), folder="")
+    initial = ArrayRecord([model(0)["w"]])
+    apps.play(strategy, apps.shifting_app(), NODES, 4, initial, grid=apps.over_grpc(hosts))
+    in_models = sorted(peaks[node] / (8 * SIZE) for node in range(NODES))
+    in_one_cell = 3 + 1 / 3  # the initial model, two rounds, and one of the three averages
+    assert in_models[-4] <= in_one_cell
+    assert in_models[-1] <= in_one_cell + 1 / 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("silent", "further_parts"), [({6}, 0), ({6, 0}, 7)])
+def test_a_slow_reader_whose_owners_fail_gets_the_same_bits(
+    hosts, monkeypatch, silent, further_parts
+):
+    """Node 7 lacks an average until the other cells have added up the next round.
+
+    The top owner still has it. If that fails too, the sums are gone, but the parts are there.
+    """
+    ahead, first_round = Semaphore(0), {}
+    publish, fetch, mix = Walk.publish, PartSums.fetch, Exchange.mix
+
+    def publishing(walk, id, *arguments):
+        publish(walk, id, *arguments)
+        if walk.sums.team.round == 2 and not walk.notes:
+            ahead.release()
+
+    def fetching(sums, wanted, attempt):
+        for node, place, cell in wanted:
+            if (sums.slot, sums.team.round) != (7, 1) or node not in silent:
+                yield from fetch(sums, [(node, place, cell)], attempt)
+                continue
+            if node == 6 and cell.children:
+                assert all(ahead.acquire(timeout=120) for _ in range(6))
+            yield None, {}
+
+    def mixing(exchange, slot, round, **options):
+        mixed = mix(exchange, slot, round, **options)
+        first_round.setdefault(slot, mixed)
+        return mixed
+
+    monkeypatch.setattr(Walk, "publish", publishing)
+    monkeypatch.setattr(PartSums, "fetch", fetching)
+    monkeypatch.setattr(Exchange, "mix", mixing)
+    mixed, exchanges = play(hosts, rounds=2)
+    check(first_round, range(NODES))
+    check(mixed, range(NODES), round=2)
+    like_7 = received(exchanges[1])
+    assert received(exchanges[7]) == pytest.approx(like_7 + further_parts / 3, abs=0.01)
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import numpy as np
@@ -21,7 +21,6 @@ from hypothesis import strategies as st
 from common.apps import Calls, initial, local_update, play, quadratic_app, to_vector
 from common.reference import dense, evaluated
 from flwr_gossip.clients import gossip_mod
-from flwr_gossip.server_free.arrays.models import Model
 from flwr_gossip.server_free.peers import in_process_peer as memory
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.types import ModelId, RunContext
@@ -147,11 +146,9 @@ class DelayedLink(memory.InProcessPeerClient):
         self.delays(2, self.context.node)
         return answers
 
-    def publish(
-        self, id: ModelId, model: Model, readers: Collection[int], *, keep: bool = False
-    ) -> None:
+    def publish(self, id: ModelId, *arguments: Any, keep: bool = False) -> None:
         self.delays(3, id.node, id.round)
-        super().publish(id, model, readers, keep=keep)
+        super().publish(id, *arguments, keep=keep)
         self.delays(4, id.node, id.round)
 
 

@@ -38,6 +38,7 @@ class AllReduce:
     """An :class:`.Averaging` in parts, for the groups that average exactly.
 
     ``whole`` serves all other slots and nodes that mix alone, and steps in if the parts disagree.
+    ``has_late_nodes`` says that updates stand in for some of the models.
     """
 
     plan: Plan
@@ -48,6 +49,7 @@ class AllReduce:
     fetcher: Fetcher
     publisher: Publisher
     whole: WholeModels
+    has_late_nodes: bool
     _surplus: Counter[int] = field(default_factory=Counter)
 
     def publish(self, slot: int, round: int, h: Model, private: Model, notes: Notes) -> SentModel:
@@ -66,7 +68,7 @@ class AllReduce:
         if team is None:
             return self.whole.average(slot, round, company)
         sums = PartSums(team, slot, self.link, self.parts, self.options, self.fetcher)
-        mixed = self._in_parts(Walk(sums, self.compressor))
+        mixed = self._in_parts(Walk(sums, self.compressor, self._team_before(team)))
         for node, count in sums.transfers.items():
             if node != self.link.context.node:
                 self._surplus[node] += count - 1
@@ -122,6 +124,17 @@ class AllReduce:
             return None
         team = self.parts.team(group[0], round, is_closing)
         return None if team.is_all_to_all else team  # such peers would drop the averages too early
+
+    def _team_before(self, team: Team) -> Team | None:
+        """Return the team of the round before, if the models of this one show that it has finished.
+
+        A node trains only after it has its average. But a node whose update stands in for its model
+        may still be averaging, and so may one that is no member of this group.
+        """
+        if team.round == 1 or self.has_late_nodes or not self.plan.is_complete:
+            return None
+        slot, round = team.slots[0], team.round - 1
+        return self.parts.team(slot, round) if self.parts.group(slot, round) == team.slots else None
 
     def _in_parts(self, walk: Walk) -> Mixed | None:
         """Return the mixed model if the group can average in parts, else None."""

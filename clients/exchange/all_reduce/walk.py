@@ -2,6 +2,14 @@
 
 Each node works upwards level by level, and then downwards. It waits only for steps that come
 earlier in this order, so nodes never wait for each other in a circle.
+
+Its peer needs only one message for each part that it owns, since each replaces the one before:
+
+- A sum with all models of a cell replaces the last round's average, which that cell has used.
+- The average replaces the sum. A node that still wants this sum then adds up the parts itself.
+
+The first average with all models shows that all nodes have finished the round before. It replaces
+the rest of that round: the averages of the top cell, and the parts of the node's own model.
 """
 
 from __future__ import annotations
@@ -18,6 +26,7 @@ from ....server_free.compression import Compressor
 from ....server_free.peers.types import ModelId
 from ....server_free.plans import VACANT
 from .. import ties
+from ..model_parts import Team
 from ..notes import Notes
 from ..validator import Received
 from .part_sums import Attempt, PartSums
@@ -25,10 +34,14 @@ from .part_sums import Attempt, PartSums
 
 @dataclass(slots=True)
 class Walk:
-    """Collects the averages of all parts; ``notes`` has their notes, by part."""
+    """Collects the averages of all parts; ``notes`` has their notes, by part.
+
+    ``before`` is the team of the round before, as long as its messages are still to be replaced.
+    """
 
     sums: PartSums
     compressor: Compressor
+    before: Team | None
     notes: dict[int, Notes] = field(default_factory=dict)
     _model: dict[str, Array] = field(init=False)
     _path: list[Cell] = field(init=False)
@@ -45,13 +58,17 @@ class Walk:
             owned = [place for place in attempt.places if self._owns(cell, place)]
             for place, found in self._added(cell, owned, attempt, below):
                 if parent is None:
-                    self._pass_down(place, attempt, *self._encoded(place, found))
+                    average, message = self._encoded(place, found)
+                    self._pass_down(place, attempt, average, message, self._sum_ids(place, attempt))
                     continue
+                replaces = []
                 if self._owns(parent, place):
                     below[place] = found
+                elif not attempt.number and not found.notes.missing_slots:
+                    replaces = self._averages_before([place])
                 # Even for itself, since others need this sum if the node fails on the next level.
                 message = found.notes.attached_to(_sent(found, signature), signature)
-                self.publish(found.id, message, {team.owner(parent, place)})
+                self.publish(found.id, message, {team.owner(parent, place)}, replaces)
 
     def gather(self, attempt: Attempt) -> None:
         """Get the averages that others have computed, and pass on those that this node owns."""
@@ -63,23 +80,35 @@ class Walk:
             asked: set[tuple[int, int]] = set()
             for cell in self._path[level:]:
                 lacking = list(self._ask(cell, lacking, attempt, asked))
+            # Their sums stay, since the owners in the other cells are computing the same averages.
             for place, found in self._added(self._path[-1], lacking, attempt, {}):
                 self._pass_down(place, attempt, *self._encoded(place, found))
 
     def compute_alone(self, place: int, attempt: Attempt) -> None:
         """Replace the average of a part by one that this node computes for itself."""
         found = self.sums.over(self.sums.team.top, place, attempt)
-        self._take(place, self._encoded(place, found)[0])
+        average, _ = self._encoded(place, found)
+        self.notes[place] = average.notes
+        self._write(place, average)
 
     def finish(self) -> dict[str, Array]:
         """Return the model of all averages; can be called only once, so that it can be freed."""
         model, self._model = self._model, {}
         return model
 
-    def publish(self, id: ModelId, message: Model, readers: Collection[int]) -> None:
+    def publish(
+        self,
+        id: ModelId,
+        message: Model,
+        readers: Collection[int],
+        replaces: Sequence[ModelId] = (),
+    ) -> None:
         """Publish a message for other nodes of the team."""
+        if any(not notes.missing_slots for notes in self.notes.values()):
+            replaces = [*replaces, *self._round_before()]
+            self.before = None
         others = set(readers) - {id.node, VACANT}
-        self.sums.link.publish(id, message, others, keep=self.sums.team.is_closing)
+        self.sums.link.publish(id, message, others, replaces, keep=self.sums.team.is_closing)
 
     def _added(
         self, cell: Cell, places: Sequence[int], attempt: Attempt, below: dict[int, Received]
@@ -105,23 +134,30 @@ class Walk:
         answers = self.sums.fetch(wanted, attempt, into=self._model)
         for (_, place, _), (found, message) in zip(wanted, answers, strict=True):
             if found:
-                self._pass_down(place, attempt, found, message)
+                self._pass_down(place, attempt, found, message, self._sum_ids(place, attempt))
             else:
                 yield place
 
-    def _pass_down(self, place: int, attempt: Attempt, average: Received, message: Model) -> None:
+    def _pass_down(
+        self,
+        place: int,
+        attempt: Attempt,
+        average: Received,
+        message: Model,
+        replaces: Sequence[ModelId] = (),
+    ) -> None:
         team = self.sums.team
+        self.notes[place] = average.notes  # first, since they may show that all have trained
         if owned := self._path[: self._num_owned(place)]:
             readers = {team.nodes[member] for cell in owned for member in cell.terms(place)}
             id = team.sum_id(self.sums.link.context.node, place, team.top, attempt.number)
             if not team.is_closing:  # only an average shows that all trainings have ended
                 self.sums.link.begin_soon(team.round + 1)
-            self.publish(id, message, readers)
-        self._take(place, average)
+            self.publish(id, message, readers, replaces)
+        self._write(place, average)
 
-    def _take(self, place: int, average: Received) -> None:
+    def _write(self, place: int, average: Received) -> None:
         team = self.sums.team
-        self.notes[place] = average.notes
         if average.notes.witnesses:  # else it has no model
             part = self.sums.parts.part(team.round, team.slots[place])
             part.write(ties.with_zeros(average.model, part.signature()), self._model)
@@ -146,6 +182,29 @@ class Walk:
         )
         message = average.notes.attached_to(encoded.message, signature)
         return replace(average, model=encoded.seen), message
+
+    def _sum_ids(self, place: int, attempt: Attempt) -> list[ModelId]:
+        """Return the ids of this node's sums of a part, below the top cell."""
+        team, node = self.sums.team, self.sums.link.context.node
+        owned = [cell for cell in self._path[:-1] if self._owns(cell, place)]
+        return [team.sum_id(node, place, cell, attempt.number) for cell in owned]
+
+    def _averages_before(self, places: Iterable[int]) -> list[ModelId]:
+        """Return the ids under which this node would have these averages of the round before."""
+        team, node = self.before, self.sums.link.context.node
+        return [team.sum_id(node, place, team.top, 0) for place in places] if team else []
+
+    def _round_before(self) -> list[ModelId]:
+        """Return the ids of this node's averages and parts of the round before."""
+        team, node = self.before, self.sums.link.context.node
+        # A node that has not trained since then needs its model if no other one arrives.
+        if team is None or node not in team.nodes:
+            return []
+        ids = self._averages_before(range(len(team.top.owners)))
+        slot = self.sums.parts.plan.slot(node, team.round)
+        if slot is not None:
+            ids += self.sums.parts.ids(ModelId(team.round, slot, node))
+        return ids
 
     def _owns(self, cell: Cell, place: int) -> bool:
         return self.sums.team.owner(cell, place) == self.sums.link.context.node

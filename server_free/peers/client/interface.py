@@ -33,6 +33,7 @@ class Publication(NamedTuple):
     id: ModelId
     message: Model
     readers: Collection[int]
+    replaces: Collection[ModelId] = ()
 
 
 class PeerClient(Protocol):
@@ -74,12 +75,19 @@ class PeerClient(Protocol):
         """
 
     def publish(
-        self, id: ModelId, model: Model, readers: Collection[int], *, keep: bool = False
+        self,
+        id: ModelId,
+        model: Model,
+        readers: Collection[int],
+        replaces: Collection[ModelId] = (),
+        *,
+        keep: bool = False,
     ) -> None:
         """Store ``model`` in the own peer until all nodes in ``readers`` have fetched it.
 
         With ``keep`` it also stays until clients have begun two newer segments there, no matter who
-        has read it. Returns after the peer has acknowledged the model.
+        has read it. The peer first frees the parts and sums that it ``replaces``; see
+        :meth:`.TrainingState.free`. Returns after the peer has acknowledged the model.
 
         Raises
         ------
@@ -94,8 +102,8 @@ class PeerClient(Protocol):
 
         After an error, the peer may have some of the first ones.
         """
-        for id, message, readers in publications:
-            self.publish(id, message, readers, keep=keep)
+        for id, message, readers, replaces in publications:
+            self.publish(id, message, readers, replaces, keep=keep)
 
     def begin(self, round: int) -> None:
         """Announce the training of ``round``, and wait while the ServerApp holds the clients.

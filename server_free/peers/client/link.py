@@ -167,10 +167,16 @@ class GrpcPeerClient(PeerClient):
             await self._peers.adopt(nodes)
 
     def publish(
-        self, id: ModelId, model: Model, readers: Collection[int], *, keep: bool = False
+        self,
+        id: ModelId,
+        model: Model,
+        readers: Collection[int],
+        replaces: Collection[ModelId] = (),
+        *,
+        keep: bool = False,
     ) -> None:
         """Send ``model`` to the own peer and wait for the acknowledgement."""
-        self.publish_all([Publication(id, model, readers)], keep=keep)
+        self.publish_all([Publication(id, model, readers, replaces)], keep=keep)
 
     def publish_all(self, publications: Sequence[Publication], *, keep: bool = False) -> None:
         """Send the models to the own peer together, and wait for the acknowledgement."""

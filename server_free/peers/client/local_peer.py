@@ -302,11 +302,13 @@ def _begin_request(context: RunContext, round: int) -> pb.BeginRequest:
 
 
 def _outgoing(context: RunContext, publication: Publication, keep: bool) -> _Outgoing:
-    id, model, readers = publication
+    id, model, readers, replaces = publication
     tensors = signature(model)
     nbytes = encoded_bytes(tensors)
     present = set(readers) - context.unread_by
-    header = frames.publish_header(context, id, tensors, nbytes, metadata_of(model), present, keep)
+    header = frames.publish_header(
+        context, id, tensors, nbytes, metadata_of(model), present, keep, replaces
+    )
     return _Outgoing(header, model, nbytes)
 
 

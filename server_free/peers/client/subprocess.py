@@ -46,7 +46,7 @@ POLL_S = 0.2
 
 _ARGUMENTS: Mapping[str, Any] = {
     "connect": tuple[str, RunContext, float, float, frozenset[int] | None],
-    "publish": tuple[ModelId, list[int], bool],
+    "publish": tuple[ModelId, list[int], list[ModelId], bool],
     "fetch_each": tuple[list[ModelId], FetchTimeouts, int],
     "begin": tuple[int],
     "report_missing": tuple[dict[int, str]],
@@ -135,10 +135,16 @@ class PeerClientProcess(PeerClient):
             raise
 
     def publish(
-        self, id: ModelId, model: Model, readers: Collection[int], *, keep: bool = False
+        self,
+        id: ModelId,
+        model: Model,
+        readers: Collection[int],
+        replaces: Collection[ModelId] = (),
+        *,
+        keep: bool = False,
     ) -> None:
         """Send ``model`` to the own peer and wait for the acknowledgement."""
-        self._call("publish", id, list(readers), keep, model=model)
+        self._call("publish", id, list(readers), list(replaces), keep, model=model)
 
     def fetch_each(
         self,
@@ -335,8 +341,8 @@ class _Child:
             self.is_closed = False
             yield None
         elif model is not None:
-            id, readers, keep = arguments
-            self.link.publish(id, model, readers, keep=keep)
+            id, readers, replaces, keep = arguments
+            self.link.publish(id, model, readers, replaces, keep=keep)
             yield None
         else:
             yield getattr(self.link, name)(*arguments)

@@ -237,6 +237,7 @@ class LocalService(LocalPeerServicer):
             content = header.header
             chunks = _copied(data[: content.nbytes], content.chunk_bytes, checksums.crc32)
             data = data[content.nbytes :]
+            self._free_replaced(header)
             await self._put(header, tensors, chunks)
         return self._stored(about)
 
@@ -299,6 +300,7 @@ class LocalService(LocalPeerServicer):
     def _reserve(self, header: pb.PublishHeader) -> AbstractContextManager[Reservation]:
         """Reserve memory for a model. Those that it replaces go first, which lowers the peak."""
         id = frames.from_id(header.id)
+        self._free_replaced(header)
         with self._trainings.lock:
             state = self._trainings.state(header.training, header.run)
             state.announce(id)
@@ -311,6 +313,10 @@ class LocalService(LocalPeerServicer):
         return self._mailbox.memory.reserve(
             header.training, header.header.nbytes, id.round, is_optional=is_saved_state(id)
         )
+
+    def _free_replaced(self, header: pb.PublishHeader) -> None:
+        replaced = [frames.from_id(one) for one in header.replaces]
+        self._mailbox.free(header.training, replaced, frames.from_id(header.id), run=header.run)
 
     async def _put(
         self,

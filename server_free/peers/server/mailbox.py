@@ -49,8 +49,9 @@ class Mailbox:
     - needed it for a segment before the last two.
 
     A model published with ``keep`` stays until two newer segments have begun, unless the next one
-    names its readers. Models of round 0 stay until :meth:`close_training`. :class:`.PeerMemory`
-    says what happens when memory runs low.
+    names its readers. Models of round 0 stay until :meth:`close_training`. The parts and sums of an
+    exact average go sooner, mostly by :meth:`free`. :class:`.PeerMemory` says what happens when
+    memory runs low.
 
     Methods that write take ``run``, the fingerprint of the run's key. They raise ``StaleRun`` if a
     newer run has resumed the training, so that clients of the old run cannot overwrite its models.
@@ -291,6 +292,14 @@ class Mailbox:
                 self.memory.release(reservation)
                 if self.trainings.store is not None:
                     self.trainings.remove_orphan(training, id)
+
+    def free(
+        self, training: str, ids: Collection[ModelId], new: ModelId, *, run: bytes | None = None
+    ) -> None:
+        """Free the parts and sums that the model ``new`` is about to replace."""
+        if ids:
+            with self._lock:
+                self._disk.remove(training, self.trainings.state(training, run).free(ids, new))
 
     def peek(
         self,

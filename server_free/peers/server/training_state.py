@@ -57,6 +57,13 @@ class _Held:
     of_this_run: bool = True  # a model of an earlier run may be replaced
     retry_until: dict[int, float] = field(default_factory=dict)  # reader -> monotonic time
     was_read: bool = False
+    freed_in: str | None = None  # the segment in which a sum was emptied; "" outside one
+
+    def is_freed_for(self, segment: str) -> bool:
+        """Return whether a reader must do without it. In a later segment it is published again."""
+        if self.freed_in is None:
+            return False
+        return not segment or self.freed_in in ("", segment)
 
 
 @dataclass(frozen=True, slots=True)
@@ -188,6 +195,7 @@ class TrainingState:
         self.key, self.finished, self.resumed, self.run_no = key, False, resumed, run_no
         self.members = NO_MEMBERS  # the new run counts its versions from the start
         dropped = self.drop(lambda id: id.round > max(resumed, adopted) or id.kind == Kind.FINAL)
+        dropped += self.drop(lambda id: self._rounds[id.round][id].freed_in is not None)
         for round, of_round in self._rounds.items():
             for held in of_round.values() if round > resumed else ():
                 held.keep = True  # any reader may have died before it was done with the model
@@ -365,7 +373,9 @@ class TrainingState:
             newest_first = sorted((t for t in self._rounds if t >= oldest), reverse=True)
             others = (self._find(replace(id, round=round)) for round in newest_first)
             held = next(filter(None, others), None)
-        if held is not None:
+        if held is not None and held.is_freed_for(segment):
+            return NotComing("dropped", "it has freed this message of an average")
+        if held is not None and held.freed_in is None:
             return Ready(held.model, state.state(self.missing.reasons(segment)))
         # Between two segments, nodes mix the last round once more. That may be the round of a
         # resume, and they may have published sums under the next round before they have the mean.
@@ -398,19 +408,62 @@ class TrainingState:
         """Keep ``node``'s models of ``round``, the end of a segment, only for these ``readers``.
 
         The next segment names them, and the models are then like any other, unless several nodes
-        share this peer. Mixed models and means serve only between two segments, so they are
-        dropped; returns their ids.
+        share this peer. Mixed models, means and the kept sums of an average serve only between two
+        segments, so they are dropped; returns their ids.
         """
         # The rounds of faster nodes on this peer would push them out before their node reads them.
         is_shared = any(one.newest for other, one in self._nodes.items() if other != node)
+        between = set(filter(self._is_between, self.ids()))
         for id, held in self._rounds.get(round, {}).items():
             # If the strategy discards the next round, the nodes need an ordered model again.
             is_ordered = id.kind in (Kind.ORDERED, Kind.BESIDE)
             if id.node == node and held.keep and not (is_shared or is_ordered):
                 held.keep = False
                 held.readers = set(readers) - {node}
-        between = (Kind.MIXED, Kind.MEAN)
-        return self.drop(lambda id: id.node == node and id.round <= round and id.kind in between)
+        return self.drop(lambda id: id.node == node and id.round <= round and id in between)
+
+    def _is_between(self, id: ModelId) -> bool:
+        """Return whether a model serves only between two segments."""
+        is_closing_sum = id.kind == Kind.AVERAGE and self._rounds[id.round][id].keep
+        return is_closing_sum or id.kind in (Kind.MIXED, Kind.MEAN)
+
+    def free(self, ids: Iterable[ModelId], new: ModelId) -> list[ModelId]:
+        """Free the parts and sums that ``new`` replaces; return the ids of those that are dropped.
+
+        In a tree, nodes that have never asked here may do the work of one that fails. So only the
+        own client can tell, from the sums that it has got, when nobody needs them any more.
+
+        Parts stay for a checkpoint, or if they are kept. Sums can be computed again from them, so
+        they only wait for their readers.
+        """
+        dropped = []
+        for id in ids:
+            held = self._rounds.get(id.round, {}).get(id)
+            if held is None or id.kind not in (Kind.PART, Kind.AVERAGE):
+                continue
+            if id.kind == Kind.AVERAGE:
+                is_needed = bool(held.readers)
+            else:
+                is_needed = held.keep or id.round == self.checkpoint
+            if is_needed:
+                continue
+            if id.round < new.round:
+                self._discard(id)
+                dropped.append(id)
+            else:
+                self._empty(id, held)
+        return dropped
+
+    def _empty(self, id: ModelId, held: _Held) -> None:
+        """Free the arrays of a model of the newest round, for which a reader would otherwise wait.
+
+        Its file stays as long as this entry, so that nobody waits after a restart either.
+        """
+        node = self._nodes[id.node]
+        segment = node.segment if node.attachments else ""
+        empty = replace(held, model=encode({}), of_this_run=False, retry_until={}, freed_in=segment)
+        self._rounds[id.round][id] = empty
+        self.nbytes += empty.model.nbytes - held.model.nbytes
 
     def drop_read(self, incoming: int = 0, *, low_memory: bool = False) -> list[ModelId]:
         """Drop models that no reader needs, except those of the newest two rounds.
@@ -430,7 +483,7 @@ class TrainingState:
         # A node may need any part of a round until it publishes or requests one of the next round.
         # The id of their average has that next round.
         finished = min(self._in_parts.values(), default=0)
-        # In a tree, nodes that have never asked here may yet do the work of one that fails.
+        # In a tree, those that have asked here are not all who may need them; see free.
         if any(id.kind == Kind.NEXT_STEP for id in self._rounds.get(finished, ())):
             finished -= 1
         last_unneeded = {Kind.PART: finished - 1, Kind.AVERAGE: finished}

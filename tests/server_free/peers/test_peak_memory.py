@@ -12,7 +12,15 @@ from flwr_gossip.server_free.peers.client.connect import PeerClient, connect
 from flwr_gossip.server_free.peers.client.interface import Publication
 from flwr_gossip.server_free.peers.server import network_service, training_state
 from flwr_gossip.server_free.peers.server.host import PeerHost
-from flwr_gossip.server_free.peers.types import FetchTimeouts, Kind, ModelId, RunContext, final_id
+from flwr_gossip.server_free.peers.server.store import Store
+from flwr_gossip.server_free.peers.types import (
+    FetchTimeouts,
+    Kind,
+    ModelId,
+    NotReady,
+    RunContext,
+    final_id,
+)
 
 MODEL = {"w": np.arange(200_000, dtype=np.float32)}
 PATIENT = FetchTimeouts(silence_s=10, start_s=20, ceiling_s=20)
@@ -162,3 +170,48 @@ def test_parts_of_a_tree_stay_until_the_node_has_trained_two_further_rounds(host
         assert (1, Kind.PART) in held(host)
         link.publish(ModelId(3, 0, 0, Kind.PART), MODEL, [])
         assert {round for round, kind in held(host) if kind == Kind.PART} == {2, 3}
+
+
+SUM, AVERAGE = (ModelId(2, number, 0, Kind.AVERAGE) for number in (1, 0))
+
+
+def test_an_average_takes_the_memory_of_its_sum_and_nobody_waits_for_that(host):
+    with link_to(host) as link, link_to(host, 1) as reader:
+        link.publish(SUM, MODEL, [])
+        link.publish(AVERAGE, MODEL, [], [SUM])
+        assert host.mailbox.trainings.nbytes == MODEL["w"].nbytes
+        assert reader.fetch([SUM], PATIENT)[0].kind == "dropped"
+
+
+def test_a_sum_stays_for_a_reader_that_lacks_it(host):
+    with link_to(host) as link, link_to(host, 1) as reader:
+        link.publish(SUM, MODEL, [1])
+        link.publish(AVERAGE, MODEL, [], [SUM])
+        np.testing.assert_equal(reader.fetch([SUM], PATIENT), [MODEL])
+
+
+def test_a_segment_that_averages_the_round_again_waits_for_the_new_sum(host):
+    with link_to(host) as link:
+        link.publish(SUM, MODEL, [])
+        link.publish(AVERAGE, MODEL, [], [SUM])
+    assert isinstance(host.mailbox.peek("t", SUM, 1, "from 2", first=2), NotReady)
+    with link_to(host, first=2) as link, link_to(host, 1, 2) as reader:
+        link.publish(SUM, MODEL, [1])
+        np.testing.assert_equal(reader.fetch([SUM], PATIENT), [MODEL])
+
+
+def test_nobody_waits_for_a_replaced_sum_after_a_restart_of_the_peer(tmp_path):
+    with PeerHost(store=Store(tmp_path)) as host, link_to(host) as link:
+        link.publish(SUM, MODEL, [])
+        link.publish(AVERAGE, MODEL, [], [SUM])
+    with PeerHost(store=Store(tmp_path)) as host, link_to(host, 1) as reader:
+        np.testing.assert_equal(reader.fetch([SUM], PATIENT), [MODEL])
+
+
+@pytest.mark.parametrize(("checkpoint", "keep"), [(1, False), (-1, True), (-1, False)])
+def test_parts_are_replaced_unless_a_resume_or_the_next_segment_needs_them(host, checkpoint, keep):
+    part = ModelId(1, 0, 0, Kind.PART)
+    with link_to(host, checkpoint=checkpoint) as link:
+        link.publish(part, MODEL, [1], keep=keep)
+        link.publish(AVERAGE, MODEL, [], [part])
+    assert (part in host.mailbox.held("t")) == (keep or checkpoint == 1)
