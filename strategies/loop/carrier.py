@@ -206,6 +206,9 @@ class MessageCarrier:
         arrays_key, config_key = _keys(records, spec)
         # Nodes that are new or have just returned lack the model, so they cannot outvote the rest.
         voters = (self.roster.live & self._started or nodes) if self.runtime.all_live else ()
+        late = dict.fromkeys(records.late, "it has not replied in time")
+        # These become absent only by this order, when the others already wait for them to start.
+        unreached = dict.fromkeys(self.runtime.unreached(), "the ServerApp does not reach it")
         return RunSetup(
             training=spec.training,
             discarded=spec.discarded,
@@ -221,7 +224,7 @@ class MessageCarrier:
             signature=spec.signature,
             arrays_key=arrays_key,
             config_key=config_key,
-            lost=dict.fromkeys(records.late, "it has not replied in time") | self.roster.absent(),
+            lost=late | unreached | self.roster.absent(),
             wants_train_records=spec.as_sent or settings.train_metrics_aggr_fn is not None,
             wants_evaluate_records=spec.as_sent or spec.wants_evaluate_records,
             as_sent=spec.as_sent,

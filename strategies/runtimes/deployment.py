@@ -83,6 +83,13 @@ class Deployment(Runtime):
         node_id = self._roster.members[node].node_id
         return self.leases is not None and self.leases.has_lease(node_id)
 
+    def unreached(self) -> set[int]:
+        """Return the live nodes that the ServerApp has lost; their next message will fail."""
+        if self.leases is None:
+            return set()
+        contact, members = self.leases.contact, self._roster.members
+        return {node for node in self._roster.live if contact.is_lost(members[node].node_id)}
+
     def take_crashed(self) -> set[int]:
         """Return the nodes whose ClientApps have died in a lease since the last call."""
         node_ids = self.leases.fallbacks.take_crashed() if self.leases else ()
@@ -118,8 +125,9 @@ class Deployment(Runtime):
     ) -> dict[int, dict[str, Any]]:
         """Return for each node whom it probes, whom it cannot read, and its relays."""
         roster = self._roster
-        starting = sorted(set(nodes) - started)
-        self._hold_leases(spec, starting)  # also for the nodes that have joined or returned
+        new = set(nodes) - started
+        self._hold_leases(spec, new)  # also for the nodes that have joined or returned
+        starting = sorted(new - self.unreached())
         if isinstance(order, SegmentOrder):
             self._num_orders += 1
         relaying = roster.connections.relays(roster.live)

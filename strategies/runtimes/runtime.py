@@ -94,6 +94,10 @@ class Runtime(ABC):
         """Return whether a node has a lease now, which may still be starting."""
         return False
 
+    def unreached(self) -> set[int]:
+        """Return the live nodes that the ServerApp has lost; their next message will fail."""
+        return set()
+
     def line_rate(self) -> float | None:
         """Return ``Cutting.line_rate``, if transfers between the nodes' own peers were timed."""
         return None

@@ -47,13 +47,14 @@ from flwr_gossip.server_free.peers.types import RunContext
 from flwr_gossip.server_free.report import page, read_all
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation
+from flwr_gossip.strategies.live.leases import Leases
 from flwr_gossip.strategies.nodes.joining import Member, assemble
 from flwr_gossip.strategies.nodes.relays import Relays, open_relays
 from flwr_gossip.strategies.nodes.roster import Roster
 from flwr_gossip.strategies.supervised.training import working_on
 from proxies import Nat, free_port
 from running_clock import RunningClock
-from superlink import wait_until
+from superlink import hurry, superlink, wait_until
 
 pytestmark = pytest.mark.usefixtures("patient_probes", "idle_clock")
 Start = Callable[..., PeerHost]
@@ -169,6 +170,30 @@ def test_a_site_that_starts_late_is_waited_for(
     before_connecting(monkeypatch, late)
     strategy = Gossip("ring", relay=relay.address, peer_timeout=2.0)
     assert_is_reference(deployed(strategy, sites(start, 0), None, ROUNDS))
+
+
+@pytest.mark.slow
+def test_sites_that_are_lost_as_the_leases_are_renewed_are_not_waited_for(
+    relay: TappedRelay, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The others would wait two minutes for them at the relay, and two more for their clients."""
+    calls, expire_all, starting = Calls(), Leases._expire_all, {}
+
+    def expiring(self: Leases) -> None:
+        if grid.nodes[2].cut_at is None:
+            grid.cut(2, 3)
+        expire_all(self)
+
+    hurry(monkeypatch)
+    monkeypatch.setattr(Leases, "_expire_all", expiring)
+    before_connecting(monkeypatch, lambda one: starting.update({one.first: one.relays.starting}))
+    with superlink(quadratic_app(calls), 4, own_key=True) as grid:
+        strategy = Gossip("complete", relay=relay.address, rounds_per_message=2)
+        result = strategy.start(grid, initial("float64"), 4)
+    assert sorted(result.failures) == [2, 3]
+    assert starting[3] == ()
+    assert {one.kind for one in result.missing_models} == {"known"}
+    assert sorted(node for node, round in calls.trained if round > 2) == [0, 0, 1, 1]
 
 
 @pytest.mark.slow

@@ -229,6 +229,25 @@ def test_an_outage_hits_the_change_of_leases(when: str, monkeypatch: Any, caplog
     assert "cannot call the peer" not in caplog.text
 
 
+def test_sites_that_are_lost_between_two_orders_are_not_waited_for(monkeypatch: Any) -> None:
+    """The others still reach their peers, and would give their clients two minutes to start."""
+
+    def cut(round: int, result: GossipResult) -> bool:
+        if round == 2:
+            grid.cut(2, 3)
+            wait_until(lambda: len(grid.get_node_ids()) == 2)
+        return False
+
+    calls = Calls()
+    monkeypatch.setattr(terms.Terms, "silence_s", 1.5)
+    with superlink(quadratic_app(calls), 4) as grid:
+        strategy = Gossip("complete", evaluate_every=1)
+        result = strategy.start(grid, X0, ROUNDS, TIMEOUT_S, should_stop=cut)
+    assert sorted(result.failures) == [2, 3]
+    assert {one.kind for one in result.missing_models} == {"known"}
+    assert sorted(node for node, round in calls.trained if round > 2) == [0, 0, 1, 1]
+
+
 def test_leases_return_after_their_connections_were_closed(caplog: Any) -> None:
     """As when the relay is killed: Flower works all the time, and the clients end their leases."""
     calls = Calls()
