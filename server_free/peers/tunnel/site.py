@@ -60,6 +60,7 @@ FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.1, 2.0
 MAX_ANSWERS = 1024
 """Tunnels that other nodes of a run may have to this site at a time."""
 REQUEST_S = 5.0
+_NO_ANSWER = "no answer; a firewall drops the connection, or this site needs https_proxy"
 _TARGET = re.compile(rb"node-(\d{1,9})\.relay\.invalid:443")
 
 
@@ -111,11 +112,16 @@ class Site:
         if run not in self._runs:
             return "this site has no ticket for a relay"
         joined = self._runs[run]
-        try:
-            await asyncio.wait_for(joined.wait_while_cut_off(), DIAL_S)
-        except TimeoutError as error:
-            return "; ".join(f"the relay {one}: {_in_words(error)}" for one in joined.tickets)
-        return await try_relays([Read(ticket, node) for ticket in joined.tickets.values()])
+        usable: dict[str, Ticket] = {}
+        with suppress(TimeoutError):
+            usable = await asyncio.wait_for(joined.wait_for_relays(), DIAL_S)
+        reasons = [f"the relay {one}: {_NO_ANSWER}" for one in joined.tickets if one not in usable]
+        if usable:
+            reason = await try_relays([Read(ticket, node) for ticket in usable.values()])
+            if reason is None:
+                return None
+            reasons.append(reason)
+        return "; ".join(reasons)
 
     async def close(self) -> None:
         """Leave all runs."""
@@ -146,14 +152,15 @@ class _Run:
         """True if it is registered at a relay."""
         return bool(self._connected)
 
-    async def wait_while_cut_off(self) -> None:
-        """Wait while all relays are silent.
+    async def wait_for_relays(self) -> dict[str, Ticket]:
+        """Return relay -> ticket for the relays that are not silent; wait until there is one.
 
-        The attempts to register show when that ends. If each reader dialled too, their abandoned
-        requests would use up the connections of a proxy.
+        The attempts to register show when a silence ends. If each reader dialled too, their
+        abandoned requests would use up the connections of a proxy.
         """
         while self._silent.issuperset(self.tickets):
             await asyncio.sleep(FIRST_PAUSE_S)
+        return {relay: one for relay, one in self.tickets.items() if relay not in self._silent}
 
     def use(self, tickets: Sequence[Ticket]) -> None:
         """Replace the tickets. Register anew only if a relay has something to learn from them."""
@@ -269,8 +276,8 @@ class _Run:
         with suppress(TimeoutError):
             async with asyncio.timeout(HOLDER_WAIT_S):
                 while True:
-                    await self.wait_while_cut_off()
-                    for ticket in sorted(self.tickets.values(), key=rank):
+                    usable = await self.wait_for_relays()
+                    for ticket in sorted(usable.values(), key=rank):
                         with suppress(TunnelError):
                             return await _dial(Read(ticket, node))
                     await asyncio.sleep(pause_s)
@@ -360,7 +367,7 @@ async def _connect(relay: HostPort, proxy: Proxy | None, num_attempts: int) -> C
 
 def _in_words(error: Exception) -> str:
     if isinstance(error, TimeoutError):
-        return "no answer; a firewall drops the connection, or this site needs https_proxy"
+        return _NO_ANSWER
     if isinstance(error, ConnectionRefusedError):
         return "the connection is refused; nothing listens there"
     if isinstance(error, socket.gaierror):

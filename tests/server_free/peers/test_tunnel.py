@@ -243,6 +243,38 @@ async def test_readers_leave_the_dialling_of_a_silent_relay_to_the_registration(
             assert await readers == [None, 0]
 
 
+@in_loop
+async def test_readers_do_not_dial_a_silent_relay_beside_one_that_works(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    dial, hellos = site._dial, []
+
+    async def without_one(hello: Any) -> connection.Connection:
+        if hello.ticket.relay != away.address:
+            return await dial(hello)
+        hellos.append(type(hello))
+        if hellos.count(Hold) > 1 and isinstance(hello, Hold):
+            await asyncio.Future()
+        raise TunnelError("no answer")
+
+    async with running_relay(tmp_path / "a") as away, running_relay(tmp_path / "b") as relay:
+        monkeypatch.setattr(site, "_dial", without_one)
+        monkeypatch.setattr(site, "DIAL_S", 0.0)  # so the first attempt counts as timed out
+        async with echo_site(away.ticket(0)) as (own, gateway):
+            while len(hellos) < 2:
+                await asyncio.sleep(0.01)
+            monkeypatch.setattr(site, "DIAL_S", 60.0)
+            await own.join([away.ticket(0), relay.ticket(0)])
+            early = asyncio.create_task(who_answers(gateway, 1))
+            reason = str(await own.diagnose(RUN, 1))
+            async with echo_site(relay.ticket(1)):
+                assert await early == 1
+                assert await own.diagnose(RUN, 1) is None
+    assert hellos == [Hold, Hold]
+    assert f"the relay {relay.address}: node 1 is not connected to it" in reason
+    assert f"the relay {away.address}: no answer" in reason
+
+
 @pytest.fixture
 def quick_pings(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the time to notice a forgotten connection, and no other: nothing else must help."""
