@@ -106,10 +106,11 @@ def save_final_model(
     """Save the final model in ``folder``; return a warning for the ServerApp's log, or ""."""
     layout = request.run.layout
     digest, run = content_digest(layout.arranged(model)), str(code.ctxt.run_id)
-    info = ModelInfo(request.save_as, run, request.round, digest, metrics)
+    info = ModelInfo(
+        request.save_as, run, request.round, digest, metrics, training=request.run.training
+    )
     try:
-        whole = layout.arranged(code.whole(model))
-        path = save_model(folder, request.node, whole, info, is_resumed=request.run.run_no > 0)
+        path = save_model(folder, request.node, layout.arranged(code.whole(model)), info)
         if digest == request.digest:  # else the own peer goes on asking for the common model
             awaited_path(folder, request.run.training, request.node).unlink(missing_ok=True)
         if request.run.discarded:  # this node may have been absent since its first segment

@@ -40,7 +40,7 @@ from ..arrays.models import Model, content_digest, metadata_of, short
 from ..errors import PeerError, one_line
 from ..files import to_json, write_whole
 from ..migrations.formats import AWAITED_MODEL
-from ..runs.saved_models import ModelInfo, save_model
+from ..runs.saved_models import ModelInfo, files_with, save_model
 from ..support.logs import log, printable
 from .client.connect import connect
 from .types import FetchTimeouts, Missing, RunContext, final_id
@@ -121,7 +121,7 @@ class AwaitedModel:
             key.verify(bytes.fromhex(signature), signed_text(strategy, round, digest))
         except (KeyError, ValueError, InvalidSignature):
             raise PeerError("it is not the model that the ServerApp has signed") from None
-        return ModelInfo(strategy, self.run, round, digest)
+        return ModelInfo(strategy, self.run, round, digest, training=self.context.training)
 
 
 def awaited_path(folder: Path, training: str, node: int) -> Path:
@@ -220,7 +220,8 @@ class LateModels:
                         printable(error),  # also its line breaks
                     )
                     continue
-                if path.exists():  # else the client has saved it meanwhile
+                # The client may have saved it, with its private layers: meanwhile, or unattended.
+                if path.exists() and not files_with(self._folder, context.node, info):
                     self._save(model, info, context.node, whose)
                 with suppress(PeerError):  # without memory for it, others have to ask elsewhere
                     link.publish(final_id(context.node), model, ())

@@ -59,6 +59,8 @@ class ModelInfo:
         Metrics of the evaluation, if the model was evaluated.
     saved : datetime
         When it was saved.
+    training : str
+        The id that a training keeps when it is resumed; "" in a run folder or an older file.
     """
 
     strategy: str
@@ -67,6 +69,7 @@ class ModelInfo:
     digest: str
     metrics: Mapping[str, Any] = field(default_factory=dict)
     saved: datetime = field(default_factory=lambda: datetime.now(UTC))
+    training: str = ""
 
     def to_metadata(self) -> dict[str, str]:
         """Return the fields as text, since safetensors files have no other metadata."""
@@ -78,6 +81,7 @@ class ModelInfo:
             "digest": self.digest,
             "metrics": json.dumps(dict(self.metrics)),
             "saved": self.saved.isoformat(timespec="seconds"),
+            "training": self.training,
         }
 
     @staticmethod
@@ -90,6 +94,7 @@ class ModelInfo:
             digest=metadata["digest"],
             metrics=dict(json.loads(metadata["metrics"])),
             saved=datetime.fromisoformat(metadata["saved"]).astimezone(),
+            training=metadata.get("training", ""),
         )
 
 
@@ -107,14 +112,12 @@ def write_model(
     write_whole(path, [save(arrays, {"format": "pt", **metadata})], durable=durable)
 
 
-def save_model(
-    folder: Path, node: int, model: Model, info: ModelInfo, is_resumed: bool = False
-) -> Path:
+def save_model(folder: Path, node: int, model: Model, info: ModelInfo) -> Path:
     """Save the final model of a node, and return the path of the file.
 
-    An earlier file with the same model of the same run is replaced. If the training ``is_resumed``,
-    it had other run ids before, so any will do. Several nodes may share the folder. Raises
-    ``OSError`` if the model cannot be written; the older ones are then still there.
+    An earlier file with the same model of the same training is replaced, also if that was resumed
+    since. Several nodes may share the folder. Raises ``OSError`` if the model cannot be written;
+    the older ones are then still there.
     """
     stamp = f"{info.saved:%Y-%m-%d-%H%M%S}"
     suffix = f"-node-{node}.safetensors"
@@ -122,13 +125,22 @@ def save_model(
     names = (f"{stamp}-{number}{suffix}" if number > 1 else stamp + suffix for number in count(1))
     path = next(folder / name for name in names if not (folder / name).exists())
     write_model(path, model, info.to_metadata(), durable=True)
-    for old, known in list_models(folder).items():
-        was_resumed = is_resumed and (known.strategy, known.round) == (info.strategy, info.round)
-        is_same = known.digest == info.digest and (known.run == info.run or was_resumed)
-        is_ours = re.fullmatch(r"[\d-]{17,}", old.name.removesuffix(suffix))  # not a user's copy
-        if is_same and is_ours and old != path:
+    for old in files_with(folder, node, info):
+        if old != path:
             old.unlink(missing_ok=True)
     return path
+
+
+def files_with(folder: Path, node: int, info: ModelInfo) -> list[Path]:
+    """Return the files in which a node has saved this model, without a user's copies of them."""
+    name = re.compile(rf"[\d-]{{17,}}-node-{node}\.safetensors")
+    # An equal digest is not enough: another training may differ in its private layers.
+    return [
+        path
+        for path, known in list_models(folder).items()
+        if path.parent == folder and name.fullmatch(path.name)
+        if (known.training, known.digest) == (info.training, info.digest)
+    ]
 
 
 def sites_folder() -> Path:

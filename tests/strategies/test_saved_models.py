@@ -41,14 +41,17 @@ from flwr_gossip.clients.cli.app import app as cli
 from flwr_gossip.clients.cli.flags import PeerOptions
 from flwr_gossip.clients.exchange.mean import MeanExchange
 from flwr_gossip.server_free.arrays.models import Model, content_digest
+from flwr_gossip.server_free.flower_internals import empty_run
 from flwr_gossip.server_free.peers import late_models
 from flwr_gossip.server_free.peers.server import store
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.runs import saved_models
 from flwr_gossip.server_free.runs.saved_models import ModelInfo, list_models
+from flwr_gossip.server_free.simulation import in_process
 from flwr_gossip.server_free.support.repeats import SHOWN
 from flwr_gossip.strategies import Gossip, GossipResult, Teleportation, serverless
 from flwr_gossip.strategies.strategy import Decentralized
+from superlink import wait_until
 
 pytestmark = pytest.mark.usefixtures("whole_segments", "running_clock", "patient_probes")
 
@@ -327,6 +330,21 @@ def test_a_site_saves_its_own_private_layers(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+def test_a_peer_does_not_replace_the_file_that_has_the_private_layers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """After a client has saved the model without the ServerApp, its peer still awaits it."""
+    monkeypatch.setattr("flwr_gossip.clients.evaluation.awaited_path", lambda *_: tmp_path / "none")
+    with ExitStack() as stack:
+        hosts = [stack.enter_context(PeerHost(save_models=str(tmp_path / one))) for one in "01"]
+        play(Gossip("complete", private=["b"]), quadratic_app(), 2, 2, grid=over_grpc(hosts))
+        assert list(tmp_path.glob(f"*/*{late_models.SUFFIX}"))
+        monkeypatch.setattr(late_models, "IDLE_S", 0.1)
+        wait_until(lambda: not list(tmp_path.glob(f"*/*{late_models.SUFFIX}")))
+    assert ["b" in load_file(path) for path in list_models(tmp_path)] == [True, True]
+
+
+@pytest.mark.slow
 def test_an_app_needs_no_evaluate_function(tmp_path: Path) -> None:
     app = ClientApp(mods=[gossip_mod])
     app.train()(lambda msg, ctxt: quadratic_app(mods=[])(msg, ctxt))
@@ -349,30 +367,50 @@ def test_no_model_of_another_run_and_no_copy_is_deleted(tmp_path: Path) -> None:
     info = ModelInfo("Gossip", "", 1, "")  # all in the same second
     infos = [replace(info, digest=str(number)) for number in range(8)]
     paths = [saved_models.save_model(tmp_path, 3, {"w": np.ones(2)}, one) for one in infos]
-    copy = tmp_path / "best-node-3.safetensors"
-    copy.write_bytes(paths[0].read_bytes())
+    (tmp_path / "kept").mkdir()
+    copies = [tmp_path / "best-node-3.safetensors", tmp_path / "kept" / paths[0].name]
+    for copy in copies:
+        copy.write_bytes(paths[0].read_bytes())
     saved_models.save_model(tmp_path, 3, {"w": np.ones(2)}, infos[0])
-    assert copy.exists()
-    assert sorted(one.digest for one in list_models(tmp_path).values()) == [*"001234567"]
+    assert all(copy.exists() for copy in copies)
+    assert sorted(one.digest for one in list_models(tmp_path).values()) == [*"0001234567"]
 
 
 def test_a_model_that_is_saved_again_replaces_the_first_file(tmp_path: Path) -> None:
     """A slow evaluation can end after the peer has saved the model for its client."""
-    first = ModelInfo("Gossip", "77", 9, "digest")
+    first = ModelInfo("Gossip", "77", 9, "digest", training="a")
     second = replace(first, metrics={"loss": 0.5}, saved=first.saved + timedelta(minutes=6))
-    for info in (first, second, replace(first, run="78")):
+    for info in (first, second, replace(first, run="78", training="b")):
         saved_models.save_model(tmp_path, 3, {"w": np.ones(2)}, info)
     found = list_models(tmp_path).values()
     assert {(info.run, *info.metrics) for info in found} == {("77", "loss"), ("78",)}
 
 
-def test_a_resumed_run_replaces_the_same_model_of_the_killed_one(tmp_path: Path) -> None:
-    killed = ModelInfo("Gossip", "77", 9, "digest")
-    for info in (killed, replace(killed, run="50", digest="another")):
-        saved_models.save_model(tmp_path, 3, {"w": np.ones(2)}, info)
-    resumed = replace(killed, run="78")
-    saved_models.save_model(tmp_path, 3, {"w": np.ones(2)}, resumed, is_resumed=True)
-    assert sorted(info.run for info in list_models(tmp_path).values()) == ["50", "78"]
+@pytest.mark.slow
+def test_a_resumed_run_replaces_the_model_of_the_killed_one_and_no_other(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Another training may have the same digest, which leaves out private layers."""
+
+    def kill(round: int, result: GossipResult) -> None:
+        if round == ROUNDS:
+            raise KeyboardInterrupt
+
+    def train(run_id: int, on_round: Any = None, **options: Any) -> set[str]:
+        monkeypatch.setattr(in_process, "empty_run", lambda _, config: empty_run(run_id, config))
+        with pytest.raises(KeyboardInterrupt) if on_round else nullcontext():
+            strategy = Gossip("ring", **options)
+            play(strategy, quadratic_app(), 3, ROUNDS, grid=over_grpc(hosts), on_round=on_round)
+        found = list_models(tmp_path / "0").values()
+        assert len({info.digest for info in found}) == 1
+        return {info.run for info in found}
+
+    with ExitStack() as stack:
+        folders = [str(tmp_path / str(node)) for node in range(3)]
+        hosts = [stack.enter_context(PeerHost(save_models=one)) for one in folders]
+        assert train(50) == {"50"}
+        assert train(77, kill, checkpoint=tmp_path / "checkpoint") == {"50", "77"}
+        assert train(78, resume=tmp_path / "checkpoint") == {"50", "78"}
 
 
 def test_the_command_lists_them_beside_those_of_run_folders(
