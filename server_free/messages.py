@@ -111,9 +111,9 @@ class _MissingRow(NamedTuple):
 MissingTable = tuple[list[str], list[_MissingRow]]
 """Texts, and a row for each :class:`MissingModel`."""
 
-Finding = Literal["kept positive", "made negative", "partly pruned"]
-"""An algorithm's step was left out for a presumed variance, a server optimizer took one below zero,
-or overlap took a zero for pruned although other nodes train that weight."""
+Finding = Literal["kept positive", "update kept positive", "made negative", "partly pruned"]
+"""An algorithm's step or a late node's update was left out for a presumed variance, a server
+optimizer took one below zero, or overlap took a zero for pruned although other nodes train it."""
 
 Findings = frozenset[tuple[Finding, str]]
 """Findings, each with the name of its array."""

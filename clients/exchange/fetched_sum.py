@@ -38,6 +38,13 @@ def mean_examples(terms: Iterable[tuple[Notes, int]]) -> float | None:
     return min(mean, max(q for q, _ in known))  # rounding must not take it beyond the limit
 
 
+def mean_late_share(terms: Iterable[tuple[Notes, int]]) -> float:
+    """Return ``Notes.late_share`` of a sum, from each term's notes and number of models."""
+    weighted = [((notes.examples or 0.0) * count, notes.late_share) for notes, count in terms]
+    total = sum(weight for weight, _ in weighted)
+    return sum(weight * share for weight, share in weighted) / total if total else 0.0
+
+
 @dataclass(slots=True)
 class Sum:
     """Adds answers to a mixture one by one, and lists those that are ``missing``."""
@@ -79,7 +86,8 @@ class Sum:
                 self.missing.append((source, Missing(answer.id, "refused", reason)))
                 return False
         self._expected.update(found)
-        self.mixture.add(source.slot, answer.model, source.weight, answer.notes.examples or 0.0)
+        examples, late_share = answer.notes.examples or 0.0, answer.notes.late_share
+        self.mixture.add(source.slot, answer.model, source.weight, examples, late_share)
         return True
 
     def finish(self) -> dict[str, Array]:

@@ -26,6 +26,7 @@ ABSENT = "absent"
 FAILURES = "failures"
 FROZEN = "frozen"
 INTEGERS = "integers"
+LATE = "late"
 MINORITY = "minority"
 MISSING = "missing"
 NAMES = "names"
@@ -45,6 +46,8 @@ class Notes:
 
     examples: float | None = None
     """The weight of the model in a run that weights models; None if there is no valid one."""
+    late_share: float = 0.0
+    """The share of that weight which stand-ins for late nodes have; see :mod:`.stand_in_link`."""
     is_trained: bool = True
     """False if the holder only passes the model on."""
     failure: str | None = None
@@ -83,6 +86,8 @@ class Notes:
         texts: dict[str, str] = {}
         if self.examples is not None:
             texts[EXAMPLES] = repr(self.examples)
+        if self.late_share:
+            texts[LATE] = repr(self.late_share)
         if not self.is_trained:
             texts[UNTRAINED] = "1"
         if self.failure is not None:
@@ -128,6 +133,7 @@ class Notes:
         marks = zip(signature, texts.get(FROZEN, ""), strict=False)
         return Notes(
             examples=_examples(texts[EXAMPLES]) if EXAMPLES in texts else None,
+            late_share=min(1.0, _examples(texts[LATE]) or 0.0) if LATE in texts else 0.0,
             is_trained=UNTRAINED not in texts,
             failure=brief(texts[FAILED], MAX_REASON) if FAILED in texts else None,
             round=(_whole_number(texts[ROUND]) or 0) if ROUND in texts else None,

@@ -7,7 +7,12 @@ Federated Learning in the Presence of Arbitrary Device Unavailability", NeurIPS 
     z + sum_i q_i u_i / sum_i q_i
 
 Only weights are reused. All other arrays, such as BatchNorm's statistics, are averaged over the
-nodes that were on time: an old step can take a variance below zero.
+nodes that were on time: an old step can take a variance below zero. So a stand-in notes that it is
+late, and has no weight in their sums.
+
+Weights may be a variance too, if they began without a negative number, and have none in z or after
+the late node's training. Such a number keeps its value of z if the update would take it to zero or
+below, and the ServerApp warns of that.
 """
 
 from __future__ import annotations
@@ -19,9 +24,10 @@ from typing import Any
 
 import numpy as np
 
-from ...server_free.arrays.models import Model, metadata_of, same_bits, with_metadata
+from ...server_free.arrays.models import Model, metadata_of, with_metadata
 from ...server_free.arrays.roles import Array
 from ...server_free.errors import PeerError, WireError
+from ...server_free.messages import Finding
 from ...server_free.ordered_models import INITIAL_NUMBER, ModelAtNodes, Update
 from ...server_free.peers.client.connect import PeerClient
 from ...server_free.peers.client.interface import NO_DESTINATIONS, Destinations
@@ -32,7 +38,7 @@ from .averaging import Mixed
 from .fetcher import initial_arrays, without_waiting
 from .model_parts import ModelParts
 from .notes import Notes
-from .stored_updates import Cut, cuts_of, has_cut, is_of_round, num_pieces, piece_id
+from .stored_updates import Cut, cuts_of, has_cut, is_of_round, num_pieces, piece_id, signed_in
 from .validator import ModelValidator, Received
 
 
@@ -60,6 +66,7 @@ class StandInLink:
             if update and slot in mean.weights
         }
         self._joined: tuple[int, Model | Missing] | None = None  # the latest one, with its node
+        self._findings: set[tuple[Finding, str]] = set()
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._link, name)
@@ -87,34 +94,13 @@ class StandInLink:
                 yield self._stand_in(id, next(answers))
 
     def completed(self, mixed: Mixed) -> Mixed:
-        """Return an average of the mean's models, with the statistics of the timely ones."""
+        """Return an average of the mean's models, with what the ServerApp is to learn of it."""
         mean = self._mean
-        absent = {one.slot for one in mixed.missing if one.round == mean.round}
         left_out = mean.stand_ins.keys() - mean.weights.keys()  # the ServerApp knows them
         missing = [
             one for one in mixed.missing if one.round != mean.round or one.slot not in left_out
         ]
-        present = {slot: weight for slot, weight in mean.weights.items() if slot not in absent}
-        timely = sum(weight for slot, weight in present.items() if slot not in mean.stand_ins)
-        model = mixed.model
-        if mixed.is_average and timely and present.keys() & mean.stand_ins.keys():
-            model = model | self._without_stand_ins(model, sum(present.values()) / timely)
-        return replace(mixed, model=model, missing=missing)
-
-    def _without_stand_ins(self, average: Model, factor: float) -> dict[str, Array]:
-        """Return the arrays other than weights, of which each stand-in has had those of z."""
-        roles, found = self._validator.roles, {}
-        for name, mean in average.items():
-            if roles.is_trained(name, mean) or not roles.is_averaged(name, mean):
-                continue
-            z = self._start[name]
-            if z.shape == mean.shape and not same_bits(z, mean):
-                wide = mean.astype(np.result_type(mean, np.float64))
-                moved = mean != z  # not the infinities of a mask
-                wide[moved] = z[moved] + factor * (wide[moved] - z[moved])
-                is_whole = mean.dtype.kind in "iu"
-                found[name] = np.asarray(np.rint(wide) if is_whole else wide, mean.dtype)
-        return found
+        return replace(mixed, missing=missing, findings=mixed.findings | self._findings)
 
     def _asked_for(self, id: ModelId) -> ModelId | None:
         """Return the id to fetch for ``id``; None if it is of a late node without an update."""
@@ -144,25 +130,31 @@ class StandInLink:
         model = dict(self._start)
         if id.kind == Kind.PART:
             model = self._parts.part(id.round, id.slot, of_slot=slot).of(model)
+        signed = signed_in(piece, signature)
         for name, step in piece.items():
             z = model.get(name)
             fits = z is not None and (step.dtype, step.shape) == (z.dtype, (z.size,))
             if z is None or not fits or not self._validator.roles.is_trained(name, z):
                 return Missing(id, "refused", f"the update of node {id.node} has other arrays")
-            model[name] = self._moved(name, z, step)
+            moved = np.add(z.reshape(-1), step).reshape(z.shape)
+            model[name] = moved if name in signed else self._kept_positive(name, moved, z)
         for name in ties.left_out(notes.tied, signature) & model.keys():
             if id.kind == Kind.PART:
                 del model[name]
             else:
                 model[name] = model[notes.tied[name]]
-        own = Notes(examples=update.examples, names=notes.names, tied=notes.tied)
+        own = Notes(examples=update.examples, late_share=1.0, names=notes.names, tied=notes.tied)
         return own.attached_to(model, signature)
 
-    def _moved(self, name: str, z: Array, step: Array) -> Array:
-        """Return a part of z with its step, which must not make a possible variance negative."""
-        roles, moved = self._validator.roles, np.add(z.reshape(-1), step).reshape(z.shape)
-        may_be_variance = roles.is_positive(name, self._start[name])  # the same in all parts
-        return roles.kept_positive(name, moved, z) if may_be_variance else moved
+    def _kept_positive(self, name: str, moved: Array, z: Array) -> Array:
+        """Return a ``moved`` part of z, without the steps that would spoil a possible variance."""
+        roles = self._validator.roles
+        if not roles.is_positive(name, self._start[name]):  # all of z, so that all parts agree
+            return moved
+        kept = roles.kept_positive(name, moved, z)
+        if kept is not moved:
+            self._findings.add(("update kept positive", name))
+        return kept
 
     def _piece(
         self, node: int, update: Update, cut: Cut, fetched: Model | Missing

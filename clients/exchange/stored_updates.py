@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from ...server_free.arrays.models import Model, metadata_of, same_bits, with_metadata
+from ...server_free.arrays.models import Model, Signature, metadata_of, same_bits, with_metadata
 from ...server_free.arrays.roles import Roles
 from ...server_free.arrays.trees import MOST_IN_CELL
 from ...server_free.peers.client.connect import PeerClient
@@ -26,7 +26,7 @@ from .notes import ROUND, Notes
 Cut = Sequence[tuple[str, slice]]
 """The name of each array of a piece, and its slice when the array is flattened."""
 
-_CUT, _PIECES = "cut", "pieces"
+_CUT, _PIECES, _SIGNED = "cut", "pieces", "signed"
 
 
 def piece_id(node: int, place: int, piece: int) -> ModelId:
@@ -57,6 +57,12 @@ def num_pieces(piece: Model) -> int:
     return int(text) if is_number and int(text) <= MOST_IN_CELL else 0
 
 
+def signed_in(piece: Model, signature: Signature) -> set[str]:
+    """Return the arrays in which the training has left a negative number: they are no variances."""
+    marks = zip(signature, metadata_of(piece).get(_SIGNED, ""), strict=False)
+    return {spec.name for spec, mark in marks if mark == "1"}
+
+
 @dataclass(frozen=True, slots=True)
 class UpdatePublisher:
     """Stores this node's update in a ``place`` of its peer, over the one that was there."""
@@ -76,6 +82,8 @@ class UpdatePublisher:
             if self.roles.is_trained(name, h[name]) and not same_bits(h[name], z[name])
         }
         notes = replace(notes, round=round, tied=tied, missing=(), frozen=frozenset())
+        signed = {name for name in changed & self.roles.positive if h[name].min() < 0}
+        marks = "".join("1" if spec.name in signed else "0" for spec in signature).rstrip("0")
         cuts = cuts_of(self.parts, slot, round)
         publications = []
         for number, cut in enumerate(cuts):
@@ -84,7 +92,7 @@ class UpdatePublisher:
                 for name, where in cut
                 if name in changed
             }
-            about = {_CUT: _digest(cut), _PIECES: str(len(cuts))}
+            about = {_CUT: _digest(cut), _PIECES: str(len(cuts)), _SIGNED: marks}
             message = with_metadata(notes.attached_to(piece, signature), **about)
             publications.append(Publication(piece_id(node, self.place, number), message, ()))
         self.link.publish_all(publications)

@@ -91,15 +91,22 @@ class Mixture:
         """False: :meth:`finish` reads the arrays of the own model only if others are missing."""
         return False
 
-    def add(self, slot: int, model: Model, weight: float, examples: float = 0.0) -> None:
-        """Add the model of ``slot``; only a :class:`.WeightedMixture` counts its ``examples``."""
+    def add(
+        self, slot: int, model: Model, weight: float, examples: float = 0.0, late_share: float = 0.0
+    ) -> None:
+        """Add the model of ``slot``; only a :class:`.WeightedMixture` counts its ``examples``.
+
+        The ``late_share`` of its weight is that of stand-ins, which count only in trained arrays.
+        """
         if slot == self.own:
             self._own_model = model
         for name, array in model.items():
             if name not in self._sums:
                 self._sums[name] = _Sum(array.dtype, self.roles.is_averaged(name, array))
             added = self._sums[name]
-            if self.roles.is_placeholder(name, array):  # of a node that has not trained yet
+            share = 1.0 - late_share if late_share and not self.roles.is_trained(name, array) else 1
+            # The node has not trained yet, or not in this round.
+            if self.roles.is_placeholder(name, array) or not share:
                 self._placeholders[name] = array
             elif not added.is_averaged:
                 rank = slot != self.own, slot
@@ -108,7 +115,7 @@ class Mixture:
             elif weight > 0.0:
                 if not added.weight and (self.in_parts or self.roles.is_unchanged(name, array)):
                     added.common = array
-                added.add(array, weight)
+                added.add(array, share * weight)
 
     def scale(self, factor: float) -> None:
         """Multiply the weights of the models so far by ``factor``."""
@@ -242,8 +249,10 @@ class RobustMixture:
         """True: all distances are measured from the own model."""
         return True
 
-    def add(self, slot: int, model: Model, weight: float, examples: float = 0.0) -> None:
-        """Add the model of ``slot``, whatever its ``examples`` are."""
+    def add(
+        self, slot: int, model: Model, weight: float, examples: float = 0.0, late_share: float = 0.0
+    ) -> None:
+        """Add the model of ``slot``, whatever its ``examples`` and its ``late_share`` are."""
         self._models[slot], self._weights[slot] = model, weight
 
     def finish(self) -> dict[str, Array]:

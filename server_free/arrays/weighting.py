@@ -78,7 +78,9 @@ class WeightedMixture:
         """True unless it is exact: the own model gets the weight that smaller neighbours lack."""
         return not self.is_exact
 
-    def add(self, slot: int, model: Model, weight: float, examples: float) -> None:
+    def add(
+        self, slot: int, model: Model, weight: float, examples: float, late_share: float = 0.0
+    ) -> None:
         """Add the model of ``slot``, which has this ``weight`` in W and q = ``examples``."""
         mixture, q = self._mixture, examples
         if slot == self.own:
@@ -94,7 +96,7 @@ class WeightedMixture:
             # Relative to the largest q, so that no sum overflows before it is divided.
             mixture.scale(self._unit / q)
             self._unit = q
-        mixture.add(slot, model, weight * min(1.0, q / self._unit))
+        mixture.add(slot, model, weight * min(1.0, q / self._unit), late_share=late_share)
 
     def finish(self) -> dict[str, Array]:
         """Return the mixed model. If no model has examples: the own one, or else the plain mean."""

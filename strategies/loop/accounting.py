@@ -72,7 +72,8 @@ class Accounting:
         """Return the names of the layout, if the replies have changed them."""
         initial = spec.initial
         tells = spec.settings.unreturned is None
-        arrays = ObservedArrays(spec.signature, initial.roles, initial.layout, tells, self.warned)
+        closes_early = spec.settings.wait_for < 1
+        arrays = ObservedArrays(spec.signature, initial.roles, initial.layout, tells, self.warned, closes_early)
         names = arrays.read(reports)
         return None if names == state.names else names
 

@@ -4,10 +4,10 @@ The roles of arrays are guessed before the first round. Only the reports show wh
 
 The run warns once, with the array's name. Giving the role ends each warning but the last:
 
-- An algorithm's step was left out, since it would take a number to zero or below. Weights that
-  begin as ones, or as eight or more numbers of which none is negative, may be a variance, unless
-  they are named like a weight or bias.
-- The training changes an array that the algorithm only averages. It looks like a statistic, but no
+- An algorithm's step or a late node's update was left out, since it would take a number to zero or
+  below. Weights that begin as ones, or as eight or more numbers of which none is negative, may be a
+  variance, unless they are named like a weight or bias.
+- The training changes an array that gets no such step or update. It looks like a statistic, but no
   library's name confirms that. In a list, LayerNorm can look like BatchNorm.
 - A server optimizer has made a presumed variance negative, as Flower's does too. With the role
   "statistics", the array is only averaged.
@@ -52,6 +52,16 @@ _KEPT_POSITIVE = (
     "left out, since they begin like variances: {names}. For trained weights, write "
     "roles={{{first!r}: 'weights'}}; for variances, 'statistics'."
 )
+_WITHOUT_UPDATES = (
+    "The training changes these arrays, but wait_for leaves late nodes out of their mean, since "
+    "their names, order or first values look like those of statistics: {names}. For trained "
+    "weights, write roles={{{first!r}: 'weights'}}; 'statistics' ends this warning."
+)
+_UPDATE_KEPT_POSITIVE = (
+    "A late node's update would have taken numbers of these arrays to zero or below, and was left "
+    "out there, since they have had no negative number so far: {names}. For trained weights, write "
+    "roles={{{first!r}: 'weights'}}; for variances, 'statistics'."
+)
 _MADE_NEGATIVE = (
     "The step of the server optimizer has made numbers of these arrays negative, as it does with a "
     "server: {names}. They look like variances, which would be invalid now. To only average such "
@@ -64,6 +74,7 @@ _PARTLY_PRUNED = (
 )
 _FINDINGS: dict[Finding, str] = {
     "kept positive": _KEPT_POSITIVE,
+    "update kept positive": _UPDATE_KEPT_POSITIVE,
     "made negative": _MADE_NEGATIVE,
     "partly pruned": _PARTLY_PRUNED,
 }
@@ -86,6 +97,8 @@ class ObservedArrays:
     """True if the user has left the option ``unreturned`` open."""
     warned: set[str]
     """The warnings that were given, also in earlier runs of the same ``start``."""
+    closes_early: bool = False
+    """True with ``wait_for``, which allows no algorithm."""
 
     def read(self, reports: Mapping[int, Report]) -> Names | None:
         """Return the layout's names after the reports to one order; None if no node has trained."""
@@ -142,7 +155,7 @@ class ObservedArrays:
         differing = (n for n in counters if len({one.checksums.get(n) for one in newest}) > 1)
         self._warn(_NOT_AVERAGED, differing)
         self._warn(_ROUNDED, changed & integers - counters)
-        self._warn(_NOT_MOVED, changed - integers)
+        self._warn(_WITHOUT_UPDATES if self.closes_early else _NOT_MOVED, changed - integers)
 
     def _warn(self, text: str, names: Iterable[str], is_once: bool = False) -> None:
         """Warn of those arrays of the model that this ``text`` has not named yet."""

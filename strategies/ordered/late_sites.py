@@ -15,17 +15,14 @@ from dataclasses import dataclass, field
 from logging import INFO
 from math import isclose
 
-import numpy as np
-
 from ...server_free.closing import Closing, StillWorking
 from ...server_free.ordered_models import Update
-from ...server_free.support.logs import listed, log, node_list, warn_once
+from ...server_free.support.logs import log, node_list, warn_once
 from ..loop.training_run import TrainingRun
 from ..nodes.messenger import Answers
 from ..records.provenance import examples_of
 from ..results import LateUpdate
 from ..run.outcome import Contributions, Outcome
-from ..run.spec import RunSpec
 
 MAX_AGE = 20
 
@@ -89,7 +86,7 @@ class LateSites:
     run: TrainingRun
     reuses: bool
     working: StillWorking = field(default_factory=StillWorking)
-    logged: set[str] = field(default_factory=set)
+    _logged: set[str] = field(default_factory=set)
     _places: dict[int, int] = field(default_factory=dict)  # node -> that of its latest training
 
     @property
@@ -127,9 +124,9 @@ class LateSites:
         text = f"Round {round} goes on without {node_list(nodes)}, as wait_for allows."
         if not self.reuses:
             more = "Since the strategy samples, a late training is discarded, and its data with it."
-            warn_once(self.logged, "late", "%s %s", text, more)
-        elif "late" not in self.logged:
-            self.logged.add("late")
+            warn_once(self._logged, "late", "%s %s", text, more)
+        elif "late" not in self._logged:
+            self._logged.add("late")
             log(INFO, "%s A late node's newest update stands in for it, once it has one.", text)
 
     def warn_of_evaluation(self, round: int, lacking: Collection[int]) -> None:
@@ -139,7 +136,7 @@ class LateSites:
                 "With wait_for, the evaluation after round %d lacks %s. Its metrics cannot be "
                 "compared with those of all nodes: stop early or choose a model by evaluate_fn."
             )
-            warn_once(self.logged, "evaluation", text, round, node_list(lacking))
+            warn_once(self._logged, "evaluation", text, round, node_list(lacking))
 
     def attendance(self, round: int, nodes: Sequence[int], answers: Answers) -> Attendance:
         """Return the nodes of a round with these ``answers``; ``nodes`` is by slot."""
@@ -159,27 +156,3 @@ class LateSites:
             elif node not in answers.asked:  # its earlier training has ended without an update
                 late[slot] = None
         return Attendance(round, nodes, replied, late, self.reuses)
-
-
-def warn_of_rounding(
-    spec: RunSpec, attendance: Attendance, weights: Mapping[int, float], warned: set[str]
-) -> None:
-    """Warn once if late nodes have so much weight that coarse statistics may stop changing.
-
-    The mean is rounded before the nodes take the stand-ins out of its statistics.
-    """
-    late = sum(weights.get(slot, 0.0) for slot in attendance.stand_ins)
-    if 2 * late <= sum(weights.values()):
-        return
-    roles, coarse = spec.initial.roles, []
-    for one in spec.signature:
-        like = np.broadcast_to(np.zeros((), one.dtype), one.shape)
-        is_coarse = like.dtype.kind in "iu" or like.dtype.itemsize < 4
-        if is_coarse and roles.is_averaged(one.name, like) and not roles.is_trained(one.name, like):
-            coarse.append(repr(one.name))
-    if coarse:
-        text = (
-            "With wait_for, late nodes have most of the weight in round %d, so rounding may "
-            "swallow the changes of %s. Keep such arrays as float32, or raise wait_for."
-        )
-        warn_once(warned, "rounding", text, attendance.round, listed(coarse, 3))

@@ -21,7 +21,7 @@ from ..nodes.messenger import Answers
 from ..run.order import EvaluationOrder, EvaluationTask, SegmentOrder, Task, UserRecords
 from ..run.outcome import Contributions, Outcome
 from .ending import save_at_nodes, served_model
-from .late_sites import Attendance, LateSites, warn_of_rounding
+from .late_sites import Attendance, LateSites
 from .model_store import ModelRef, ModelStore
 
 
@@ -128,7 +128,6 @@ class OrderedSteps:
         self._run.apply(Outcome(contributions=(Contributions(weights={round: complete}),)))
         mean = ModelAtNodes(round=round, weights=complete, names=names)
         if attendance and attendance.stand_ins:
-            warn_of_rounding(self._run.spec, attendance, complete, self._late.logged)
             return structs.replace(mean, stand_ins=attendance.stand_ins, start=self._start)
         return mean
 

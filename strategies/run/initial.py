@@ -219,6 +219,6 @@ def _roles(model: Model, settings: Settings, as_server: bool, private: Collectio
     for name, array in model.items():
         if array.dtype.kind in "iu" and (name in doubted or roles.is_averaged(name, array)):
             watched.add(name)
-        if array.dtype.kind in "fc" and name in doubted and has_steps:
+        if array.dtype.kind in "fc" and name in doubted and (has_steps or settings.wait_for < 1):
             watched.add(name)
     return replace(roles, watched=frozenset(watched.difference(private)))

@@ -307,13 +307,14 @@ def test_the_verdict_counts_the_updates_that_stood_in():
 
 
 def train(strategy, first, step, rounds, sizes=(10, 10, 10, 10), network=ONE_SLOW):
-    """Run an app whose training is ``step(arrays)`` at all nodes."""
+    """Run an app whose training is ``step(arrays, node)``."""
     app = CrashingApp(mods=[gossip_mod])
 
     @app.train()
     def _(message, context):
-        trained = step(dict(from_record(message.content["arrays"])))
-        metrics = MetricRecord({"num-examples": sizes[context.node_config["partition-id"]]})
+        node = context.node_config["partition-id"]
+        trained = step(dict(from_record(message.content["arrays"])), node)
+        metrics = MetricRecord({"num-examples": sizes[node]})
         return Message(
             RecordDict({"arrays": to_record(trained), "metrics": metrics}), reply_to=message
         )
@@ -325,30 +326,53 @@ def train(strategy, first, step, rounds, sizes=(10, 10, 10, 10), network=ONE_SLO
 def test_nodes_without_examples_do_not_close_a_round():
     strategy = without_server(0.5, fraction_evaluate=0)
     network, sizes = Network(compute_s=[0.1, 0.1, 1.0, 1.0]), (0, 0, 10, 10)
-    result = train(strategy, {"w": np.zeros(3)}, lambda z: {"w": z["w"] + 1}, 4, sizes, network)
+    result = train(strategy, {"w": np.zeros(3)}, lambda z, _: {"w": z["w"] + 1}, 4, sizes, network)
     assert from_record(result.arrays)["w"].tolist() == [4.0] * 3
 
 
-def test_an_old_update_keeps_a_variance_of_any_name_positive():
+def test_an_old_update_keeps_a_variance_of_any_name_positive_and_the_log_says_so(caplog):
     seen = []
 
-    def shrink(z):
+    def shrink(z, node):
         seen.append(z["sigma2"].min())
         return {"sigma2": 0.5 * z["sigma2"] + 0.005}
 
     train(without_server(fraction_evaluate=0), {"sigma2": np.ones(16)}, shrink, 9)
     assert min(seen) > 0
+    assert sum("no negative number so far: sigma2" in one for one in caplog.messages) == 1
 
 
-@pytest.mark.parametrize(("slow_size", "warnings"), [(300, 1), (10, 0)])
-def test_a_run_warns_if_rounding_may_freeze_an_array(slow_size, warnings, caplog):
+def test_an_array_that_only_the_late_node_makes_negative_is_no_variance(caplog):
+    def own_head(z, node):
+        return {"head": z["head"] - (node == 3)}
+
+    result = train(without_server(fraction_evaluate=0), {"head": np.zeros(16)}, own_head, 7)
+    assert from_record(result.arrays)["head"].tolist() == [-3 / 4] * 16  # in rounds 5 to 7
+    assert "no negative number" not in caplog.text
+
+
+@pytest.mark.parametrize("role", [None, "statistics"])
+def test_a_run_warns_if_an_array_lacks_late_updates_by_a_guess(role, caplog):
+    first = {"w": np.zeros(3), "noise.std": np.ones(3)}
+    roles = {"noise.std": role} if role else None
+    strategy = serverless(FedAvg(fraction_evaluate=0), wait_for=0.75, roles=roles)
+    train(strategy, first, lambda z, node: {n: a + 1 for n, a in z.items()}, 2)
+    assert sum("leaves late nodes out of their mean" in one for one in caplog.messages) == (not role)
+
+
+def test_coarse_statistics_change_although_a_late_node_has_most_of_the_weight():
     strategy = Gossip(wait_for=0.75, weighting="examples", fraction_evaluate=0)
-    first = {"w": np.zeros(3), "table": np.zeros(4, np.int64)}
+    first = {
+        "w": np.zeros(3),
+        "table": np.zeros(4, np.int64),
+        "bn.running_mean": np.full(4, 1024, np.float16),
+    }
     result = train(
-        strategy, first, lambda z: {n: a + 3 for n, a in z.items()}, 7, (10, 10, 10, slow_size)
+        strategy, first, lambda z, node: {n: a + 3 for n, a in z.items()}, 7, (10, 10, 10, 3000)
     )
-    assert sum("swallow the changes of 'table'" in one for one in caplog.messages) == warnings
-    assert warnings or from_record(result.arrays)["table"][0] == 21
+    final = from_record(result.arrays)
+    assert final["table"].tolist() == [21] * 4
+    assert final["bn.running_mean"].tolist() == [1045] * 4
 
 
 def test_the_log_and_the_report_say_how_old_the_updates_were(tmp_path, caplog):

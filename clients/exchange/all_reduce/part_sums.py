@@ -19,7 +19,7 @@ from ....server_free.peers.types import FAILED, Missing, ModelId
 from ....server_free.plans import VACANT, Source, in_turn
 from .. import ties
 from ..fallback import report_dead_nodes
-from ..fetched_sum import Sum, mean_examples, new_mixture
+from ..fetched_sum import Sum, mean_examples, mean_late_share, new_mixture
 from ..fetcher import Fetcher
 from ..model_parts import ModelParts, Team
 from ..notes import NOTHING_HEARD, Heard, Notes
@@ -255,6 +255,7 @@ class _Terms:
         notes = replace(
             _typical([one.notes for one in added]),
             examples=mean_examples((one.notes, count) for one, count in self._added),
+            late_share=mean_late_share((one.notes, count) for one, count in self._added),
             tied=tied,
             needs_whole=any(one.notes.needs_whole for one in added) or not left_out <= tied.keys(),
             missing_slots=tuple(sorted(self.missing)),
