@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 
 from ...server_free.arrays import speeds
@@ -18,6 +18,7 @@ class LineSpeeds:
 
     _rates: dict[int, float] = field(default_factory=dict)
     _peak_rates: dict[int, float] = field(default_factory=dict)  # of all orders, by holder
+    _relayed_peak_rates: dict[int, float] = field(default_factory=dict)  # those through a relay
     _relayed: dict[int, frozenset[int]] = field(default_factory=dict)  # reader -> holders
 
     def add(self, reports: Mapping[int, Report]) -> None:
@@ -26,16 +27,22 @@ class LineSpeeds:
             if report.measured.fetches:
                 self._relayed[reader] = frozenset(report.relayed)
             for holder, rate in report.measured.peak_rates.items():
-                self._peak_rates[holder] = max(self._peak_rates.get(holder, 0.0), rate)
+                peaks = self._relayed_peak_rates if holder in report.relayed else self._peak_rates
+                peaks[holder] = max(peaks.get(holder, 0.0), rate)
         self._rates |= speeds.of_lines({n: one.measured.rates for n, one in reports.items()})
 
-    def slowest(self, nodes: Iterable[int]) -> float | None:
+    def slowest(self, nodes: Iterable[int], on_loopback: Collection[int]) -> float | None:
         """Return ``Cutting.line_rate`` for these nodes; None if none of them was timed.
 
         Each counts with its quickest transfer, so that a busy moment does not make a line slow.
+        A direct transfer from a peer ``on_loopback`` shows only the processor. But a closed site
+        has such an address too, and its line shows in the transfers through a relay.
         """
-        known = self._peak_rates
-        return min((known[node] for node in nodes if node in known), default=None)
+        rates = []
+        for node in nodes:
+            direct = 0.0 if node in on_loopback else self._peak_rates.get(node, 0.0)
+            rates.append(max(direct, self._relayed_peak_rates.get(node, 0.0)))
+        return min(filter(None, rates), default=None)
 
     def speeds(self) -> dict[int, float]:
         """Return ``Sharing.speeds``."""

@@ -153,10 +153,10 @@ class Deployment(Runtime):
         return super().add_answers(answers, before)
 
     def line_rate(self) -> float | None:
-        """Return the rate of the slowest live node. On loopback, times only show the processor."""
-        members = self._roster.members
-        peers = {node: members[node].join_reply.peer for node in self._roster.live}
-        return self._lines.slowest(node for node in peers if not is_on_loopback(peers[node]))
+        """Return the rate of the slowest live node."""
+        members, live = self._roster.members, self._roster.live
+        on_loopback = {node for node in live if is_on_loopback(members[node].join_reply.peer)}
+        return self._lines.slowest(live, on_loopback)
 
     def shorten(self, spec: RunSpec, requests: Sequence[WorkRequest]) -> int | None:
         """Ask the peers to end the segment soon; return its last round, or raise ``PeerError``."""

@@ -20,7 +20,7 @@ from flwr_gossip.clients import gossip_mod
 from flwr_gossip.server_free.arrays.models import signature as signature_of
 from flwr_gossip.server_free.arrays.parts import Cutting
 from flwr_gossip.server_free.flower_internals import from_record, to_record
-from flwr_gossip.server_free.messages import Report
+from flwr_gossip.server_free.messages import Measured, Report
 from flwr_gossip.server_free.peers.client.fetch import Fetch, TrafficMeter
 from flwr_gossip.server_free.peers.types import Kind
 from flwr_gossip.server_free.simulation import Network
@@ -165,6 +165,14 @@ def test_a_node_whose_parts_arrive_slowly_gets_no_work(grid, sent, monkeypatch) 
     run(STRATEGIES["planned"](), layers(12), lambda round: 12, 4, grid)
     assert sent.layers(1) == about(12 * IN_PARTS)
     assert sent.layers(3)[2] == pytest.approx(12, rel=0.02)  # only its own model
+
+
+def test_the_line_of_a_closed_site_counts_although_its_address_is_on_loopback() -> None:
+    lines = LineSpeeds()
+    lines.add({0: Report(measured=Measured(peak_rates={1: 1e4, 2: 1e9}))})
+    assert lines.slowest(range(3), on_loopback={1, 2}) is None
+    lines.add({1: Report(measured=Measured(peak_rates={0: 1e8, 2: 1e6}), relayed={2: 1})})
+    assert lines.slowest(range(3), on_loopback={1, 2}) == 1e6
 
 
 @pytest.mark.parametrize("kind", STRATEGIES)
