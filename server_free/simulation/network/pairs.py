@@ -21,7 +21,7 @@ class Average(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class Arrivals(Mapping[Pair, float]):
+class ArrivalTimes(Mapping[Pair, float]):
     """``Step.arrivals``: a model that has not come ``direct`` has come in the reader's average."""
 
     direct: Mapping[Pair, float]

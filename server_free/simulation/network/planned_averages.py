@@ -13,7 +13,7 @@ from ...plans import Plan
 from .clock import Clock
 from .jobs import Job, Round
 from .networks import Network, cutting_on
-from .pairs import Arrivals, MissingEdges, Pair
+from .pairs import ArrivalTimes, MissingEdges, Pair
 from .tree_average import Group, GroupMember, KnownSpeeds, TreeAverage
 
 
@@ -85,7 +85,7 @@ class PlannedAverages:
         averages = {j.slot: by_slot[j.slot].average(j.slot) for j in readers if j.slot in by_slot}
         for group in dict.fromkeys(by_slot.values()):
             direct |= {pair: at for pair, at in group.direct.items() if pair[0] in averages}
-        return Arrivals(direct, averages)
+        return ArrivalTimes(direct, averages)
 
     def missing(self, round: int, readers: Sequence[Job]) -> MissingEdges:
         """Return ``Step.missing`` for these jobs of a round."""
