@@ -47,7 +47,9 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         The nodes that were asked to train, but none of whose training is in the final model.
         Nodes without examples are not among them if models are weighted by examples.
     without_final_model : tuple of int
-        The nodes that did not get the final model, and evaluated or saved another one.
+        The nodes that did not get the final model, and evaluated or saved another one. If a
+        project's strategy or ``wait_for`` orders the rounds, also the sites that were to save it
+        but were absent, and late ones that were given up. Their peers may still fetch it later.
     num_compared : int
         The number of models in the consensus distance of the last round.
     incomplete_rounds, num_rounds : int

@@ -73,7 +73,9 @@ class Accounting:
         initial = spec.initial
         tells = spec.settings.unreturned is None
         closes_early = spec.settings.wait_for < 1
-        arrays = ObservedArrays(spec.signature, initial.roles, initial.layout, tells, self.warned, closes_early)
+        arrays = ObservedArrays(
+            spec.signature, initial.roles, initial.layout, tells, self.warned, closes_early
+        )
         names = arrays.read(reports)
         return None if names == state.names else names
 

@@ -2,7 +2,7 @@
 
 A late training is collected by the order of a later round, or given up. A late evaluation is given
 up at once, but its node gets the next order only when it is free: that order's model might be gone
-by then.
+by then. The reply to an order that was given up is read only for a failure.
 """
 
 from __future__ import annotations
@@ -11,26 +11,28 @@ import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from flwr.app import Message, MetricRecord
+from flwr.app import Message
 
 from ...server_free.closing import Closing, ReadyCount, StillWorking
+from ...server_free.errors import GossipError
 from ...server_free.flower_internals import unavailable
-from ...server_free.messages import SegmentRequest, WorkRequest
+from ...server_free.messages import MAX_TEXT, SegmentRequest, WorkRequest
+from ...server_free.support.logs import brief
 from ..live.contact import Stopwatch
+from .client_errors import lacks_evaluate, reason_of
 from .pending_messages import PendingMessages
-from .replies import Reported
+from .replies import Reported, read_reply
 from .roster import Roster
 
 
-def has_result(reported: Reported, reply: Message) -> bool:
+def has_result(reported: Reported) -> bool:
     """Return whether a node counts as ready. One without examples is fast, but adds nothing."""
     request, report = reported.request, reported.report
     if report.failure or report.failed_rounds:
         return False
     if not isinstance(request, SegmentRequest):
         return True
-    metrics = reply.content.metric_records.get("metrics", MetricRecord())
-    return bool(report.rounds) and metrics.get(request.run.options.weighted_by) != [0]
+    return bool(report.rounds) and reported.examples > 0
 
 
 def missed_start(reported: Reported, last: int) -> int | None:
@@ -59,6 +61,44 @@ class LateOrder:
     def is_training(self) -> bool:
         """False for an evaluation."""
         return isinstance(self.request, SegmentRequest)
+
+    @property
+    def is_overdue(self) -> bool:
+        """True once its node has missed the timeout."""
+        return self.stopwatch.now() >= self.deadline
+
+    def is_for_live_node(self, roster: Roster) -> bool:
+        """Return False if its node is absent, or has returned under another Flower node id."""
+        node = self.request.node
+        is_same_node = roster.members[node].node_id == self.message.metadata.dst_node_id
+        return is_same_node and node in roster.live
+
+    def failure_in(self, reply: Message) -> str:
+        """Return why its ClientApp has died or its training has failed; "" if neither has.
+
+        A node that could not get a model is not at fault, since the others have not waited for it.
+        """
+        if reply.has_error():
+            reason = reason_of(reply.error)
+            return "" if lacks_evaluate(reason) else reason
+        try:
+            failed = read_reply(self.request, reply.content).report.failed_rounds
+            reason = "; ".join(f"round {round}: {text}" for round, text in failed.items())
+        except GossipError as error:
+            reason = str(error)
+        return brief(" ".join(reason.split()), MAX_TEXT) if reason else ""
+
+
+def without_ended(
+    late: Mapping[int, LateOrder], unread: PendingMessages, roster: Roster
+) -> dict[int, LateOrder]:
+    """Return the orders that go on, and record the failures in the replies to ``unread`` ones."""
+    orders = dict(late)
+    for reply in unread.pull():
+        node = roster.node_of(reply.metadata.src_node_id)
+        if node in orders and (reason := orders.pop(node).failure_in(reply)):
+            roster.record_failure(node, reason)
+    return orders
 
 
 @dataclass(slots=True)
@@ -99,8 +139,7 @@ class ClosingWait:
 
     def advance(self) -> list[Message]:
         """Send the messages of the nodes that are free; return an error for each refused one."""
-        for reply in self._unread.pull():
-            self._orders.pop(self.roster.node_of(reply.metadata.src_node_id), None)
+        self._orders = without_ended(self._orders, self._unread, self.roster)
         free = [self._held.pop(node) for node in list(self._held) if node not in self._orders]
         refused = self.pending.push([message for _, message in free])
         stopwatch, is_wanted = Stopwatch(self.roster.grid), self.closing.earlier is not None
@@ -122,7 +161,7 @@ class ClosingWait:
         # An evaluation does not read the replies to trainings, which may have come in time.
         trains = self.closing.earlier is not None
         polled = {n: one for n, one in self._orders.items() if trains or not one.is_wanted}
-        overdue = {n for n, one in polled.items() if one.stopwatch.now() >= one.deadline}
+        overdue = {n for n, one in polled.items() if one.is_overdue}
         overdue.update(() if self.is_closed else silent)
         orders = {node: one for node, one in self._orders.items() if node not in overdue}
         self._forget(self._orders[node] for node in overdue & self._orders.keys())
@@ -133,8 +172,7 @@ class ClosingWait:
     def _take_over(self, node: int, order: LateOrder) -> None:
         """Go on waiting for a late order, unless its node has left."""
         message, earlier = order.message, self.closing.earlier
-        is_same_node = self.roster.members[node].node_id == message.metadata.dst_node_id
-        if node not in self.roster.live or not is_same_node:
+        if not order.is_for_live_node(self.roster):
             self._forget([order])
             return
         is_wanted = order.is_wanted and (earlier is None or node in earlier)

@@ -33,7 +33,7 @@ from .client_errors import lacks_evaluate, reason_of
 from .first_shapes import agreed_shapes, may_change_shapes
 from .interims import EndedRounds, Interims
 from .joining import OFFLINE
-from .late_orders import ClosingWait, LateOrder, has_result, missed_start
+from .late_orders import ClosingWait, LateOrder, has_result, missed_start, without_ended
 from .pending_messages import PendingMessages
 from .replies import ByRound, Reported, read_reply, records_by_round
 from .roster import Roster
@@ -172,6 +172,22 @@ class Messenger:
             shapes=shapes,
             working=working,
         )
+
+    def check_late(self) -> None:
+        """Record the failures of late orders after the last round, when no order collects them.
+
+        It does not wait. A node that is overdue becomes absent, so that no order waits for it.
+        """
+        roster, unread = self.roster, PendingMessages(self.roster.grid)
+        late = {node: one for node, one in self._late.items() if one.is_for_live_node(roster)}
+        for order in late.values():
+            unread.add(order.message)
+        self._late = without_ended(late, unread, roster)
+        for node, order in self._late.items():
+            if order.is_overdue:
+                unread.forget(order.message.metadata.dst_node_id)
+                roster.mark_absent(node, "it is still at its late work, and has missed the timeout")
+        roster.log_exchange()
 
     def _wait(
         self,
@@ -313,7 +329,7 @@ class _Inbox:
         """Return whether a node has replied with a valid report of work that counts."""
         held = (one for one in self._held if one.request.node == node)
         found = self.reports.get(node) or next(held, None)
-        return found is not None and has_result(found, self.replies[node])
+        return found is not None and has_result(found)
 
     def add(self, reply: Message) -> int:
         """Validate a reply, pass its report or failure on to the roster, and return its node."""

@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 from ...server_free.arrays.layouts import check_names, check_shapes
 from ...server_free.arrays.models import Model, TensorSpec, signature
 from ...server_free.arrays.sketches import NUM_BUCKETS
+from ...server_free.arrays.weighting import is_examples
 from ...server_free.errors import GossipError, ModError, PlanError, one_line
 from ...server_free.flower_internals import from_record
 from ...server_free.flower_internals.sent_records import SentRecords
@@ -65,6 +66,8 @@ class Reported:
         The mixed model, if it was requested.
     train_records, evaluate_records : dict of int to RecordDict
         Round -> the records that the user's function returned, as far as the report has them.
+    sizes : tuple, optional
+        The examples that each training claims, which may be invalid; none if models count alike.
     """
 
     request: WorkRequest
@@ -74,6 +77,13 @@ class Reported:
     model: Model | None
     train_records: dict[int, RecordDict]
     evaluate_records: dict[int, RecordDict]
+    sizes: tuple[object, ...] = ()
+
+    @property
+    def examples(self) -> float:
+        """The weight of the last training: 1 if models count alike, 0 if its size is invalid."""
+        size = self.sizes[-1] if self.sizes else 1.0
+        return float(size) if isinstance(size, int | float) and is_examples(size) else 0.0
 
 
 def read_reply(request: WorkRequest, content: RecordDict, asked: Asked | None = None) -> Reported:
@@ -142,7 +152,14 @@ def read_reply(request: WorkRequest, content: RecordDict, asked: Asked | None = 
         raise PlanError(f"field {name!r} in the report of node {node}: {error}") from error
     lines = report.traceback.splitlines()[:_MOST_LINES]
     report.traceback = "\n".join(brief(line.expandtabs(4), _MOST_CHARACTERS) for line in lines)
-    return Reported(request, report, missing, sketches, model, trained, evaluated)
+    sizes = _sizes(content, request.run.options.weighted_by)
+    return Reported(request, report, missing, sketches, model, trained, evaluated, sizes)
+
+
+def _sizes(content: RecordDict, key: str) -> tuple[object, ...]:
+    metrics = content.metric_records.get("metrics")
+    column = metrics.get(key) if metrics and key else None
+    return tuple(column) if isinstance(column, list) else ()
 
 
 @lru_cache(maxsize=4)  # all nodes usually report the same one

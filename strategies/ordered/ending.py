@@ -36,11 +36,12 @@ def served_model(store: ModelStore, ref: ModelRef) -> ServedModel:
     )
 
 
-def save_at_nodes(store: ModelStore, ref: ModelRef, strategy: str) -> None:
-    """Let the sites that keep final models save this one, which is that of the result."""
+def save_at_nodes(store: ModelStore, ref: ModelRef, strategy: str) -> set[int]:
+    """Let the sites that keep final models save that of the result; return those that lack it."""
     run, roster = store.run, store.run.roster
-    if not (run.spec.has_final_model and any(one.join_reply.saves for one in roster.members)):
-        return
+    keeping = {node for node, one in enumerate(roster.members) if one.join_reply.saves}
+    if not (run.spec.has_final_model and keeping):
+        return set()
     # Sites that are absent now get it later from any node that has taken part in this order.
     nodes = sorted(roster.live if len(roster.live) < len(roster.members) else roster.saving)
     model = store.order(ref, nodes, False, store.make_ready(ref, nodes, False))
@@ -53,3 +54,4 @@ def save_at_nodes(store: ModelStore, ref: ModelRef, strategy: str) -> None:
         model=model,
     )
     evaluate_at_nodes(run, order, UserRecords(ConfigRecord()))
+    return keeping - {node for node, one in run.answers.reports.items() if not one.report.failure}

@@ -11,7 +11,6 @@ from ..loop.hooks import Hooks
 from ..loop.segments import SegmentLoop
 from ..loop.start_arguments import StartArguments
 from ..loop.training_run import TrainingRun
-from ..records.provenance import examples_of
 from ..run.order import EvaluationOrder, Policy, SegmentOrder, Task
 from ..run.outcome import Outcome
 from .ending import served_model
@@ -65,11 +64,11 @@ class ExactGossip:
         nodes = [node for node in tasks if records.by_node is None or node in records.by_node]
         slots = {node: slot for slot, node in enumerate(nodes)}
         trained = steps.train(round, nodes, [Wave(self._model, slots, records)] if nodes else [])
-        replies = run.answers.replies
-        self._strategy.aggregate_train(round, list(replies.values()))
+        reports = run.answers.reports
+        self._strategy.aggregate_train(round, list(run.answers.replies.values()))
         steps.end_training()
 
-        sizes = {s: examples_of(replies[nodes[s]], run.spec.settings) for s in trained.by_slot}
+        sizes = {slot: reports[nodes[slot]].examples for slot in trained.by_slot}
         weights = {slot: size for slot, size in sizes.items() if size}
         if weights and (mean := steps.mean(round, weights, run.state.names)):
             self._model = steps.store.add_mean(mean)

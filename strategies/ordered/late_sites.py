@@ -20,7 +20,6 @@ from ...server_free.ordered_models import Update
 from ...server_free.support.logs import log, node_list, warn_once
 from ..loop.training_run import TrainingRun
 from ..nodes.messenger import Answers
-from ..records.provenance import examples_of
 from ..results import LateUpdate
 from ..run.outcome import Contributions, Outcome
 
@@ -148,7 +147,7 @@ class LateSites:
                     round=report.rounds[-1],
                     arrived=round,
                     place=self._places.get(node, 0),
-                    examples=examples_of(answers.replies[node], self.run.spec.settings),
+                    examples=answers.reports[node].examples,
                 )
             elif node in answers.working.late | answers.working.training:
                 update = self.run.state.updates.get(node)

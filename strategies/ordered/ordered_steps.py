@@ -18,6 +18,7 @@ from ..loop.preparation import readmit
 from ..loop.segments import SegmentLoop
 from ..loop.training_run import TrainingRun
 from ..nodes.messenger import Answers
+from ..records.chronicle import absences
 from ..run.order import EvaluationOrder, EvaluationTask, SegmentOrder, Task, UserRecords
 from ..run.outcome import Contributions, Outcome
 from .ending import save_at_nodes, served_model
@@ -162,11 +163,23 @@ class OrderedSteps:
 
     def finish(self, ref: ModelRef, strategy: str) -> None:
         """Fetch the final model, and let the nodes save it under the name of the ``strategy``."""
-        run = self._run
+        run, roster = self._run, self._run.roster
         readmit(run)
         run.apply(Outcome(served=served_model(self.store, ref)))
         self._loop.check_exchange()
-        save_at_nodes(self.store, ref, strategy)
+        # Only now: the peers must not take a late node for absent while its update is read.
+        self._check_late()
+        lacking = save_at_nodes(self.store, ref, strategy)
+        self._check_late()  # a late site has saved only after its training has ended
+        lacking |= self._late.working.busy - roster.live
+        run.apply(Outcome(without_final_model=frozenset(lacking - roster.removed)))
+
+    def _check_late(self) -> None:
+        run = self._run
+        run.carrier.messenger.check_late()
+        if failures := run.roster.take_failures():
+            events = absences(run.roster, failures, (), run.state.last + 1)
+            run.apply(Outcome(failures=failures, events=events))
 
     def _train_wave(
         self, order: SegmentOrder, wave: Wave, averagers: tuple[int, ...], turn: Sequence[int]

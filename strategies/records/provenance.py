@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from itertools import pairwise
 
 import numpy as np
-from flwr.app import Message, MetricRecord
 
 from ...server_free.arrays.models import content_digest
 from ...server_free.arrays.weighting import EXAMPLES, is_examples
@@ -24,7 +23,6 @@ from ..run.outcome import Contributions, Outcome
 from ..run.spec import RunSpec
 from ..run.state import RunState
 from ..runtimes.runtime import Runtime
-from ..settings import Settings
 from .shares import History, Shares, absent_in, shares_of
 from .sides import rounds_apart
 
@@ -68,9 +66,7 @@ class Provenance:
         sizes = self._new_sizes(
             (round, node, size)
             for node, one in sorted(answers.reports.items())
-            for round, size in zip(
-                one.report.rounds, _sizes_in(answers.replies[node], spec.settings), strict=False
-            )
+            for round, size in zip(one.report.rounds, one.sizes, strict=False)
         )
         first_trained = {}
         for node in answers.asked:
@@ -83,8 +79,7 @@ class Provenance:
             if reported := answers.reports.get(node):
                 rounds = reported.report.rounds
                 round = rounds[0] if rounds else before
-                examples = _sizes_in(answers.replies[node], spec.settings)
-                if rounds and examples and not any(examples):
+                if rounds and reported.sizes and not any(reported.sizes):
                     round = _NO_EXAMPLES
             if round != state.first_trained.get(node):
                 first_trained[node] = round
@@ -136,7 +131,8 @@ class Provenance:
             layout = state.layout(spec)
             initial = content_digest(layout.arranged(from_record(spec.initial.shared)))
             has_missing = any(one.holder != one.reader for one in result.missing_models)
-            lacking = (node for node, one in final.reports.items() if one.report.lacks_mean)
+            lacking = {node for node, one in final.reports.items() if one.report.lacks_mean}
+            lacking.update(state.without_final_model)
             verdict = Verdict(
                 no_exchange=self._runtime.time.has_no_arrivals() and has_missing,
                 is_untrained=not reached or result.digest == initial,
@@ -213,22 +209,6 @@ def reopened(state: RunState) -> Outcome:
         for round in range(state.last, 0, -1):
             first_trained |= {node: round for node in state.plan.active(round) if node != VACANT}
     return Outcome(verdict=Verdict(), first_trained=first_trained)
-
-
-def examples_of(reply: Message, settings: Settings) -> float:
-    """Return the weight of the last training in a reply: 1 if models count alike, 0 if invalid."""
-    size = [1.0, *_sizes_in(reply, settings)][-1]
-    return float(size) if isinstance(size, int | float) and is_examples(size) else 0.0
-
-
-def _sizes_in(reply: Message, settings: Settings) -> Sequence[object]:
-    """Return the weight of each training in a reply; none if models count alike."""
-    if settings.weighting != EXAMPLES:
-        return ()
-    sizes = reply.content.metric_records.get("metrics", MetricRecord()).get(
-        settings.weighted_by_key
-    )
-    return sizes if isinstance(sizes, list) else ()
 
 
 def _missing_rounds(

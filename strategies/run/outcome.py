@@ -142,6 +142,8 @@ class Outcome:
     """Those of the best candidate of a search."""
     current: ModelAtNodes | None = None
     """The model with which a project's strategy goes on after the last round."""
+    without_final_model: frozenset[int] | None = None
+    """The late sites that were given up, and those that were to save it but have not got it."""
     reshaped: Reshaped | None = None
     names: Names | None = None
     """Those of the :class:`.ArrayLayout`."""

@@ -40,6 +40,7 @@ class RunState:
     served: ServedModel | None = None
     devices: DevicesRow | None = None
     current: ModelAtNodes | None = None
+    without_final_model: frozenset[int] = frozenset()
     updates: Mapping[int, Update] = field(default_factory=dict)
     cuttings: dict[int, Cutting] = field(default_factory=dict)
 
@@ -86,6 +87,8 @@ class RunState:
             self.names = outcome.names
         if outcome.current is not None:
             self.current = outcome.current
+        if outcome.without_final_model is not None:
+            self.without_final_model = outcome.without_final_model
         if outcome.updates is not None:
             self.updates = outcome.updates
         if outcome.reshaped is not None:

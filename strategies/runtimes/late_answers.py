@@ -34,7 +34,7 @@ class LateAnswers:
         is_briefed: bool,
     ) -> TrainingEnd:
         """Play the order with these ``answers`` until it closes."""
-        ready = {n for n, one in answers.reports.items() if has_result(one, answers.replies[n])}
+        ready = {n for n, one in answers.reports.items() if has_result(one)}
         failing = answers.replies.keys() - ready
         end, self._working = self._turns.play(order, closing, failing, timeout_s, is_briefed)
         self._wanted = closing.earlier or frozenset()

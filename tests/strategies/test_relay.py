@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import shutil
 import socket
 import threading
 import time
@@ -12,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -55,6 +57,8 @@ from flwr_gossip.strategies.supervised.training import working_on
 from proxies import Nat, free_port
 from running_clock import RunningClock
 from superlink import hurry, superlink, wait_until
+
+from .test_wait_for import LARGE, Sites, Slow, every_third, uses
 
 pytestmark = pytest.mark.usefixtures("patient_probes", "idle_clock")
 Start = Callable[..., PeerHost]
@@ -624,3 +628,21 @@ def test_the_forms_of_the_option() -> None:
     with pytest.raises(PlanError) as error:
         Gossip(relay=f"{'ab' * 32}.{secret}")
     assert "cdcd" not in str(error.value)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("early_parts")
+def test_the_update_of_a_late_closed_site_reaches_an_automatic_peer(
+    relay: TappedRelay, start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("FLWR_HOME", str(tmp_path))
+    hosts = [SimpleNamespace(local_address="auto"), *sites(start, 0, num_nodes=3)]
+    app = Sites(4, LARGE, Slow(3, every_third(5)))
+    try:
+        result = app.run(Gossip(wait_for=0.75, relay=relay.address), 5, hosts=hosts)
+    finally:
+        shutil.rmtree(tmp_path / "gossip" / "peers", ignore_errors=True)  # this ends that peer
+    app.check(result, 5, equal=True)
+    assert uses(result, 3)[4] == 1
+    assert result.relayed[0, 3] > 0
+    assert not (result.failures or result.missing_models or result.verdict.without_final_model)

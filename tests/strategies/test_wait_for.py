@@ -15,7 +15,7 @@ from flwr.app import Array, ArrayRecord, Message, MetricRecord, RecordDict
 from flwr.server import strategy as old
 from flwr.serverapp.strategy import FedAdam, FedAvg, FedAvgM
 
-from common.apps import CrashingApp, by_flower, over_grpc, peers
+from common.apps import Crash, CrashingApp, by_flower, over_grpc, peers
 from common.reference import late_mean
 from flower_projects import INITIAL, SIZES, Project, assert_close
 from flwr_gossip.clients import gossip_mod
@@ -26,16 +26,21 @@ from flwr_gossip.server_free.errors import PlanError
 from flwr_gossip.server_free.flower_internals import from_record, to_record
 from flwr_gossip.server_free.forecast import MeasuredSpeed
 from flwr_gossip.server_free.messages import SegmentRequest
+from flwr_gossip.server_free.peers.server.host import PeerHost
+from flwr_gossip.server_free.peers.server.store import Store
 from flwr_gossip.server_free.report.page import page
 from flwr_gossip.server_free.report.reading import read_all
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.runs.lateness import Lateness
+from flwr_gossip.server_free.runs.saved_models import list_models
 from flwr_gossip.server_free.simulation import InProcessGrid, LogNormal, Network, OnOff
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
 from flwr_gossip.strategies.nodes.late_orders import ClosingWait, LateOrder
+from flwr_gossip.strategies.ordered import ordered_steps
 from flwr_gossip.strategies.results import lateness
 from flwr_gossip.strategies.trials import rehearsal
 from flwr_gossip.strategies.trials.late_forecast import share_without_slow_nodes
+from stateful_sites import Killed, mortal
 
 pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes", "early_parts")
 
@@ -357,7 +362,7 @@ def test_a_run_warns_if_an_array_lacks_late_updates_by_a_guess(role, caplog):
     roles = {"noise.std": role} if role else None
     strategy = serverless(FedAvg(fraction_evaluate=0), wait_for=0.75, roles=roles)
     train(strategy, first, lambda z, node: {n: a + 1 for n, a in z.items()}, 2)
-    assert sum("leaves late nodes out of their mean" in one for one in caplog.messages) == (not role)
+    assert caplog.text.count("leaves late nodes out of their mean") == (0 if role else 1)
 
 
 def test_coarse_statistics_change_although_a_late_node_has_most_of_the_weight():
@@ -614,6 +619,52 @@ def test_nobody_waits_for_a_late_training_that_ends_without_an_update(is_sampled
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("is_sampled", [False, True], ids=["after the rounds", "given up"])
+def test_a_client_that_dies_in_a_training_which_no_round_collects_has_failed(is_sampled):
+    slow = late_once(3 if is_sampled else 5)
+
+    def die_late(kind, node, round):
+        if (kind, round) == ("evaluate", 4):
+            slow("train", 0, 5)
+        if (kind, node, round) == ("train", 3, 1):
+            raise Crash("killed")
+
+    sites = Sites(slow=slow, before=die_late)
+    sampling = {"fraction_train": 0.9, "min_train_nodes": 4} if is_sampled else {}
+    with peers(4) as hosts:
+        result = sites.run(without_server(**sampling), 4, hosts=hosts)
+    sites.check(result, 4)
+    assert list(result.failures) == [3]
+    assert "killed" in result.failures[3][0]
+    assert (3, 4) in sites.evaluated
+    assert result.verdict.without_final_model == ()
+
+
+@pytest.mark.slow
+def test_the_verdict_names_a_stuck_site_that_lacks_the_final_model(tmp_path, monkeypatch, caplog):
+    slow, has_ended = Slow(3, lambda kind, round: 9 if round == 2 else 0), threading.Event()
+    sites, served_model = Sites(slow=slow), ordered_steps.served_model
+
+    def serve(*arguments):
+        has_ended.set()
+        return served_model(*arguments)
+
+    def release(round, result):
+        slow("train", 0, 9 if round == 3 else 0)  # so that the grid can be closed
+
+    monkeypatch.setattr(ordered_steps, "served_model", serve)
+    monkeypatch.setattr(LateOrder, "is_overdue", property(lambda _: has_ended.is_set()))
+    with ExitStack() as stack:
+        hosts = [stack.enter_context(PeerHost(save_models=f"{tmp_path}/{n}")) for n in range(4)]
+        result = sites.run(without_server(fraction_evaluate=0), 3, hosts=hosts, on_round=release)
+    sites.check(result, 3)
+    assert uses(result, 3) == {2: 1, 3: 1}
+    assert [len(list_models(tmp_path / str(node))) for node in range(3)] == [1, 1, 1]
+    assert result.failures == {3: ["it is still at its late work, and has missed the timeout"]}
+    assert "Node 3 did not get the final model." in caplog.messages
+
+
+@pytest.mark.slow
 def test_a_training_that_begins_when_its_model_is_gone_gives_no_update(monkeypatch):
     slow = Slow(3, lambda kind, round: 6 if (kind, round) == ("begin", 2) else 0)
     sites, mix = Sites(slow=slow), Exchange.mix
@@ -635,7 +686,7 @@ def test_a_training_that_begins_when_its_model_is_gone_gives_no_update(monkeypat
 def test_an_evaluation_does_not_call_a_training_overdue_whose_reply_it_has_not_read():
     message = SimpleNamespace(metadata=SimpleNamespace(dst_node_id=7))
     roster = SimpleNamespace(grid=None, members=[SimpleNamespace(node_id=7)], live={0})
-    training = LateOrder(Mock(SegmentRequest), message, Mock(now=lambda: 9.0), 5.0, True)
+    training = LateOrder(Mock(SegmentRequest, node=0), message, Mock(now=lambda: 9.0), 5.0, True)
     wait = ClosingWait(Closing(0.5), roster, Mock(), {0: training}, 5.0)
     wait.begin([])
     assert wait.end(()) == ({0: training}, StillWorking(training=frozenset({0})), set())
@@ -670,3 +721,21 @@ def test_a_resumed_run_has_the_mean_and_the_updates_of_its_checkpoint(strategy, 
     assert uses(result, 1)[6] == uses(result, 1)[7] == 1
     assert read_run(tmp_path / "resumed").late == lateness(result.late_updates)
     assert not result.missing_models
+
+
+@pytest.mark.slow
+def test_the_update_of_an_adopted_round_stands_in_after_all_have_restarted(tmp_path):
+    def run(sites, **options):
+        with ExitStack() as stack:
+            hosts = [stack.enter_context(PeerHost(store=Store(tmp_path / n))) for n in "abc"]
+            return sites.run(Gossip(wait_for=0.7, **options), 4, hosts=hosts)
+
+    slow = Slow(1, lambda kind, round: 4 if (kind, round) == ("train", 3) else 0)
+    with mortal(lambda step: step == "before line segment 2"), pytest.raises(Killed):
+        run(Sites(3, slow=slow), checkpoint=tmp_path / "run")
+    sites = Sites(3, slow=slow)
+    result = run(sites, resume=tmp_path / "run")
+    sites.check(result, 4, equal=True)
+    assert min(round for _, round in sites.given) == 3
+    assert uses(result, 1) == {3: 2, 4: 3}
+    assert not (result.failures or result.missing_models)
