@@ -25,6 +25,7 @@ from flwr_gossip.server_free.peers.client.fetch import Fetch, TrafficMeter
 from flwr_gossip.server_free.peers.types import Kind
 from flwr_gossip.server_free.simulation import Network
 from flwr_gossip.strategies import Gossip, serverless
+from flwr_gossip.strategies.nodes.line_speeds import LineSpeeds
 from flwr_gossip.strategies.planning.cutting import GrowthWatch, next_cutting
 from flwr_gossip.strategies.runtimes import deployment
 
