@@ -20,7 +20,7 @@ A device sends 1.75 to 2 models in a round on average (computed for 8 to 1,000 d
 100 kB to 100 MB). Two rounds on ``mobile`` take 2.4, 13 and 79 CPU seconds for 500, 2,000 and
 10,000 devices, and 2.8, 11 and 60 with an ``evaluate_fn``.
 
-    python benchmarks/exact_average.py [--tables traffic time cpu] [--rounds 5] [--seeds 1]
+    python benchmarks/exact_average.py [--tables traffic time cpu] [--rounds 10] [--seeds 3]
 """
 
 from __future__ import annotations
@@ -165,8 +165,8 @@ def main() -> None:
     """Print the tables, and fail if an aim is missed."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--tables", nargs="+", choices=TABLES, default=TABLES)
-    parser.add_argument("--rounds", type=int, default=5, help="for the simulated time")
-    parser.add_argument("--seeds", type=int, default=1, help="draws of each network")
+    parser.add_argument("--rounds", type=int, default=10, help="for the simulated time")
+    parser.add_argument("--seeds", type=int, default=3, help="draws of each network")
     parser.add_argument("--devices", nargs="+", type=int, default=(500, 2000, 10_000))
     options = parser.parse_args()
     logging.getLogger("flwr").setLevel(logging.ERROR)
