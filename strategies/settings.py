@@ -226,7 +226,8 @@ class Settings:
           changes the mean, as central differential privacy does, weights replies by anything but
           their examples, or sends the nodes different models.
         - The run ends, also after a stop, only when a late node's training has, so that this node
-          gets the final model. The simulated clock leaves that wait out.
+          gets the final model. A node that misses ``timeout`` is given up, and the verdict names
+          it. The simulated clock leaves that wait out.
         - The timing decides which updates are used, so two real runs differ.
           ``result.late_updates`` lists them, which is enough to recompute a run without failures.
           The report shows how old they were.
