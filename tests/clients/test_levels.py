@@ -61,6 +61,13 @@ def cells(monkeypatch):
     trees.tree.cache_clear()
 
 
+@pytest.fixture(autouse=True)
+def patient_readers(monkeypatch):
+    """Wait for the peer of a dead client, whose answers queue up in the one event loop of all."""
+    for name in ("fetch", "missing"):
+        monkeypatch.setattr(f"flwr_gossip.server_free.peers.client.{name}.MISSING_REPLY_S", 120.0)
+
+
 class Crash(BaseException):
     pass
 
@@ -85,7 +92,7 @@ def play(hosts, plan=None, *, dies=None, fails=(), cut=(), closes=False, rounds=
     """
     plan = plan or Plan(from_spec("complete", NODES), AllActive(NODES), rounds + (not closes))
     name, addresses = f"levels {next(NAMES)}", tuple(host.address for host in hosts)
-    options = {"weighted_by": "n", "silence_s": 30.0, "ceiling_s": 120.0} | options
+    options = {"weighted_by": "n", "silence_s": 120.0, "ceiling_s": 240.0} | options
     signature, exchanges, mixed = models.signature(model(0)), {}, {}
 
     def work(node):
