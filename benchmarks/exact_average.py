@@ -12,9 +12,12 @@
     The CPU seconds of a whole run with a tiny model: an ordered one without and with a network, and
     a planned one, which has no ``evaluate_fn``.
 
-The times are in docs/deployment-measured.md, for one draw of each network. A server waits for
-offline devices once in a round. Without one, each level of the average can wait ``peer_timeout`` on
-the way up and on the way down, in up to three passes.
+The times are in docs/deployment-measured.md. A round with a server has two transfers in a row. For
+20 of 500 devices on ``home``, they take 0.37 s. Without one, the average in two levels and the
+upload take 0.74 s, and the orders and the hand-over to the next devices 0.35 s. A server also waits
+for offline devices only once in a round. Without one, each level can wait ``peer_timeout`` on the
+way up and on the way down, in up to three passes. So with 50 devices on ``mobile``, the median
+average takes 2.4 s, but one in five takes more than 8 s.
 
 A device sends 1.75 to 2 models in a round on average (computed for 8 to 1,000 devices and models of
 100 kB to 100 MB). Two rounds on ``mobile`` take 2.4, 13 and 79 CPU seconds for 500, 2,000 and
