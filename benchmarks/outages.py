@@ -37,9 +37,10 @@ The table has the seconds that their events cost, and in brackets the rounds tha
     a site reboots                  8 to 18 (16 to 17)    25 to 36 (12 to 16)
     the sites split two and two     10 to 22 (33 to 36)   29 to 31 (31 to 32)
 
-A split that comes just as the leases are renewed costs more, 251 s in one run: the sites that go on
-wait two minutes for the others to begin. With ``--ports open``, Gossip trained 486 rounds while its
-coordinator was cut off for 300 s, and lost 2 s. A split cost it 33 s.
+A split that comes just as the leases are renewed costs more, since the renewal waits until Flower
+has the other sites offline. With ``--ports open``, Gossip trained 486 rounds while its coordinator
+was cut off for 300 s, and lost 2 s. A split cost it 33 s, and 57 s if the coordinator still reached
+both halves (``split-sites``).
 
 The exit code is 1 if a run does not pass. A machine without power loses its processes, connections
 and temporary files, but not what it has written without fsync. Needs root, iproute2, nftables,
