@@ -338,10 +338,10 @@ def test_a_slow_reader_whose_owners_fail_gets_the_same_bits(
         if walk.sums.team.round == 2 and not walk.notes:
             ahead.release()
 
-    def fetching(sums, wanted, attempt):
+    def fetching(sums, wanted, attempt, into=None):
         for node, place, cell in wanted:
             if (sums.slot, sums.team.round) != (7, 1) or node not in silent:
-                yield from fetch(sums, [(node, place, cell)], attempt)
+                yield from fetch(sums, [(node, place, cell)], attempt, into)
                 continue
             if node == 6 and cell.children:
                 assert all(ahead.acquire(timeout=120) for _ in range(6))
