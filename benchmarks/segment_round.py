@@ -16,7 +16,9 @@ messages of the same size. They send zeros and throw them away: nothing is publi
 file, checked or mixed.
 
 With four nodes, bare gRPC takes 1.5 times gloo's CPU time on a ring with 10 million parameters. On
-"complete" it takes 1.8 times, and 1.9 times with 60,000 parameters.
+"complete" it takes 1.7 times, and 2.2 times with 60,000 parameters. In a profile of the large
+average, copies have 24 % of the samples, Python with asyncio 22 %, gRPC's core with malloc and
+thread switches 22 %, the sockets 17 %, and the checks and the sum 12 %.
 
     python benchmarks/segment_round.py [--quick] [--cases 4:60000,8:60000,...] [--topologies ring]
 """
