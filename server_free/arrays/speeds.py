@@ -33,11 +33,12 @@ class TimedParts:
     nbytes: int = 0
     seconds: float = 0.0
     least_s: float = 0.0
+    """The sum of ``MIN_TIMED_S`` over the small parts."""
     latest: tuple[float, float] = (-inf, -inf)
     """The latest span in which parts were on their way."""
 
     def plus(self, nbytes: int, since: float, until: float, count: int = 1) -> TimedParts:
-        """Return these and ``count`` parts that have arrived after them, with ``nbytes`` in all."""
+        """Return a copy with ``count`` more parts, which have ``nbytes`` in all and came last."""
         begin, end = self.latest if since <= self.latest[1] else (since, since)
         seconds = self.seconds + max(0.0, begin - since) + until - end
         least_s = count * MIN_TIMED_S if nbytes < count * MIN_STREAMED_BYTES else 0.0
@@ -60,7 +61,7 @@ def of_lines(rates: Mapping[int, Mapping[int, float]]) -> dict[int, float]:
     rates = {reader: by_holder for reader, by_holder in rates.items() if by_holder}
     if len(rates) < 2:
         return {}
-    # Parts share their lines also with those that were not timed, so the count is the same for all.
+    # Untimed parts fill a line too, so the reader that has timed most holders stands for all.
     at_once = min(max(map(len, rates.values())), MOST_IN_CELL - 1)
     sent: defaultdict[int, list[float]] = defaultdict(list)
     for by_holder in rates.values():

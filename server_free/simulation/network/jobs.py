@@ -11,10 +11,10 @@ return, a change affects only the transfers of two nodes, not all of them. Both 
 transfers have the same size and start in waves, and either all uploads or all downloads are the
 bottleneck, as is common in Gossip and Teleportation.
 
-An average in parts can fill both at once. TCP's connections then drift apart, the last ones cannot
-use the lines that the others have left, and the next step waits for them. So a part that shares
-both its lines is slower: by ``CROWDING_LOSS`` if its two shares are equal, and in proportion to
-their ratio otherwise.
+An average in parts can fill all uploads and all downloads at once. Real connections then end at
+different times, and lines are idle while the next step waits for the last one. So a part is slower
+if it shares both the sender's and the reader's line. It loses ``CROWDING_LOSS`` of its rate, times
+the ratio of its smaller share to its larger one.
 """
 
 from __future__ import annotations
