@@ -17,8 +17,9 @@ from ..server_free.peers.late_models import awaited_path, final_metadata
 from ..server_free.runs.saved_models import ModelInfo, save_model, scarcity_text
 from ..server_free.support.logs import log
 from .instructions import user_config
-from .outcomes import Metrics, Usage
+from .outcomes import EvaluationOutcome, Metrics, Usage
 from .reports import evaluation_report
+from .secure import secure_group
 from .session import Session, open_session
 from .user.records import record_of, users_records
 from .user.user_code import UserCode
@@ -44,19 +45,30 @@ def run_evaluation(request: EvaluationRequest, code: UserCode, msg: Message) -> 
     added = users_records(msg.content, run.config_key)
     given = record_of(msg.content, GIVEN_RECORD, ArrayRecord)
     fetched, session, fault, evaluation = _Fetched(), None, None, None
+
+    def evaluate(model: Model) -> EvaluationOutcome:
+        if given is None:
+            return code.evaluation(request.round, config, model, run.layout, added)
+        # The nodes have only zeros that stand in for the initial arrays.
+        return code.evaluation(request.round, config, from_record(given), ArrayLayout(), added)
+
+    group = None
     try:
         with open_session(request, msg, code.ctxt) as session:
             fetched = _fetch(session, request)
+            group = secure_group(session) if request.evaluate else None
+            if group:  # within the session, so that the other members see this node at work
+                own = None if fetched.model is None else evaluate(fetched.model)
+                records = RecordDict({run.config_key: config, **added})
+                evaluation = group.pool_evaluation(request.round, fetched.model, records, own)
     except Exception as error:
         fault = fault_of(error, "evaluate", RecordDict(), run)
     usage = session.usage(has_failed=fault is not None) if session else Usage()
 
-    if request.evaluate and fetched.model is not None and fault is None:
-        model, layout = fetched.model, run.layout
-        if given is not None:  # the nodes have only zeros that stand in for the initial arrays
-            model, layout = from_record(given), ArrayLayout()
-        evaluation = code.evaluation(request.round, config, model, layout, added)
-        fault = evaluation.fault
+    if request.evaluate and fetched.model is not None and not (fault or group):
+        evaluation = evaluate(fetched.model)
+    if evaluation:
+        fault = fault or evaluation.fault
     metrics = evaluation.metrics if evaluation else {}
     folder = session.link.info.save_models if session else ""
     about_saving = ""

@@ -39,6 +39,11 @@ class Instructions:
             version=content[RECORD].get("version"),
         )
 
+    @property
+    def records(self) -> RecordDict:
+        """All that the train function gets besides the model."""
+        return RecordDict({self.request.run.config_key: self.config, **self.added})
+
 
 def user_config(request: Request, content: RecordDict) -> ConfigRecord:
     """Return the ConfigRecord that the user passed to ``strategy.start``."""

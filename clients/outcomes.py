@@ -26,6 +26,7 @@ from ..server_free.messages import (
 from ..server_free.peers.types import Traffic
 from ..server_free.plans import Plan
 from ..server_free.reachability import Probed
+from ..server_free.secure.orders import SumReport
 from ..server_free.site_progress import SiteProgress
 from .exchange import Published
 
@@ -72,6 +73,7 @@ class TrainingOutcome:
     names: Names | None = None  # those in the reply; None unless its model counts
     checksums: Mapping[str, int] = field(default_factory=dict)
     travelled: Sequence[str] = ()
+    secure_sum: SumReport | None = None  # with one, the numbers above are the group's
     # For the case that the first segment begins again; see first_reply.
     reply: TrainReply | None = None  # that of round 1, if it has other shapes or no examples
     shapes: Signature = ()  # these other shapes
@@ -88,6 +90,7 @@ class EvaluationOutcome:
     records: PlainRecords = field(default_factory=dict)
     fault: Fault | None = None
     error: Error | None = None  # if the fault is an error reply of the user's function
+    secure_sum: SumReport | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,7 @@ import math
 import sys
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any, NamedTuple
 
@@ -225,10 +225,9 @@ class PrivacyBudget:
     def _load(self) -> dict[Mechanism, Rounds]:
         """Return the rounds so far, from the own peer."""
         if self.spent is None:
-            no_wait = replace(self.timeouts, start_s=0.01, ceiling_s=0.01)
-            found = self.link.fetch([ModelId.account(self.link.context.node)], no_wait)[0]
+            found = self.link.fetch([ModelId.account(self.link.context.node)], self.timeouts)[0]
             if isinstance(found, Missing):
-                if found.kind != "late":  # it answers, but has no count
+                if found.kind != "dropped":  # it answers, but has no count
                     raise PeerError(f"the privacy budget cannot be read: {found.reason}")
                 record = self.state.get(self.key)
                 found = from_record(record) if isinstance(record, ArrayRecord) else {}

@@ -106,6 +106,7 @@ def _with_metrics(report: Report, rounds: Sequence[RoundOutcome]) -> RecordDict:
         odd_evaluations=odd_evaluations,
         evaluate_records={one.round: one.records for one in evaluations if one.records},
         sketches=sketches | report.sketches,
+        secure_sums={t: one.secure_sum for t, one in trainings.items() if one.secure_sum},
     )
     content = RecordDict({RECORD: ConfigRecord(report.to_values()), "metrics": metrics})
     if evaluated:
@@ -131,6 +132,7 @@ def evaluation_report(
         about_saving=about_saving,
         evaluate_records={one.round: one.records for one in evaluations if one.records},
         measured=_measured(run, usage, Traffic(), [], evaluations),
+        secure_sums={one.round: one.secure_sum for one in evaluations if one.secure_sum},
     )
     return RecordDict({RECORD: ConfigRecord(report.to_values())})
 

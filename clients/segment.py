@@ -31,6 +31,7 @@ from .outcomes import Fault, LastMixing, Progress, RoundFailed, RoundOutcome, Us
 from .privacy import PrivacyBudget
 from .reports import report_of
 from .saved import Bookmark, SavedRounds, put_bookmark
+from .secure import secure_group
 from .session import Session, open_session
 from .steps import Participant
 from .unattended_model import provide_for_final_model
@@ -102,7 +103,7 @@ def participant(
         key=state_key(state, BUDGET_RECORD, code.run.training),
     )
     trainer = LocalTrainer(code, noisy, budget, session.exchange.check, earlier)
-    return Participant(session, code, trainer)
+    return Participant(session, code, trainer, secure_group(session))
 
 
 def _work(

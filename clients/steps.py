@@ -14,8 +14,9 @@ from ..server_free.messages import OTHER_SHAPES, SITS_OUT, Findings
 from ..server_free.peers.types import SegmentEnded
 from .exchange import HalfStep, Mixed
 from .instructions import Instructions
-from .local_training import LocalTrainer, Start, half_step
+from .local_training import LocalTrainer, Start, TrainedModel, half_step
 from .outcomes import EvaluationOutcome, Progress, RoundFailed, RoundOutcome, TrainingOutcome
+from .secure import SecureGroup
 from .session import Session
 from .user.first_reply import NO_START, awaits_shapes, is_stand_in
 from .user.user_code import UserCode
@@ -28,6 +29,7 @@ class Participant:
     session: Session
     code: UserCode
     trainer: LocalTrainer
+    group: SecureGroup | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,6 +112,18 @@ def train_mixed(
         else:
             trained, training = node.trainer.train(told, start)
         reason = _why_no_model(told, start, training)
+        if node.group:
+            own = None if reason else (trained or start.untrained()).model
+            pooled = node.group.pool_training(start.round, start.model, told.records, own, training)
+            del own, trained  # from here on, nothing is left of this node's own model
+            training = pooled.training
+            if pooled.mean is None:
+                reason = _why_no_model(told, start, training)
+                return NoModel(reason, start.unchanged), LocalStep(training, observation)
+            mean = TrainedModel(pooled.mean, {}, {})
+            h, findings = half_step(session.algorithm, mean, kept, training)
+            h = replace(h, absent=pooled.absent, failed=pooled.failed)
+            return h, LocalStep(training, observation, findings)
         if reason and not session.passes_on:
             return NoModel(reason, start.unchanged), LocalStep(training, observation)
         trained = trained or start.untrained()
@@ -142,6 +156,8 @@ def _why_no_model(told: Instructions, start: Start, training: TrainingOutcome) -
         return training.fault.reason
     if told.request.sits_out:
         return SITS_OUT
+    if training.secure_sum and training.secure_sum.skipped:
+        return f"its secure sum was skipped: {training.secure_sum.skipped}"
     if start.is_stand_in and training.metrics is None:
         return NO_START
     return ""

@@ -33,6 +33,7 @@ from .ordered_models import ModelOrder
 from .plans import Plan, PlanContent
 from .quorum import PauseState
 from .reachability import Probed, RelayAccess, Relayed
+from .secure.orders import Secure, SumReport
 from .site_progress import SiteProgress
 from .support.logs import brief
 from .support.versions import mixed_versions, plugin_version
@@ -221,6 +222,8 @@ class ExchangeOptions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
         First round -> the facts by which the models are cut from then on.
     mean_in_parts : bool
         Whether large mixed models are offered in parts, so that nodes can share the work of a mean.
+    secure : Secure, optional
+        If given, the nodes compute their mean by a secure sum before they publish anything.
     silence_s, start_s, ceiling_s : float
         Timeouts in seconds; see ``FetchTimeouts``.
     """
@@ -235,6 +238,7 @@ class ExchangeOptions(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     sharing: Sharing = Sharing()
     cuttings: dict[Count, Cutting] = {}
     mean_in_parts: bool = False
+    secure: Secure | None = None
     silence_s: float = 10.0
     start_s: float = 120.0
     ceiling_s: float = 900.0
@@ -278,6 +282,8 @@ class RunSetup(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         The nodes that a client counts when its connections are lost. Without any, it never pauses.
     has_returns : bool
         Whether some nodes have not finished the segment before, and so lack its last models.
+    evaluators : tuple of int
+        The nodes that sum their metrics, in the evaluation of a secure run.
     """
 
     training: str
@@ -304,6 +310,7 @@ class RunSetup(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     adopted: int = 0
     voters: tuple[int, ...] = ()
     has_returns: bool = False
+    evaluators: tuple[int, ...] = ()
 
     @cached_property
     def plan(self) -> Plan:
@@ -849,6 +856,8 @@ class Report(Payload, frozen=False, kw_only=True):  # type: ignore[misc]
         The answer to a survey.
     state_warning : str
         The reason why ``Context.state`` was not saved or not given back, or "".
+    secure_sums : dict of int to SumReport
+        Round -> the secure sum of its training, or in the report on an evaluation, of that.
     reached : int
         Only in an interim report, which is about the node's turns since the one before: the round
         of the latest turn. Its ``bytes_fetched`` are those of the whole segment so far.
@@ -900,6 +909,7 @@ class Report(Payload, frozen=False, kw_only=True):  # type: ignore[misc]
     about_saving: str = ""
     progress: SiteProgress | None = None
     state_warning: str = ""
+    secure_sums: dict[Count, SumReport] = {}
     reached: Count = 0
 
     def _fields(self) -> dict[str, Any]:

@@ -17,6 +17,7 @@ from .algorithms import Algorithm, get_algorithm
 from .algorithms.registry import keeps_noise
 from .compression.codec import AUTO, CHOICE, Codec
 from .errors import PlanError
+from .secure.orders import UPDATE_BITS
 from .support.logs import log
 from .topologies import Topology, resized
 
@@ -163,6 +164,8 @@ _CROSS_SITE = Option("compare", '"cross-site"', lambda chosen: chosen["compare"]
 _ONE_OUT = "leave one of them out."
 _EXACT = "a server optimizer needs the same exact average at all nodes"
 _SAME_BASE = "updates need the same exact average at all nodes"
+_ONE_SUM = "a secure sum needs all nodes of a round at once"
+_SAME_START = "the nodes of a secure sum must all start from the same model"
 _USE_GRID = "Leave it out, or run the app on an InProcessGrid."
 _USE_FIXED = (
     "Differences need readers that never change: use Gossip over a fixed topology, or "
@@ -334,6 +337,42 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
             unless=Place.CLOCK,
         ),
     ),
+    "secure": (
+        Refused(
+            Option("topology", 'other than "complete"', lambda c: _is_sparse(c, "topology")),
+            f"{_ONE_SUM}: use topology='complete'.",
+        ),
+        Refused(
+            Option("Teleportation's topology", 'other than "complete"', _is_sparse),
+            f"{_ONE_SUM}: leave the topology out.",
+        ),
+        Refused(Option("robust"), f"clipping has to compare single models: {_ONE_OUT}"),
+        Refused(Option("max_staleness"), f"{_ONE_SUM}: {_ONE_OUT}"),
+        Refused(Option("wait_for"), f"a late node's update would be in several sums: {_ONE_OUT}"),
+        Refused(Option("overlap"), f"a node would go on from its own update: {_ONE_OUT}"),
+        Refused(
+            Option("algorithm", "other than a server optimizer", lambda c: not _is_server_step(c)),
+            f"{_SAME_START}: {_ONE_OUT}",
+        ),
+        Refused(Option("momentum"), f"{_SAME_START}: use serverless(FedAvgM(...)) for momentum."),
+        Refused(
+            Option("codec", 'other than "update:..."', lambda c: c["codec"] not in UPDATE_BITS),
+            "masked numbers cannot be compressed: use codec='update:int8' or 'update:int4'.",
+        ),
+        Refused(
+            Option("travelling"),
+            f"those records would travel unmasked: {_ONE_OUT} A node can keep its optimizer's "
+            "state in context.state.",
+        ),
+        Refused(Option("compare"), f"the nodes would publish what they train alone: {_ONE_OUT}"),
+        Refused(
+            Option("unreachable", '"relay"', lambda chosen: chosen["unreachable"] == "relay"),
+            "a third node could swap the keys of a pair: use the option relay, which cannot.",
+        ),
+        Refused(_SEARCH, "would sum over other groups from the same model: set num_active."),
+        Refused(_SIMULATE, f"has no sites whose updates it could hide. {_USE_GRID}"),
+    ),
+    "site_metrics": (),
     "codec": (
         Refused(_SERVER_STEP, "its step would amplify the rounding errors: leave codec out."),
         Refused(_TELEPORTATION, f"has other holders in each round. {_USE_FIXED}", _CHOCO),

@@ -33,8 +33,9 @@ class Gossip(Decentralized):
         exponential graph, which is more accurate than a ring and sends half as much. It is a ring
         if another option needs fixed neighbours, and with ``robust`` a random graph with enough
         neighbours. With ``weighting="examples"`` it is "complete", which is FedAvg, and above 32
-        nodes "base-graph:3". With a codec "update:..." or ``wait_for`` it is always "complete", as
-        it is with ``overlap`` in place of a ring. With ``resume``, it is that of the checkpoint.
+        nodes "base-graph:3". With a codec "update:...", ``wait_for`` or ``secure`` it is always
+        "complete", as it is with ``overlap`` in place of a ring. With ``resume``, it is that of the
+        checkpoint.
     **options
         See :class:`flwr_gossip.strategies.Settings`.
 
@@ -55,7 +56,7 @@ class Gossip(Decentralized):
         refuse({**self.settings.changed(), "topology": spec})
 
     def _default(self) -> str:
-        if self.settings.wait_for < 1:
+        if self.settings.wait_for < 1 or self.settings.secure:
             return "complete"
         if self.settings.robust:
             return _robust_spec(self.settings.robust)

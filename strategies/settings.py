@@ -73,7 +73,7 @@ def topology_of_slots(topology: T, settings: Settings) -> T | str:
     """Return the topology for Teleportation; raise ``PlanError`` if the options refuse it."""
     if isinstance(topology, DefaultSpec):
         is_exact = settings.weighting == EXAMPLES or Codec(settings.codec).sends_updates
-        return "complete" if is_exact else str(topology)
+        return "complete" if is_exact or settings.secure else str(topology)
     refuse({**settings.changed(), "Teleportation's topology": topology})
     return topology
 
@@ -120,6 +120,8 @@ class Options(TypedDict, total=False):
     robust: int
     max_staleness: int
     wait_for: float
+    secure: bool
+    site_metrics: bool
     codec: str
     unreachable: str
     relay: str | Sequence[str] | None
@@ -235,6 +237,13 @@ class Settings:
           ``max_epsilon`` is set.
         - Each peer holds three more models. A late node sends its update again in each round.
         - A rehearsal waits for all nodes, and so does a simulation without a network.
+    secure : bool (default: False)
+        Secure aggregation: the nodes add up masked updates and metrics, so that nobody sees those
+        of a single node. It needs three or more nodes in a round, the topology "complete", and
+        peers with mutual TLS; docs/secure-aggregation.md says what it protects.
+    site_metrics : bool (default: False)
+        With ``secure``, each node reports its own metrics and number of examples, and not the
+        means of its group.
     codec : str (default: "none")
         Compression of the models that clients exchange. "none" sends them unchanged, "fp16" and
         "bf16" use two bytes per number, and "block-int8:lossy" uses one. The last one leaves an
@@ -330,6 +339,8 @@ class Settings:
     robust: int = 0
     max_staleness: int = 0
     wait_for: float = 1.0
+    secure: bool = False
+    site_metrics: bool = False
     codec: str = "none"
     unreachable: str = "report"
     relay: str | Sequence[str] | None = None
@@ -411,7 +422,8 @@ class Settings:
         refuse(self.changed(), Place.TELEPORTATION)
 
     def _check_folders(self) -> None:
-        for name in ("final_average", "tensorboard", "rehearsal", "admit_new_nodes", "overlap"):
+        flags = ("final_average", "tensorboard", "rehearsal", "admit_new_nodes", "overlap")
+        for name in (*flags, "secure", "site_metrics"):
             if not isinstance(value := getattr(self, name), bool):
                 raise PlanError(f"{name} is {value!r}, allowed is True or False.")
         for name in ("folder", "checkpoint", "resume"):

@@ -55,6 +55,8 @@ CASES: list[tuple[str, Any]] = [
     ("robust", 1),
     ("max_staleness", 2),
     ("wait_for", 0.5),
+    ("secure", True),
+    ("site_metrics", True),
     ("codec", "bf16"),
     ("codec", "choco:bf16"),
     ("codec", "update:int4"),

@@ -81,6 +81,10 @@ class HalfStep:
     """``ArrayLayout.names`` after the training."""
     frozen: Model = field(default_factory=dict)
     """The result of :func:`.frozen_arrays`."""
+    absent: tuple[int, ...] | None = None
+    """If ``model`` is the mean of a secure sum: the slots whose models are not in it."""
+    failed: tuple[int, ...] = ()
+    """Those of them whose training has failed."""
 
 
 @dataclass(frozen=True, slots=True)

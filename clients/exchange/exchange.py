@@ -23,6 +23,7 @@ from .averaging import Averaging, Company, HalfStep, Mixed, Published
 from .bases import Bases
 from .fallback import Fallback
 from .fetcher import Fetcher, free_memory, initial_arrays
+from .group_mean import GroupMean
 from .mean import MeanExchange, Ordered, OrderedExchange
 from .mean_sums import Mean
 from .model_parts import ModelParts
@@ -122,7 +123,9 @@ class Exchange:
             plan, link, signature, options, compressor, fetcher, publisher, fallback, bool(ordered)
         )
         self._averaging: Averaging = whole
-        if options.in_parts:
+        if options.secure:
+            self._averaging = GroupMean(plan, link, fetcher, publisher, fallback)
+        elif options.in_parts:
             has_late_nodes = self._stand_ins is not None
             self._averaging = AllReduce(
                 plan, link, parts, options, compressor, fetcher, publisher, whole, has_late_nodes
@@ -206,6 +209,8 @@ class Exchange:
             frozen=frozenset(half.frozen),
             start=notes.start,
             missing=notes.missing,
+            missing_slots=half.absent,
+            failed_slots=half.failed,
         )
         if self._updates:
             z, self._start = self._start, {}

@@ -73,7 +73,7 @@ class Notes:
     has_records: bool = False
     """In an ordered model: whether further arrays are stored beside it."""
     missing_slots: tuple[int, ...] | None = None
-    """In the sum of a part: the slots whose models are not in it, sorted; None if unknown."""
+    """In a sum or a secure mean: the slots whose models are not in it, sorted; None if unknown."""
     failed_slots: tuple[int, ...] = ()
     """Those of them whose training has failed."""
     witnesses: tuple[int, ...] = ()

@@ -48,6 +48,9 @@ class Kind(StrEnum):
     NEXT_STEP = "next-step"
     """A notice of the parts that the node averages once more, if any. It is published only if not
     all nodes read from each other, and the peer then keeps the parts of the newest two rounds."""
+    MASKED = "masked"
+    """A message of a secure sum. It is of no use without keys that only a running client has, so it
+    is never written to a store."""
     MIXED = "mixed"
     """The mixed model of a slot, for the node that computes the mean."""
     MEAN = "mean"
@@ -63,8 +66,8 @@ class Kind(StrEnum):
     """The final model. It has round 0, so it does not become outdated, and absent nodes can
     ask for it without knowing after which round the run has ended."""
     ACCOUNT = "account"
-    """A node's account of its privacy budget, with round 0. Only the node's own clients can read
-    it, and they replace it in each round."""
+    """A node's account of its privacy budget or of its secure sums, with round 0. Only the node's
+    own clients can read it, and they replace it in each round."""
     STATE = "state"
     """A piece of what a node's client has saved to go on after its death, with round 0. The client
     chooses the slots, and replaces the pieces."""
@@ -76,8 +79,8 @@ EXPIRING, RELEASED = -2, -3
 """Instead of a checkpoint's round: from now on the training counts as one without a checkpoint.
 With the second, the clients' saved states go at once."""
 
-SUM_KINDS = (Kind.AVERAGE, Kind.NEXT_STEP)
-"""The kinds that a node publishes while it averages parts, before it begins their round."""
+SUM_KINDS = (Kind.AVERAGE, Kind.NEXT_STEP, Kind.MASKED)
+"""The kinds that a node publishes while it adds up parts, before it has a model of their round."""
 
 OWN_KINDS = (Kind.ACCOUNT, Kind.STATE, Kind.INVENTORY)
 """The kinds that a peer serves only to the clients on its own machine."""

@@ -309,7 +309,9 @@ def policy_for(strategy: Serverless, plan: Plan, arguments: StartArguments) -> P
         # That code may also begin to evaluate in a later round.
         return Policy(evaluate_every=settings.evaluate_every or 1).round_by_round()
     # Within a segment, all nodes evaluate, and only those that train next have the model.
-    waits = traits.steers_evaluation or (traits.evaluates and plan.has_idle_nodes)
+    # A secure sum of metrics needs an order of its own, too.
+    needs_order = plan.has_idle_nodes or settings.secure
+    waits = traits.steers_evaluation or (traits.evaluates and needs_order)
     return Policy(
         length=settings.rounds_per_message,
         evaluate_every=arguments.evaluate_every,

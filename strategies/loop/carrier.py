@@ -13,6 +13,7 @@ from msgspec.structs import asdict, replace
 from ...server_free.arrays.layouts import ArrayLayout
 from ...server_free.arrays.parts import Cutting
 from ...server_free.arrays.weighting import EXAMPLES
+from ...server_free.compression.codec import NONE
 from ...server_free.membership import Membership
 from ...server_free.messages import (
     EVALUATION_RECORD,
@@ -145,6 +146,9 @@ class MessageCarrier:
         further: dict[int, dict[str, Any]],
     ) -> list[WorkRequest]:
         run = self._setup(briefing, order.round, order.model, records, nodes)
+        if run.options.secure:
+            evaluators = sorted(node for node in nodes if order.tasks[node].evaluate)
+            run = replace(run, evaluators=tuple(evaluators))
         signature = b""
         if order.is_signed:  # for the nodes that come back after the end
             text = signed_text(order.save_as, order.round, order.digest)
@@ -175,17 +179,19 @@ class MessageCarrier:
         """Return the part of the requests about ``round`` that is the same for all nodes."""
         spec, settings = briefing.spec, briefing.spec.settings
         peers = self.runtime.peer_setup(spec)
+        secure = spec.secure(in_turn=self.runtime.sequential)
         options = ExchangeOptions(
-            codec=briefing.codec,
+            codec=NONE if secure else briefing.codec,  # a secure sum has its own compression
             max_staleness=peers.max_staleness,
             travelling=tuple(settings.travelling),
             seed=settings.seed,
             weighted_by=settings.weighted_by_key if settings.weighting == EXAMPLES else "",
             roles=spec.initial.roles,
-            in_parts=peers.in_parts,
+            in_parts=peers.in_parts and not secure,
             sharing=peers.sharing,
             cuttings=briefing.cuttings,
             mean_in_parts=self.runtime.deployed and not spec.whole_models,
+            secure=secure,
             silence_s=settings.peer_timeout,
             start_s=peers.start_s,
             ceiling_s=spec.timeout_s / 4,

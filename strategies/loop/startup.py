@@ -73,6 +73,7 @@ def default_policy(strategy: SegmentStrategy, arguments: StartArguments) -> Poli
     by_round = overrides(strategy, "configure_train")
     waits = (
         arguments.should_stop is not None
+        or strategy.settings.secure  # the evaluators of an order sum their metrics together
         or overrides(strategy, "configure_evaluate")
         # The next config may depend on the metrics of the evaluation.
         or (by_round and (_reads_evaluations(strategy) or arguments.on_round is not None))

@@ -192,8 +192,8 @@ def _options_that_need_shapes(settings: Settings) -> list[str]:
         found += [f"the option {name}" for name in names if name in chosen]
     if settings.codec != NONE:
         found.append("the option codec")
-    names = ("robust", "private", "roles")
-    found += [f"the option {name}" for name in names if getattr(settings, name)]
+    others = ("robust", "private", "roles", "secure")
+    found += [f"the option {name}" for name in others if getattr(settings, name)]
     if settings.unreturned == KEEP:
         found.append(f"unreturned={KEEP!r}")
     return found

@@ -15,6 +15,7 @@ from ...server_free.compression import Codec, coded_sizes
 from ...server_free.compression.codec import NONE
 from ...server_free.flower_internals import from_record
 from ...server_free.peers.own_keys import make_key
+from ...server_free.secure.orders import UPDATE_BITS, Secure
 from ..settings import Settings
 from .initial import InitialModel
 
@@ -104,6 +105,18 @@ class RunSpec:
         if settings.max_staleness or settings.travelling or Codec(settings.codec).feeds_back:
             return False
         return not self.whole_models
+
+    def secure(self, in_turn: bool) -> Secure | None:
+        """Return the options of its secure sums, if it has any."""
+        settings = self.settings
+        if not settings.secure:
+            return None
+        return Secure(
+            count_key=settings.weighted_by_key,
+            site_metrics=settings.site_metrics,
+            update_bits=UPDATE_BITS[settings.codec],
+            in_turn=in_turn,
+        )
 
     def reshaped(self, reshaped: Reshaped) -> RunSpec:
         """Return the specification of the training that has the shapes of the first replies."""

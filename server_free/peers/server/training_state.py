@@ -42,6 +42,8 @@ In a directed graph, a holder gets many rounds ahead of a reader that has to red
 AFTER_PAUSE_S = 120.0
 """Seconds for which they stay after a pause here, since not all connections come back at once."""
 
+_OF_ONE_RUN = (Kind.FINAL, Kind.MASKED)
+
 _REPLACED = (Kind.ACCOUNT, Kind.STATE, Kind.UPDATE)
 """The kinds that a client publishes again and again under the same ids."""
 
@@ -174,7 +176,7 @@ class TrainingState:
     _nodes: defaultdict[int, _Node] = field(default_factory=lambda: defaultdict(_Node))
     _asked: dict[int, int] = field(default_factory=dict)  # reader -> newest round requested
     _in_parts: dict[int, int] = field(default_factory=dict)  # node -> round of its latest part here
-    _only_reading: set[int] = field(default_factory=set)  # attachments outside a segment
+    _only_reading: dict[int, int] = field(default_factory=dict)  # attachment -> node, no segment
     _retries_until: float = 0.0  # monotonic time; before it, no reader's time for a retry ends
 
     def rekey(self, key: bytes, resumed: int, run_no: int, adopted: int = 0) -> list[ModelId]:
@@ -194,7 +196,7 @@ class TrainingState:
             )
         self.key, self.finished, self.resumed, self.run_no = key, False, resumed, run_no
         self.members = NO_MEMBERS  # the new run counts its versions from the start
-        dropped = self.drop(lambda id: id.round > max(resumed, adopted) or id.kind == Kind.FINAL)
+        dropped = self.drop(lambda id: id.round > max(resumed, adopted) or id.kind in _OF_ONE_RUN)
         dropped += self.drop(lambda id: self._rounds[id.round][id].freed_in is not None)
         for round, of_round in self._rounds.items():
             for held in of_round.values() if round > resumed else ():
@@ -233,11 +235,11 @@ class TrainingState:
         """Record that ``node``'s client works on ``segment``, so the node is not gone any more.
 
         Returns True if it is the first client here that works on this segment. A client that only
-        reads, as in an evaluation, has no segment. Nobody in its run waits for it, but other runs
-        have to wait until its SuperNode is free again.
+        reads, as in an evaluation, has no segment. Its run waits for it only in a secure sum, and
+        other runs have to wait until its SuperNode is free again.
         """
         if not segment:
-            self._only_reading.add(attachment)
+            self._only_reading[attachment] = node
             return False
         state = self._nodes[node]
         state.attachments[attachment] = last
@@ -266,7 +268,7 @@ class TrainingState:
         not gone if another of its clients is attached: a new client may have started before the end
         of the old one was noticed.
         """
-        self._only_reading.discard(attachment)
+        self._only_reading.pop(attachment, None)
         state = self._nodes[node]
         last = state.attachments.pop(attachment, None)
         state.waiting.discard(attachment)
@@ -367,7 +369,7 @@ class TrainingState:
         if id.kind == Kind.INVENTORY:
             return Ready(encode(to_inventory(self.ids(), id.node)), state.state({}))
         held = self._find(id)
-        if held is None and id.kind in (Kind.STATE, Kind.UPDATE):
+        if held is None and id.kind in _REPLACED:
             return NotComing("dropped", "its client has saved nothing there")
         if held is None and oldest:
             newest_first = sorted((t for t in self._rounds if t >= oldest), reverse=True)
@@ -377,6 +379,8 @@ class TrainingState:
             return NotComing("dropped", "it has freed this message of an average")
         if held is not None and held.freed_in is None:
             return Ready(held.model, state.state(self.missing.reasons(segment)))
+        if id.kind == Kind.MASKED and not segment and id.node in self._only_reading.values():
+            return NotReady(True, state.newest, {})  # it is evaluating
         # Between two segments, nodes mix the last round once more. That may be the round of a
         # resume, and they may have published sums under the next round before they have the mean.
         results = (Kind.MIXED, Kind.MEAN, Kind.ORDERED, Kind.BESIDE)
@@ -439,12 +443,12 @@ class TrainingState:
         dropped = []
         for id in ids:
             held = self._rounds.get(id.round, {}).get(id)
-            if held is None or id.kind not in (Kind.PART, Kind.AVERAGE):
+            if held is None or id.kind not in (Kind.PART, Kind.AVERAGE, Kind.MASKED):
                 continue
-            if id.kind == Kind.AVERAGE:
-                is_needed = bool(held.readers)
-            else:
+            if id.kind == Kind.PART:
                 is_needed = held.keep or id.round == self.checkpoint
+            else:
+                is_needed = bool(held.readers)
             if is_needed:
                 continue
             if id.round < new.round:

@@ -1,0 +1,80 @@
+"""The models of a run with secure sums: each node publishes its group's mean, so one is enough."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from ...server_free.arrays.models import Model
+from ...server_free.compression import Base
+from ...server_free.messages import MissingModel, replaced_by
+from ...server_free.peers.client.connect import PeerClient
+from ...server_free.peers.client.interface import Publication
+from ...server_free.peers.types import FAILED, Missing, ModelId, Traffic
+from ...server_free.plans import VACANT, Plan, in_turn
+from .averaging import Company, Mixed, SentModel
+from .fallback import Fallback, NotArrived, missing_models, report_dead_nodes
+from .fetcher import Fetcher
+from .notes import NOTHING_HEARD, Notes
+from .publisher import Outgoing, Publisher
+from .validator import Received, heard_in
+
+
+@dataclass(frozen=True, slots=True)
+class GroupMean:
+    """An :class:`.Averaging` for half-step models that are means already; see :mod:`..secure`."""
+
+    plan: Plan
+    link: PeerClient
+    fetcher: Fetcher
+    publisher: Publisher
+    fallback: Fallback
+
+    def publish(self, slot: int, round: int, h: Model, private: Model, notes: Notes) -> SentModel:
+        """Publish the mean for the slot's next holder, and for nodes that could not open it."""
+        return self.publisher.publish(slot, round, h, private, notes, self._encode)
+
+    def publish_failure(self, slot: int, round: int, untrained: Model, notes: Notes) -> None:
+        """Publish a notice in its place."""
+        self.publisher.publish_failure(slot, round, untrained, notes)
+
+    def average(self, slot: int, round: int, company: Company) -> Mixed:
+        """Return the mean from the first node that has it: this one, the slot's holder, any."""
+        node = self.link.context.node
+        row = in_turn(self.plan.row(slot, round), slot)
+        heard = NOTHING_HEARD
+        lacking: NotArrived = []
+        for source in sorted(row, key=lambda one: (one.node != node, one.slot != slot)):
+            answer = self.fetcher.fetch(ModelId(round, source.slot, source.node))
+            heard |= heard_in(answer)
+            if isinstance(answer, Received):
+                missing = self._left_out(answer.notes, slot, round)
+                model = dict(answer.model)
+                return Mixed(model, round + 1, missing=missing, heard=heard, is_common=True)
+            lacking.append((source, answer))
+            report_dead_nodes(self.link, lacking[-1:])
+        return self.fallback.replacement(slot, round, slot, lacking, heard)
+
+    def counted(self, traffic: Traffic) -> Traffic:
+        """Return the traffic as it is."""
+        return traffic
+
+    def _encode(
+        self, slot: int, round: int, h: Model, notes: Notes, bases: Mapping[int, Base]
+    ) -> Outgoing:
+        node = self.link.context.node
+        readers = {self.plan.next_holder(slot, round)} - {node, VACANT}
+        return Outgoing([Publication(ModelId(round, slot, node), h, readers)], notes, h, {})
+
+    def _left_out(self, notes: Notes, slot: int, round: int) -> list[MissingModel]:
+        """Return the models that a mean lacks, according to its ``notes``."""
+        lacking: NotArrived = []
+        for source in self.plan.row(slot, round):
+            id = ModelId(round, source.slot, source.node)
+            if source.slot in notes.failed_slots:
+                lacking.append((source, Missing(id, FAILED, f"node {id.node} has not trained")))
+            elif source.slot in (notes.missing_slots or ()):
+                reason = f"node {id.node} was not there for the secure sum"
+                lacking.append((source, Missing(id, "known", reason)))
+        used = replaced_by(has_own=False, is_exact=True)
+        return missing_models(lacking, self.link.context.node, slot, used)

@@ -1,0 +1,13 @@
+"""A client's part in secure sums; :mod:`...server_free.secure` has the protocol and the numbers.
+
+A node's trained model and its metrics go into :class:`SecureGroup`, and only the group's means come
+out. All later steps, which save, publish and report, never see the node's own.
+
+- :mod:`.group` does that for a training and for an evaluation.
+- :mod:`.transport` passes the messages of a sum through the peers.
+- :mod:`.ledger` remembers with whom the node has summed what came from each model.
+"""
+
+from .group import SecureGroup, secure_group
+
+__all__ = ["SecureGroup", "secure_group"]

@@ -1,0 +1,7 @@
+"""Secure aggregation without a server; docs/secure-aggregation.md says what it protects.
+
+- :mod:`.protocol` is one secure sum, as a state machine without a transport.
+- :mod:`.masks` derives its keys and masks, and :mod:`.notes` parses its messages.
+- :mod:`.updates` turns a model's update into integers, and :mod:`.metrics` its metrics.
+- :mod:`.orders` has the parts of requests and reports that concern it.
+"""

@@ -1,0 +1,102 @@
+"""Vectors of integers, and the masks that hide them. All primitives come from ``cryptography``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
+from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+from numpy.typing import NDArray
+
+SECRET_BYTES = 32
+
+WORD_BYTES = 32
+MODULUS = 1 << 8 * WORD_BYTES
+"""That of a vector's head."""
+
+_DOMAIN = b"flwr-gossip secure sum 1"
+
+_ZEROS = memoryview(bytes(1 << 17))
+"""The plain text of a stream. It is small enough for the processor's cache."""
+
+Body = tuple[NDArray[Any], ...]
+"""Flat arrays of unsigned integers; sums wrap around."""
+
+
+class Vector(NamedTuple):
+    """A member's input, or a sum: a few wide integers, and many narrow ones."""
+
+    head: tuple[int, ...]
+    body: Body = ()
+
+
+def public_key(secret: bytes) -> bytes:
+    """Return the X25519 public key for 32 secret bytes."""
+    return X25519PrivateKey.from_private_bytes(secret).public_key().public_bytes_raw()
+
+
+def shared_secret(secret: bytes, public: bytes) -> bytes | None:
+    """Return the secret of a pair; None for one of the public keys that would make it zero."""
+    try:
+        theirs = X25519PublicKey.from_public_bytes(public)
+        return X25519PrivateKey.from_private_bytes(secret).exchange(theirs)
+    except ValueError:
+        return None
+
+
+def derive(material: bytes, purpose: str, context: bytes) -> bytes:
+    """Return 32 bytes that tell nothing about those for another purpose or context (HKDF)."""
+    info = b"\0".join([_DOMAIN, purpose.encode(), context])
+    return HKDF(SHA256(), SECRET_BYTES, None, info).derive(material)
+
+
+def masked(vector: Vector, added: Iterable[bytes], subtracted: Iterable[bytes]) -> Vector:
+    """Return a vector with the AES-256-CTR streams of these keys; its body is changed in place.
+
+    A key has only this one stream, so the counter can start at zero.
+    """
+    head = vector.head
+    buffer = bytearray(len(_ZEROS) + 16)  # update_into wants room for one more block
+    for sign, operation, keys in ((1, np.add, added), (-1, np.subtract, subtracted)):
+        for key in keys:
+            stream = Cipher(algorithms.AES256(key), modes.CTR(bytes(16))).encryptor()
+            words = head_from(stream.update(bytes(WORD_BYTES * len(head))))
+            head = tuple((a + sign * b) % MODULUS for a, b in zip(head, words, strict=True))
+            for array in vector.body:
+                length = len(_ZEROS) // array.itemsize
+                for start in range(0, array.size, length):
+                    block = array[start : start + length]
+                    stream.update_into(_ZEROS[: block.nbytes], buffer)
+                    mask = np.frombuffer(buffer, array.dtype.newbyteorder("<"), block.size)
+                    operation(block, mask, out=block)
+    return Vector(head, vector.body)
+
+
+def added_up(vectors: Sequence[Vector]) -> Vector:
+    """Return the sum of vectors of one shape, in new arrays."""
+    head = tuple(sum(column) % MODULUS for column in zip(*(v.head for v in vectors), strict=True))
+    body = tuple(array.copy() for array in vectors[0].body)
+    for vector in vectors[1:]:
+        for total, array in zip(body, vector.body, strict=True):
+            total += array
+    return Vector(head, body)
+
+
+def signed(word: int) -> int:
+    """Return the integer of least magnitude that a word of a head stands for."""
+    return word - MODULUS if word >= MODULUS // 2 else word
+
+
+def head_bytes(head: Iterable[int]) -> bytes:
+    """Return the words of a head as bytes."""
+    return b"".join(word.to_bytes(WORD_BYTES, "little") for word in head)
+
+
+def head_from(data: bytes) -> tuple[int, ...]:
+    """Return the words in the result of :func:`head_bytes`."""
+    starts = range(0, len(data), WORD_BYTES)
+    return tuple(int.from_bytes(data[at : at + WORD_BYTES], "little") for at in starts)

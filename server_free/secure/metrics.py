@@ -1,0 +1,169 @@
+"""The metrics of a training or an evaluation as integers, and the group's means from their sum.
+
+Each number becomes its mean over the members, with the weights of their models. A count of examples
+becomes its plain mean, rounded if it is an integer, so that the counts in all replies add up to
+about the true total. A metric that is NaN or infinite at any member becomes NaN.
+
+The members see the names of each other's metrics, and the lengths of lists. Only those that all
+have are summed. The others stay at their node, as do texts and arrays.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from fractions import Fraction
+from typing import Annotated, Any, Literal, NamedTuple
+
+import msgspec
+
+from ..messages import OLD_RESULT, PlainRecords
+from .masks import MODULUS, signed
+from .notes import MOST_ABOUT_BYTES, MOST_WORDS
+from .updates import LARGEST, ONE
+
+MOST_NUMBERS = MOST_WORDS // 2 - 8
+"""Each takes two words of a head. Further metrics stay at their node."""
+
+_SCALAR = -1
+_MOST_TEXT = MOST_ABOUT_BYTES // 2
+
+
+class Reply(NamedTuple):
+    """The ``metrics`` that a function of the user has returned, and its ``records`` if wanted."""
+
+    metrics: dict[str, Any]
+    records: PlainRecords
+
+
+class Entry(NamedTuple):
+    """A metric in a ``record``, or with None in ``Reply.metrics``; ``length`` -1 is no list."""
+
+    record: str | None
+    name: str
+    length: Annotated[int, msgspec.Meta(ge=_SCALAR, le=MOST_NUMBERS)]
+
+    @property
+    def size(self) -> int:
+        """The count of its numbers."""
+        return 1 if self.length == _SCALAR else self.length
+
+
+class Layout(msgspec.Struct, frozen=True, array_like=True):
+    """The form of a reply, without any of its values."""
+
+    records: tuple[tuple[str, Literal["metrics", "config"]], ...] = ()
+    entries: tuple[Entry, ...] = ()
+    floats: frozenset[Entry] = frozenset()
+    """The entries that are no integers."""
+
+    @staticmethod
+    def of(reply: Reply) -> Layout:
+        """Return the layout of the numbers in a reply, as far as they fit into a sum."""
+        records = tuple((key, kind) for key, (kind, _) in reply.records.items() if kind != "arrays")
+        entries, floats = [], set()
+        num_numbers = 0
+        text = sum(len(key.encode(errors="ignore")) + 16 for key, _ in records)
+        for (record, name), value in _values(reply).items():
+            numbers = value if isinstance(value, list) else [value]
+            if not all(type(one) is not bool and isinstance(one, int | float) for one in numbers):
+                continue
+            entry = Entry(record, name, len(value) if isinstance(value, list) else _SCALAR)
+            written = f"{record}{name}"
+            length = 2 * len(written.encode(errors="ignore")) + 32
+            fits = num_numbers + entry.size <= MOST_NUMBERS and text + length <= _MOST_TEXT
+            if fits and written.isprintable():
+                num_numbers += entry.size
+                text += length
+                entries.append(entry)
+                if not all(isinstance(one, int) for one in numbers):
+                    floats.add(entry)
+        return Layout(records, tuple(entries), frozenset(floats))
+
+    @staticmethod
+    def common(layouts: Sequence[Layout]) -> Layout:
+        """Return the part that all layouts have, in the order of the first."""
+        if not layouts:
+            return Layout()
+        records = set(layouts[0].records).intersection(*(one.records for one in layouts))
+        entries = set(layouts[0].entries).intersection(*(one.entries for one in layouts))
+        keys = {None, *(key for key, _ in records)}
+        return Layout(
+            tuple(one for one in dict.fromkeys(layouts[0].records) if one in records),
+            tuple(
+                e for e in dict.fromkeys(layouts[0].entries) if e in entries and e.record in keys
+            ),
+            frozenset[Entry]().union(*(one.floats for one in layouts)),
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class MetricSum:
+    """The metrics of one sum; ``layout`` is common to all members with a real input."""
+
+    count_key: str
+    layout: Layout = field(default_factory=Layout)
+
+    def words(self, reply: Reply | None, weight: float, hides: bool) -> tuple[int, ...]:
+        """Return a member's head. One that ``hides`` has all entries; of another, none count."""
+        values = _values(reply) if reply and hides else {}
+        words = [_fixed(weight), _fixed(weight) if values else 0, int(reply is not None)]
+        for entry in self.layout.entries:
+            value = values.get((entry.record, entry.name), [0] * entry.size)
+            factor = 1 if self._is_count(entry) else weight
+            for number in value if isinstance(value, list) else [value]:
+                is_valid = abs(number) < LARGEST and abs(number * factor) < LARGEST
+                product = round(Fraction(number) * Fraction(factor) * ONE) if is_valid else 0
+                words += [product % MODULUS, int(not is_valid)]
+        return tuple(words)
+
+    def weight(self, total: Sequence[int]) -> float:
+        """Return the sum of the members' weights."""
+        return total[0] / ONE
+
+    def reply(self, total: Sequence[int]) -> Reply:
+        """Return the reply of each member, from the sum of the heads."""
+        _, weight, num_replies, *rest = total
+        pairs = zip(rest[::2], rest[1::2], strict=True)
+        metrics: dict[str, Any] = {}
+        records: PlainRecords = {key: (kind, {}) for key, kind in self.layout.records}
+        for entry in self.layout.entries:
+            divisor = num_replies * ONE if self._is_count(entry) else weight
+            sums = [next(pairs) for _ in range(entry.size)]
+            means = [signed(s) / divisor if divisor and not odd else math.nan for s, odd in sums]
+            numbers = self._typed(entry, means)
+            values = metrics if entry.record is None else records[entry.record][1]
+            values[entry.name] = numbers[0] if entry.length == _SCALAR else numbers
+        return Reply(metrics, records)
+
+    def withheld(self, reply: Reply) -> list[str]:
+        """Return the names of the values in a reply that are not summed."""
+        summed = {(entry.record, entry.name) for entry in self.layout.entries}
+        arrays = [key for key, (kind, _) in reply.records.items() if kind == "arrays"]
+        names = [name for record, name in _values(reply) if (record, name) not in summed]
+        return list(dict.fromkeys([*names, *arrays]))
+
+    def _is_count(self, entry: Entry) -> bool:
+        return entry.name == self.count_key or (entry.record, entry.name) == _OLD_COUNT
+
+    def _typed(self, entry: Entry, means: list[float]) -> Sequence[float]:
+        """Return means of integers as integers, if that loses nothing or they are counts."""
+        if entry in self.layout.floats or not all(map(math.isfinite, means)):
+            return means
+        if self._is_count(entry):
+            return [max(round(mean), int(mean > 0)) for mean in means]
+        return [int(mean) for mean in means] if all(m.is_integer() for m in means) else means
+
+
+_OLD_COUNT = (OLD_RESULT, "num_examples")
+
+
+def _values(reply: Reply) -> dict[tuple[str | None, str], Any]:
+    by_record: dict[str | None, Mapping[str, Any]] = {None: reply.metrics}
+    by_record |= {key: values for key, (kind, values) in reply.records.items() if kind != "arrays"}
+    return {(key, name): one for key, values in by_record.items() for name, one in values.items()}
+
+
+def _fixed(number: float) -> int:
+    return round(Fraction(number) * ONE)

@@ -1,0 +1,44 @@
+"""The parts of the ServerApp's requests and of the nodes' reports that concern secure sums."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+import msgspec
+
+from .notes import MOST_MEMBERS, Node
+
+UPDATE_BITS: dict[str, Literal[0, 4, 8]] = {"none": 0, "update:int4": 4, "update:int8": 8}
+"""The codecs of a secure run -> ``Secure.update_bits``."""
+
+MOST_WITHHELD = 20
+
+
+class Secure(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The options of a run with secure sums."""
+
+    count_key: str
+    """The metric with a node's number of examples."""
+    site_metrics: bool = False
+    """True if each node reports its own metrics."""
+    update_bits: Literal[0, 4, 8] = 0
+    """The precision of a node's update, if it is compressed."""
+    in_turn: bool = False
+    """True in a simulation whose clients cannot wait for each other, and so use no masks."""
+
+
+class SumReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A node's account of the secure sum of one training or evaluation."""
+
+    members: Annotated[tuple[Node, ...], msgspec.Meta(max_length=MOST_MEMBERS)] = ()
+    """The nodes whose inputs are in it."""
+    retries: Annotated[int, msgspec.Meta(ge=0, le=16)] = 0
+    skipped: Annotated[str, msgspec.Meta(max_length=1000)] = ""
+    """The reason why this node has no result, or ""."""
+    withheld: Annotated[tuple[str, ...], msgspec.Meta(max_length=MOST_WITHHELD)] = ()
+    """Values of its reply that stay at the node: no numbers, or not reported by all members."""
+
+
+def quorum_of(num_planned: int) -> int:
+    """Return the smallest roster of a training's sum."""
+    return num_planned // 2 + 1

@@ -1,0 +1,406 @@
+"""One secure sum at one member, as a state machine that neither sends nor waits.
+
+The masks are the double masks of K. Bonawitz et al., "Practical Secure Aggregation for
+Privacy-Preserving Machine Learning", CCS 2017. Their Shamir shares are replaced by a rule for
+retries, which is our own and has had no outside review. An attempt has these steps:
+
+1. **Hello.** Send a public key. The *roster* is all who were heard, less those whom any of them
+   excludes. The *context* is a hash of the terms, the attempt and the roster's hellos.
+2. **Parts.** Add an own mask, and one for each other member, which that member subtracts. Send
+   each member its part.
+3. **Sums.** Add up the own part. The masks of the pairs cancel, and the own masks remain.
+4. **Ack.** With all sums at hand, send a token.
+5. **Release.** With all tokens at hand, send the *opener* of each own pair. The key of a member's
+   own mask comes from its token and the openers of all its pairs.
+6. **Late release.** A member that has lacked a token takes it from another one's release.
+
+So a sum is readable once all members have sent their tokens, and all but one their openers. The
+death of one member never loses it. The masks of the pairs are never revealed.
+
+**The rule for retries.** A member that has released joins no further attempt. Any other one does,
+with members of its last roster only. That attempt needs three or more members, so two honest ones
+have not released the earlier sum, and the opener of their pair stays secret for good. This holds
+if at most ``minimum - 2`` members collude. With more, they can subtract their inputs in any case.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from enum import IntEnum
+from typing import NamedTuple, TypeVar
+
+import msgspec
+import numpy as np
+
+from ..support.logs import node_list
+from . import masks
+from .masks import Body, Vector
+from .notes import Ack, Hello, Message, Part, Release, Sum
+
+ATTEMPTS = 3
+
+SMALLEST_GROUP = 3
+"""Of two members, each could subtract its own input."""
+
+N = TypeVar("N", Part, Sum, Ack, Release)
+
+Heard = Mapping[int, Message]
+"""Sender -> its message of a step. Those that have not arrived, or are invalid, are left out."""
+
+
+class Step(IntEnum):
+    """The steps of an attempt."""
+
+    HELLO = 0
+    PARTS = 1
+    SUMS = 2
+    ACK = 3
+    RELEASE = 4
+    LATE_RELEASE = 5
+
+
+@dataclass(frozen=True, slots=True)
+class Terms:
+    """The conditions on which a member takes part."""
+
+    label: bytes
+    """A hash of all that the members must agree on, such as the round and its starting model."""
+    planned: frozenset[int]
+    quorum: int
+    """The smallest roster. If that is a majority, a split network cannot give two results."""
+    minimum: int = SMALLEST_GROUP
+    """The least number of members with a real input."""
+    bound_to: frozenset[int] | None = None
+    """Those members, if an earlier sum with such inputs may be readable."""
+
+
+class Group(NamedTuple):
+    """The roster of an attempt."""
+
+    members: tuple[int, ...]
+    hiding: frozenset[int]
+    """Those with a real input, among which the others' are hidden."""
+    about: Mapping[int, bytes]
+
+
+class Turn(NamedTuple):
+    """The messages of one step, and the members whose messages :meth:`Member.hear` then needs.
+
+    A step that a member skips has a :class:`.Pass`, as has one without a message.
+    """
+
+    attempt: int
+    step: Step
+    senders: frozenset[int]
+    to_all: Message | None = None
+    to_each: Mapping[int, Message] | None = None
+
+
+class Opened(NamedTuple):
+    """The end of a sum that this member could read."""
+
+    group: Group
+    total: Vector
+
+
+class Skipped(NamedTuple):
+    """The end of a sum that it could not read."""
+
+    reason: str
+
+
+Next = Turn | Opened | Skipped
+
+
+@dataclass(slots=True)
+class Member:
+    """One member of one sum. Call :meth:`begin`, and :meth:`hear` after each :class:`Turn`.
+
+    Parameters
+    ----------
+    hides : bool
+        False if its input is one that others can guess, such as zeros after a failed training.
+    about : bytes
+        A public statement for the others' ``input_for``.
+    input_for : callable
+        Returns its input for a group, in new arrays. All members' inputs need the same shape.
+    secret : bytes
+        The source of all its keys. It is never stored, and never used for another sum.
+
+    Attributes
+    ----------
+    exposed_with : frozenset of int, optional
+        ``Group.hiding`` of the sum that may become readable. Store it before sending a turn.
+    """
+
+    node: int
+    terms: Terms
+    hides: bool
+    about: bytes
+    input_for: Callable[[Group], Vector]
+    secret: bytes = field(default_factory=lambda: os.urandom(masks.SECRET_BYTES), repr=False)
+    exposed_with: frozenset[int] | None = None
+    attempt: int = 0
+    _step: Step = Step.HELLO
+    _candidates: frozenset[int] = frozenset()  # those with whom it would try again
+    _hellos: Mapping[int, Hello] = field(default_factory=dict)  # of the latest roster
+    _context: bytes = b""
+    _shared: Mapping[int, bytes] = field(default_factory=dict, repr=False)
+    _sizes: tuple[int, ...] = ()  # of the arrays of the whole body
+    _held: Vector = field(default=Vector(()), repr=False)  # its part, then its sum, then all sums
+    _releases: Mapping[int, Release] = field(default_factory=dict, repr=False)
+
+    def begin(self) -> Next:
+        """Return the first turn."""
+        planned, bound_to = self.terms.planned, self.terms.bound_to
+        self._candidates = planned if bound_to is None else planned & bound_to
+        return self._hello()
+
+    def hear(self, heard: Heard) -> Next:
+        """Take the answers to the latest turn, and return the next turn or the end."""
+        return {
+            Step.HELLO: self._after_hellos,
+            Step.PARTS: self._after_parts,
+            Step.SUMS: self._after_sums,
+            Step.ACK: self._after_acks,
+            Step.RELEASE: self._after_releases,
+            Step.LATE_RELEASE: self._after_late_releases,
+        }[self._step](heard)
+
+    # ----- the steps
+
+    def _hello(self) -> Next:
+        if reason := self._objection(self._candidates, hiding=self._candidates):
+            return Skipped(reason)
+        return self._turn(Step.HELLO, self._candidates, self._own_hello())
+
+    def _after_hellos(self, heard: Heard) -> Next:
+        hellos = {self.node: self._own_hello()}
+        for node in self._candidates.intersection(heard) - {self.node}:
+            if isinstance(note := heard[node].note, Hello) and self._accepts(node, note):
+                hellos[node] = note
+        excluded = {node for hello in hellos.values() for node in hello.excluded}
+        self._hellos = {node: hellos[node] for node in sorted(hellos.keys() - excluded)}
+        self._candidates = frozenset(self._hellos)
+        group = self._group()
+        if reason := self._objection(self._candidates, group.hiding):
+            return Skipped(reason)
+        if self.terms.bound_to not in (None, group.hiding):
+            return Skipped(self._other_members())
+        self.exposed_with = None  # enough members have given up the attempt before
+        agreed = msgspec.msgpack.encode([self.terms.label, self.attempt, self._hellos])
+        self._context = hashlib.sha256(agreed).digest()
+        return self._send_parts(group)
+
+    def _send_parts(self, group: Group) -> Turn:
+        own = self.input_for(group)
+        others = [node for node in group.members if node != self.node]
+        self._shared = {
+            node: masks.shared_secret(self._derived("key"), self._hellos[node].key) or b""
+            for node in others
+        }
+        keys = {node: masks.derive(self._shared[node], "mask", self._context) for node in others}
+        own_key = self._mask_key(self._token(), self._openers())
+        vector = masks.masked(
+            Vector((1, *own.head), own.body),  # the ones show whether the masks have come off
+            added=[own_key, *(keys[node] for node in others if node > self.node)],
+            subtracted=[keys[node] for node in others if node < self.node],
+        )
+        self._sizes = tuple(array.size for array in vector.body)
+        parts = {
+            node: tuple(array[self._cut(node, array.size)] for array in vector.body)
+            for node in group.members
+        }
+        self._held = Vector(vector.head, tuple(array.copy() for array in parts.pop(self.node)))
+        note = Part(self._context, masks.head_bytes(vector.head))
+        to_each = {node: Message(note, part) for node, part in parts.items()}
+        return self._turn(Step.PARTS, others)._replace(to_each=to_each)
+
+    def _after_parts(self, heard: Heard) -> Next:
+        head_bytes = masks.WORD_BYTES * len(self._held.head)
+        parts = [
+            Vector(masks.head_from(note.head), heard[node].body)
+            for node, note in self._notes(Part, heard).items()
+            if len(note.head) == head_bytes and self._is_part(heard[node].body, self.node)
+        ]
+        if len(parts) < len(self._shared):
+            return self._retry(heard)
+        self._held = masks.added_up([self._held, *parts])
+        if not self._held.body:
+            return self._ack()
+        return self._turn(Step.SUMS, self._hellos, Sum(self._context), self._held.body)
+
+    def _after_sums(self, heard: Heard) -> Next:
+        sums = {
+            n: heard[n].body for n in self._notes(Sum, heard) if self._is_part(heard[n].body, n)
+        }
+        if len(sums) < len(self._shared):
+            return self._retry(heard)
+        sums[self.node] = self._held.body
+        columns = zip(*(sums[node] for node in self._hellos), strict=True)
+        self._held = Vector(self._held.head, tuple(map(np.concatenate, columns)))
+        return self._ack()
+
+    def _ack(self) -> Turn:
+        self.exposed_with = self._group().hiding
+        return self._turn(Step.ACK, self._hellos, Ack(self._context, self._token()))
+
+    def _after_acks(self, heard: Heard) -> Next:
+        tokens = {node: note.token for node, note in self._notes(Ack, heard).items()}
+        if len(tokens) < len(self._shared):
+            self._drop_silent(heard)
+            return self._turn(Step.RELEASE, self._hellos)
+        return self._release(Step.RELEASE, {**tokens, self.node: self._token()}, self._hellos)
+
+    def _after_releases(self, heard: Heard) -> Next:
+        has_released = self.node in self._releases
+        self._add_releases(heard)
+        if not self._releases:
+            return self._retry(heard)
+        # Those that have passed may see a release just now, too.
+        undecided = (self._hellos.keys() & heard.keys()) - self._releases.keys()
+        if has_released:
+            return self._turn(Step.LATE_RELEASE, undecided) if self._lacks_two() else self._open()
+        tokens = next(iter(self._releases.values())).tokens
+        return self._release(Step.LATE_RELEASE, tokens, undecided)
+
+    def _release(self, step: Step, tokens: dict[int, bytes], senders: Iterable[int]) -> Turn:
+        note = Release(self._context, tokens, self._openers())
+        self._releases = {**self._releases, self.node: note}
+        return self._turn(step, senders, note)
+
+    def _after_late_releases(self, heard: Heard) -> Next:
+        self._add_releases(heard)
+        if self._lacks_two():  # no retry: another member may have got more, and can read the sum
+            lacking = node_list(self._hellos.keys() - self._releases.keys())
+            return Skipped(f"{lacking} dropped out just before the sum could be opened")
+        return self._open()
+
+    def _open(self) -> Next:
+        releases, tokens = self._releases, self._releases[self.node].tokens
+        keys = []
+        for node in self._hellos:
+            if node in releases:
+                openers = releases[node].openers
+            else:
+                openers = {other: release.openers[node] for other, release in releases.items()}
+            keys.append(self._mask_key(tokens[node], openers))
+        total = masks.masked(self._held, added=(), subtracted=keys)
+        if total.head[0] != len(self._hellos):
+            return Skipped("the masks did not cancel, so a member has sent a false message")
+        return Opened(self._group(), Vector(total.head[1:], total.body))
+
+    def _retry(self, heard: Heard) -> Next:
+        """Give up an attempt that this member has not released, and never will."""
+        self._drop_silent(heard)
+        if self.attempt + 1 == ATTEMPTS:
+            return Skipped(f"messages were missing in all {ATTEMPTS} attempts")
+        self.attempt += 1
+        return self._hello()
+
+    # ----- the roster
+
+    def _own_hello(self) -> Hello:
+        excluded = tuple(sorted(self.terms.planned - self._candidates))
+        key = masks.public_key(self._derived("key"))
+        return Hello(self.terms.label, key, self.hides, excluded, self.about)
+
+    def _accepts(self, node: int, hello: Hello) -> bool:
+        if self.attempt:
+            # A restarted member has another key, and has forgotten whether it has released.
+            before = self._hellos[node]
+            return hello == msgspec.structs.replace(before, excluded=hello.excluded)
+        is_valid = masks.shared_secret(self._derived("key"), hello.key) is not None
+        return is_valid and hello.label == self.terms.label
+
+    def _objection(self, members: frozenset[int], hiding: frozenset[int]) -> str:
+        """Return why this member joins no sum of at most these members, or ""."""
+        terms, minimum = self.terms, max(self.terms.minimum, SMALLEST_GROUP)
+        if terms.bound_to is not None and not terms.bound_to <= hiding:
+            return self._other_members()
+        if self.node not in members:
+            return "other members have not heard from this node, and have gone on without it"
+        if len(members) < terms.quorum:
+            return (
+                f"only {len(members)} of {len(terms.planned)} nodes were there with the same "
+                f"model and config, and {terms.quorum} are needed"
+            )
+        if len(hiding) < minimum:
+            return f"only {len(hiding)} nodes had something to add, and {minimum} are needed"
+        return ""
+
+    def _other_members(self) -> str:
+        return (
+            f"this node has been in a sum from the same model with "
+            f"{node_list(self.terms.bound_to or ())}; one with other members would show a "
+            "single node's share"
+        )
+
+    def _group(self) -> Group:
+        hiding = frozenset(node for node, hello in self._hellos.items() if hello.hides)
+        return Group(tuple(self._hellos), hiding, {n: h.about for n, h in self._hellos.items()})
+
+    def _drop_silent(self, heard: Heard) -> None:
+        self._candidates &= {self.node, *heard}
+
+    # ----- messages
+
+    def _turn(
+        self,
+        step: Step,
+        senders: Iterable[int],
+        note: Hello | Sum | Ack | Release | None = None,
+        body: Body = (),
+    ) -> Turn:
+        self._step = step
+        to_all = None if note is None else Message(note, body)
+        return Turn(self.attempt, step, frozenset(senders) - {self.node}, to_all)
+
+    def _notes(self, kind: type[N], heard: Heard) -> dict[int, N]:
+        """Return the notes of this kind that other members have sent for this very roster."""
+        notes = {node: heard[node].note for node in self._shared if node in heard}
+        return {
+            node: note
+            for node, note in notes.items()
+            if isinstance(note, kind) and note.context == self._context
+        }
+
+    def _add_releases(self, heard: Heard) -> None:
+        members = self._hellos.keys()
+        valid = {
+            node: note
+            for node, note in self._notes(Release, heard).items()
+            if note.tokens.keys() == members and note.openers.keys() == members - {node}
+        }
+        self._releases = {**self._releases, **valid}
+
+    def _lacks_two(self) -> bool:
+        return len(self._releases) < len(self._hellos) - 1
+
+    def _cut(self, owner: int, size: int) -> slice:
+        place, count = list(self._hellos).index(owner), len(self._hellos)
+        return slice(size * place // count, size * (place + 1) // count)
+
+    def _is_part(self, body: Body, owner: int) -> bool:
+        cuts = [self._cut(owner, size) for size in self._sizes]
+        dtypes = [array.dtype for array in self._held.body]
+        expected = [(dtype, cut.stop - cut.start) for dtype, cut in zip(dtypes, cuts, strict=True)]
+        return [(array.dtype, array.size) for array in body] == expected
+
+    # ----- keys
+
+    def _derived(self, purpose: str, context: bytes = b"") -> bytes:
+        return masks.derive(self.secret, purpose, context)
+
+    def _token(self) -> bytes:
+        return self._derived("token", self._context)
+
+    def _openers(self) -> dict[int, bytes]:
+        return {n: masks.derive(one, "opener", self._context) for n, one in self._shared.items()}
+
+    def _mask_key(self, token: bytes, openers: Mapping[int, bytes]) -> bytes:
+        material = b"".join([token, *(openers[node] for node in sorted(openers))])
+        return masks.derive(material, "own mask", self._context)

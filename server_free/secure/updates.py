@@ -1,0 +1,211 @@
+"""A model's update as integers whose sum cannot overflow, without a range that a user must choose.
+
+A first secure sum, the *survey*, adds up for each array the largest ``|n (h - z)|`` of each member,
+where n is its weight, h its trained model and z the model that all began with. With that bound B,
+g members and integers of b bits::
+
+    step = B / (2^(b-1) - 1 - g)
+    body = n (h - z) / step, rounded
+    z   <- z + step * (sum of the bodies) / (sum of n)
+
+With 32 bits, the mean is off by less than g / 2^31 of the mean of the members' largest changes.
+Arrays that nobody has changed keep their bits and do not travel, nor do those that are tied to
+another one at all members. Means of integers and bools are rounded. An array without a negative
+number at any member, such as a variance, gets none.
+
+With ``update_bits``, weights are rounded at random, to 8 or 16 bits: a sum needs log2(g) bits more
+than its terms. That randomness comes from the seed, as it hides nothing. Half precision travels in
+32 bits otherwise.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from fractions import Fraction
+from functools import cached_property
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from ..arrays.mixing import BLOCK
+from ..arrays.models import Model, same_bits
+from ..arrays.roles import Roles
+from ..errors import ModelError
+from ..support.rng import random_words, uniforms
+from .masks import Body
+
+ONE = 1 << 100
+"""The word of a head that stands for 1."""
+
+LARGEST = 2.0**140
+"""The sum of any group's numbers up to this one fits into a word."""
+
+WIDE = 32
+
+_FIRST = 64  # tied arrays are looked for among those that begin with the same numbers
+
+Floats = NDArray[np.float64]
+
+
+class Coding(NamedTuple):
+    """The integers that stand for one array: their unit, and their width."""
+
+    step: float
+    bits: int = WIDE
+
+
+@dataclass(frozen=True, slots=True)
+class Scale:
+    """The form of the bodies of one sum. Arrays that it does not name stay as they are."""
+
+    codings: Mapping[str, Coding]
+    tied: Mapping[str, str]
+    """Name -> the array whose mean it gets."""
+    non_negative: frozenset[str]
+
+    def places(self, base: Model) -> tuple[dict[int, int], dict[str, slice]]:
+        """Return bits -> the length of that array of a body, and name -> its slice in it."""
+        lengths: dict[int, int] = {}
+        slices = {}
+        for name, coding in self.codings.items():
+            start = lengths.get(coding.bits, 0)
+            lengths[coding.bits] = start + _flat(base[name]).size
+            slices[name] = slice(start, lengths[coding.bits])
+        return lengths, slices
+
+
+@dataclass(frozen=True)
+class Base:
+    """The ``model`` that all members began with."""
+
+    model: Model
+
+    @cached_property
+    def twins(self) -> dict[str, str]:
+        """Name -> an earlier array with the same bits, to which it may be tied."""
+        first: dict[object, str] = {}
+        twins = {}
+        for name, array in self.model.items():
+            other = first.setdefault((array.shape, array.flat[:_FIRST].tobytes()), name)
+            if other != name and same_bits(array, self.model[other]):
+                twins[name] = other
+        return twins
+
+    @cached_property
+    def non_negative(self) -> list[str]:
+        """The floating-point arrays without a negative number."""
+        floats = {name: one for name, one in self.model.items() if one.dtype.kind == "f"}
+        return [name for name, one in floats.items() if not _has_negative(one)]
+
+    def survey(self, trained: Model, weight: float) -> tuple[int, ...]:
+        """Return a member's input to the survey; raises ``ModelError`` if it has diverged."""
+        words = []
+        for name, array in self.model.items():
+            changes = _changes(trained[name], array) if weight else ()
+            bound = weight * np.max([0.0, *(np.abs(block).max() for _, block in changes)])
+            if not bound < LARGEST:  # also NaN
+                raise ModelError(
+                    f"its training has changed {name!r} by more than a secure sum can take. Lower "
+                    "the learning rate or clip gradients."
+                )
+            words.append(_rounded_up(bound))
+        flags = [not same_bits(trained[name], trained[other]) for name, other in self.twins.items()]
+        flags += [_has_negative(trained[name]) for name in self.non_negative]
+        return (*words, *(int(flag and weight > 0) for flag in flags))
+
+    def scale(self, survey: Sequence[int], size: int, update_bits: int, roles: Roles) -> Scale:
+        """Return the scale for the sum of a survey, for up to ``size`` members."""
+        words = iter(survey)
+        bounds = {name: next(words) for name in self.model}
+        twins = {name: other for name, other in self.twins.items() if next(words) == 0}
+        non_negative = frozenset(name for name in self.non_negative if next(words) == 0)
+        codings = {}
+        for name, array in self.model.items():
+            if bounds[name] and name not in twins:
+                is_weight = roles.is_trained(name, array) and not roles.is_positive(name, array)
+                bits = ring_bits(update_bits if is_weight else 0, size)
+                codings[name] = Coding(bounds[name] / ONE / (2 ** (bits - 1) - 1 - size), bits)
+        return Scale(codings, twins, non_negative)
+
+    def body(
+        self, trained: Model, weight: float, scale: Scale, dither: tuple[int, int, int]
+    ) -> Body:
+        """Return a member's integers; ``dither`` is the run's seed, the round and the node."""
+        lengths, slices = scale.places(self.model)
+        rings = {bits: np.zeros(length, f"i{bits // 8}") for bits, length in lengths.items()}
+        seed, round, node = dither
+        stream = random_words(seed, round, f"secure rounding {node}")
+        for name, (step, bits) in scale.codings.items() if weight else ():
+            integers = rings[bits][slices[name]]
+            for cut, block in _changes(trained[name], self.model[name]):
+                block *= weight / step
+                if bits == WIDE:
+                    integers[cut] = np.rint(block, out=block)
+                else:
+                    integers[cut] = np.floor(block + uniforms(stream, block.size))
+        return tuple(ring.view(f"u{ring.itemsize}") for ring in rings.values())
+
+    def mean(self, total: Body, weight: float, scale: Scale) -> dict[str, NDArray[Any]]:
+        """Return the mean model from the sums of the bodies and of the weights."""
+        lengths, slices = scale.places(self.model)
+        rings = {
+            bits: ring.view(f"i{bits // 8}") for bits, ring in zip(lengths, total, strict=True)
+        }
+        mean: dict[str, NDArray[Any]] = dict(self.model)
+        for name, (step, bits) in scale.codings.items():
+            moved = _moved(self.model[name], rings[bits][slices[name]], step / weight)
+            mean[name] = np.maximum(moved, 0, out=moved) if name in scale.non_negative else moved
+        return mean | {name: mean[other] for name, other in scale.tied.items()}
+
+
+def ring_bits(update_bits: int, size: int) -> int:
+    """Return the width in which ``size`` members can add numbers of ``update_bits``; 0 is all."""
+    needed = update_bits + (size - 1).bit_length() if update_bits else WIDE
+    return next((bits for bits in (8, 16) if needed <= bits), WIDE)
+
+
+def _rounded_up(bound: float) -> int:
+    """Return a bound as a word with three significant bits.
+
+    If a member drops out after the survey, an exact bound could give its arrays of one number away.
+    """
+    fraction, exponent = math.frexp(bound)
+    return math.ceil(Fraction(math.ldexp(math.ceil(8 * fraction), exponent - 3)) * ONE)
+
+
+def _flat(array: NDArray[Any]) -> NDArray[Any]:
+    flat = np.ascontiguousarray(array).reshape(-1)
+    return flat.view(flat.real.dtype) if array.dtype.kind == "c" else flat
+
+
+def _has_negative(array: NDArray[Any]) -> bool:
+    return bool(array.flat[:_FIRST].min(initial=0) < 0 or array.min(initial=0) < 0)
+
+
+def _changes(trained: NDArray[Any], base: NDArray[Any]) -> Iterator[tuple[slice, Floats]]:
+    """Yield ``trained - base`` in blocks that fit into the processor's cache."""
+    after, before = _flat(trained), _flat(base)
+    for start in range(0, before.size, BLOCK):
+        cut = slice(start, start + BLOCK)
+        with np.errstate(invalid="ignore", over="ignore"):
+            block = np.subtract(after[cut], before[cut], dtype=np.float64)
+        if np.isnan(block).any():  # a mask has infinities that stay as they are
+            block[after[cut] == before[cut]] = 0.0
+        yield cut, block
+
+
+def _moved(base: NDArray[Any], integers: NDArray[Any], unit: float) -> NDArray[Any]:
+    """Return ``base + unit * integers`` in the dtype of ``base``."""
+    before = _flat(base)
+    after = np.empty_like(before)
+    for start in range(0, before.size, BLOCK):
+        cut = slice(start, start + BLOCK)
+        change = integers[cut] * unit
+        if base.dtype.kind in "fc":
+            after[cut] = np.add(change, before[cut], out=change)
+        else:  # in integers, since a float would lose the last bits of large ones
+            after[cut] = before[cut].astype(np.int64) + np.rint(change).astype(np.int64)
+    return after.view(base.dtype).reshape(base.shape)
