@@ -11,26 +11,19 @@ import msgspec
 from flwr.app import ArrayRecord, RecordDict
 
 from ...server_free.arrays.models import Model, content_digest
-from ...server_free.arrays.weighting import is_examples
 from ...server_free.errors import ModelError
 from ...server_free.plans import VACANT
 from ...server_free.secure.masks import Vector
-from ...server_free.secure.metrics import Layout, MetricSum, Reply
-from ...server_free.secure.orders import MOST_WITHHELD, Secure, SumReport, quorum_of
-from ...server_free.secure.protocol import SMALLEST_GROUP, Group, Member, Opened, Skipped, Terms
+from ...server_free.secure.metrics import Reply
+from ...server_free.secure.orders import Secure, SumReport, quorum_of
+from ...server_free.secure.pooling import NO_MODEL, Bodies, Heads, Input
+from ...server_free.secure.protocol import SMALLEST_GROUP, Group, Member, Skipped, Terms
 from ...server_free.secure.updates import Base
 from ...server_free.support.logs import RateLimitedLog, brief
 from ..outcomes import EvaluationOutcome, Fault, TrainingOutcome
 from ..session import Session
 from .ledger import Ledger
 from .transport import Purpose, Transport
-
-
-class _About(msgspec.Struct, frozen=True, array_like=True):
-    """A member's public statement."""
-
-    has_model: bool = False
-    layout: Layout = Layout()
 
 
 class Pooled(NamedTuple):
@@ -43,19 +36,6 @@ class Pooled(NamedTuple):
     """The slots whose models are not in the mean."""
     failed: tuple[int, ...] = ()
     """Those of them whose nodes were there, but had no model."""
-
-
-class _Input(NamedTuple):
-    """A node's own numbers."""
-
-    weight: float
-    reply: Reply | None
-    has_model: bool = True
-
-    @property
-    def hides(self) -> bool:
-        """True if others cannot guess them."""
-        return self.weight > 0 and self.reply is not None
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,15 +62,16 @@ class SecureGroup:
         share of the work.
         """
         options, active = self.session.run.options, self.session.plan.active(round)
-        base, reply = Base(start), _reply_of(training)
-        weight = training.examples if options.weighted_by else 1.0
-        own = _Input(weight, reply) if trained is not None else _Input(0.0, None, has_model=False)
+        base = Base(start)
+        own = Input.of_training(_reply_of(training), training.examples, options.weighted_by)
+        if trained is None:
+            own = NO_MODEL
         trained = trained or start
         try:
             survey = base.survey(trained, own.weight)
         except ModelError as error:
             training = TrainingOutcome(training.call_s, Fault(str(error), is_invalid=True))
-            own = _Input(0.0, None, has_model=False)
+            own = NO_MODEL
             survey = base.survey(start, 0.0)
 
         key = _digest("train", content_digest(start))
@@ -104,29 +85,29 @@ class SecureGroup:
             return Pooled(None, _without_result(training, surveyed, first.attempt))
 
         members, bounds = surveyed.group.members, surveyed.total.head
-        scale = base.scale(bounds, len(members), self.secure.update_bits, options.roles)
-        dither = options.seed, round, self.session.link.context.node
+        bodies = Bodies.after_survey(base, bounds, len(members), options, round)
 
         def input_for(group: Group) -> Vector:
-            head = self._metrics(group).words(own.reply, own.weight, own.hides)
-            return Vector(head, base.body(trained, own.weight, scale, dither))
+            body = bodies.body(self.session.link.context.node, trained, own.weight)
+            return Vector(Heads(self.secure, group).head(own), body)
 
         label = _digest(terms.label, members, [hex(word) for word in bounds])
         second = self._member(
             replace(terms, label=label, planned=frozenset(members)), own, input_for
         )
         # If no member has changed anything, the model stays, and must not bind the next round.
-        end = transport.run(second, lambda: self._note(key, second) if scale.codings else None)
+        binds = bool(bodies.scale.codings)
+        end = transport.run(second, lambda: self._note(key, second) if binds else None)
         retries = first.attempt + second.attempt
         if isinstance(end, Skipped):
             return Pooled(None, _without_result(training, end, retries))
 
-        pooled, report = self._pooled(own, end, retries)
+        heads = Heads(self.secure, end.group)
+        pooled, report = heads.result(own, end.total.head, retries)
         if not own.has_model:
             return Pooled(None, replace(training, secure_sum=report))
-        total_weight = self._metrics(end.group).weight(end.total.head)
-        mean = base.mean(end.total.body, total_weight, scale)
-        with_model = {node for node in end.group.members if _about(end.group, node).has_model}
+        total_weight, with_model = heads.weight(end.total.head), heads.with_model
+        mean = bodies.mean(end.total.body, total_weight)
         training = replace(
             training,
             metrics=pooled and pooled.metrics,
@@ -149,22 +130,20 @@ class SecureGroup:
         if model is None or own is None or own.fault:
             transport.decline()
             return own
-        count = own.metrics.get(run.options.weighted_by)
-        weight = float(count or 0) if is_examples(count) else 1.0
-        given = _Input(weight, Reply(own.metrics, own.records))
+        given = Input.of_evaluation(Reply(own.metrics, own.records), run.options.weighted_by)
         key = _digest("evaluate", content_digest(run.layout.arranged(model)))
         # No majority: two results of an evaluation do no harm.
         terms = self._terms(key, round, records, frozenset(run.evaluators), SMALLEST_GROUP)
 
         def input_for(group: Group) -> Vector:
-            return Vector(self._metrics(group).words(given.reply, given.weight, given.hides))
+            return Vector(Heads(self.secure, group).head(given))
 
         member = self._member(terms, given, input_for)
         end = transport.run(member, lambda: self._note(key, member))
         if isinstance(end, Skipped):
             report = SumReport(retries=member.attempt, skipped=end.reason)
             return EvaluationOutcome(round, own.seconds, secure_sum=report)
-        pooled, report = self._pooled(given, end, member.attempt)
+        pooled, report = Heads(self.secure, end.group).result(given, end.total.head, member.attempt)
         means = pooled or Reply({}, {})
         return EvaluationOutcome(
             round, own.seconds, means.metrics, means.records, secure_sum=report
@@ -183,10 +162,8 @@ class SecureGroup:
         label = _digest(key, order, options, _contents(records))
         return Terms(label, planned, quorum, self.minimum, self.ledger.members(key))
 
-    def _member(self, terms: Terms, own: _Input, input_for: Callable[[Group], Vector]) -> Member:
-        is_summed = own.reply is not None and own.hides and not self.secure.site_metrics
-        layout = Layout.of(own.reply) if own.reply and is_summed else Layout()
-        about = msgspec.msgpack.encode(_About(own.has_model, layout))
+    def _member(self, terms: Terms, own: Input, input_for: Callable[[Group], Vector]) -> Member:
+        about = own.about(self.secure)
         return Member(self.session.link.context.node, terms, own.hides, about, input_for)
 
     def _transport(self, round: int, purpose: Purpose) -> Transport:
@@ -197,20 +174,6 @@ class SecureGroup:
     def _note(self, key: bytes, member: Member) -> None:
         if member.hides:
             self.ledger.note(key, member.exposed_with or member.terms.bound_to)
-
-    def _metrics(self, group: Group) -> MetricSum:
-        layouts = [_about(group, node).layout for node in sorted(group.hiding)]
-        return MetricSum(self.secure.count_key, Layout.common(layouts))
-
-    def _pooled(self, own: _Input, end: Opened, retries: int) -> tuple[Reply | None, SumReport]:
-        """Return the node's reply after a sum, and its report."""
-        report = SumReport(members=tuple(sorted(end.group.hiding)), retries=retries)
-        if own.reply is None or self.secure.site_metrics:
-            return own.reply, report
-        metrics = self._metrics(end.group)
-        withheld = metrics.withheld(own.reply)[:MOST_WITHHELD] if own.hides else []
-        report = msgspec.structs.replace(report, withheld=tuple(map(brief, withheld)))
-        return metrics.reply(end.total.head), report
 
 
 def secure_group(session: Session, minimum: int = SMALLEST_GROUP) -> SecureGroup | None:
@@ -229,14 +192,6 @@ def _without_result(training: TrainingOutcome, end: Skipped, retries: int) -> Tr
     """Return the outcome of a training whose sum was skipped: nothing of it may leave the node."""
     report = SumReport(retries=retries, skipped=brief(end.reason, 500))
     return TrainingOutcome(call_s=training.call_s, fault=training.fault, secure_sum=report)
-
-
-def _about(group: Group, node: int) -> _About:
-    """Return a member's statement; all members read an invalid one as an empty one."""
-    try:
-        return msgspec.msgpack.decode(group.about[node], type=_About)
-    except (msgspec.MsgspecError, ValueError, RecursionError):
-        return _About(has_model=True)
 
 
 def _contents(records: RecordDict) -> list[Any]:

@@ -3,5 +3,6 @@
 - :mod:`.protocol` is one secure sum, as a state machine without a transport.
 - :mod:`.masks` derives its keys and masks, and :mod:`.notes` parses its messages.
 - :mod:`.updates` turns a model's update into integers, and :mod:`.metrics` its metrics.
+- :mod:`.pooling` joins the two, for nodes and simulations alike.
 - :mod:`.orders` has the parts of requests and reports that concern it.
 """

@@ -76,6 +76,18 @@ class Terms:
     bound_to: frozenset[int] | None = None
     """Those members, if an earlier sum with such inputs may be readable."""
 
+    def shortage(self, members: frozenset[int], hiding: frozenset[int]) -> str:
+        """Return why these members are too few for a sum, or ""."""
+        minimum = max(self.minimum, SMALLEST_GROUP)
+        if len(members) < self.quorum:
+            return (
+                f"only {len(members)} of {len(self.planned)} nodes were there with the same "
+                f"model and config, and {self.quorum} are needed"
+            )
+        if len(hiding) < minimum:
+            return f"only {len(hiding)} nodes had something to add, and {minimum} are needed"
+        return ""
+
 
 class Group(NamedTuple):
     """The roster of an attempt."""
@@ -318,19 +330,12 @@ class Member:
 
     def _objection(self, members: frozenset[int], hiding: frozenset[int]) -> str:
         """Return why this member joins no sum of at most these members, or ""."""
-        terms, minimum = self.terms, max(self.terms.minimum, SMALLEST_GROUP)
+        terms = self.terms
         if terms.bound_to is not None and not terms.bound_to <= hiding:
             return self._other_members()
         if self.node not in members:
             return "other members have not heard from this node, and have gone on without it"
-        if len(members) < terms.quorum:
-            return (
-                f"only {len(members)} of {len(terms.planned)} nodes were there with the same "
-                f"model and config, and {terms.quorum} are needed"
-            )
-        if len(hiding) < minimum:
-            return f"only {len(hiding)} nodes had something to add, and {minimum} are needed"
-        return ""
+        return terms.shortage(members, hiding)
 
     def _other_members(self) -> str:
         return (
