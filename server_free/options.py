@@ -60,6 +60,17 @@ class Option:
 
 
 @dataclass(frozen=True, slots=True)
+class Off(Option):
+    """A flag at its default."""
+
+    values: str = "False"
+
+    def is_in(self, chosen: Chosen) -> bool:
+        """Return whether the flag is not set."""
+        return self.name not in chosen
+
+
+@dataclass(frozen=True, slots=True)
 class Rule:
     """An exception for an option, or for ``only`` some of its values.
 
@@ -82,7 +93,8 @@ class Rule:
         if isinstance(other, Option):
             if not other.is_in(chosen):
                 return ""
-            text = f"{option} is {value} and {other.name} {_shown(chosen[other.name])}; {self.why}"
+            beside = _shown(chosen.get(other.name, False))
+            text = f"{option} is {value} and {other.name} {beside}; {self.why}"
         elif place := next((one.value for one in other if one in places), ""):
             text = self.in_place.format(option=option, value=value, place=place, why=self.why)
         else:
@@ -173,6 +185,7 @@ _USE_FIXED = (
 )
 
 _NO_CLIENTS = Ignored(_SIMULATE, f"runs no Flower clients. {_USE_GRID}")
+_NO_SITES = Refused(_SIMULATE, f"has no sites whose updates it could hide. {_USE_GRID}")
 _ONE_RUN = Refused(_SEARCH, "has a run for each candidate: use it with a fixed num_active.")
 _BY_ARGUMENT = f"the argument takes precedence: {_ONE_OUT}"
 _CHECKPOINTS = (
@@ -370,9 +383,12 @@ TABLE: Mapping[str, tuple[Rule, ...]] = {
             "a third node could swap the keys of a pair: use the option relay, which cannot.",
         ),
         Refused(_SEARCH, "would sum over other groups from the same model: set num_active."),
-        Refused(_SIMULATE, f"has no sites whose updates it could hide. {_USE_GRID}"),
+        _NO_SITES,
     ),
-    "site_metrics": (),
+    "site_metrics": (
+        Ignored(Off("secure"), "each node reports its own metrics anyway: leave it out."),
+        _NO_SITES,
+    ),
     "codec": (
         Refused(_SERVER_STEP, "its step would amplify the rounding errors: leave codec out."),
         Refused(_TELEPORTATION, f"has other holders in each round. {_USE_FIXED}", _CHOCO),

@@ -421,6 +421,11 @@ class Settings:
         """Raise ``PlanError`` if an option does not allow that slots move between nodes."""
         refuse(self.changed(), Place.TELEPORTATION)
 
+    @property
+    def pools_metrics(self) -> bool:
+        """True if each reply has the means of its group in place of the node's own metrics."""
+        return self.secure and not self.site_metrics
+
     def _check_folders(self) -> None:
         flags = ("final_average", "tensorboard", "rehearsal", "admit_new_nodes", "overlap")
         for name in (*flags, "secure", "site_metrics"):

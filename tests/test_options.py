@@ -15,15 +15,17 @@ from typing import Any
 import numpy as np
 import pytest
 from flwr.app import ArrayRecord, Context, Message, MetricRecord
+from flwr.serverapp.strategy import FedAvg
 
 from common.apps import Calls, over_grpc, peers, play, quadratic_app, to_vector
 from flwr_gossip.clients import gossip_mod
+from flwr_gossip.server_free import topologies
 from flwr_gossip.server_free.compression import Codec
 from flwr_gossip.server_free.errors import GossipError, PlanError
 from flwr_gossip.server_free.options import TABLE, Ignored, Limited, Option, Refused, check_run
 from flwr_gossip.server_free.peers.in_process_peer import InProcessPeer
 from flwr_gossip.server_free.simulation import InProcessGrid, Network
-from flwr_gossip.strategies import Gossip, Settings, Teleportation, TeleportationSearch
+from flwr_gossip.strategies import Gossip, Settings, Teleportation, TeleportationSearch, serverless
 from flwr_gossip.strategies.runtimes.shared_peer import SharedPeer
 from flwr_gossip.strategies.settings import Options
 from options_page import PAGE, RUNTIMES, page, rules_in
@@ -90,6 +92,8 @@ BESIDE: dict[str, dict[str, Any]] = {
     "overlap": {"topology": "complete"},
     "robust": {"topology": "complete"},
     "wait_for": {"topology": "complete"},
+    "secure": {"topology": "complete"},
+    "site_metrics": {"topology": "complete", "secure": True},
     "codec=update:int4": {"topology": "complete"},
     "tensorboard": {"folder": "mine"},
 }
@@ -262,7 +266,7 @@ def test_a_runtime_does_what_the_table_says(
     rules = [r for r in rules_in(name, places) if not r.only or r.only.is_in({name: value})]
     if any(isinstance(rule, Refused) for rule in rules):
         with pytest.raises(PlanError, match=f"^{name} is "):
-            run(runtime, **beside | {name: value})
+            run(runtime, beside.get("topology", "ring"), **{name: value})
         return
     without = usual(runtime, **beside)
     assert without.model or "join_timeout" in beside
@@ -325,6 +329,26 @@ def test_teleportation_that_searches_is_refused_as_a_search() -> None:
         Teleportation("auto", private=["b"])
 
 
+@pytest.mark.parametrize(
+    ("make", "text"),
+    [
+        (lambda **on: serverless(FedAvg(), topology="ring", **on), "and topology 'ring'"),
+        (lambda **on: serverless(FedAvg(0.5), topology="ring", **on), "and topology 'ring'"),
+        (lambda **on: serverless(FedAvg(), robust=1, **on), "and robust 1"),
+        (lambda **on: Gossip("ring", **on), "and topology 'ring'"),
+        (lambda **on: Gossip(topologies.ring(NODES), **on), "and topology 'ring'"),
+        (lambda **on: Teleportation(3, "ring", **on), "and Teleportation's topology 'ring'"),
+        (lambda **on: Teleportation("auto", **on), "but a search"),
+        (lambda **on: TeleportationSearch(**on), "but a search"),
+    ],
+)
+def test_what_defeats_secure_sums_is_refused_before_any_training(make: Any, text: str) -> None:
+    calls = Calls()
+    with pytest.raises(PlanError, match=f"^secure is True,? {text}"):
+        play(make(secure=True), quadratic_app(calls), NODES, ROUNDS)
+    assert not calls.given
+
+
 def test_a_vectorized_search_warns_once(caplog: pytest.LogCaptureFixture) -> None:
     torch = pytest.importorskip("torch")
     from flwr_gossip.server_free.simulation import simulate_search
@@ -370,6 +394,7 @@ def test_arguments_of_simulate_take_precedence(
     ("options", "text"),
     [
         ({"tensorboard": True, "folder": ""}, "tensorboard is True and folder ''; no event files"),
+        ({"site_metrics": True}, "site_metrics is True and secure False; each node reports"),
     ],
 )
 def test_a_pair_of_options_is_warned_of_by_the_run(

@@ -103,6 +103,7 @@ class SegmentStrategy(Strategy):
         """Return the mean, weighted mean, minimum and maximum of each metric over the nodes.
 
         Idle nodes count too. They have evaluated earlier, so they are not among the ``replies``.
+        After a secure sum, there is only the mean.
         """
         run = self._current
         answered = [reply.content for reply in replies if not reply.has_error()]
@@ -145,7 +146,8 @@ class SegmentStrategy(Strategy):
             by_round[round] = train_metrics(list(records.values()), self.settings)
             if not self.settings.train_metrics_aggr_fn:
                 self._warn_of_nan(records.values(), round)
-            self._sizes.add((node, metrics_of(one).get(key)) for node, one in records.items())
+            if not self.settings.pools_metrics:
+                self._sizes.add((node, metrics_of(one).get(key)) for node, one in records.items())
             if is_first and (line := _missing_metrics(list(records.values()), key)):
                 log(WARNING, "%s", line)
             is_first = False
@@ -159,11 +161,12 @@ class SegmentStrategy(Strategy):
         """Log once for each metric that the means leave out some of its values."""
         nodes = with_examples(list(map(metrics_of, records)), self.settings.weighted_by_key)
         names = {name for node in nodes for name, value in node.items() if has_nan(value)}
+        effect = "means and extremes leave such values out"
+        if self.settings.pools_metrics:
+            effect = "a secure sum cannot leave that out, so the mean is NaN too"
         for name in sorted(names):
-            text = (
-                "metric %r is NaN at a node in round %d; means and extremes leave such values out."
-            )
-            warn_once(self._warnings, name, text, name, round)
+            text = "metric %r is NaN at a node in round %d; %s."
+            warn_once(self._warnings, name, text, name, round, effect)
 
     def _messages(self, round: int, arrays: ArrayRecord, config: ConfigRecord) -> list[Message]:
         """Return a message like FedAvg's for each node of the order that is being configured."""
@@ -223,7 +226,11 @@ def mean_metrics(
 ) -> MetricRecord:
     """Return the metrics of :func:`aggregate`, in which nodes count as they do in the model."""
     nodes, by_examples = list(map(metrics_of, records)), settings.weighting == EXAMPLES
-    return MetricRecord(aggregate(nodes, settings.weighted_by_key, spread, by_examples))
+    metrics = aggregate(nodes, settings.weighted_by_key, spread, by_examples)
+    if settings.pools_metrics:  # extremes and other weights would only repeat the group's mean
+        names = set[str]().union(*nodes)
+        metrics = {name: value for name, value in metrics.items() if name in names}
+    return MetricRecord(metrics)
 
 
 def _active_metrics(records: list[RecordDict], settings: Settings) -> MetricRecord:

@@ -83,7 +83,8 @@ def add_evaluation(strategy: Strategy, run: TrainingRun, evaluated: Evaluated) -
     idle = run.evaluations.idle_after(run.state.plan, round)
     by_node = {node: one.metrics for node, one in idle.items()} | evaluated.metrics
     idle_rounds = {node: one.round for node, one in idle.items()}
-    run.apply(Outcome(node_metrics={round: by_node}, idle_rounds={round: idle_rounds}))
+    if not run.spec.settings.pools_metrics:
+        run.apply(Outcome(node_metrics={round: by_node}, idle_rounds={round: idle_rounds}))
     if strategy.aggregate_evaluate(round, list(evaluated.replies.values())) is None:
         run.evaluations.add_failure(round, run.answers.reasons)
 

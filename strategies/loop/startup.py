@@ -210,7 +210,9 @@ def _evaluations(
 ) -> Evaluations:
     evaluators = Evaluators(roster, spec.settings)
     idle = None
-    if kind.counts_idle and plan.has_idle_nodes and policy.evaluate_every:
+    # An idle node would have no group with which to sum its metrics.
+    counts_idle = kind.counts_idle and not spec.settings.pools_metrics
+    if counts_idle and plan.has_idle_nodes and policy.evaluate_every:
         idle = IdleNodes(evaluators, policy.evaluate_every, spec.wants_evaluate_records)
     return Evaluations(evaluators, idle, kind.asks_for_sketches)
 
