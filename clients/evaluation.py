@@ -56,7 +56,7 @@ def run_evaluation(request: EvaluationRequest, code: UserCode, msg: Message) -> 
     try:
         with open_session(request, msg, code.ctxt) as session:
             fetched = _fetch(session, request)
-            group = secure_group(session) if request.evaluate else None
+            group = secure_group(session, code.ctxt.node_config) if request.evaluate else None
             if group:  # within the session, so that the other members see this node at work
                 own = None if fetched.model is None else evaluate(fetched.model)
                 records = RecordDict({run.config_key: config, **added})

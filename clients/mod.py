@@ -19,10 +19,11 @@ from functools import cache
 from logging import ERROR, INFO
 from typing import Any
 
-from flwr.app import ConfigRecord, Context, Message, MessageType, RecordDict
+from flwr.app import ConfigRecord, Context, Error, Message, MessageType, RecordDict
 
 from ..server_free.errors import FlowerVersionError, GossipError, ModError, PlanMismatch
 from ..server_free.flower_internals import ClientAppCallable, Placement, find_placement
+from ..server_free.flower_internals.error_replies import ErrorCode
 from ..server_free.flower_strategies import why_unsupported
 from ..server_free.leases.lease_messages import LeaseReply, LeaseRequest
 from ..server_free.messages import (
@@ -48,6 +49,7 @@ from ..server_free.support.versions import mixed_versions
 from .evaluation import run_evaluation
 from .lease import serve_lease
 from .saved import put_bookmark, restored, restored_for_project, saving_changes, take_bookmark
+from .secure import site_rules
 from .segment import run_segment
 from .session import configured_peer
 from .user.adapters import adapter_for
@@ -105,6 +107,12 @@ def gossip_mod(msg: Message, ctxt: Context, call_next: ClientAppCallable) -> Mes
     earlier = take_calls(ctxt.state)  # before any code of the user could see them
     bookmark = take_bookmark(ctxt.state)
     if record is None:
+        try:
+            site_rules.check_plain_message(msg.metadata.message_type, ctxt.node_config)
+        except ModError as error:
+            put_bookmark(ctxt.state, bookmark)
+            log(ERROR, "gossip_mod: %s", error)
+            return Message(Error(ErrorCode.MOD_FAILED_PRECONDITION, str(error)), reply_to=msg)
         stamp = _take_stamp(msg)
         _log_if_other_strategy(msg)
         with saving_changes(ctxt.state, restored_for_project(stamp, ctxt, bookmark)):
@@ -117,6 +125,7 @@ def gossip_mod(msg: Message, ctxt: Context, call_next: ClientAppCallable) -> Mes
     try:
         _check_outermost(placement)
         request = read_request(values)
+        site_rules.check_run(request.run, ctxt.node_config)
         is_evaluation = isinstance(request, EvaluationRequest)
         if isinstance(request, EvaluationRequest):
             bookmark = restored(request, ctxt, bookmark)
@@ -168,11 +177,13 @@ def _identify(values: dict[str, Any], placement: Placement, ctxt: Context) -> Jo
     closed = False
     certificate, tls = "", False
     authority = ""
+    min_group = 0
     numbers = {field: config.get(field, -1) for field in ("partition-id", "num-partitions")}
     try:
         _check_outermost(placement)
         _check_mods(placement)
         request = read(JoinRequest, values, SERVER)
+        min_group = site_rules.min_group(config)
         for field, value in numbers.items():
             if type(value) is not int:
                 raise ModError(
@@ -209,6 +220,7 @@ def _identify(values: dict[str, Any], placement: Placement, ctxt: Context) -> Jo
         tls=tls,
         closed=closed,
         authority=authority,
+        min_group=min_group,
         failure=failure,
     )
 

@@ -103,7 +103,7 @@ def participant(
         key=state_key(state, BUDGET_RECORD, code.run.training),
     )
     trainer = LocalTrainer(code, noisy, budget, session.exchange.check, earlier)
-    return Participant(session, code, trainer, secure_group(session))
+    return Participant(session, code, trainer, secure_group(session, code.ctxt.node_config))
 
 
 def _work(

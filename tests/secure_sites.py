@@ -14,7 +14,7 @@ def tls_peers(number, folder, **options):
 
     def host(node):
         own = {name: one(node) if callable(one) else one for name, one in options.items()}
-        return PeerHost(own_key=str(folder / f"key-{node}"), **own)
+        return PeerHost(own_key=str(folder / f"key-{node}"), **{"advertise": "127.0.0.1:0", **own})
 
     with ExitStack() as stack:
         yield [stack.enter_context(host(node)) for node in range(number)]

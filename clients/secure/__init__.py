@@ -6,6 +6,7 @@ out. All later steps, which save, publish and report, never see the node's own.
 - :mod:`.group` does that for a training and for an evaluation.
 - :mod:`.transport` passes the messages of a sum through the peers.
 - :mod:`.ledger` remembers with whom the node has summed what came from each model.
+- :mod:`.site_rules` refuses orders that would show the node's update.
 """
 
 from .group import SecureGroup, secure_group

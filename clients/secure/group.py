@@ -22,6 +22,7 @@ from ...server_free.secure.updates import Base
 from ...server_free.support.logs import RateLimitedLog, brief
 from ..outcomes import EvaluationOutcome, Fault, TrainingOutcome
 from ..session import Session
+from . import site_rules
 from .ledger import Ledger
 from .transport import Purpose, Transport
 
@@ -176,11 +177,13 @@ class SecureGroup:
             self.ledger.note(key, member.exposed_with or member.terms.bound_to)
 
 
-def secure_group(session: Session, minimum: int = SMALLEST_GROUP) -> SecureGroup | None:
+def secure_group(session: Session, node_config: Mapping[str, object]) -> SecureGroup | None:
     """Return the node's group, if the run has secure sums with masks."""
     secure = session.run.options.secure
     if secure is None or secure.in_turn:
         return None
+    site_rules.check_peers(session.run, session.link.info)
+    minimum = site_rules.min_group(node_config) or SMALLEST_GROUP
     return SecureGroup(session, secure, minimum, Ledger(session.link))
 
 

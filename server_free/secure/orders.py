@@ -11,6 +11,12 @@ from .notes import MOST_MEMBERS, Node
 UPDATE_BITS: dict[str, Literal[0, 4, 8]] = {"none": 0, "update:int4": 4, "update:int8": 8}
 """The codecs of a secure run -> ``Secure.update_bits``."""
 
+MIN_GROUP_KEY = "gossip-min-group"
+"""The key in a site's node-config with which it insists on secure sums."""
+
+STANDARD_COUNT = "num-examples"
+"""The only metric by which such a site lets its update be weighted."""
+
 MOST_WITHHELD = 20
 
 

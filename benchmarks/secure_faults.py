@@ -1,0 +1,95 @@
+"""Kill a site at each step of a secure sum, and lose calls between peers.
+
+Five sites with real peers and TLS run ``serverless(FedAvg(), secure=True)``; their clients are
+threads. Each death has a run of three rounds, and comes in the second: before or after the site has
+sent its message, of its client alone or of its peer too. Then one run loses a share of all calls
+between peers, half of them before the peer has acted on them.
+
+The command fails if sites get different models, if a model is not the weighted mean of a group, if
+one death costs a round, or if lost calls cost one round in a hundred.
+
+    python benchmarks/secure_faults.py [--rounds 300] [--lost 0.01] [--only calls]
+"""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import os
+import sys
+import time
+from itertools import product
+
+from rich.console import Console
+from rich.table import Table
+
+from common.secure_stage import Death, dying, losing_calls, members_by_round, own_peers
+from flwr_gossip.clients.secure.transport import Purpose
+from flwr_gossip.server_free.secure.protocol import Step
+
+SITES, VICTIM = 5, 1
+
+STEPS = {
+    Purpose.SURVEY: (Step.HELLO, Step.PARTS, Step.ACK, Step.RELEASE),
+    Purpose.UPDATE: (Step.HELLO, Step.PARTS, Step.SUMS, Step.ACK, Step.RELEASE),
+}
+"""Those of a sum without faults. A late release follows only a fault."""
+
+
+def after(death: Death, peer_timeout: float) -> tuple[int, float]:
+    """Return the members of the round of a death, and the seconds of its run."""
+    with own_peers(SITES) as hosts, dying([death], hosts) as pending:
+        began = time.monotonic()
+        rounds = members_by_round(hosts, 3, peer_timeout=peer_timeout)
+        seconds = time.monotonic() - began
+    if pending or not (rounds[0] and rounds[2]):
+        sys.exit(f"{death} has not happened, or has cost another round: {rounds}")
+    return len(rounds[1]), seconds
+
+
+def deaths(peer_timeout: float) -> int:
+    """Print the outcome of each death, and return how many have cost their round."""
+    kinds = list(product((False, True), repeat=2))
+    names = [f"{'site' if whole else 'client'}, {'after' if late else 'before'}" for whole, late in kinds]
+    table, skipped = Table("sum", "step", *names, title="Members of the round (the run's time)"), 0
+    for purpose, steps in STEPS.items():
+        for step in steps:
+            cases = (Death(VICTIM, 2, purpose, step, late, whole) for whole, late in kinds)
+            found = [after(death, peer_timeout) for death in cases]
+            skipped += sum(not members for members, _ in found)
+            cells = (f"{members or 'skipped'} ({seconds:.0f} s)" for members, seconds in found)
+            table.add_row(purpose.name.lower(), step.name.lower(), *cells)
+    Console().print(table)
+    return skipped
+
+
+def lost_calls(share: float, num_rounds: int) -> int:
+    """Print the outcome of a run with lost calls, and return how many rounds it has skipped."""
+    with losing_calls(share) as calls, own_peers(SITES) as hosts:
+        sizes = [len(members) for members in members_by_round(hosts, num_rounds)]
+    smaller = sum(0 < size < SITES for size in sizes)
+    print(
+        f"{calls.lost:,} of {calls.total:,} calls were lost. Of {num_rounds} rounds, "
+        f"{sizes.count(0)} were skipped, and {smaller} lacked a site."
+    )
+    return sizes.count(0)
+
+
+def main() -> None:
+    """Run both parts, or one."""
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("--rounds", type=int, default=300, help="of the run with lost calls")
+    parser.add_argument("--lost", type=float, default=0.01, help="the share of lost calls")
+    parser.add_argument("--peer-timeout", type=float, default=4.0, help="of the runs with deaths")
+    parser.add_argument("--only", choices=("deaths", "calls"))
+    options = parser.parse_args()
+    logging.getLogger("flwr").setLevel(logging.CRITICAL)
+    by_deaths = deaths(options.peer_timeout) if options.only != "calls" else 0
+    by_calls = lost_calls(options.lost, options.rounds) if options.only != "deaths" else 0
+    print(f"load average: {os.getloadavg()[1]:.1f}")
+    if by_deaths or by_calls >= 0.01 * options.rounds:
+        sys.exit(f"Deaths have cost {by_deaths} rounds, and lost calls {by_calls}.")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,91 @@
+"""The checks that a site makes by itself, since it need not trust the ServerApp's.
+
+A site *insists* if its node-config has ``gossip-min-group``. It then takes part only in secure
+sums with at least so many members, and answers no other message that could show its model or its
+metrics. Queries still reach the app's own functions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from flwr.app import MessageType
+
+from ...server_free.errors import ModError
+from ...server_free.messages import RunSetup
+from ...server_free.peers.types import PeerInfo
+from ...server_free.secure.orders import MIN_GROUP_KEY, STANDARD_COUNT
+from ...server_free.secure.protocol import SMALLEST_GROUP
+from ...server_free.support.logs import brief
+
+_HARMLESS = (MessageType.QUERY, "get_properties")
+
+
+def min_group(node_config: Mapping[str, object]) -> int:
+    """Return the smallest group that a site joins, or 0 if it does not insist."""
+    if MIN_GROUP_KEY not in node_config:
+        return 0
+    value = node_config[MIN_GROUP_KEY]
+    if type(value) is not int or value < SMALLEST_GROUP:
+        raise ModError(
+            f"{MIN_GROUP_KEY} in node-config is {brief(repr(value))}, allowed is a whole number "
+            f"from {SMALLEST_GROUP}, without quotes: of two sites, each could subtract its own update."
+        )
+    return value
+
+
+def check_plain_message(message_type: str, node_config: Mapping[str, object]) -> None:
+    """Raise ``ModError`` if a site insists, and the reply to this message would not be masked."""
+    kind = message_type.partition(".")[0]
+    if kind in _HARMLESS or not (minimum := min_group(node_config)):
+        return
+    advice = "Use serverless(strategy, secure=True)."
+    if kind == "get_parameters":
+        advice = "Give the strategy initial_parameters."
+    raise ModError(f"{_insists(minimum)}, and answers no plain {brief(kind)!r} message. {advice}")
+
+
+def check_run(run: RunSetup, node_config: Mapping[str, object]) -> None:
+    """Raise ``ModError`` if a run would show what its options or the site want hidden."""
+    minimum, secure = min_group(node_config), run.options.secure
+    if secure and (run.plan.algorithm.overlaps or run.layout.follows_shapes):
+        raise ModError("the order asks for secure sums, and for steps that would bypass them.")
+    if not minimum:
+        return
+    # Only a simulation has its peer in the client's own process.
+    is_simulated = run.local.startswith("memory:")
+    if secure is None:
+        objection = "this run has none. Write secure=True in the strategy."
+    elif (secure.in_turn or run.local) and not is_simulated:
+        objection = "this run would leave out the masks, as a simulation does."
+    elif secure.site_metrics:
+        objection = "this run asks for its own metrics. Leave site_metrics out."
+    elif run.options.weighted_by not in ("", STANDARD_COUNT):
+        objection = (
+            f"this run weights the sites by {brief(run.options.weighted_by)!r}, which might single "
+            f"one out. Name the number of examples {STANDARD_COUNT!r}."
+        )
+    else:
+        return
+    raise ModError(f"{_insists(minimum)}, but {objection}")
+
+
+def check_peers(run: RunSetup, own: PeerInfo) -> None:
+    """Raise ``ModError`` if somebody could act for several members, or swap their keys."""
+    if run.local:
+        return
+    if not (own.tls_files and own.tls_files.is_mutual):
+        raise ModError(
+            "a secure sum needs peers with mutual TLS, and this node's has none. Start it without "
+            "--insecure, and with --ssl-ca-certfile if it has an issued certificate."
+        )
+    present = [node for node in range(len(run.addresses)) if node not in run.members.removed]
+    certificates = run.members.certificates
+    # The address of a closed peer is that of a port on its own machine.
+    names = [certificates[n] if n < len(certificates) else run.addresses[n] for n in present]
+    if len(set(names)) < len(names):
+        raise ModError("two nodes have the same peer, so that one site would count twice in a sum.")
+
+
+def _insists(minimum: int) -> str:
+    return f"this site insists on secure sums ({MIN_GROUP_KEY}={minimum} in its node-config)"

@@ -1,0 +1,30 @@
+"""Deaths and lost calls give no wrong sum; benchmarks/secure_faults.py has all steps."""
+
+import pytest
+
+from common.secure_stage import Death, dying, losing_calls, members_by_round, own_peers
+from flwr_gossip.clients.secure.transport import Purpose
+from flwr_gossip.server_free.secure.protocol import Step
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("running_clock", "patient_probes")]
+
+ALL, SURVIVORS = (0, 1, 2, 3), (0, 2, 3)
+
+
+@pytest.mark.parametrize(
+    ("step", "has_sent", "members"),
+    [(Step.SUMS, False, SURVIVORS), (Step.ACK, False, SURVIVORS), (Step.ACK, True, ALL)],
+)
+def test_one_death_never_costs_the_round(step, has_sent, members):
+    death = Death(1, 2, Purpose.UPDATE, step, has_sent)
+    with own_peers(4) as hosts, dying([death], hosts) as pending:
+        rounds = members_by_round(hosts, 3)
+    assert not pending
+    assert rounds[:2] == [ALL, members]
+    assert rounds[2] in (ALL, SURVIVORS)
+
+
+def test_lost_calls_are_repeated():
+    with losing_calls(0.05) as calls, own_peers(4) as hosts:
+        assert members_by_round(hosts, 4) == [ALL] * 4
+    assert calls.lost
