@@ -91,12 +91,21 @@ class Times(TypedDict):
     messages: list[float]
 
 
+def line(mbits: float) -> Link:
+    """Return a link with Linux's default TCP that saves up at most 50 ms while it is idle.
+
+    With more, a slow link would send a small model in the time of the training before it.
+    """
+    burst = max(4096, round(0.05 * 125_000 * mbits))
+    return Link(f"{mbits:g}mbit", tcp="cubic", burst=f"{burst}b")
+
+
 def deploy(setting: Setting) -> Times:
     """Run the app on SuperNodes."""
     names = ["superlink", *(f"node-{node}" for node in range(setting.nodes))]
-    server = {"superlink": Link(f"{setting.server_rate:g}mbit")}
+    server = {"superlink": line(setting.server_rate)}
     with (
-        machines(names, Link(f"{setting.rate:g}mbit"), server) as network,
+        machines(names, line(setting.rate), server) as network,
         deployed(network) as link,
         network.all[0].inside(),
     ):

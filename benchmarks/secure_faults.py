@@ -50,7 +50,9 @@ def after(death: Death, peer_timeout: float) -> tuple[int, float]:
 def deaths(peer_timeout: float) -> int:
     """Print the outcome of each death, and return how many have cost their round."""
     kinds = list(product((False, True), repeat=2))
-    names = [f"{'site' if whole else 'client'}, {'after' if late else 'before'}" for whole, late in kinds]
+    names = [
+        f"{'site' if whole else 'client'}, {'after' if late else 'before'}" for whole, late in kinds
+    ]
     table, skipped = Table("sum", "step", *names, title="Members of the round (the run's time)"), 0
     for purpose, steps in STEPS.items():
         for step in steps:

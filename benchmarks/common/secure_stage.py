@@ -141,13 +141,15 @@ def members_by_round(
     models = []
     for round in range(1, num_rounds + 1):
         model, *others = sites.given[round]
-        assert all(np.array_equal(model, other) for other in others), f"round {round} has two models"
+        for other in others:
+            np.testing.assert_array_equal(other, model, f"round {round} has two models")
         models.append(model)
     return [_members(change) for change in np.diff([*models, result.arrays["w"].numpy()], axis=0)]
 
 
 def _members(change: np.ndarray) -> tuple[int, ...]:
     members = np.flatnonzero(np.abs(change) > 1e-7)
-    assert not 0 < members.size < SMALLEST_GROUP, f"a mean of {members} only"
+    if 0 < members.size < SMALLEST_GROUP:
+        raise AssertionError(f"a mean of the nodes {members} only")
     np.testing.assert_allclose(change[members], (members + 1) / (members + 1).sum(), atol=1e-7)
     return tuple(members.tolist())

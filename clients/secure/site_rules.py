@@ -29,7 +29,7 @@ def min_group(node_config: Mapping[str, object]) -> int:
     if type(value) is not int or value < SMALLEST_GROUP:
         raise ModError(
             f"{MIN_GROUP_KEY} in node-config is {brief(repr(value))}, allowed is a whole number "
-            f"from {SMALLEST_GROUP}, without quotes: of two sites, each could subtract its own update."
+            f"from {SMALLEST_GROUP}, without quotes. Of two sites, each could subtract its own."
         )
     return value
 

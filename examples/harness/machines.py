@@ -87,12 +87,15 @@ class Link:
         Probability that a packet is lost, 0 to 1.
     tcp : str, optional
         The congestion control of the machine's connections, by default that of the host.
+    burst : str (default: "256kb")
+        The bytes that an idle link passes at once. A real line has no such credit.
     """
 
     rate: str = "200mbit"
     delay_s: float = 0.0
     loss: float = 0.0
     tcp: str | None = None
+    burst: str = "256kb"
 
     @property
     def is_plain(self) -> bool:
@@ -159,7 +162,7 @@ def why_not() -> str | None:
             configure(
                 "ip", "-n", probe, "link", "add", "eth0", "type", "veth", "peer", "name", "eth1"
             )
-            _shape(probe, "eth0", "100mbit")
+            _shape(probe, "eth0", Link())
             os.close(_end(probe, "eth2"))
     except NoNamespaces as error:
         return str(error)
@@ -184,8 +187,8 @@ def _machine(
     if link.tcp:
         configure(*inside, "route", "replace", "10.77.0.0/24", "dev", "eth0", "congctl", link.tcp)
     configure("ip", "-n", switch, "link", "set", machine.port, "master", "br0", "up")
-    _shape(machine.namespace, "eth0", link.rate)
-    _shape(switch, machine.port, link.rate)
+    _shape(machine.namespace, "eth0", link)
+    _shape(switch, machine.port, link)
     return machine
 
 
@@ -205,8 +208,8 @@ def _end(namespace: str, device: str) -> int:
         raise NoNamespaces(f"no TAP device for a line with delay or loss: {error}") from error
 
 
-def _shape(namespace: str, device: str, rate: str) -> None:
-    limit = ("rate", rate, "burst", "256kb", "latency", "100ms")
+def _shape(namespace: str, device: str, link: Link) -> None:
+    limit = ("rate", link.rate, "burst", link.burst, "latency", "100ms")
     configure("tc", "-n", namespace, "qdisc", "add", "dev", device, "root", "tbf", *limit)
 
 

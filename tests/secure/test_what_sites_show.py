@@ -21,13 +21,14 @@ from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.mailbox import Mailbox
 from flwr_gossip.server_free.peers.server.store import Store
+from flwr_gossip.server_free.peers.tunnel.tickets import TOKEN_VARIABLE
 from flwr_gossip.server_free.peers.types import Kind, RunContext
 from flwr_gossip.server_free.secure.protocol import Step
 from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, serverless
 from flwr_gossip.strategies.loop.carrier import MessageCarrier
 from secure_sites import fedavg, tls_peers
-from strategies.test_relay import relay  # noqa: F401
+from tapped_relay import running
 
 pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")
 
@@ -61,7 +62,9 @@ def marked_app(replies):
         given = from_record(msg.content["arrays"])
         arrays = {"marker": Array(marker(node)), "w": Array(0.5 * given["w"] + np.float32(node))}
         metrics = MetricRecord({"num-examples": node + 1, "secret": float(marker(node)[0])})
-        return Message(RecordDict({"arrays": ArrayRecord(arrays), "metrics": metrics}), reply_to=msg)
+        return Message(
+            RecordDict({"arrays": ArrayRecord(arrays), "metrics": metrics}), reply_to=msg
+        )
 
     return app
 
@@ -79,9 +82,17 @@ def all_that_peers_get():
         yield seen
 
 
+@pytest.fixture
+def relay(tmp_path, monkeypatch):
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    with running(tmp_path / "relay") as tapped:
+        monkeypatch.setenv(TOKEN_VARIABLE, tapped.relay.token.text)
+        yield tapped
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("secure", [True, False])
-def test_a_marker_is_found_only_without_the_option(tmp_path, relay, secure):  # noqa: F811
+def test_a_marker_is_found_only_without_the_option(tmp_path, relay, secure):
     first = ArrayRecord({name: Array(np.zeros(SIZE, np.float32)) for name in ("marker", "w")})
     expected = play(FedAvg(fraction_evaluate=0.0), marked_app([]), 8, 2, first)
     options = {"secure": secure, "relay": relay.address, "checkpoint": tmp_path / "checkpoint"}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import shutil
 import socket
@@ -10,7 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack, ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -33,17 +32,14 @@ from common.apps import (
 )
 from common.offices import Office
 from common.reference import dense
-from common.tunnels import running_relay
 from flwr_gossip.server_free import outages
 from flwr_gossip.server_free.errors import PeerError, PeerUnreachable, PlanError, RosterError
 from flwr_gossip.server_free.peers import late_models
-from flwr_gossip.server_free.peers.addresses import parse_host_port
 from flwr_gossip.server_free.peers.client import routes
 from flwr_gossip.server_free.peers.client.connect import connect
 from flwr_gossip.server_free.peers.event_loop import LoopThread
 from flwr_gossip.server_free.peers.server.host import PeerHost
 from flwr_gossip.server_free.peers.server.store import Store
-from flwr_gossip.server_free.peers.tunnel.connection import Connection, cancel, race, serve
 from flwr_gossip.server_free.peers.tunnel.tickets import TOKEN_VARIABLE, Ticket
 from flwr_gossip.server_free.peers.types import RunContext
 from flwr_gossip.server_free.report import page, read_all
@@ -57,56 +53,13 @@ from flwr_gossip.strategies.supervised.training import working_on
 from proxies import Nat, free_port
 from running_clock import RunningClock
 from superlink import hurry, superlink, wait_until
+from tapped_relay import TappedRelay, running
 
 from .test_wait_for import LARGE, Sites, Slow, every_third, uses
 
 pytestmark = pytest.mark.usefixtures("patient_probes", "idle_clock")
 Start = Callable[..., PeerHost]
 ROUNDS = 6
-
-
-class TappedRelay:
-    """A relay behind a port that records all bytes in both directions."""
-
-    def __init__(self, folder: Path, loop: LoopThread) -> None:
-        self.address = f"127.0.0.1:{free_port()}"
-        self.streams: list[bytearray] = []
-        self.folder, self._loop = folder, loop
-        self._running = AsyncExitStack()
-
-    def start(self) -> None:
-        self._loop.run(self._start())
-
-    def stop(self) -> None:
-        self._loop.run(self._running.aclose())
-
-    async def _start(self) -> None:
-        self.relay = await self._running.enter_async_context(running_relay(self.folder))
-        port = parse_host_port(self.address, "address").port
-        listener = self._running.enter_context(socket.create_server(("127.0.0.1", port)))
-        self._running.push_async_callback(cancel, [asyncio.create_task(serve(listener, self._tap))])
-
-    async def _tap(self, site: Connection, _host: str) -> None:
-        with suppress(OSError), closing(await self.relay.connect(tls=False)) as relay:
-            await race(self._copy(site, relay), self._copy(relay, site))
-
-    async def _copy(self, source: Connection, sink: Connection) -> None:
-        self.streams.append(stream := bytearray())
-        while data := await source.receive(1 << 16):
-            stream += data
-            await sink.send(data)
-
-
-@contextmanager
-def running(folder: Path) -> Iterator[TappedRelay]:
-    loop = LoopThread.acquire()
-    tapped = TappedRelay(folder, loop)
-    tapped.start()
-    try:
-        yield tapped
-    finally:
-        tapped.stop()
-        loop.release()
 
 
 @pytest.fixture
