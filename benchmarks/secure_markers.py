@@ -36,7 +36,7 @@ _BLOCK = 1 << 24
 
 @contextmanager
 def command(home: Path, ready: str, *arguments: str) -> Iterator[None]:
-    """Run a command of flwr-gossip until the block ends; it prints ``ready`` when it has started."""
+    """Run a command of flwr-gossip in the block, which begins when it has printed ``ready``."""
     words = [program_path("flwr-gossip"), *arguments]
     with start(arguments[0], words, home, environment(home)) as program:
         program.wait_ready(lambda: ready in read(program.log), READY_S)

@@ -4,8 +4,8 @@ Four sites and a SuperLink are network namespaces with limited links and certifi
 The training takes almost no time, which is the worst case for the ratios. The parts:
 
 ``round``
-    ``serverless(FedAvg())`` with and without ``secure=True``, in turns. A round is the time from one
-    training of a site to its next, and its bytes are all that leave the sites' namespaces meanwhile.
+    ``serverless(FedAvg())`` with and without ``secure=True``, in turns. A round lasts from one
+    training of a site to its next, and its bytes are all that leave the site's namespace meanwhile.
     Both are medians. The aims are 1.3 times the time and 1.05 times the bytes.
 ``secagg``
     A whole run of a small model, from its first message to its final model, against Flower's
