@@ -13,6 +13,16 @@ INSTEAD = (
     "and algorithm=... changes what the nodes exchange."
 )
 
+_SECURE = (
+    "Write serverless(strategy, secure=True) in the ServerApp, with DefaultWorkflow() if it has a "
+    "workflow, and gossip_mod in place of secaggplus_mod or secagg_mod in ClientApp(mods=[...]); "
+    "see docs/secure-aggregation.md."
+)
+SECAGG_WORKFLOW = f"Flower's secure aggregation needs a server, but ours does not. {_SECURE}"
+_SECAGG_MOD = (
+    f"The ClientApp has the mod of Flower's secure aggregation, which needs a server. {_SECURE}"
+)
+
 _ADVICE = {
     r"Bulyan|FedMedian|FedTrimmedAvg|(Multi)?Krum": (
         "compares the models of all nodes, which needs a server. serverless(FedAvg(...), robust=1) "
@@ -32,7 +42,6 @@ _ADVICE = {
 """Names of either API, as patterns -> why they need a server, and what to do."""
 
 _FEATURES = {
-    "secagg": "secure aggregation",
     "fixedclipping_mod": "central differential privacy",
     "adaptiveclipping_mod": "central differential privacy",
 }
@@ -53,6 +62,8 @@ def why_unsupported(text: str) -> str:
 
     Otherwise return "".
     """
+    if re.search(r"\bsecagg(plus)?_(mod|configs)\b", text):  # not a project's own "secagg_demo"
+        return _SECAGG_MOD
     for mark, feature in _FEATURES.items():
         if mark in text:
             return (

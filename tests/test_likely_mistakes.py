@@ -138,15 +138,15 @@ MISTAKES: dict[str, tuple[Callable[[], object], str]] = {
     # Features that need a server that sees the models.
     "secure aggregation": (
         lambda: run(app_of(mods=[gossip_mod, secaggplus_mod])),
-        r"uses secure aggregation, .*Remove its mod .*docs/when-not\.md",
+        r"Write serverless\(strategy, secure=True\) .* gossip_mod in place of secaggplus_mod",
     ),
     "secure aggregation, its mod first": (
         lambda: run(app_of(mods=[secaggplus_mod, gossip_mod])),
-        r"uses secure aggregation, .*docs/when-not\.md",
+        r"mod of Flower's secure aggregation, .*Write serverless\(strategy, secure=True\)",
     ),
     "secure aggregation of one function": (
         lambda: run(secagg_of_train()),
-        r"uses secure aggregation, .*docs/when-not\.md",
+        r"mod of Flower's secure aggregation, .*Write serverless\(strategy, secure=True\)",
     ),
     "central differential privacy": (
         lambda: run(app_of(mods=[gossip_mod, fixedclipping_mod])),

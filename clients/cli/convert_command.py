@@ -22,6 +22,11 @@ from .convert.scripts.script_project import has_scripts
 
 _PROJECT = "pyproject.toml"
 _BY_HAND = "To check them yourself: uv sync --dry-run --no-install-project"
+_SECURE = (
+    "Secure aggregation needs three or more nodes in each round, and on real machines peers with "
+    "TLS, not --insecure. A site insists on it with gossip-min-group=3 or more in its node-config. "
+    "See docs/secure-aggregation.md."
+)
 
 
 def convert_app(
@@ -70,6 +75,8 @@ def convert_app(
     if existing:
         files = shlex.join(existing)
         print(f"In a Git repository, this returns to your last commit: git checkout {files}")
+    if conversion.is_secure:
+        print(_SECURE)
     if not conversion.is_loose:
         _print_commands(conversion)
     return code

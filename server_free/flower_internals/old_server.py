@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import gc
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from inspect import isfunction, signature, unwrap
 from itertools import islice
 from traceback import walk_stack
@@ -17,9 +16,9 @@ from flwr.serverapp import Grid
 from .lookup import PLACES, find, full_name, missing, require
 from .record_contents import metrics_of
 
-_FEATURE = "Running a strategy of Flower's old API (server_fn, start_server)"
-_MAX_DEPTH = 200
-_WORKFLOW_MODEL = "parameters"
+FEATURE = "Running a strategy of Flower's old API (server_fn, start_server)"
+MAX_DEPTH = 200
+WORKFLOW_MODEL = "parameters"
 _SECAGG_RECORD = "secaggplus_configs"
 _RECORDS = ("fitins.", "fitres.", "evaluateins.", "evaluateres.")
 _LOOPS = {
@@ -35,7 +34,7 @@ class _OldNames:
     def __getattr__(self, name: str) -> Any:
         if name not in PLACES:
             raise AttributeError(name)
-        found = require(name, _FEATURE)
+        found = require(name, FEATURE)
         if name == "GridClientProxy":  # the only one of these that was never public
             _check_call(name, node_id=0, grid=None, run_id=0)
         return found
@@ -52,9 +51,9 @@ def start_grid(**arguments: Any) -> Any:
 
 def _check_call(name: str, /, **arguments: Any) -> None:
     try:
-        signature(require(name, _FEATURE)).bind(**arguments)
+        signature(require(name, FEATURE)).bind(**arguments)
     except TypeError:
-        raise missing(f"{full_name(name)}({', '.join(arguments)})", _FEATURE) from None
+        raise missing(f"{full_name(name)}({', '.join(arguments)})", FEATURE) from None
 
 
 def old_loops() -> dict[str, FunctionType]:
@@ -98,57 +97,20 @@ def running_server() -> tuple[Any, Any, Grid] | None:
     Flower tells a strategy none of them, so they come from the call stack.
     """
     start = unwrap(old.start_grid).__code__
-    for frame, _ in islice(walk_stack(sys._getframe(1)), _MAX_DEPTH):
+    for frame, _ in islice(walk_stack(sys._getframe(1)), MAX_DEPTH):
         if frame.f_code is start:
             found = frame.f_locals
             try:
                 return found["initialized_server"], found["initialized_config"], found["grid"]
             except KeyError as name:
                 what = f"the variable {name} of {full_name('start_grid')}"
-                raise missing(what, _FEATURE) from None
+                raise missing(what, FEATURE) from None
     return None
-
-
-def running_history() -> Any | None:
-    """Return the ``History`` in the ``fit`` that has called an old strategy, if that has one."""
-    for frame, _ in islice(walk_stack(sys._getframe(1)), _MAX_DEPTH):
-        if frame.f_code.co_name == "fit":
-            for value in frame.f_locals.values():
-                if issubclass(type(value), old.History):
-                    return value
-    return None
-
-
-def is_serving(thread_id: int) -> bool:
-    """Return whether a ``Server`` is still at work in a thread."""
-    # A collection inside this call can deadlock CPython 3.11 (python/cpython#106883).
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        frame = sys._current_frames().get(thread_id)
-    finally:
-        if was_enabled:
-            gc.enable()
-    start = unwrap(old.start_grid).__code__
-    return frame is not None and any(one.f_code is start for one, _ in walk_stack(frame))
-
-
-def after_fit(server: Any, function: Callable[[], None]) -> None:
-    """Call a function once when the running ``fit`` of a ``Server`` has returned."""
-    if not hasattr(server, "disconnect_all_clients"):
-        raise missing("Server.disconnect_all_clients", _FEATURE)
-
-    def disconnect(*args: Any, **kwargs: Any) -> None:  # Flower's next call
-        del server.disconnect_all_clients
-        function()
-        server.disconnect_all_clients(*args, **kwargs)
-
-    server.disconnect_all_clients = disconnect
 
 
 def workflow_tensors(context: Any) -> list[bytes]:
     """Return the server's current tensors in the context of a ``DefaultWorkflow``."""
-    return [array.data for array in context.state.get(_WORKFLOW_MODEL, {}).values()]
+    return [array.data for array in context.state.get(WORKFLOW_MODEL, {}).values()]
 
 
 def old_metrics_of(content: RecordDict) -> dict[str, Any] | str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from logging import INFO, WARNING
 from typing import Any
@@ -124,6 +124,10 @@ class DrivenRun:
         if self.arguments.saved and self.strategy.traits.setting.has_own_server:
             text = "The checkpoint lacks the state of the app's own Server or ClientManager."
             log(WARNING, "%s", text)
+
+    def enter(self, block: AbstractContextManager[None]) -> None:
+        """Enter a block that lasts until the run ends, also by an error."""
+        self._stack.enter_context(block)
 
     def skip_earlier_log(self) -> None:
         """Leave out what Flower's loop is about to log of the rounds before the checkpoint."""

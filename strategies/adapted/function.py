@@ -38,8 +38,9 @@ def serverless(
     Returns
     -------
     Strategy
-        A strategy of the same API: call its ``start``, or pass it to ``ServerAppComponents``. Its
-        other attributes are those of ``strategy``.
+        A strategy of the same API: call its ``start``, or pass it to ``ServerAppComponents``, or to
+        the ``LegacyContext`` of a ``DefaultWorkflow()`` without arguments. Its other attributes are
+        those of ``strategy``.
 
     Raises
     ------
@@ -87,6 +88,8 @@ def serverless(
     - After ``resume``, your code is not called for the rounds before the checkpoint. It gets back
       the attributes, closures, globals and random generators that it has changed; the log names
       what cannot be stored. A class with its own ``start`` cannot resume.
+    - A ``LegacyContext`` has an empty model in its state until the workflow's last round has ended.
+      The ``round_timeout`` of its config applies, which Flower's workflow ignores.
     - A rehearsal and ``compare="alone"`` use the config of round 1, without what a subclass adds to
       it.
 

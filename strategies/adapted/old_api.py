@@ -1,4 +1,4 @@
-"""``serverless`` for strategies of Flower's old API, which ``ServerApp(server_fn=...)`` runs."""
+"""``serverless`` for strategies of Flower's old API, which a ``Server`` or a workflow runs."""
 
 from __future__ import annotations
 
@@ -13,13 +13,15 @@ from flwr.app import ArrayRecord, ConfigRecord, MessageType, MetricRecord, Recor
 
 from ...server_free.errors import GossipError, PlanError
 from ...server_free.flower_internals import (
-    after_fit,
+    OldCaller,
+    WorkflowCaller,
+    is_flowers,
     is_serving,
     old,
+    old_caller,
     old_evaluation,
-    running_history,
-    running_server,
 )
+from ...server_free.flower_strategies import SECAGG_WORKFLOW
 from ...server_free.messages import OLD_METRICS, OLD_RESULT
 from ...server_free.support.logs import warn_once
 from ...server_free.topologies import Topology
@@ -63,14 +65,16 @@ class OldApiStrategy(Facade, old.Strategy):  # type: ignore[misc, name-defined]
 
     def initialize_parameters(self, client_manager: Any) -> Any:
         """Return the strategy's initial parameters; without any, Flower asks a client."""
-        _running_server()
+        caller = _caller()
+        if isinstance(caller, WorkflowCaller):
+            _check_workflow(caller, self)
         return self._strategy.initialize_parameters(client_manager=client_manager)
 
     def evaluate(self, server_round: int, parameters: Any) -> Any:
         """Return the strategy's evaluation of the model."""
         run = self._running(parameters)
         with run.driven.guarded():
-            return run.evaluate(server_round, parameters)
+            return run.evaluate(server_round, run.caller.model(parameters))
 
     def configure_fit(self, server_round: int, parameters: Any, client_manager: Any) -> Any:
         """Train a round, and return clients that have their results at hand."""
@@ -100,11 +104,12 @@ class OldApiStrategy(Facade, old.Strategy):  # type: ignore[misc, name-defined]
             return run.aggregate_evaluate(server_round, _as_sent(results), _in_order(failures))
 
     def _running(self, parameters: Any) -> _Run:
-        """Return the run of the server that calls. Its first call with a model begins that run."""
-        server, config, grid = _running_server()
+        """Return the run of the loop that calls. Its first call with a model begins that run."""
+        caller = _caller()
         run = self._run
-        if run is not None and run.server is server and not run.driven.has_ended:
+        if run is not None and run.caller.owner is caller.owner and not run.driven.has_ended:
             return run
+        server, config, grid = caller.server, caller.config, caller.grid
         has_own_manager = type(server.client_manager()) is not old.SimpleClientManager
         setting = Setting(
             has_own_server=has_own_manager
@@ -113,9 +118,7 @@ class OldApiStrategy(Facade, old.Strategy):  # type: ignore[misc, name-defined]
             has_own_manager=has_own_manager,
             has_network=getattr(grid, "network", None) is not None,
         )
-        run = _Run(
-            DrivenRun(self._next_run(setting)), server, grid, config.round_timeout or _TIMEOUT_S
-        )
+        run = _Run(DrivenRun(self._next_run(setting)), caller, config.round_timeout or _TIMEOUT_S)
         object.__setattr__(self, "_run", run)
         with run.driven.guarded():
             run.open(parameters or server.parameters, config.num_rounds, partial(self._close, run))
@@ -134,14 +137,32 @@ def facade_of(strategy: Any, topology: str | Topology, options: Options) -> OldA
     return named(strategy, topology, options)
 
 
-def _running_server() -> tuple[Any, Any, Any]:
-    found = running_server()
+def _caller() -> OldCaller:
+    found = old_caller()
     if found is None:
         raise PlanError(
-            "serverless(...) needs a ServerApp with server_fn; start_server, start_simulation and "
-            "workflows cannot run it. `flwr-gossip convert FOLDER` writes such an app."
+            "serverless(...) needs a ServerApp with server_fn or DefaultWorkflow(); start_server, "
+            "start_simulation and other loops cannot run it. `flwr-gossip convert FOLDER` writes "
+            "such an app. In place of Flower's SecAgg+, write serverless(strategy, secure=True)."
         )
     return found
+
+
+def _check_workflow(caller: WorkflowCaller, facade: OldApiStrategy) -> None:
+    """Raise ``PlanError`` unless the workflow does nothing but call this strategy."""
+    for name, step in caller.own_steps().items():
+        if is_flowers(step, "SecAggPlusWorkflow"):
+            raise PlanError(f"{name} is a {type(step).__name__}. {SECAGG_WORKFLOW}")
+        raise PlanError(
+            f"{name} is {getattr(step, '__name__', type(step).__name__)}, whose messages would go "
+            f"through the server. With serverless(...), leave {name} out of DefaultWorkflow(...). "
+            "If that step does secure aggregation, write serverless(strategy, secure=True)."
+        )
+    if caller.server.strategy is not facade:
+        raise PlanError(
+            f"the strategy of the LegacyContext is a {type(caller.server.strategy).__name__} "
+            "around serverless(...). Put serverless(...) around the outermost strategy."
+        )
 
 
 @dataclass(frozen=True)
@@ -200,12 +221,21 @@ def _in_order(failures: list[Any]) -> list[Any]:
 
 @dataclass
 class _Run:
-    """Translates between the calls of Flower's ``server`` and the run."""
+    """Translates between the calls of Flower's loop and the run."""
 
     driven: DrivenRun
-    server: Any
-    grid: Any
+    caller: OldCaller
     timeout_s: float
+
+    @property
+    def server(self) -> Any:
+        """The ``Server`` that keeps the loop's model."""
+        return self.caller.server
+
+    @property
+    def grid(self) -> Any:
+        """The grid of the loop."""
+        return self.caller.grid
 
     @property
     def strategy(self) -> Any:
@@ -213,7 +243,7 @@ class _Run:
         return self.driven.strategy.traits.strategy
 
     def open(self, parameters: Any, num_rounds: int, close: Callable[[], None]) -> None:
-        """Begin the run, and have the server ``close`` it at its end."""
+        """Begin the run, and have the loop ``close`` it at its end."""
         driven, strategy = self.driven, self.strategy
         overridden = driven.strategy.traits.overridden
         evaluates = getattr(strategy, "evaluate_fn", None) or "evaluate" in overridden
@@ -233,7 +263,7 @@ class _Run:
             self.server.parameters = _parameters(driven.result.arrays)
         self._restore_history()
         driven.skip_earlier_log()
-        after_fit(self.server, close)  # not after the last round: a Server may stop earlier
+        driven.enter(self.caller.running(parameters, close))
         driven.end_with(self.grid, partial(is_serving, get_ident()))
 
     def close(self) -> GossipResult:
@@ -312,7 +342,7 @@ class _Run:
 
     def _restore_history(self) -> None:
         saved = self.driven.arguments.saved
-        history = running_history() if saved else None
+        history = self.caller.history() if saved else None
         if saved is None or history is None:
             return
         try:

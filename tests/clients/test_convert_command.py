@@ -537,7 +537,7 @@ def test_a_server_that_cannot_be_converted(line: str, says: str, tmp_path: Path)
         (
             SERVER,
             "from flwr.client.mod import secaggplus_mod\nmods = [secaggplus_mod]",
-            "In the way: sums/client_app.py:2\nThe ClientApp uses secure aggregation",
+            "In the way: sums/client_app.py:2\nThe project uses secure aggregation",
         ),
     ],
 )

@@ -176,23 +176,23 @@ def test_a_switch_in_the_run_config_decides(tmp_path):
     assert "set careful to false in pyproject.toml" in advice
 
 
-MOD = "from flwr.client.mod import secaggplus_mod\n"
+MOD = "from flwr.client.mod import adaptiveclipping_mod\n"
 WORKFLOW = "from flwr.server.workflow import DefaultWorkflow\n"
 
 
 @pytest.mark.parametrize(
     ("body", "config", "is_refused", "says"),
     [
-        (f"{MOD}if config['on']: m = secaggplus_mod", "on = false", False, "the run stops"),
-        (f"{MOD}if config['on']: m = secaggplus_mod", "on = true", True, "secure aggregation"),
-        (f"{MOD}m = [secaggplus_mod] if ask() else []", "", False, "the run stops"),
+        (f"{MOD}if config['on']: m = adaptiveclipping_mod", "on = false", False, "the run stops"),
+        (f"{MOD}if config['on']: m = adaptiveclipping_mod", "on = true", True, "privacy"),
+        (f"{MOD}m = [adaptiveclipping_mod] if ask() else []", "", False, "the run stops"),
         (f"{WORKFLOW}if config['on']: DefaultWorkflow()", "on = false", False, "go to the server"),
         (f"{WORKFLOW}if config['on']: DefaultWorkflow()", "on = true", True, "server_fn"),
         # Nothing would notice this one at run time.
         (f"{WORKFLOW}if ask(): DefaultWorkflow()", "", True, "server_fn"),
     ],
 )
-def test_secure_aggregation_may_be_switched_off(tmp_path, body, config, is_refused, says):
+def test_a_mod_or_a_workflow_may_be_switched_off(tmp_path, body, config, is_refused, says):
     conversion = plan_conversion(make_app(tmp_path, f"{body}\nstrategy = FedAvg()", config))
     assert bool(conversion.obstacles) == is_refused
     assert says in str(conversion.obstacles or conversion.notes)
@@ -200,7 +200,7 @@ def test_secure_aggregation_may_be_switched_off(tmp_path, body, config, is_refus
 
 @pytest.mark.parametrize("context", ["", "fl.server.LegacyContext(c)"])
 def test_a_workflow_runs_only_with_a_context_of_its_own(tmp_path, context):
-    server = f"{FLOWER}{WORKFLOW}fl.server.ServerAppComponents().w = DefaultWorkflow()\n{context}"
+    server = f"{FLOWER}{WORKFLOW}fl.server.ServerAppComponents().w = DefaultWorkflow(f)\n{context}"
     write(
         make_app(tmp_path), {"sums_server.py": f"{server}\napp = fl.server.ServerApp(server_fn=f)"}
     )

@@ -42,6 +42,7 @@ class Conversion:
     num_nodes: int | None = None  # if the project expects a certain number
     node_configs: list[str] = field(default_factory=list)  # for `simulate --node-config`
     is_loose: bool = False  # True if scripts start the app, and no pyproject.toml does
+    is_secure: bool = False  # True if the project uses secure aggregation
     own_project: str = ""  # pyproject.toml before this package is added and limits are raised
     outdated: list[str] = field(default_factory=list)  # places that fail with the installed Flower
 

@@ -17,11 +17,13 @@ from itertools import islice
 from ....server_free.flower_strategies import base_advice, why_unsupported
 from .conversion import Conversion
 from .old_flower import old_calls, refused_arguments, removed
+from .secagg import Doubt, find_secagg
 from .single_models import ADVICE, single_model_uses
 from .source.configured_code import ConfiguredCode
 from .source.modules import Module, is_flower
-from .source.project_code import Code, Value
+from .source.project_code import Code, Value, is_none
 from .source.project_settings import Settings
+from .workflows import judge_workflows, workflow_contexts
 
 STRATEGY = r"flwr\.(compat\.)?server(app)?\.strategy\.(\w+\.)?(?!Result)[A-Z]\w+"
 _SERVER = r"flwr\.(\w+\.)+Server"
@@ -29,24 +31,11 @@ COMPONENTS = r"flwr\.(\w+\.)+ServerApp(Components)?"
 SCRIPTS = r"flwr\.(\w+\.)+start_(server|simulation)"
 
 _MODS = {
-    r"secagg(plus)?_mod": why_unsupported("secagg"),
     r"(fixed|adaptive)clipping_mod": why_unsupported("fixedclipping_mod"),
-}
-_WORKFLOWS = {
-    r"SecAgg(Plus)?Workflow": why_unsupported("secagg"),
-    r"DefaultWorkflow": (
-        "A workflow cannot run without a server. If it does no secure aggregation, write "
-        "ServerApp(server_fn=...) instead, with a function that returns "
-        "ServerAppComponents(strategy=..., config=...)."
-    ),
 }
 """Names in Flower that need a server, as patterns -> advice."""
 
 _OPTIONAL_MOD = "This mod seems to be optional. If it is switched on, the run stops and says:"
-_UNUSED_WORKFLOW = (
-    "This workflow does not run with the project's defaults, and is not converted. If it is "
-    "switched on, all models go to the server."
-)
 _OWN_FLOWER = (
     "The project imports this copy of Flower, but the converted app would run with the installed "
     "one, without any changes that the copy has. If it has none that matter, move the copy away."
@@ -59,11 +48,16 @@ _UNKNOWN = (
 
 
 def judge(
-    modules: Sequence[Module], conversion: Conversion, settings: Settings, is_imported: bool = False
+    modules: Sequence[Module],
+    conversion: Conversion,
+    settings: Settings,
+    is_imported: bool = False,
+    is_app: bool = False,
 ) -> Code:
     """Add obstacles and notes for all in these modules that needs a server.
 
     ``settings`` is the project's default configuration, which decides among its strategies.
+    ``is_app`` is False for scripts, whose calls of Flower are not edited.
     """
     code = Code(modules, (conversion.folder, conversion.folder / "src"), is_imported)
     configured = ConfiguredCode(code, settings)
@@ -85,13 +79,11 @@ def judge(
             conversion.notes[f"{_OPTIONAL_MOD} {advice}"].append(place(node))
         else:
             conversion.obstacles[advice].append(place(node))
-    # A workflow needs a LegacyContext. Flower never runs one that a server_fn only makes.
-    has_server_fn = bool(code.calls(r"flwr\.(\w+\.)+ServerAppComponents"))
-    is_idle = has_server_fn and not uses(code, r"flwr\.(\w+\.)+LegacyContext")
-    for node, advice in [] if is_idle else _named(code, _WORKFLOWS):
-        if configured.is_skipped(node):
-            conversion.notes[_UNUSED_WORKFLOW].append(place(node))
-        else:
+    judge_workflows(code, configured, conversion)
+    secagg = find_secagg(code, strategy_places(code), is_app)
+    conversion.is_secure = secagg is not None or _is_secure_already(code)
+    if isinstance(secagg, Doubt):
+        for node, advice in secagg.advice():
             conversion.obstacles[advice].append(place(node))
     if uses(code, r"flwr_gossip\.strategies\.(\w+\.)?(Gossip|Teleportation)"):
         return code  # it was converted by hand, or by an earlier version
@@ -115,6 +107,12 @@ def judge(
             text = f"serverless(...) will refuse this choice of strategy. {advice}"
             conversion.notes[text].append(place(node))
     return code
+
+
+def _is_secure_already(code: Code) -> bool:
+    """Return True if a strategy of this package gets ``secure=True``."""
+    calls = code.calls(r"flwr_gossip\.strategies\..*")
+    return any(ast.unparse(item) == "secure=True" for call in calls for item in call.keywords)
 
 
 def _named(code: Code, table: Mapping[str, str]) -> list[tuple[ast.AST, str]]:
@@ -206,6 +204,8 @@ def strategy_places(code: Code) -> list[tuple[ast.Call, ast.expr | None]]:
                 starts = any(_is_strategy(code, k) for k in kinds) or (has_grid and not is_other)
                 if starts and not any(_is_strategy(code, kind) for kind in classes):
                     places.append((call, owner))
+    for call in workflow_contexts(code):
+        places.append((call, code.module[call].argument(call, "strategy", 2)))
     has_main = any(
         isinstance(node, ast.FunctionDef) and ast.unparse(decorator).endswith(".main()")
         for node in code.live
@@ -229,11 +229,6 @@ def strategy_places(code: Code) -> list[tuple[ast.Call, ast.expr | None]]:
         position = names.index("strategy") if "strategy" in names else None
         places.append((call, code.module[call].argument(call, "strategy", position)))
     return places
-
-
-def is_none(node: Value | None) -> bool:
-    """Return whether an argument is missing or None."""
-    return node is None or (isinstance(node, ast.Constant) and node.value is None)
 
 
 def _methods(kind: ast.ClassDef, pattern: str) -> list[ast.FunctionDef]:

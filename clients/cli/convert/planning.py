@@ -3,9 +3,10 @@
 The project is parsed, never imported. The changes are small edits of its text, so that formatting
 and comments stay as they are.
 
-``ServerAppComponents``, ``ServerApp`` and ``Server`` get ``strategy=serverless(strategy)``, or
-``serverless(FedAvg())`` if they have none. With a wrapper, ``serverless`` goes around the outermost
-strategy. Apps that only ``run_simulation`` starts get the same changes.
+``ServerAppComponents``, ``ServerApp``, ``Server`` and ``LegacyContext`` get
+``strategy=serverless(strategy)``, or ``serverless(FedAvg())`` if they have none. With a wrapper,
+``serverless`` goes around the outermost strategy. Apps that only ``run_simulation`` starts get the
+same changes. ``secagg.py`` has those for secure aggregation.
 
 - If the components in pyproject.toml do not exist, it converts the scripts that start a server, or
   else the project's only ServerApp and ClientApp.
@@ -31,18 +32,20 @@ import tomlkit
 
 from ....server_free.errors import PlanError
 from ....server_free.files import read_text
+from ....server_free.secure.protocol import SMALLEST_GROUP
 from .components import component_files, defined_apps, is_stale, settle_components, why_stale
 from .conversion import Conversion
 from .node_count import documented_counts, federation_counts, settle_count
-from .obstacles import SCRIPTS, is_none, judge, strategy_places, uses
+from .obstacles import SCRIPTS, judge, strategy_places, uses
 from .outside_values import note_environment, settle_node_config
 from .packaging.dependency import table_at
 from .scripts.script_apps import plan_scripts, stored_num_nodes
 from .scripts.script_project import APP, plan_repair
 from .scripts.script_roles import find_scripts
+from .secagg import SecAgg, find_secagg
 from .source.configured_code import ConfiguredCode
 from .source.modules import importers, project_files, read_modules
-from .source.project_code import Code
+from .source.project_code import Code, is_none
 from .source.project_settings import file_settings, flattened, hydra_settings
 
 _NO_STRATEGY = (
@@ -69,6 +72,10 @@ _BESIDE = "Scripts that belong to no app also start a server. To convert those i
 _INSTEAD = (
     "The project also has scripts that start a server. To convert those instead, give {}. They "
     "then replace the components in [tool.flwr.app]."
+)
+_TOO_FEW = (
+    "secure=True refuses {} nodes, since each could subtract its own update from their sum. Divide "
+    "the data for three or more."
 )
 _HIDDEN = "The source does not show the argument {0}. Write {0}=... in this call."
 
@@ -147,6 +154,8 @@ def _plan_app_or_scripts(
 ) -> Conversion:
     """Return the changes for an app. If it is refused, a flag may put scripts in its place."""
     conversion = _plan_app(file, components)
+    if conversion.is_secure and conversion.obstacles:
+        return conversion  # scripts in its place would run without secure aggregation
     if server or clients:
         if not conversion.obstacles:
             raise PlanError(f"--server and --client are for scripts, but {file} has an app.")
@@ -181,7 +190,7 @@ def _plan_app(file: Path, stated: dict[str, Any]) -> Conversion:
             conversion.notes[_IN_SRC].append(reference)
     modules = read_modules(paths, (folder, folder / "src"))
     settings = file_settings(modules, folder) | flattened(_run_config(file), file.name)
-    code = judge(modules, conversion, settings, is_imported=True)
+    code = judge(modules, conversion, settings, is_imported=True, is_app=True)
     counts = [*federation_counts(folder), *documented_counts(folder)]
     configured = ConfiguredCode(code, settings)
     note_environment(configured, conversion)
@@ -191,6 +200,9 @@ def _plan_app(file: Path, stated: dict[str, Any]) -> Conversion:
     else:
         conversion.num_nodes, note = settle_count(configured, conversion, counts, 8)
         conversion.notes[note].append("number of nodes")
+    if conversion.is_secure and conversion.num_nodes < SMALLEST_GROUP:
+        conversion.notes[_TOO_FEW.format(conversion.num_nodes)].append("number of nodes")
+        conversion.num_nodes = SMALLEST_GROUP
     _change_apps(code, conversion, components["serverapp"], components["clientapp"])
     conversion.write_project(tomlkit.dumps(document))
     return conversion
@@ -249,7 +261,7 @@ def _plan_loose_apps(folder: Path, besides: Path | None = None) -> Conversion | 
     conversion = Conversion(folder, is_loose=True)
     found = list(modules.values())
     settings = file_settings(found, folder) | hydra_settings(found, folder)
-    _change_apps(judge(found, conversion, settings), conversion, ".", ".")
+    _change_apps(judge(found, conversion, settings, is_app=True), conversion, ".", ".")
     advice = "No pyproject.toml names this app. Run it as before, with flwr-gossip installed."
     conversion.notes[advice] += map(conversion.name, paths)
     for path in _server_scripts(folder):
@@ -259,6 +271,8 @@ def _plan_loose_apps(folder: Path, besides: Path | None = None) -> Conversion | 
 
 def _change_apps(code: Code, conversion: Conversion, server: str, client: str) -> None:
     """Plan the edits of a ServerApp and a ClientApp, which have these names in messages."""
+    found = find_secagg(code, strategy_places(code), is_app=True)
+    secagg = found if isinstance(found, SecAgg) else None
     if not uses(code, r"flwr_gossip\.strategies\..*"):
         scripts = code.calls(SCRIPTS)  # serverless(...) works only in an app
         places = [place for place in strategy_places(code) if place[0] not in scripts]
@@ -266,12 +280,15 @@ def _change_apps(code: Code, conversion: Conversion, server: str, client: str) -
             loops = [conversion.place(code.module[one], one) for one in _own_rounds(code)]
             conversion.obstacles[_OWN_LOOP if loops else _NO_STRATEGY] += loops or [server]
         for call, strategy in places:
-            _wrap_strategy(code, call, strategy, conversion)
+            _wrap_strategy(code, call, strategy, ", secure=True" if secagg else "", conversion)
     clients = code.calls(r"flwr\.(\w+\.)+ClientApp")
     if not clients and not conversion.obstacles:
         conversion.obstacles[_NO_CLIENT].append(client)
-    for call in clients:
-        _add_mod(code, call, conversion)
+    if secagg:
+        secagg.edit(code, conversion)  # this also adds gossip_mod
+    else:
+        for call in clients:
+            _add_mod(code, call, conversion)
     conversion.write_code(code)
 
 
@@ -295,14 +312,17 @@ def _is_hidden(code: Code, call: ast.Call, name: str, conversion: Conversion) ->
 
 
 def _wrap_strategy(
-    code: Code, call: ast.Call, strategy: ast.expr | None, conversion: Conversion
+    code: Code, call: ast.Call, strategy: ast.expr | None, options: str, conversion: Conversion
 ) -> None:
-    """Put ``serverless`` around the strategy of a call, or around FedAvg if it has none."""
+    """Put ``serverless`` around the strategy of a call, or around FedAvg if it has none.
+
+    ``options`` is the text of its further arguments.
+    """
     module = code.module[call]
     module.add_import("from flwr_gossip.strategies import serverless", call)
     is_started = isinstance(call.func, ast.Attribute) and call.func.attr == "start"
     if strategy and (is_started or not any(map(is_none, code.values(strategy)))):
-        module.wrap(strategy, "serverless(", ")")
+        module.wrap(strategy, "serverless(", f"{options})")
         return
     default = "FedAvg"
     if module.names.get(default) == "flwr.server.strategy.FedAvg" or default not in module.text:
@@ -312,12 +332,12 @@ def _wrap_strategy(
         module.add_import(f"from flwr.server.strategy import FedAvg as {default}", call)
     if strategy is None:
         if not _is_hidden(code, call, "strategy", conversion):
-            module.add_argument(call, f"strategy=serverless({default}())")
+            module.add_argument(call, f"strategy=serverless({default}(){options})")
     elif is_none(strategy):
-        module.replace(*module.span(strategy), f"serverless({default}())")
+        module.replace(*module.span(strategy), f"serverless({default}(){options})")
     else:
         left, right = _brackets(strategy)
-        module.wrap(strategy, f"serverless({left}", f"{right} or {default}())")
+        module.wrap(strategy, f"serverless({left}", f"{right} or {default}(){options})")
 
 
 def _add_mod(code: Code, call: ast.Call, conversion: Conversion) -> None:
@@ -332,14 +352,10 @@ def _add_mod(code: Code, call: ast.Call, conversion: Conversion) -> None:
             return
         # It has no effect after another mod, or as a mod of a single function.
         other = code.module[use]
-        index = listed.elts.index(use)  # type: ignore[arg-type]
-        spans = [other.span(item) for item in listed.elts]
-        if len(spans) == 1:
+        if len(listed.elts) == 1:
             other.replace(*other.span(listed), "[]")
-        elif index:
-            other.replace(spans[index - 1][1], spans[index][1], "")
         else:
-            other.replace(spans[0][0], spans[1][0], "")
+            other.remove_item(listed.elts, use)  # type: ignore[arg-type]
     module.add_import("from flwr_gossip.clients import gossip_mod", call)
     if mods is None:
         if not _is_hidden(code, call, "mods", conversion):

@@ -143,6 +143,26 @@ class Module:
                 text = f"{'' if ',' in rest else ','} {text}"
         self.replace(end, end, text)
 
+    def remove_item(self, items: Sequence[Node], item: Node) -> None:
+        """Remove one of several items with commas between them, such as the elements of a list."""
+        index = items.index(item)
+        start, end = self.span(item)
+        if index:
+            self.replace(self.span(items[index - 1])[1], end, "")
+        else:
+            self.replace(start, self.span(items[1])[0], "")
+
+    def remove_statement(self, node: ast.stmt) -> None:
+        """Remove a statement with its lines, or put ``pass`` there if it shares them."""
+        start, end = self.span(node)
+        before = self.text[:start].rpartition("\n")[2]
+        after = self.text[end:].partition("\n")[0]
+        is_only = getattr(self.enclosing(node)[0], "body", None) == [node]
+        if is_only or before.strip() or after.partition("#")[0].strip():
+            self.replace(start, end, "pass")
+        else:
+            self.replace(start - len(before), min(end + len(after) + 1, len(self.text)), "")
+
     def space_before(self, node: Node) -> str:
         """Return the line break and the indentation if ``node`` begins a line, else a space."""
         indentation = self.text[: self.span(node)[0]].rpartition("\n")[2]

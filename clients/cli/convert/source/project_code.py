@@ -233,3 +233,8 @@ class Code:
                         imported = self.module[one].names.get(name, name).rpartition(".")[2]
                         waiting += unmentioned.pop(name, []) + unmentioned.pop(imported, [])
         return [node for node in self.module if node in live]
+
+
+def is_none(node: Value | None) -> bool:
+    """Return whether an argument is missing or None."""
+    return node is None or (isinstance(node, ast.Constant) and node.value is None)

@@ -1,0 +1,314 @@
+"""Turns Flower's secure aggregation into ``secure=True``.
+
+Without its workflow and its mod, a project would send its models unmasked. So they are removed only
+if the one strategy that gets ``secure=True`` is certainly the one that the workflow runs. Any other
+mention of them is an obstacle, also in code that the project's defaults switch off.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass
+
+from .conversion import Conversion
+from .old_flower import moved
+from .source.modules import Module
+from .source.project_code import Code, is_none
+from .workflows import CONTEXT, SECAGG_WORKFLOW, WORKFLOW, constructions, is_exactly
+
+Places = Sequence[tuple[ast.Call, ast.expr | None]]
+
+_MOD = r"flwr\.(\w+\.)+secagg(plus)?_mod"
+_CLIENT_APP = r"flwr\.(\w+\.)+ClientApp"
+_MOD_NAME = r"([\w.]+[.:])?secagg(plus)?_mod"
+_WORKFLOW_NAME = r"([\w.]+[.:])?SecAgg(Plus)?Workflow"
+_CONDITIONS = (ast.If, ast.IfExp, ast.BoolOp, ast.Match, ast.ExceptHandler)
+
+_SHARES = "a sum survives the loss of a node without them, and needs most of the round's nodes"
+_RANGES = "nothing is clipped, and no sum can overflow"
+_ARGUMENTS = {
+    "num_shares": _SHARES,
+    "reconstruction_threshold": _SHARES,
+    "max_weight": _RANGES,
+    "clipping_range": _RANGES,
+    "quantization_range": _RANGES,
+    "modulus_range": _RANGES,
+    "timeout": (
+        "a dead node is noticed without it, and a slow one is waited for; "
+        "ServerConfig(round_timeout=...) sets a limit"
+    ),
+}
+"""The arguments of Flower's workflows -> why they are not needed."""
+
+_REPLACED = (
+    "secure=True replaces Flower's secure aggregation. The strategy now gets the group's mean "
+    "metrics and mean number of examples in each reply; site_metrics=True gives it each node's own."
+)
+_SCRIPTS = (
+    "scripts start it. Their app, serverless_app.py, will need serverless(strategy, secure=True) "
+    "before its first run"
+)
+_EDIT_WORKFLOW = (
+    "Remove this workflow of Flower's secure aggregation, so that DefaultWorkflow() has no "
+    "arguments, and write serverless(strategy, secure=True) in its LegacyContext."
+)
+_EDIT_STRATEGY = (
+    "Write serverless(strategy, secure=True) here, around the outermost strategy (from "
+    "flwr_gossip.strategies import serverless). Without secure=True, the models travel unmasked."
+)
+_EDIT_MOD = (
+    "Remove this mod of Flower's secure aggregation. serverless(strategy, secure=True) and "
+    "gossip_mod take its place."
+)
+
+
+@dataclass(frozen=True)
+class Doubt:
+    """The ``reason`` why a project's secure aggregation is not converted, and its places."""
+
+    node: ast.AST
+    reason: str
+    workflows: Sequence[ast.AST]
+    mods: Sequence[ast.AST]
+    places: Places
+
+    def advice(self) -> Iterator[tuple[ast.AST, str]]:
+        """Yield the reason, and the lines to change by hand."""
+        text = "The project uses secure aggregation, which must not get lost"
+        yield self.node, f"{text}, but {self.reason}. Change the following by hand."
+        yield from ((call, _EDIT_STRATEGY) for call, _ in self.places)
+        yield from ((node, _EDIT_WORKFLOW) for node in self.workflows)
+        yield from ((node, _EDIT_MOD) for node in self.mods)
+
+
+@dataclass(frozen=True)
+class SecAgg:
+    """A project's secure aggregation, in the form that can be converted."""
+
+    workflow: ast.Call
+    """The call of ``DefaultWorkflow``."""
+    step: ast.Call
+    """The call that makes its ``fit_workflow``."""
+    assignment: ast.stmt | None
+    """The statement that keeps this step in a variable."""
+    mods: dict[ast.List, ast.expr]
+    """Each ClientApp's list of mods -> Flower's mod in it."""
+
+    def edit(self, code: Code, conversion: Conversion) -> None:
+        """Plan to remove the step, and to put ``gossip_mod`` in place of the mod."""
+        module = code.module[self.workflow]
+        start, end = module.span(self.workflow.func)[1], module.span(self.workflow)[1]
+        module.replace(start, end, "()")
+        if self.assignment:
+            module.remove_statement(self.assignment)
+        conversion.notes[f"{_REPLACED} {_dropped(self.step)}"].append(
+            conversion.place(module, self.step)
+        )
+        for listed, mod in self.mods.items():
+            _replace_mod(code.module[mod], listed, mod)
+        removed = [self.assignment or self.step, *self.mods.values()]
+        _remove_imports(code, {node for one in removed for node in ast.walk(one)})
+
+
+class _Uncertain(Exception):
+    """Ends the search at the first place that is not as expected."""
+
+    def __init__(self, node: ast.AST, reason: str) -> None:
+        self.node = node
+        self.reason = reason
+
+
+def find_secagg(code: Code, places: Places, is_app: bool) -> SecAgg | Doubt | None:
+    """Return the secure aggregation of a project with strategies in these ``places``, if any."""
+    workflows = _mentions(code, _WORKFLOW_NAME)
+    mods = _mentions(code, _MOD_NAME)
+    if not workflows and not mods:
+        return None
+    made = [*workflows, *constructions(code, SECAGG_WORKFLOW)]
+    if not is_app:
+        return Doubt([*workflows, *mods][0], _SCRIPTS, made, mods, places=())
+    try:
+        if not workflows:
+            raise _Uncertain(mods[0], "its ServerApp has no workflow for this mod")
+        if not mods:
+            raise _Uncertain(workflows[0], "its ClientApp has no mod for this workflow")
+        workflow, step, assignment = _workflow(code, workflows)
+        _check_strategy(code, workflow, places)
+        return SecAgg(workflow, step, assignment, _mods(code, mods))
+    except _Uncertain as doubt:
+        return Doubt(doubt.node, doubt.reason, made, mods, places)
+
+
+def _mentions(code: Code, pattern: str) -> list[ast.AST]:
+    """Return the expressions with a matching name, also behind an alias or in a string."""
+    found: list[ast.AST] = []
+    for node in code.live:
+        match node:
+            case ast.Name(name, ast.Load()) | ast.Attribute(_, name, ast.Load()):
+                imported = code.module[node].full_name(node)
+                # Only a module of the project can give it yet another name.
+                is_indirect = imported and not imported.startswith("flwr.")
+                values = code.values(node) if is_indirect else []
+                names = [name, imported, *(one for one in values if isinstance(one, str))]
+            case ast.Constant(str(name)):
+                names = [name]
+            case _:
+                names = []
+        if any(re.fullmatch(pattern, name) for name in names):
+            found.append(node)
+    return found
+
+
+def _workflow(
+    code: Code, mentions: Sequence[ast.AST]
+) -> tuple[ast.Call, ast.Call, ast.stmt | None]:
+    """Return the only ``DefaultWorkflow``, its secure step, and the assignment of that step."""
+    steps = constructions(code, SECAGG_WORKFLOW)
+    for call in steps:
+        if not is_exactly(code, call.func, SECAGG_WORKFLOW):
+            raise _Uncertain(call, "this may be a subclass of its workflow, which can do anything")
+    workflows = constructions(code, WORKFLOW)
+    if len(steps) != 1 or len(workflows) != 1:
+        raise _Uncertain(mentions[0], "it does not make exactly one such workflow")
+    step, workflow = steps[0], workflows[0]
+    module = code.module[workflow]
+    fit = module.argument(workflow, "fit_workflow", 0)
+    given, assignment = _origin(code, fit)
+    for call in (step, workflow):
+        _check_unconditional(code, call)
+    if given is not step:
+        raise _Uncertain(workflow, "the source does not show that this always gets that workflow")
+    others = [one for one in _arguments(workflow) if one is not fit and not is_none(one)]
+    if others or not is_exactly(code, workflow.func, WORKFLOW):
+        raise _Uncertain(workflow, "this workflow also has steps of its own")
+    removed = list(ast.walk(assignment or step))
+    for node in [*mentions, *(one for one in removed if isinstance(one, ast.NamedExpr))]:
+        if node not in removed or isinstance(node, ast.NamedExpr):
+            raise _Uncertain(node, "other code depends on its workflow")
+    return workflow, step, assignment
+
+
+def _check_strategy(code: Code, workflow: ast.Call, places: Places) -> None:
+    """Raise unless the project's only strategy is in the context with which the workflow runs."""
+    for node in code.live:
+        if code.module[node].full_name(node).startswith("flwr_gossip."):
+            raise _Uncertain(node, "it is converted in part")
+    contexts = code.calls(CONTEXT)
+    if len(contexts) != 1 or [call for call, _ in places] != contexts:
+        raise _Uncertain(workflow, "it does not have exactly one strategy, in a LegacyContext")
+    _check_unconditional(code, contexts[0])
+    runs = [
+        node
+        for node in code.live
+        if isinstance(node, ast.Call) and _origin(code, node.func)[0] is workflow
+    ]
+    context = code.module[workflow].argument(runs[0], "context", 1) if runs else None
+    if context is None or not is_exactly(code, context, CONTEXT):
+        raise _Uncertain(workflow, "the source does not show with which context this runs")
+    _check_unconditional(code, runs[0])
+    for node in code.live:
+        match node:
+            case ast.Attribute(owner, "strategy", ast.Store()) if ast.unparse(owner) != "self":
+                raise _Uncertain(node, "this line may replace the strategy")
+            case ast.Call(ast.Name("setattr"), [_, ast.Constant("strategy"), _]):
+                raise _Uncertain(node, "this line may replace the strategy")
+
+
+def _mods(code: Code, mentions: Sequence[ast.AST]) -> dict[ast.List, ast.expr]:
+    """Return the list of mods of each ClientApp, with Flower's mod in it."""
+    found = {}
+    for call in code.calls(_CLIENT_APP):
+        listed, _ = _origin(code, code.module[call].argument(call, "mods", 1))
+        own = [one for one in getattr(listed, "elts", ()) if one in mentions]
+        if not isinstance(listed, ast.List) or not own or not is_exactly(code, own[0], _MOD):
+            raise _Uncertain(call, "the source does not show that this always has Flower's mod")
+        _check_unconditional(code, listed)
+        found[listed] = own[0]
+    for node in mentions:
+        if node not in found.values():
+            raise _Uncertain(node, "this mod is not simply one of a ClientApp's mods")
+    return found
+
+
+def _origin(code: Code, node: ast.expr | None) -> tuple[ast.expr | None, ast.stmt | None]:
+    """Return an expression and None, or the value and the assignment of a variable.
+
+    The variable must be assigned once and read only here, so that no other code can change it.
+    """
+    if not isinstance(node, ast.Name):
+        return node, None
+    module = code.module[node]
+    same = [one for one in module.nodes if isinstance(one, ast.Name) and one.id == node.id]
+    if len(same) != 2 or _is_used_elsewhere(code, module, node.id):
+        return node, None
+    target = same[0] if same[1] is node else same[1]
+    statement, block, *_ = (*code.around(target), None)
+    match statement:
+        case ast.Assign([only], value) | ast.AnnAssign(only, _, ast.expr() as value):
+            if only is target and block in code.around(node):
+                return value, statement
+    return node, None
+
+
+def _is_used_elsewhere(code: Code, module: Module, name: str) -> bool:
+    """Return True if another module may import a name from this one."""
+    stem = module.path.parent.name if module.path.stem == "__init__" else module.path.stem
+    others = [one for one in dict.fromkeys(code.module.values()) if one is not module]
+    names = [full for one in others for full in (*one.names.values(), *one.starred)]
+    names += [one.full_name(node) for one in others for node in one.nodes]
+    return any(f".{full}".endswith((f".{stem}.{name}", f".{stem}.")) for full in names)
+
+
+def _check_unconditional(code: Code, node: ast.AST) -> None:
+    for outer in code.around(node):
+        is_main = isinstance(outer, ast.If) and "__name__" in ast.unparse(outer.test)
+        if isinstance(outer, _CONDITIONS) and not is_main:
+            raise _Uncertain(node, "a condition decides whether this line runs")
+
+
+def _arguments(call: ast.Call) -> list[ast.expr]:
+    return [*call.args, *(item.value for item in call.keywords)]
+
+
+def _dropped(step: ast.Call) -> str:
+    """Return sentences on what becomes of the arguments of a workflow."""
+    given = {item.arg for item in step.keywords}
+    if step.args:
+        given |= {"num_shares", "reconstruction_threshold"}
+    by_reason: dict[str, list[str]] = {}
+    for name, reason in _ARGUMENTS.items():
+        if name in given or None in given:  # ** may pass any
+            by_reason.setdefault(reason, []).append(name)
+    return " ".join(f"No more {', '.join(names)}: {why}." for why, names in by_reason.items())
+
+
+def _replace_mod(module: Module, listed: ast.List, mod: ast.expr) -> None:
+    """Remove Flower's mod from a list, and make ``gossip_mod`` its first element."""
+    first = listed.elts[0]
+    module.add_import("from flwr_gossip.clients import gossip_mod", listed)
+    if first is mod:
+        module.replace(*module.span(mod), "gossip_mod")
+    else:
+        module.wrap(first, f"gossip_mod,{module.space_before(first)}", "")
+        module.remove_item(listed.elts, mod)
+
+
+def _remove_imports(code: Code, removed: Collection[ast.AST]) -> None:
+    """Remove the imports of Flower's workflow and mod, if only the ``removed`` nodes use them."""
+    rewritten = dict(moved(code))
+    for node, module in code.module.items():
+        if not isinstance(node, ast.ImportFrom) or node in rewritten:
+            continue
+        for alias in node.names:
+            name = alias.asname or alias.name
+            uses = [one for one in module.nodes if isinstance(one, ast.Name) and one.id == name]
+            is_flowers = re.fullmatch(f"{SECAGG_WORKFLOW}|{_MOD}", f"{node.module}.{alias.name}")
+            is_removed = uses and all(one in removed for one in uses)
+            if not (is_flowers and is_removed) or _is_used_elsewhere(code, module, name):
+                continue
+            if len(node.names) == 1:
+                module.remove_statement(node)
+            else:
+                module.remove_item(node.names, alias)

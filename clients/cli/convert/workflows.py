@@ -1,0 +1,71 @@
+"""Finds a project's workflows. ``serverless`` runs under one that has Flower's default steps."""
+
+from __future__ import annotations
+
+import ast
+import re
+
+from .conversion import Conversion
+from .source.configured_code import ConfiguredCode
+from .source.project_code import Code, is_none
+
+WORKFLOW = r"flwr\.(\w+\.)+DefaultWorkflow"
+CONTEXT = r"flwr\.(\w+\.)+LegacyContext"
+SECAGG_WORKFLOW = r"flwr\.(\w+\.)+SecAgg(Plus)?Workflow"
+
+_OWN_STEPS = (
+    "A workflow with steps of its own needs a server. If it only trains and evaluates, write "
+    "DefaultWorkflow() without arguments and with a LegacyContext, or ServerApp(server_fn=...)."
+)
+_UNUSED = (
+    "This workflow does not run with the project's defaults, and is not converted. If it is "
+    "switched on, all models go to the server."
+)
+
+
+def judge_workflows(code: Code, configured: ConfiguredCode, conversion: Conversion) -> None:
+    """Add an obstacle for each workflow that ``serverless`` cannot run, or a note if it is off."""
+    has_context = bool(code.calls(CONTEXT))
+    if code.calls(r"flwr\.(\w+\.)+ServerAppComponents") and not has_context:
+        return  # a workflow needs a LegacyContext: Flower never runs one that a server_fn makes
+    for call in constructions(code, WORKFLOW):
+        if has_context and _has_known_steps(code, call):
+            continue
+        place = conversion.place(code.module[call], call)
+        if configured.is_skipped(call):
+            conversion.notes[_UNUSED].append(place)
+        else:
+            conversion.obstacles[_OWN_STEPS].append(place)
+
+
+def workflow_contexts(code: Code) -> list[ast.Call]:
+    """Return the calls of ``LegacyContext``, if all workflows that may get one can be converted."""
+    workflows = constructions(code, WORKFLOW)
+    if workflows and all(_has_known_steps(code, call) for call in workflows):
+        return code.calls(CONTEXT)
+    return []
+
+
+def constructions(code: Code, pattern: str) -> list[ast.Call]:
+    """Return the calls that make a workflow of a matching class, without those that run one."""
+    classes = {node.name for node in code.live if isinstance(node, ast.ClassDef)}
+    return [
+        call
+        for call in code.calls(pattern)
+        if code.module[call].full_name(call.func) or ast.unparse(call.func) in classes
+    ]
+
+
+def is_exactly(code: Code, node: ast.AST, pattern: str) -> bool:
+    """Return True if an expression is certainly this class of Flower, or an object of it."""
+    return all(isinstance(one, str) and re.fullmatch(pattern, one) for one in code.values(node))
+
+
+def _has_known_steps(code: Code, call: ast.Call) -> bool:
+    """Return True if a workflow has Flower's default steps, or those that ``secagg.py`` judges."""
+    module = code.module[call]
+    fit = module.argument(call, "fit_workflow", 0)
+    if fit and any(code.base(one, SECAGG_WORKFLOW) for one in code.values(fit)):
+        return True
+    arguments = [*call.args, *(item.value for item in call.keywords)]
+    return is_exactly(code, call.func, WORKFLOW) and all(map(is_none, arguments))
