@@ -24,7 +24,7 @@ from .algorithms import DSGD, Algorithm, get_algorithm, name_of, options_of
 from .errors import PlanError
 from .files import to_json
 from .migrations.formats import PLAN
-from .schedules import AllActive, Chosen, Schedule, Teleport, Turns
+from .schedules import AllActive, Batches, Chosen, Schedule, Teleport, Turns
 from .support.validation import check_int
 from .topologies import Topology
 from .topologies.live import extended
@@ -127,7 +127,7 @@ class Plan:
     topology : Topology
         Topology over the slots: ``topology.num_nodes == schedule.num_slots``.
     schedule : Schedule
-        ``AllActive``, ``Teleport`` or ``Chosen``.
+        ``AllActive``, ``Teleport``, ``Batches`` or ``Chosen``.
     num_rounds : int
         Rounds of the whole run, 0 or more.
     live : tuple of (first round, tuple of nodes)
@@ -228,11 +228,12 @@ class Plan:
             return self
         count = self.num_nodes + len(joined)
         schedule = self.schedule
-        schedule = (
-            replace(schedule, num_nodes=count)
-            if isinstance(schedule, Teleport | Chosen)
-            else AllActive(count)
-        )
+        if isinstance(schedule, Batches):
+            schedule = replace(schedule, num_nodes=count, joined=(*self.joined, *joined))
+        elif isinstance(schedule, Teleport | Chosen):
+            schedule = replace(schedule, num_nodes=count)
+        else:
+            schedule = AllActive(count)
         return replace(
             self,
             topology=_topology_for(self, schedule.num_slots),
@@ -280,8 +281,8 @@ class Plan:
         ``round``. Otherwise the topology is :func:`.topologies.restricted` to the others, and
         starts with the live list. The slots of nodes that join later do not count.
         """
-        is_chosen = isinstance(self.schedule, Chosen)  # its vacant slots change in every round
-        place = 0 if is_chosen else bisect_right(self.live, round, key=itemgetter(0))
+        varies = isinstance(self.schedule, Chosen | Batches)  # each round has other vacant slots
+        place = 0 if varies else bisect_right(self.live, round, key=itemgetter(0))
         if (found := self._cache.topologies.get(place)) is None:
             active = self.active(round) if place else ()
             held = [slot for slot, node in enumerate(active) if node != VACANT]
@@ -449,7 +450,7 @@ class Plan:
         """Return the plan as JSON; see :class:`PlanContent`."""
         text = to_json(PlanContent.of(self)).decode()
         # Earlier releases can read all other plans. These they would recompute wrongly.
-        if isinstance(self.schedule, Chosen):
+        if isinstance(self.schedule, Chosen | Batches):
             return f'{{"format":{PLAN.number},{text[1:]}'
         return f'{{"format":{_WITH_NEWCOMERS},{text[1:]}' if self.joined else text
 
@@ -532,7 +533,8 @@ class PlanContent(msgspec.Struct):
 
     A topology given by a formula is written as its spec, any other one as its ``rows``. ``lost``
     lists the nodes that are not live from a round on, which are usually few. Only a plan of chosen
-    nodes has ``turns``.
+    nodes has ``turns``. Only one of batches has a ``batch_size``; its ``num_active`` is the number
+    of slots, as in the others.
     """
 
     topology: str
@@ -547,6 +549,7 @@ class PlanContent(msgspec.Struct):
     robust: int = 0
     joined: tuple[int, ...] = ()
     turns: Turns | msgspec.UnsetType = msgspec.UNSET
+    batch_size: int | msgspec.UnsetType = msgspec.UNSET
 
     @staticmethod
     def of(plan: Plan) -> PlanContent:
@@ -557,7 +560,7 @@ class PlanContent(msgspec.Struct):
             rows=plan.topology.payload.decode(),
             num_nodes=plan.num_nodes,
             num_active=None if isinstance(schedule, AllActive) else schedule.num_slots,
-            seed=schedule.seed if isinstance(schedule, Teleport) else 0,
+            seed=schedule.seed if isinstance(schedule, Teleport | Batches) else 0,
             num_rounds=plan.num_rounds,
             lost=[(first, _complement(nodes, plan.num_nodes)) for first, nodes in plan.live],
             algorithm=name_of(plan.algorithm),
@@ -565,6 +568,7 @@ class PlanContent(msgspec.Struct):
             robust=plan.robust,
             joined=plan.joined,
             turns=schedule.turns if isinstance(schedule, Chosen) else msgspec.UNSET,
+            batch_size=schedule.num_active if isinstance(schedule, Batches) else msgspec.UNSET,
         )
 
     def to_plan(self, algorithm: Algorithm | None = None) -> Plan:
@@ -573,6 +577,8 @@ class PlanContent(msgspec.Struct):
         if self.turns is not msgspec.UNSET:
             schedule = Chosen(self.num_nodes, check_int("num_active", self.num_active), self.turns)
             schedule.check()
+        elif self.batch_size is not msgspec.UNSET:
+            schedule = Batches(self.num_nodes, self.batch_size, self.seed, self.joined)
         elif self.num_active is not None:
             schedule = Teleport(self.num_nodes, self.num_active, seed=self.seed)
         if self.rows:

@@ -2,22 +2,25 @@
 
 ``AllActive`` is decentralized SGD (Lian et al. 2017, arXiv:1705.09056); ``Teleport`` is the
 random active set of Teleportation (Takezawa & Stich, ICLR 2025, arXiv:2501.15259,
-Algorithm 1). The random numbers are those of :mod:`.support.rng`, which no library version changes.
+Algorithm 1). ``Batches`` replaces that set in a run with secure sums. The random numbers are those
+of :mod:`.support.rng`, which no library version changes.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Hashable, Sequence
+from collections.abc import Collection, Hashable, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from operator import itemgetter
 from typing import Protocol
 
 from .errors import PlanError
+from .secure.protocol import SMALLEST_GROUP
 from .support.rng import check_seed, sample
 from .support.validation import check_int
 
-__all__ = ["AllActive", "Chosen", "Schedule", "Teleport", "check_seed", "sample"]
+__all__ = ["AllActive", "Batches", "Chosen", "Schedule", "Teleport", "check_seed", "sample"]
 
 
 class Schedule(Hashable, Protocol):
@@ -94,6 +97,87 @@ class Teleport:
         drawn = sample(self.seed, round, population, count, purpose="teleport")
         nodes = drawn if live is None else [live[index] for index in drawn]
         return (*nodes, *(-1 for _ in range(self.num_active - count)))
+
+
+@dataclass(frozen=True, slots=True)
+class Batches:
+    """The nodes are split at random, once, into batches, and one batch is active in each round.
+
+    Secure sums over changing sets of nodes can be solved for single nodes. Sums over fixed batches
+    cannot (So et al. 2023, "Securing Secure Aggregation", arXiv:2106.03328).
+
+    - The n first nodes form ``n // num_active`` batches, whose sizes differ by one at most. So a
+      batch may be larger than ``num_active``. With fewer than twice that many nodes, all train.
+    - With b batches, each has one turn in every b rounds, in an order that is drawn anew.
+    - A batch trains without its absent members, or one lost site would keep the others' data out
+      for good. With fewer than three nodes left it gets no turns, unless all batches are like that.
+    - No batch ever gains a member, who would stand out. Nodes that join wait until there are
+      ``num_active`` of them, and then form a new batch.
+
+    ``joined`` is that of the :class:`.Plan`. The last slots have no holder (-1) in a round whose
+    batch is smaller than the largest one.
+    """
+
+    num_nodes: int
+    num_active: int
+    seed: int = 0
+    joined: tuple[int, ...] = ()
+
+    def __post_init__(self) -> None:
+        nodes = check_int("num_nodes", self.num_nodes)
+        first = nodes - len(self.joined)
+        advice = f" (the run has begun with {first} nodes)"
+        active = check_int("num_active", self.num_active, SMALLEST_GROUP, first, advice)
+        object.__setattr__(self, "num_nodes", nodes)
+        object.__setattr__(self, "num_active", active)
+        object.__setattr__(self, "seed", check_seed(self.seed))
+
+    @property
+    def num_slots(self) -> int:
+        """Number of slots, which is the size of the largest batch."""
+        first = self.num_nodes - len(self.joined)
+        return -(-first // (first // self.num_active))
+
+    def batches(self, round: int) -> tuple[tuple[int, ...], ...]:
+        """Return the batches that exist in a round, each sorted."""
+        first, size = self.num_nodes - len(self.joined), self.num_active
+        admitted = first + bisect_right(self.joined, round)
+        starts = range(first, admitted - size + 1, size)
+        later = tuple(tuple(range(start, start + size)) for start in starts)
+        return _split(first, first // size, self.seed) + later
+
+    def active(self, round: int, live: Sequence[int] | None = None) -> tuple[int, ...]:
+        """Return slot -> node; -1 marks a slot without a holder."""
+        _check_round(round)
+        nodes: tuple[int, ...] = ()
+        if able := self._able(round, live):
+            cycle, place = divmod(round - 1, len(able))
+            nodes = able[sample(self.seed, cycle, len(able), place + 1, purpose="turns")[place]]
+        return nodes + (-1,) * (self.num_slots - len(nodes))
+
+    def waiting(self, round: int, live: Collection[int]) -> set[int]:
+        """Return the ``live`` nodes that get no turns, since their batch is too small."""
+        return set(live).difference(*self._able(round, live))
+
+    def _able(self, round: int, live: Collection[int] | None) -> Sequence[tuple[int, ...]]:
+        """Return the live members of each batch that gets turns."""
+        if live is None:
+            return self.batches(round)
+        present = set(live)
+        left = [tuple(node for node in one if node in present) for one in self.batches(round)]
+        # A sum that is too small is skipped, and so tells the user why nothing is trained.
+        return [one for one in left if len(one) >= SMALLEST_GROUP] or [one for one in left if one]
+
+
+@lru_cache(maxsize=8)
+def _split(num_nodes: int, count: int, seed: int) -> tuple[tuple[int, ...], ...]:
+    """Return ``count`` batches.
+
+    Each count has an order of its own. Otherwise the batches of a training and those of an
+    evaluation could differ by single nodes.
+    """
+    order = sample(seed, count, num_nodes, num_nodes, purpose="batches")
+    return tuple(tuple(sorted(order[place::count])) for place in range(count))
 
 
 Turns = tuple[tuple[int, tuple[int, ...]], ...]

@@ -7,16 +7,20 @@ arXiv:2501.15259, Algorithm 1.
 from __future__ import annotations
 
 from dataclasses import replace
+from logging import INFO
 from typing import Literal, Unpack
 
 from ..server_free.errors import PlanError
 from ..server_free.plans import Plan
-from ..server_free.schedules import Teleport
+from ..server_free.schedules import Batches, Teleport
 from ..server_free.searches import Search
+from ..server_free.secure.protocol import SMALLEST_GROUP
+from ..server_free.support.logs import log
 from ..server_free.support.validation import as_int
 from ..server_free.topologies import Topology, from_spec, resized
 from .loop.start_arguments import StartArguments
 from .nodes.roster import Roster
+from .planning.batches import batches_text
 from .results import GossipResult
 from .search import TeleportationSearch
 from .settings import ONE_PEER, Options, check_spec, check_topology, topology_for, topology_of_slots
@@ -29,6 +33,10 @@ class Teleportation(Decentralized):
     The active nodes take over the models of the slots, train them and mix them over a topology
     that connects only these slots.
 
+    With ``secure``, the nodes take turns in fixed batches of ``num_active`` or more, at least
+    three; see :class:`flwr_gossip.server_free.schedules.Batches`. Unless ``site_metrics`` is
+    set, all nodes then evaluate the latest mean, or with ``fraction_evaluate`` a fixed batch does.
+
     Parameters
     ----------
     num_active : int or "auto" (default: 8)
@@ -37,8 +45,8 @@ class Teleportation(Decentralized):
         same topology and options: it trains for up to twice ``num_rounds`` and returns the models
         of the best candidate.
     topology : str or Topology (default: "one-peer-exponential")
-        The topology over the k slots. With ``weighting="examples"`` or a codec "update:..." it is
-        "complete".
+        The topology over the k slots. With ``weighting="examples"``, ``secure`` or a codec
+        "update:..." it is "complete".
     **options
         See :class:`flwr_gossip.strategies.Settings`; ``seed`` determines the active nodes.
 
@@ -68,6 +76,11 @@ class Teleportation(Decentralized):
                 f"num_active is {num_active!r}, allowed is 1..n, the number of nodes, or 'auto'; "
                 "the topology is the second argument."
             )
+        elif count < SMALLEST_GROUP and self.settings.secure:
+            raise PlanError(
+                f"num_active is {count}, but a secure sum needs {SMALLEST_GROUP} or more nodes to "
+                "hide an update among them: raise num_active."
+            )
         self.num_active = num_active if count is None else count
         self.topology = topology
 
@@ -92,10 +105,13 @@ class Teleportation(Decentralized):
                 f"{num_nodes} nodes); lower it, or start more nodes: in Flower's simulation with "
                 f"flwr run ... --federation-config 'num-supernodes={self.num_active}'."
             )
-        schedule = Teleport(num_nodes, self.num_active, seed=self.settings.seed)
+        kind = Batches if self.settings.secure else Teleport
+        schedule = kind(num_nodes, self.num_active, seed=self.settings.seed)
         algorithm = self.settings.method
-        topology = algorithm.fit(topology_for(self.topology, self.num_active))
-        return Plan(topology, schedule, num_rounds, algorithm=algorithm)
+        topology = topology_for(self.topology, self.num_active)
+        if schedule.num_slots > self.num_active:  # batches need the complete graph
+            topology = from_spec(topology.spec, schedule.num_slots)
+        return Plan(algorithm.fit(topology), schedule, num_rounds, algorithm=algorithm)
 
     def rehearsal_plan(self, num_nodes: int, num_rounds: int) -> Plan:
         """Return a plan in which all nodes swap their slots in every round.
@@ -107,6 +123,12 @@ class Teleportation(Decentralized):
         topology = resized(plan.topology, num_nodes) or from_spec(default, num_nodes)
         schedule = Teleport(num_nodes, num_nodes, seed=self.settings.seed)
         return replace(plan, topology=plan.algorithm.fit(topology), schedule=schedule)
+
+    def _plan_of(self, roster: Roster, arguments: StartArguments) -> Plan:
+        plan = super()._plan_of(roster, arguments)
+        if isinstance(plan.schedule, Batches):
+            log(INFO, "With secure=True, the nodes train in %s.", batches_text(plan.schedule))
+        return plan
 
     def _why_not_resumable(self) -> str:
         return self._search._why_not_resumable() if self._search else ""

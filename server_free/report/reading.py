@@ -30,7 +30,7 @@ from ..reachability import relayed_text
 from ..runs.reader import ALONE, CONFIG, Run, RunConfig, read_run
 from ..runs.single_file import read_single_file
 from ..runs.verdict import MissingTally, Verdict
-from ..schedules import Teleport
+from ..schedules import Batches, Teleport
 from ..topologies.live import num_parts
 from .wall_clock import WallClock
 
@@ -251,7 +251,7 @@ def _base(reading: Reading) -> str:
     """Return the built-in strategy from which that of a run is derived."""
     if reading.plan is None:
         return plain(reading.run.config.strategy.get("base") or "with a server", 40)
-    return "Teleportation" if isinstance(reading.plan.schedule, Teleport) else "Gossip"
+    return "Teleportation" if isinstance(reading.plan.schedule, Teleport | Batches) else "Gossip"
 
 
 def _names(settings: Sequence[dict[str, str]]) -> list[str]:

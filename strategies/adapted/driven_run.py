@@ -32,6 +32,7 @@ from .ordered.ordered_rounds import OrderedRounds
 from .planned_rounds import PlannedRounds, policy_for
 from .refusals import Refusals
 from .rounds import Reply, Rounds, Sent
+from .secure_sampling import SecureSampling
 from .server_steps import STEPS_AT_NODES, server_optimizer, without_steps
 
 _ABANDONED = "the Server has ended with an error of its own; see the ServerApp's log."
@@ -55,6 +56,10 @@ class DrivenRun:
     _num_rounds: int = 0
     _unevaluated: int | None = None
     """The round of the checkpoint, if its evaluation is part of the next segment."""
+    _offered: list[int] | None = None
+    """The latest answer of :meth:`node_ids`."""
+    _secure: dict[bool, SecureSampling] = field(default_factory=dict)
+    """By whether it is for evaluations; only for the steps whose results are secure sums."""
 
     def __post_init__(self) -> None:
         self.refusals = Refusals(self.strategy.traits.name)
@@ -99,6 +104,10 @@ class DrivenRun:
         enter = self._run_stack.enter_context
         run = self.run = enter(open_run(strategy, roster, plan, arguments, policy, kind))
         self.result, self.round = run.state.result, run.state.last
+        if strategy.settings.secure:
+            self._secure[False] = SecureSampling(run, traits, self.refusals, evaluating=False)
+        if strategy.settings.pools_metrics:
+            self._secure[True] = SecureSampling(run, traits, self.refusals, evaluating=True)
         is_stop_requested = enter(stop_requests(run.runtime, arguments.recording.written))
         enter(sealed_arrays_in_flower(traits.is_old))
         enter(own_methods(traits.strategy, methods))
@@ -257,11 +266,16 @@ class DrivenRun:
         wanted = self.strategy.traits.least_nodes if self.strategy.traits.extends_fedavg else 0
         if not run.spec.orders_models:
             wanted = max(wanted, len(members) - len(roster.removed))
-        return run.runtime.time.offered(offered + away[: max(0, wanted - len(offered))])
+        self._offered = run.runtime.time.offered(offered + away[: max(0, wanted - len(offered))])
+        return list(self._offered)
 
-    def drawn(self, round: int, count: int) -> list[int] | None:
+    def drawn(self, round: int, count: int, evaluating: bool) -> list[int] | None:
         """Return the nodes that a seed draws instead of ``count`` that Flower's code has drawn."""
         run, plan = self.run, self.run.state.plan
+        if secure := self._secure.get(evaluating):
+            return secure.drawn(round, self._offered or ())
+        if evaluating:
+            return None
         if isinstance(plan.schedule, Teleport):
             active = plan.active(round)
         elif self.strategy.is_seeded and 0 < count < plan.num_nodes:
@@ -282,7 +296,15 @@ class DrivenRun:
         optimizer = self.strategy.optimizer
         if optimizer and server_optimizer(self.strategy.traits) != optimizer:
             self.refusals.refuse("changes the settings of its optimizer", round, STEPS_AT_NODES)
+        if secure := self._secure.get(False):
+            secure.check(round, sent, self._offered)
         return self.rounds.train(round, sent, timeout_s)
+
+    def evaluate(self, sent: Sequence[Sent], timeout_s: float) -> list[Reply | None]:
+        """Return the replies to the messages of an evaluation after the current round."""
+        if secure := self._secure.get(True):
+            secure.check(self.round, sent, self._offered)
+        return self.rounds.evaluate(sent, timeout_s)
 
     def add_server_metrics(self, round: int, metrics: MetricRecord) -> None:
         """Record the metrics of the strategy's own evaluation of the mean model."""

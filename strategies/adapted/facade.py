@@ -22,10 +22,12 @@ from ...server_free.messages import ReplyForm
 from ...server_free.options import refuse
 from ...server_free.plans import Plan
 from ...server_free.schedules import Chosen
+from ...server_free.secure.protocol import SMALLEST_GROUP
 from ...server_free.support.logs import log
 from ...server_free.topologies import Topology, from_spec
 from ..gossip import Gossip
 from ..own_state.snapshots import OwnState
+from ..planning.batches import batch_size
 from ..records.checkpoint import Checkpoint
 from ..run.initial import InitialModel
 from ..settings import Options, Settings
@@ -106,8 +108,8 @@ class Serverless(Decentralized):
 
     @property
     def is_seeded(self) -> bool:
-        """True if the option ``seed`` draws the nodes instead of Flower's code."""
-        return "seed" in self._options
+        """True if a seed draws the nodes instead of Flower's code."""
+        return _is_seeded(self._options)
 
     def plan(self, num_nodes: int, num_rounds: int) -> Plan:
         """Return a plan of chosen nodes, or that of Gossip or Teleportation if it is known."""
@@ -214,9 +216,12 @@ class Serverless(Decentralized):
         """Return the strategy that plans the run.
 
         Nobody can know in advance which nodes the project's own code selects. So all nodes hold
-        the model then, and those that it leaves out do not train.
+        the model then, and those that it leaves out do not train. A secure run refuses such code.
         """
         num_active = self.traits.num_trained(num_nodes)
+        if self.settings.secure and self.traits.samples and num_nodes >= SMALLEST_GROUP:
+            size = batch_size(num_active, num_nodes)
+            return Teleportation(size, self._gossip.topology, **self._options)
         holds_all = not self._earlier.has_idle_nodes if self._earlier else self.traits.selects
         if holds_all or not 0 < num_active < num_nodes:
             return self._gossip
@@ -231,9 +236,14 @@ class Serverless(Decentralized):
         return Teleportation(num_active, self._gossip.topology, **options)
 
 
+def _is_seeded(options: Options) -> bool:
+    """Return whether the options ask for a seed, or for fixed batches, which need one."""
+    return "seed" in options or options.get("secure", False)
+
+
 def _decides(traits: Traits, options: Options) -> bool:
     """Return whether the rounds of a strategy cannot be known in advance."""
-    is_drawn_anew = traits.samples and not ("seed" in options and traits.num_trained(1 << 30))
+    is_drawn_anew = traits.samples and not (_is_seeded(options) and traits.num_trained(1 << 30))
     has_code = traits.steers_training or traits.steers_evaluation
     return has_code or is_drawn_anew or traits.may_discard or options.get("wait_for", 1) < 1
 

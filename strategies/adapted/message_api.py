@@ -89,7 +89,8 @@ class MessageApiStrategy(Facade):
             swaps[id(evaluate_fn)] = _ServerEvaluation(driven, grid, evaluate_fn)
         methods: dict[tuple[type, str], Method] = {
             (Strategy, "start"): partial(_start, driven, grid),
-            (FedAvg, "configure_train"): partial(_configure_drawn, driven, grid),
+            (FedAvg, "configure_train"): partial(_configure_drawn, driven, grid, False),
+            (FedAvg, "configure_evaluate"): partial(_configure_drawn, driven, grid, True),
         }
         initial = given["initial_arrays"]
         with driven.guarded():
@@ -365,6 +366,7 @@ def _start(
 def _configure_drawn(
     driven: DrivenRun,
     own_grid: StrategyGrid,
+    evaluating: bool,
     original: Method,
     strategy: FedAvg,
     server_round: int,
@@ -372,11 +374,13 @@ def _configure_drawn(
     config: ConfigRecord,
     grid: Any,
 ) -> Iterable[Message]:
-    """Return Flower's train messages; for other nodes, if a seed draws from all of them."""
+    """Return Flower's messages; for other nodes, if a seed draws from all of them."""
     messages = list(original(strategy, server_round, arrays, config, grid))
-    round = own_grid.round_of(server_round)
-    node_ids = driven.drawn(round, len(messages)) if messages and grid is own_grid else None
-    if node_ids is None or "_construct_messages" in driven.strategy.traits.overridden:
+    is_flowers = "_construct_messages" not in driven.strategy.traits.overridden
+    if not (messages and grid is own_grid and is_flowers):
+        return messages
+    node_ids = driven.drawn(own_grid.round_of(server_round), len(messages), evaluating)
+    if node_ids is None:
         return messages
     first = messages[0]
     return [Message(first.content, node_id, first.metadata.message_type) for node_id in node_ids]

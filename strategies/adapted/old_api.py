@@ -247,7 +247,10 @@ class _Run:
         driven, strategy = self.driven, self.strategy
         overridden = driven.strategy.traits.overridden
         evaluates = getattr(strategy, "evaluate_fn", None) or "evaluate" in overridden
-        methods: dict[tuple[type, str], Method] = {(old.FedAvg, "configure_fit"): self._drawn}
+        methods: dict[tuple[type, str], Method] = {
+            (old.FedAvg, "configure_fit"): partial(self._drawn, False),
+            (old.FedAvg, "configure_evaluate"): partial(self._drawn, True),
+        }
         driven.open(
             self.grid,
             parameters.tensors,
@@ -299,7 +302,7 @@ class _Run:
             return []
         proxies, sent = self._configured(round, parameters, manager, evaluating)
         if evaluating:
-            replies = driven.rounds.evaluate(sent, self.timeout_s) if sent else []
+            replies = driven.evaluate(sent, self.timeout_s) if sent else []
         else:
             replies = driven.train(round, sent, self.timeout_s)
         # Flower's order is that of its threads. That of the nodes is the same in each run.
@@ -395,6 +398,7 @@ class _Run:
 
     def _drawn(
         self,
+        evaluating: bool,
         original: Method,
         strategy: Any,
         server_round: int,
@@ -404,9 +408,13 @@ class _Run:
         """Return Flower's instructions; for other clients, if a seed draws from all of them."""
         pairs = original(strategy, server_round, parameters, client_manager)
         is_from_all = client_manager is self.server.client_manager()
-        if not (pairs and is_from_all) or self.driven.strategy.traits.setting.has_own_manager:
+        traits = self.driven.strategy.traits
+        if not (pairs and is_from_all) or traits.setting.has_own_manager:
             return pairs
-        node_ids = self.driven.drawn(server_round, len(pairs))
+        counting = "num_evaluation_clients" if evaluating else "num_fit_clients"
+        if self.driven.strategy.settings.secure and counting in traits.overridden:
+            return pairs  # batches have a fixed size, and would silently ignore that method
+        node_ids = self.driven.drawn(server_round, len(pairs), evaluating)
         if node_ids is None:
             return pairs
         proxies = {proxy.node_id: proxy for proxy in client_manager.all().values()}

@@ -119,7 +119,7 @@ class StrategyGrid:
         # Flower's loop sends only evaluations that are due, so any other is the strategy's own.
         is_own = self._has_flowers_loop and driven.is_open and driven.run.spec.orders_models
         if evaluate and (driven.is_due(driven.round, evaluating=True) or is_own):
-            replies += driven.rounds.evaluate(self._sent(evaluate), _deadline(evaluate, timeout))
+            replies += driven.evaluate(self._sent(evaluate), _deadline(evaluate, timeout))
         else:
             replies += [None] * len(evaluate)
         round = self._expected or driven.round + 1

@@ -116,6 +116,11 @@ class Traits:
         return self.extends_fedavg and getattr(self.strategy, name) < 1
 
     @property
+    def samples_evaluators(self) -> bool:
+        """True if Flower's code lets only a part of the nodes evaluate."""
+        return self.extends_fedavg and 0 < self.strategy.fraction_evaluate < 1
+
+    @property
     def has_own_loop(self) -> bool:
         """True if code of the project may decide on the number of rounds, and on the result."""
         return "start" in self.overridden or self.setting.has_own_server
@@ -133,7 +138,7 @@ class Traits:
         """True if code of the project runs in each evaluation, or if that samples nodes."""
         if self.setting.has_callbacks or self._has_any(_EVALUATE_CALLBACKS):
             return True
-        return self.extends_fedavg and 0 < self.strategy.fraction_evaluate < 1
+        return self.samples_evaluators
 
     @property
     def may_discard(self) -> bool:
@@ -158,6 +163,13 @@ class Traits:
         if self.is_old:
             return int(self.base.num_fit_clients(strategy, num_nodes)[0])
         return max(int(num_nodes * strategy.fraction_train), int(strategy.min_train_nodes))
+
+    def num_evaluating(self, num_nodes: int) -> int:
+        """Return how many of the nodes a subclass of FedAvg samples for an evaluation."""
+        strategy = self.strategy
+        if self.is_old:
+            return int(self.base.num_evaluation_clients(strategy, num_nodes)[0])
+        return max(int(num_nodes * strategy.fraction_evaluate), int(strategy.min_evaluate_nodes))
 
     def _has_any(self, callbacks: tuple[str, ...]) -> bool:
         found = (getattr(self.strategy, name, None) for name in callbacks)

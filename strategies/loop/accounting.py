@@ -17,6 +17,7 @@ from ..planning.budgets import PrivacyLedger
 from ..records.chronicle import absences
 from ..run.order import Order, SegmentOrder
 from ..run.outcome import Outcome
+from ..run.participation import add_sums
 from ..run.spec import RunSpec
 from ..run.state import RunState
 from ..runtimes.runtime import Runtime
@@ -47,12 +48,16 @@ class Accounting:
         reports = {node: one.report for node, one in answers.reports.items()}
         self._disks.read(reports, self.roster.members)
         warn_of_large_records(answers, spec.model_bytes, self.warned)
+        participation = add_sums(
+            state.participation, reports.values(), trains, state.plan.num_nodes
+        )
         return Outcome(
             last=answers.last if trains else None,
             traffic=traffic,
             failures=failures,
             events=events,
             privacy=self.ledger.add(set(answers.asked if trains else ()), answers.reports),
+            participation=None if participation == state.participation else participation,
             names=self._new_names(spec, state, reports),
             unreachable=self.roster.connections.unreachable(self.roster.live),
             missing_models=self._new_missing(answers.missing),

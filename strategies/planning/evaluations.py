@@ -13,6 +13,9 @@ node's model.
 Nodes that have never been active have no model, and are left out. The schedule changes when a node
 fails, returns or uses up its privacy budget. Some idle nodes may then be left out until they train
 again.
+
+A secure sum of metrics has to be about one model. So in a run with such sums, idle nodes fetch and
+evaluate the latest mean too, and nothing is kept. A sample of the nodes is then a fixed batch.
 """
 
 from __future__ import annotations
@@ -35,6 +38,7 @@ from ..results import NodeEvaluation, rounds_left
 from ..run.order import Policy, Task
 from ..run.state import RunState
 from ..settings import Settings
+from .batches import batch_size, batches_of, num_first_nodes
 
 Newest = Mapping[int, NodeEvaluation]
 """Node -> the evaluation of the model that it has now."""
@@ -52,8 +56,15 @@ class Evaluators:
 
     def sample(self, plan: Plan, round: int, slots: Sequence[int] = ()) -> dict[int, int]:
         """Return the sample of :meth:`candidates` that evaluates after ``round``."""
+        settings = self.settings
+        if settings.pools_metrics and plan.has_idle_nodes:
+            slots = slots or range(plan.num_slots)
         holders = self.candidates(plan, round, slots)
-        return {node: holders[node] for node in self.sample_of(holders, round)}
+        if settings.pools_metrics and settings.fraction_evaluate < 1:
+            nodes = self._batch_of(plan, holders, round)
+        else:
+            nodes = self.sample_of(holders, round)
+        return {node: holders[node] for node in nodes}
 
     def candidates(self, plan: Plan, round: int, slots: Sequence[int] = ()) -> dict[int, int]:
         """Return node -> slot for the nodes that may be asked to evaluate after ``round``.
@@ -77,9 +88,19 @@ class Evaluators:
     def sample_of(self, candidates: Iterable[int], round: int) -> list[int]:
         """Return ``fraction_evaluate`` of the candidates that can evaluate, at least one."""
         nodes = sorted(set(candidates) & self.roster.live & self.roster.evaluating)
-        count = max(1, int(self.settings.fraction_evaluate * len(nodes) + 0.5)) if nodes else 0
+        count = self._num_sampled(len(nodes)) if nodes else 0
         chosen = sample(self.settings.seed, round, len(nodes), count, purpose="evaluation")
         return [nodes[place] for place in sorted(chosen)]
+
+    def _batch_of(self, plan: Plan, candidates: Iterable[int], round: int) -> list[int]:
+        """Return the candidates in the batch whose turn it is to evaluate."""
+        nodes = sorted(set(candidates) & self.roster.live & self.roster.evaluating)
+        count = num_first_nodes(plan)
+        batches = batches_of(plan, batch_size(self._num_sampled(count), count), self.settings.seed)
+        return [node for node in batches.active(round, nodes) if node != VACANT]
+
+    def _num_sampled(self, num_nodes: int) -> int:
+        return max(1, int(self.settings.fraction_evaluate * num_nodes + 0.5))
 
 
 class Evaluations:

@@ -13,6 +13,7 @@ from ...server_free.arrays.models import signature_bytes
 from ...server_free.arrays.parts import Cutting, cutting_in
 from ...server_free.messages import MeanTeam
 from ...server_free.plans import VACANT, Plan
+from ...server_free.schedules import Batches
 from ...server_free.support.logs import log, node_list
 from ...server_free.topologies import num_parts, resized
 from ..nodes.arrivals import Arrivals
@@ -23,6 +24,7 @@ from ..run.spec import RunSpec
 from ..run.state import RunState
 from ..runtimes.runtime import Runtime
 from . import mean_model
+from .batches import warn_of_waiting
 from .budgets import last_affordable, quorum_of
 from .evaluations import Evaluations
 from .scheduler import SegmentScheduler
@@ -58,6 +60,9 @@ class OrderPlanner:
         # Simulated absences come and go, and need no warning.
         if online == able and new.live != plan.live:
             _warn_of_topology(new, first, online)
+            if isinstance(batches := new.schedule, Batches):
+                before = batches.waiting(state.last, plan.live_in(state.last) or ())
+                warn_of_waiting(batches, first, batches.waiting(first, online) - before)
         return new
 
     def next_order(self, spec: RunSpec, state: RunState, policy: Policy) -> SegmentOrder:

@@ -24,10 +24,11 @@ from ...server_free.ordered_models import ModelAtNodes, Update
 from ...server_free.plans import Plan
 from ...server_free.runs.events import Event
 from ...server_free.runs.verdict import Verdict
-from ...server_free.schedules import Turns
+from ...server_free.schedules import Batches, Turns
 from ..results import METRICS, LateUpdate, NodeEvaluation, TrafficTotal, storable
 from ..run.order import SegmentOrder, Task
 from ..run.outcome import Contributions, HistoryEntry, Members, Outcome, SegmentEnd, ServedModel
+from ..run.participation import Participation
 from ..run.spec import Reshaped
 from ..settings import Settings
 
@@ -114,6 +115,7 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
     verdict: Verdict = Verdict()
     absent: tuple[int, ...] = msgspec.field(default=(), name="lost")
     failing: dict[int, Backoff] = {}
+    participation: Participation | None = None
     names: Names | None = None
     reshaped: Reshaped | None = None
     turns: Turns = ()
@@ -158,6 +160,7 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
             verdict=outcome.verdict or Verdict(),
             absent=outcome.end.absent if outcome.end else (),
             failing=dict(outcome.failing or {}),
+            participation=outcome.participation,
             names=outcome.names,
             reshaped=outcome.reshaped,
             turns=turns,
@@ -199,6 +202,7 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
             verdict=self.verdict,
             end=SegmentEnd(self.absent),
             failing=self.failing,
+            participation=self.participation,
             names=self.names,
             reshaped=self.reshaped,
             current=self.current,
@@ -245,12 +249,12 @@ Entry = SavedOrder | SavedSegment | SavedEvents | Resumption | Members | Caller 
 
 def run_identity(strategy: str, settings: Settings, plan: Plan) -> dict[str, Any]:
     """Return the settings that a resumed run must keep to get the same numbers."""
-    rows = plan.topology.payload
+    rows, schedule = plan.topology.payload, plan.schedule
     return {
         "strategy": strategy,
         "topology": plan.topology.spec,
         "rows of the topology": hashlib.sha256(rows).hexdigest() if rows else "",
-        "num_active": plan.num_slots,
+        "num_active": schedule.num_active if isinstance(schedule, Batches) else plan.num_slots,
         "algorithm": name_of(plan.algorithm),
         "options of the algorithm": options_of(plan.algorithm),
         "robust": plan.robust,

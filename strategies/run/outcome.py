@@ -26,6 +26,7 @@ from ...server_free.runs.rows import DevicesRow, Metrics
 from ...server_free.runs.verdict import Verdict
 from ..results import GossipResult, LateUpdate, NodeEvaluation, TrafficTotal
 from .order import SegmentOrder
+from .participation import Participation
 from .spec import Reshaped
 
 
@@ -165,6 +166,8 @@ class Outcome:
     first_trained: dict[int, int] = field(default_factory=dict)
     """Node -> the first round that it has trained; see :mod:`..records.provenance`."""
     contributions: tuple[Contributions, ...] = ()
+    participation: Participation | None = None
+    """Which nodes were in the same secure sums; given if that has changed."""
     unreachable: list[Unreachable] | None = None
     privacy: dict[int, PrivacySpent] = field(default_factory=dict)
 

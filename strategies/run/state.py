@@ -16,6 +16,7 @@ from ...server_free.plans import Plan
 from ...server_free.runs.rows import DevicesRow
 from ..results import GossipResult, SearchResult
 from .outcome import Contributions, Members, Outcome, Reached, ServedModel
+from .participation import Participation
 from .spec import Reshaped, RunSpec
 
 
@@ -35,6 +36,7 @@ class RunState:
     failing: Mapping[int, Backoff] = field(default_factory=dict)
     first_trained: dict[int, int] = field(default_factory=dict)
     contributions: list[Contributions] = field(default_factory=list)
+    participation: Participation = field(default_factory=Participation)
     names: Names = ()
     reshaped: Reshaped | None = None
     served: ServedModel | None = None
@@ -83,6 +85,8 @@ class RunState:
             self.absent = outcome.end.absent
         if outcome.failing is not None:
             self.failing = outcome.failing
+        if outcome.participation is not None:
+            self.participation = outcome.participation
         if outcome.names is not None:
             self.names = outcome.names
         if outcome.current is not None:
