@@ -19,7 +19,7 @@ from ..server_free.support.logs import log
 from .instructions import user_config
 from .outcomes import EvaluationOutcome, Metrics, Usage
 from .reports import evaluation_report
-from .secure import secure_group
+from .secure import node_group
 from .session import Session, open_session
 from .user.records import record_of, users_records
 from .user.user_code import UserCode
@@ -56,7 +56,7 @@ def run_evaluation(request: EvaluationRequest, code: UserCode, msg: Message) -> 
     try:
         with open_session(request, msg, code.ctxt) as session:
             fetched = _fetch(session, request)
-            group = secure_group(session, code.ctxt.node_config) if request.evaluate else None
+            group = node_group(session, code.ctxt.node_config) if request.evaluate else None
             if group:  # within the session, so that the other members see this node at work
                 own = None if fetched.model is None else evaluate(fetched.model)
                 records = RecordDict({run.config_key: config, **added})

@@ -31,7 +31,7 @@ from .outcomes import Fault, LastMixing, Progress, RoundFailed, RoundOutcome, Us
 from .privacy import PrivacyBudget
 from .reports import report_of
 from .saved import Bookmark, SavedRounds, put_bookmark
-from .secure import secure_group
+from .secure import node_group
 from .session import Session, open_session
 from .steps import Participant
 from .unattended_model import provide_for_final_model
@@ -103,7 +103,7 @@ def participant(
         key=state_key(state, BUDGET_RECORD, code.run.training),
     )
     trainer = LocalTrainer(code, noisy, budget, session.exchange.check, earlier)
-    return Participant(session, code, trainer, secure_group(session, code.ctxt.node_config))
+    return Participant(session, code, trainer, node_group(session, code.ctxt.node_config))
 
 
 def _work(
@@ -201,6 +201,13 @@ def _mix_last_round(
         if request.team:
             exchange.add_to_mean(request.team, last, is_common)
         return outcome, collected
+    if request.run.options.secure and request.slot < 0 and not request.team:
+        # A mean of equal models would change their last bits.
+        model, _, _, is_common = session.mixed_model(request.average[0], last)
+        if is_common:
+            if request.offer:
+                exchange.offer_as_mean(None, last, model)
+            return replace(outcome, averaged=request.average), dict(model)
     team = request.team or MeanTeam(request.average, adders=[])
     mean = exchange.compute_mean(team, last, request.offer)
     return replace(outcome, averaged=mean.slots), dict(mean.model)

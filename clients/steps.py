@@ -16,7 +16,7 @@ from .exchange import HalfStep, Mixed
 from .instructions import Instructions
 from .local_training import LocalTrainer, Start, TrainedModel, half_step
 from .outcomes import EvaluationOutcome, Progress, RoundFailed, RoundOutcome, TrainingOutcome
-from .secure import SecureGroup
+from .secure import InTurnGroup, SecureGroup
 from .session import Session
 from .user.first_reply import NO_START, awaits_shapes, is_stand_in
 from .user.user_code import UserCode
@@ -29,7 +29,7 @@ class Participant:
     session: Session
     code: UserCode
     trainer: LocalTrainer
-    group: SecureGroup | None = None
+    group: SecureGroup | InTurnGroup | None = None
 
 
 @dataclass(frozen=True, slots=True)

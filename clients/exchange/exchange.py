@@ -35,6 +35,7 @@ from .shared_mean import SharedMean
 from .simulated_link import WITHHELD, SimulatedLink
 from .stand_in_link import StandInLink
 from .stored_updates import UpdatePublisher
+from .unmasked_mean import UnmaskedMean
 from .validator import ModelValidator
 from .whole_models import WholeModels
 
@@ -72,6 +73,7 @@ class Exchange:
         arrived: Arrived | None = None,
         ordered: Ordered | None = None,
     ) -> None:
+        given = options
         if ordered and not options.weighted_by:  # the order has the weights, so no metric is read
             options = structs.replace(options, weighted_by="order")
         self._plan = plan
@@ -107,7 +109,8 @@ class Exchange:
         source = self._stand_ins or link
         self._fetcher = fetcher = Fetcher(plan, node, source, timeouts, validator, parts, self._log)
         self._updates = None
-        self._start: Model = {}  # of the training, if its update is published
+        self._start: Model = {}  # of the training, if it or the update is published
+        self._publishes_start = bool(options.secure and options.secure.in_turn)
         if ordered and node in ordered.order.update_places:
             self._updates = UpdatePublisher(link, parts, roles, ordered.order.update_places[node])
         self._mean = MeanExchange(plan, link, timeouts, signature, options, fetcher, self._log)
@@ -123,7 +126,11 @@ class Exchange:
             plan, link, signature, options, compressor, fetcher, publisher, fallback, bool(ordered)
         )
         self._averaging: Averaging = whole
-        if options.secure:
+        if options.secure and options.secure.in_turn:
+            self._averaging = UnmaskedMean(
+                plan, link, timeouts, signature, given, options.secure, fetcher, publisher, arrived
+            )
+        elif options.secure:
             self._averaging = GroupMean(plan, link, fetcher, publisher, fallback)
         elif options.in_parts:
             has_late_nodes = self._stand_ins is not None
@@ -177,7 +184,7 @@ class Exchange:
         if trains:
             self._fetcher.remember(None)  # it is in the mixed model, and the training needs memory
             self._bases.begin(mixed.model if self._compressor.needs_base else None)
-            self._start = dict(mixed.model) if self._updates else {}
+            self._start = dict(mixed.model) if self._updates or self._publishes_start else {}
             if round > 0:
                 self._free_memory()
         # The ServerApp knows the models that it has withheld itself.
@@ -202,6 +209,9 @@ class Exchange:
         # In a simulation, all nodes share the buffer of the initial arrays.
         h = self.link.shared(h) if self._is_simulated else self.link.hold_only(h)
         self._free_memory()  # before the own peer needs more
+        private = half.private
+        if self._publishes_start:  # as after a failed training, in case the sum is skipped
+            private = Notes(examples=self._weight(notes.examples)).attached_to(self._start, ())
         notes = Notes(
             examples=self._weight(half.examples),
             is_trained=half.is_trained,
@@ -216,7 +226,7 @@ class Exchange:
             z, self._start = self._start, {}
             self._updates.publish(slot, round, z, h, notes)
             del z
-        published, latest = self._averaging.publish(slot, round, h, half.private, notes)
+        published, latest = self._averaging.publish(slot, round, h, private, notes)
         self._fetcher.remember(latest)
         return published
 
@@ -236,7 +246,7 @@ class Exchange:
         self._fetcher.remember(None)  # the own peer has it too
         self._mean.offer(slot, round, model, notes)
 
-    def offer_as_mean(self, slot: int, round: int, model: Model) -> None:
+    def offer_as_mean(self, slot: int | None, round: int, model: Model) -> None:
         """See :meth:`.MeanExchange.offer_as_mean`."""
         self._fetcher.remember(None)
         self._mean.offer_as_mean(slot, round, model)

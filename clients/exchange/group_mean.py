@@ -12,6 +12,7 @@ from ...server_free.peers.client.connect import PeerClient
 from ...server_free.peers.client.interface import Publication
 from ...server_free.peers.types import FAILED, Missing, ModelId, Traffic
 from ...server_free.plans import VACANT, Plan, in_turn
+from ...server_free.secure.orders import LEFT_OUT
 from .averaging import Company, Mixed, SentModel
 from .fallback import Fallback, NotArrived, missing_models, report_dead_nodes
 from .fetcher import Fetcher
@@ -74,7 +75,7 @@ class GroupMean:
             if source.slot in notes.failed_slots:
                 lacking.append((source, Missing(id, FAILED, f"node {id.node} has not trained")))
             elif source.slot in (notes.missing_slots or ()):
-                reason = f"node {id.node} was not there for the secure sum"
+                reason = f"node {id.node} {LEFT_OUT}"
                 lacking.append((source, Missing(id, "known", reason)))
         used = replaced_by(has_own=False, is_exact=True)
         return missing_models(lacking, self.link.context.node, slot, used)

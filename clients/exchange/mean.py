@@ -46,11 +46,15 @@ class MeanExchange:
         """Store the mixed model of ``slot`` for a mean or an evaluation."""
         self._offers(round).offer(slot, model, notes)
 
-    def offer_as_mean(self, slot: int, round: int, model: Model) -> None:
-        """Store a model that all slots have, in the place of the result of :meth:`compute`."""
+    def offer_as_mean(self, slot: int | None, round: int, model: Model) -> None:
+        """Store a model that all slots have, in the place of the result of :meth:`compute`.
+
+        It also takes the place of the offer for ``slot``, if this node has yet to make one.
+        """
         self._store(round, model)
-        offers = self._offers(round)
-        offers.decline([offers.id(slot, place) for place in offers.places])
+        if slot is not None:
+            offers = self._offers(round)
+            offers.decline([offers.id(slot, place) for place in offers.places])
 
     def offered(self, slot: int, round: int) -> Model | None:
         """Return the mixed model that the holder of ``slot`` has stored, if it arrives."""

@@ -160,7 +160,7 @@ class SecureGroup:
         run = self.session.run
         order = run.training, run.run_no, run.members.version, round, sorted(planned)
         options = self.secure, run.options.weighted_by, run.options.seed
-        label = _digest(key, order, options, _contents(records))
+        label = _digest(key, order, options, plain_contents(records))
         return Terms(label, planned, quorum, self.minimum, self.ledger.members(key))
 
     def _member(self, terms: Terms, own: Input, input_for: Callable[[Group], Vector]) -> Member:
@@ -197,7 +197,7 @@ def _without_result(training: TrainingOutcome, end: Skipped, retries: int) -> Tr
     return TrainingOutcome(call_s=training.call_s, fault=training.fault, secure_sum=report)
 
 
-def _contents(records: RecordDict) -> list[Any]:
+def plain_contents(records: RecordDict) -> list[Any]:
     """Return the records for a function of the user as plain values, in a fixed order."""
     contents = []
     for key, record in sorted(records.items()):

@@ -6,6 +6,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from ..arrays.weighting import MAX_EXAMPLES
 from .notes import MOST_MEMBERS, Node
 
 UPDATE_BITS: dict[str, Literal[0, 4, 8]] = {"none": 0, "update:int4": 4, "update:int8": 8}
@@ -18,6 +19,8 @@ STANDARD_COUNT = "num-examples"
 """The only metric by which such a site lets its update be weighted."""
 
 MOST_WITHHELD = 20
+
+LEFT_OUT = "was not there for the secure sum"
 
 
 class Secure(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -33,6 +36,19 @@ class Secure(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """True in a simulation whose clients cannot wait for each other, and so use no masks."""
 
 
+class Unsummed(msgspec.Struct, frozen=True):
+    """A node's statement for a sum that is still to be done; see ``Secure.in_turn``."""
+
+    model: str
+    """The digest of the model that it has got."""
+    config: str
+    """That of the other records. Only nodes that agree in both sum together."""
+    weight: Annotated[float, msgspec.Meta(ge=0, le=MAX_EXAMPLES)] | None = None
+    """None if it has no model."""
+    binds: bool = False
+    """False if it has changed nothing, so that other nodes may sum from that model again."""
+
+
 class SumReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A node's account of the secure sum of one training or evaluation."""
 
@@ -43,6 +59,8 @@ class SumReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The reason why this node has no result, or ""."""
     withheld: Annotated[tuple[str, ...], msgspec.Meta(max_length=MOST_WITHHELD)] = ()
     """Values of its reply that stay at the node: no numbers, or not reported by all members."""
+    unsummed: Unsummed | None = None
+    """Only on its way to the ServerApp of a simulation, which fills in the rest."""
 
 
 def quorum_of(num_planned: int) -> int:

@@ -6,7 +6,7 @@ module, so they get the same numbers.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
@@ -63,6 +63,13 @@ class Input(NamedTuple):
 
 NO_MODEL = Input(0.0, None, has_model=False)
 """The input of a node whose training has failed. It adds zeros, and counts toward the majority."""
+
+
+def group_of(inputs: Mapping[int, Input], secure: Secure) -> Group:
+    """Return the group that the hellos of these nodes would form."""
+    hiding = frozenset(node for node, own in inputs.items() if own.hides)
+    about = {node: own.about(secure) for node, own in inputs.items()}
+    return Group(tuple(sorted(inputs)), hiding, about)
 
 
 @dataclass(frozen=True)

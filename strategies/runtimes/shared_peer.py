@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from logging import INFO
 from typing import TYPE_CHECKING, Any
 
 from ...server_free.flower_internals import from_record
 from ...server_free.peers.client.connect import describe
 from ...server_free.plans import Plan
 from ...server_free.simulation.network.networks import Network
+from ...server_free.support.logs import log
 from ..nodes.messenger import Answers
 from ..nodes.roster import Roster
 from ..results import TrafficTotal
@@ -18,6 +20,7 @@ from ..run.spec import RunSpec
 from .ordered_time import OrderClock
 from .runtime import START_S, PeerSetup, Runtime, Send
 from .simulated_time import ClockOptions, RunClock
+from .unmasked_sums import UnmaskedSums
 
 if TYPE_CHECKING:
     from ...server_free.peers.in_process_peer import InProcessPeer
@@ -30,6 +33,12 @@ _CLOCK_START_S = 0.01
 """The same with a simulated network, whose offline nodes must not cost real time."""
 
 
+_WITHOUT_MASKS = (
+    "The clients of this simulation run in turn, so its secure sums have no masks. The numbers are "
+    "those of a deployment."
+)
+
+
 class SharedPeer(Runtime):
     """A simulation in real time."""
 
@@ -38,15 +47,30 @@ class SharedPeer(Runtime):
         self.sequential = sequential
         self._host = host
         self._failed_writes = 0
+        self._sums = UnmaskedSums()
 
     def begin(self, spec: RunSpec, plan: Plan) -> Outcome:
         """Register the run with the peer, and give it the initial model."""
         self._open(spec)
+        if spec.settings.secure and self.sequential:
+            log(INFO, _WITHOUT_MASKS)
         return Outcome()
 
     def begin_again(self, spec: RunSpec) -> None:
         """Do the same for the new training."""
         self._open(spec)
+        self._sums = UnmaskedSums()
+
+    def carry_out(self, plan: Plan, order: Order, records: UserRecords, send: Send) -> Answers:
+        """Return the answers, after the secure sum that clients have left to the ServerApp."""
+        return self._sums.pooled(send(order, records))
+
+    def request_fields(
+        self, spec: RunSpec, plan: Plan, order: Order, nodes: Sequence[int], started: set[int]
+    ) -> dict[int, dict[str, Any]]:
+        """Return for each node which models such a sum has left out."""
+        arrived = self._sums.arrived
+        return {node: {"arrived": arrived} for node in nodes} if arrived else {}
 
     def peer_setup(self, spec: RunSpec) -> PeerSetup:
         """Return the peer's addresses. Whole models are in memory already, so none is cut up."""
@@ -151,7 +175,7 @@ class OrderedNetwork(SharedPeer):
 
     def carry_out(self, plan: Plan, order: Order, records: UserRecords, send: Send) -> Answers:
         """Return the answers that arrive on the clock."""
-        return self.time.carry_out(plan, order, records, send)
+        return self._sums.pooled(self.time.carry_out(plan, order, records, send))
 
     def add_answers(self, answers: Answers, before: TrafficTotal) -> TrafficTotal:
         """Return the traffic as it was: only what the clock has moved counts."""

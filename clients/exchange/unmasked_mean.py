@@ -1,0 +1,212 @@
+"""The mean of a secure run whose simulated clients run in turn: the same integers, without masks.
+
+Each node publishes its trained model, and beside it the model that it began with. The first reader
+in a process adds up the vectors of all members, and the others share its result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from ...server_free.arrays.models import Model, Signature
+from ...server_free.compression import Base as CodecBase
+from ...server_free.errors import PeerError
+from ...server_free.messages import (
+    FROM_SCRATCH,
+    Arrived,
+    ExchangeOptions,
+    Replacement,
+    replaced_by,
+)
+from ...server_free.peers.client.connect import PeerClient
+from ...server_free.peers.client.interface import Publication
+from ...server_free.peers.types import FAILED, FetchTimeouts, Missing, ModelId, Traffic
+from ...server_free.plans import Plan, Source, in_turn
+from ...server_free.secure.masks import Vector, added_up
+from ...server_free.secure.metrics import Reply
+from ...server_free.secure.orders import LEFT_OUT, Secure, quorum_of
+from ...server_free.secure.pooling import NO_MODEL, Bodies, Heads, Input, group_of
+from ...server_free.secure.protocol import Terms
+from ...server_free.secure.updates import Base
+from ..user.records import split
+from .averaging import Company, Mixed, SentModel
+from .fallback import NotArrived, missing_models
+from .fetcher import Fetcher, initial_arrays
+from .notes import Heard, Notes
+from .publisher import Outgoing, Publisher
+from .validator import Received, heard_in, not_trained
+
+
+class _Sum(NamedTuple):
+    """The result of a round for all its readers."""
+
+    mean: Model | None
+    """None if the sum is skipped."""
+    lacking: NotArrived
+    heard: Heard
+    members: frozenset[int]
+
+
+_latest: dict[Hashable, _Sum] = {}
+"""The sum used last in this process. Threads that miss it compute it too, so that none waits."""
+
+
+@dataclass(frozen=True, slots=True)
+class UnmaskedMean:
+    """An :class:`.Averaging` with the results of :class:`.GroupMean`.
+
+    ``arrived`` has the slots that the ServerApp has left out of the sum. If nobody has trained in
+    the latest round, it is about an earlier one.
+    """
+
+    plan: Plan
+    link: PeerClient
+    timeouts: FetchTimeouts
+    signature: Signature
+    options: ExchangeOptions
+    secure: Secure
+    fetcher: Fetcher
+    publisher: Publisher
+    arrived: Arrived | None
+
+    def publish(self, slot: int, round: int, h: Model, private: Model, notes: Notes) -> SentModel:
+        """Publish a trained model; ``private`` is the model with which its training began."""
+        return self.publisher.publish(slot, round, h, private, notes, self._encode)
+
+    def publish_failure(self, slot: int, round: int, untrained: Model, notes: Notes) -> None:
+        """Publish a notice in its place."""
+        self.publisher.publish_failure(slot, round, untrained, notes)
+
+    def average(self, slot: int, round: int, company: Company) -> Mixed:
+        """Return the mean, or the model that the round began with if its sum is skipped."""
+        if self.arrived and self.arrived.round < round:
+            earlier = self.average(slot, self.arrived.round, company)
+            return Mixed(earlier.model, round + 1, is_average=False)
+        context = self.link.context
+        left_out = frozenset(self._left_out(round))
+        key = context.key, context.training, round, self.plan.active(round), left_out
+        summed = _latest.get(key)
+        if summed is None:
+            summed = self._sum(round)
+            _latest.clear()
+            _latest[key] = summed
+        if summed.mean is None:
+            return self._unchanged(slot, round, summed)
+        used = replaced_by(has_own=False, is_exact=True)
+        missing = missing_models(summed.lacking, context.node, slot, used)
+        model = dict(summed.mean)
+        return Mixed(model, round + 1, missing=missing, heard=summed.heard, is_common=True)
+
+    def counted(self, traffic: Traffic) -> Traffic:
+        """Return the traffic as it is."""
+        return traffic
+
+    def _encode(
+        self, slot: int, round: int, h: Model, notes: Notes, bases: Mapping[int, CodecBase]
+    ) -> Outgoing:
+        id = ModelId(round, slot, self.link.context.node)
+        return Outgoing([Publication(id, h, ())], notes, h, {})
+
+    def _left_out(self, round: int) -> Mapping[int, str]:
+        return self.arrived.missing if self.arrived and self.arrived.round == round else {}
+
+    def _sum(self, round: int) -> _Sum:
+        """Read the models of a round, and add them up unless there are too few."""
+        row = self.plan.row(0, round)
+        inputs: dict[int, Input] = {}
+        notes: dict[ModelId, Notes] = {}
+        lacking: NotArrived = []
+        for source, answer, own in self._read(row, round):
+            notes |= heard_in(answer).notes
+            if own is not None:
+                inputs[source.node] = own
+            if isinstance(answer, Missing):
+                lacking.append((source, answer))
+        group, planned = group_of(inputs, self.secure), frozenset(one.node for one in row)
+        terms = Terms(b"", planned, quorum_of(len(planned)))
+        members = frozenset(inputs)
+        if reason := terms.shortage(members, group.hiding):
+            return _Sum(None, _skipped(row, round, dict(lacking), reason), Heard(notes), members)
+
+        heads = Heads(self.secure, group)
+        total = added_up([Vector(heads.head(own)) for own in inputs.values()])
+        weight = heads.weight(total.head)
+        trainers = [source for source in row if source.node in heads.with_model]
+        mean = self._mean(round, trainers, len(members), weight)
+        examples = weight / len(trainers)
+        for id, one in notes.items():
+            if id.node in heads.with_model and one.examples is not None:
+                notes[id] = replace(one, examples=examples)
+        return _Sum(mean, lacking, Heard(notes), members)
+
+    def _mean(self, round: int, trainers: list[Source], size: int, weight: float) -> Model:
+        """Return the mean for a group of ``size`` members whose weights add up to ``weight``."""
+        start = self.fetcher.untrained(trainers[0].slot, round)
+        if start is None:
+            raise PeerError(f"the model from which round {round} began is gone.")
+        base = Base(split(start.model, ())[0])
+        surveys = [Vector(base.survey(h, n)) for _, h, n in self._models(trainers, round)]
+        bodies = Bodies.after_survey(base, added_up(surveys).head, size, self.options, round)
+        total = None
+        for node, model, own_weight in self._models(trainers, round):
+            own = Vector((), bodies.body(node, model, own_weight))
+            total = own if total is None else added_up([total, own])
+        return bodies.mean(total.body if total else (), weight)
+
+    def _models(self, trainers: list[Source], round: int) -> Iterator[tuple[int, Model, float]]:
+        """Yield each node with its model and its weight, one at a time, since they may be large."""
+        for source, answer, own in self._read(trainers, round):
+            if own is None or isinstance(answer, Missing):
+                raise PeerError(f"the model of node {source.node} from round {round} is gone.")
+            yield source.node, answer.model, own.weight
+
+    def _read(
+        self, sources: Sequence[Source], round: int
+    ) -> Iterator[tuple[Source, Received | Missing, Input | None]]:
+        """Yield each source with its answer, and with its input if it is a member."""
+        wanted = [ModelId(round, source.slot, source.node) for source in sources]
+        left_out = self._left_out(round)
+        messages = self.link.fetch_each(wanted, self.timeouts)
+        for source, id, message in zip(sources, wanted, messages, strict=True):
+            answer = self.fetcher.accept(id, message)
+            if left_out.get(source.slot) == LEFT_OUT:
+                yield source, Missing(id, "known", f"node {id.node} {LEFT_OUT}"), None
+            elif isinstance(message, Missing):
+                yield source, message, None
+            elif isinstance(answer, Missing):
+                yield source, answer, NO_MODEL if answer.kind == FAILED else None
+            else:
+                # The node's own weight: in ``answer``, that of an order has replaced it.
+                notes = Notes.of(message, id.node, self.signature)
+                reply = Reply({}, {}) if notes.is_trained else None
+                own = Input.of_training(reply, notes.examples or 0.0, self.options.weighted_by)
+                yield source, answer, own
+
+    def _unchanged(self, slot: int, round: int, summed: _Sum) -> Mixed:
+        """Return the model with which a skipped round began, if possible that of a member."""
+        node, lacking, heard = self.link.context.node, summed.lacking, summed.heard
+        row = in_turn(self.plan.row(slot, round), slot)
+        for source in sorted(row, key=lambda one: one.node not in summed.members):
+            if untrained := self.fetcher.untrained(source.slot, round):
+                model, used = untrained.model, Replacement.untrained(source.slot)
+                lacking = [(one, why) for one, why in lacking if one != source] or lacking
+                heard |= heard_in(untrained)
+                break
+        else:
+            model, used = initial_arrays(self.link, self.timeouts), Replacement(FROM_SCRATCH)
+        missing = missing_models(lacking, node, slot, used)
+        return Mixed(dict(model), round + 1, missing=missing, is_average=False, heard=heard)
+
+
+def _skipped(
+    row: Sequence[Source], round: int, lacking: Mapping[Source, Missing], reason: str
+) -> NotArrived:
+    """Return all models of a round as missing, as they are if its nodes have skipped their sum."""
+    found: NotArrived = []
+    for source in row:
+        id = ModelId(round, source.slot, source.node)
+        text = not_trained(id.node, f"its secure sum was skipped: {reason}")
+        found.append((source, lacking.get(source) or Missing(id, FAILED, text)))
+    return found

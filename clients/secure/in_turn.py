@@ -1,0 +1,78 @@
+"""A simulated node's part in a secure sum, if clients run one after another.
+
+It cannot wait for the others. So it publishes its own model, from which :class:`.UnmaskedMean`
+computes the mean, and reports its own metrics, which the ServerApp replaces by the group's.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+
+from flwr.app import RecordDict
+
+from ...server_free.arrays.models import Model, content_digest
+from ...server_free.errors import ModelError
+from ...server_free.secure.metrics import Reply
+from ...server_free.secure.orders import Secure, SumReport, Unsummed
+from ...server_free.secure.pooling import Input
+from ...server_free.secure.updates import Base
+from ..outcomes import EvaluationOutcome, Fault, TrainingOutcome
+from ..session import Session
+from .group import Pooled, SecureGroup, plain_contents, secure_group
+
+
+@dataclass(frozen=True, slots=True)
+class InTurnGroup:
+    """Takes the place of a :class:`.SecureGroup`, and leaves the sums to others."""
+
+    session: Session
+    secure: Secure
+
+    def pool_training(
+        self,
+        round: int,
+        start: Model,
+        records: RecordDict,
+        trained: Model | None,
+        training: TrainingOutcome,
+    ) -> Pooled:
+        """Return the node's own model, and its outcome with what the ServerApp needs to know."""
+        weighted_by = self.session.run.options.weighted_by
+        weight = Input.of_training(None, training.examples, weighted_by).weight
+        own = Unsummed(content_digest(start), _config_of(records))
+        if trained is not None:
+            try:
+                bounds = Base(start).survey(trained, weight)[: len(start)]
+                own = Unsummed(own.model, own.config, weight, binds=any(bounds))
+            except ModelError as error:
+                training = TrainingOutcome(training.call_s, Fault(str(error), is_invalid=True))
+                trained = None
+        return Pooled(trained, replace(training, secure_sum=SumReport(unsummed=own)))
+
+    def pool_evaluation(
+        self, round: int, model: Model | None, records: RecordDict, own: EvaluationOutcome | None
+    ) -> EvaluationOutcome | None:
+        """Do the same for an evaluation of ``model``."""
+        if self.secure.site_metrics or model is None or own is None or own.fault:
+            return own
+        run = self.session.run
+        given = Input.of_evaluation(Reply(own.metrics, own.records), run.options.weighted_by)
+        digest = content_digest(run.layout.arranged(model))
+        unsummed = Unsummed(digest, _config_of(records), given.weight, binds=True)
+        return replace(own, secure_sum=SumReport(unsummed=unsummed))
+
+
+def node_group(
+    session: Session, node_config: Mapping[str, object]
+) -> SecureGroup | InTurnGroup | None:
+    """Return the node's group of either kind, if the run is secure."""
+    secure = session.run.options.secure
+    if secure and secure.in_turn:
+        return InTurnGroup(session, secure)
+    return secure_group(session, node_config)
+
+
+def _config_of(records: RecordDict) -> str:
+    return hashlib.sha256(ascii(plain_contents(records)).encode()).hexdigest()

@@ -1,0 +1,170 @@
+"""The secure sums of a simulation whose clients run in turn, as far as the ServerApp sees them.
+
+Such clients report their own metrics. Here their answers become those of a deployment, before
+anything else reads them. The members of each sum are decided here too, and the next requests tell
+:class:`.UnmaskedMean` who was left out. A resumed run has forgotten the members of earlier sums.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Mapping
+from copy import copy
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from flwr.app import ConfigRecord, Message, MetricRecord, RecordDict
+from msgspec import structs
+
+from ...server_free.messages import RECORD, Arrived, Report, SegmentRequest, WorkRequest
+from ...server_free.plans import VACANT
+from ...server_free.secure.masks import Vector, added_up
+from ...server_free.secure.metrics import Reply
+from ...server_free.secure.orders import LEFT_OUT, Secure, SumReport, Unsummed, quorum_of
+from ...server_free.secure.pooling import NO_MODEL, Heads, Input, group_of
+from ...server_free.secure.protocol import SMALLEST_GROUP, Terms
+from ..nodes.messenger import Answers
+from ..nodes.replies import Reported, read_reply
+
+Result = tuple[Reply | None, SumReport]
+"""A node's reply after its sum, and its account of that."""
+
+_Key = tuple[bool, str]
+"""Whether a sum is that of a training, and the digest of its model."""
+
+
+@dataclass(slots=True)
+class UnmaskedSums:
+    """The sums of one run."""
+
+    arrived: Arrived | None = None
+    """The slots that are not in the sum of the latest round that any node has trained."""
+    _ledgers: defaultdict[_Key, dict[int, frozenset[int]]] = field(
+        default_factory=lambda: defaultdict(dict)
+    )  # node -> ``Terms.bound_to``
+
+    def pooled(self, answers: Answers, absent: Collection[int] = ()) -> Answers:
+        """Return the answers after their sum, which the ``absent`` nodes have missed."""
+        statements = {
+            node: found.unsummed
+            for node, one in sorted(answers.reports.items())
+            if (found := one.report.secure_sums.get(answers.last)) and found.unsummed
+        }
+        request = next((answers.reports[node].request for node in statements), None)
+        if request is None or request.run.options.secure is None:
+            return answers
+        inputs = {
+            node: _input_of(answers.reports[node], answers.replies[node], statements[node])
+            for node in statements
+        }
+        secure, terms = request.run.options.secure, _terms_of(request)
+        trains = isinstance(request, SegmentRequest)
+        alike = defaultdict[tuple[str, str], list[int]](list)
+        for node in statements.keys() - set(absent):
+            alike[statements[node].model, statements[node].config].append(node)
+
+        results: dict[int, Result] = dict.fromkeys(statements, _skipped(f"this node {LEFT_OUT}"))
+        largest: frozenset[int] = frozenset()
+        for (model, _), nodes in sorted(alike.items()):
+            ledger = self._ledgers[trains, model]
+            members = _roster({node: inputs[node] for node in nodes}, terms, ledger)
+            largest = max(largest, members, key=len)
+            results |= dict.fromkeys(set(nodes) - members, _skipped(_OTHER_MEMBERS))
+            results |= _summed({node: inputs[node] for node in members}, terms, secure)
+            if any(statements[node].binds for node in members):
+                hiding = frozenset(results[min(members)][1].members)
+                ledger |= dict.fromkeys(hiding, hiding)
+        if trains:
+            active = enumerate(request.run.plan.active(answers.last))
+            left_out = {slot: LEFT_OUT for slot, n in active if n in terms.planned - largest}
+            self.arrived = Arrived(answers.last, left_out, {}, None)
+        return _with_results(answers, results)
+
+
+_OTHER_MEMBERS = "a sum from the same model has had other members"
+
+
+def _terms_of(request: WorkRequest) -> Terms:
+    if not isinstance(request, SegmentRequest):
+        return Terms(b"", frozenset(request.run.evaluators), SMALLEST_GROUP)
+    planned = frozenset(request.run.plan.active(request.last)) - {VACANT}
+    return Terms(b"", planned, quorum_of(len(planned)))
+
+
+def _input_of(reported: Reported, reply: Message, statement: Unsummed) -> Input:
+    """Return the numbers that a node would have put into the sum."""
+    report, round = reported.report, reported.request.last
+    if statement.weight is None:
+        return NO_MODEL
+    metrics: dict[str, Any] = dict(reply.content.metric_records.get("metrics", {}))
+    if not isinstance(reported.request, SegmentRequest):
+        return Input(statement.weight, Reply(metrics, report.evaluate_records.get(round, {})))
+    if round not in report.rounds:
+        return Input(statement.weight, None)
+    metrics = {name: column[0] for name, column in metrics.items()}
+    metrics |= {name: by_round[round] for name, by_round in report.odd_metrics.items()}
+    return Input(statement.weight, Reply(metrics, report.train_records.get(round, {})))
+
+
+def _roster(
+    inputs: Mapping[int, Input], terms: Terms, ledger: Mapping[int, frozenset[int]]
+) -> frozenset[int]:
+    """Return the nodes that go on together: one in the ``ledger`` does only with the same ones."""
+    members = frozenset(node for node in inputs if ledger.get(node, terms.planned) <= terms.planned)
+    bound = {node: ledger[node] for node in members if node in ledger}
+    members = members.intersection(*set(bound.values()))
+    hiding = frozenset(node for node in members if inputs[node].hides)
+    return frozenset(node for node in members if bound.get(node, hiding) == hiding)
+
+
+def _summed(inputs: Mapping[int, Input], terms: Terms, secure: Secure) -> dict[int, Result]:
+    heads = Heads(secure, group_of(inputs, secure))
+    if reason := terms.shortage(frozenset(inputs), heads.group.hiding):
+        return dict.fromkeys(inputs, _skipped(reason))
+    total = added_up([Vector(heads.head(own)) for own in inputs.values()])
+    return {node: heads.result(own, total.head) for node, own in inputs.items()}
+
+
+def _skipped(reason: str) -> Result:
+    return None, SumReport(skipped=reason)
+
+
+def _with_results(answers: Answers, results: Mapping[int, Result]) -> Answers:
+    replies, reports = dict(answers.replies), dict(answers.reports)
+    # In a deployment, all have those of the mean.
+    checksums = next(filter(None, (reports[node].report.checksums for node in results)), {})
+    for node, (pooled, account) in results.items():
+        request, round = reports[node].request, answers.last
+        report = structs.replace(reports[node].report, secure_sums={round: account})
+        means = pooled or Reply({}, {})
+        records = {round: means.records} if means.records else {}
+        metrics = means.metrics
+        if isinstance(request, SegmentRequest):
+            lists = {name: {round: one} for name, one in metrics.items() if isinstance(one, list)}
+            metrics = {name: [one] for name, one in metrics.items() if name not in lists}
+            report = structs.replace(report, odd_metrics=lists, train_records=records)
+            report.checksums = checksums if report.checksums else {}
+            report = _without_training(report) if account.skipped else report
+        else:
+            report = structs.replace(report, evaluate_records=records)
+        content = RecordDict(dict(replies[node].content.items()))
+        content[RECORD] = ConfigRecord(report.to_values())
+        content["metrics"] = MetricRecord(metrics)
+        replies[node] = copy(replies[node])
+        replies[node].content = content
+        reports[node] = read_reply(request, content)
+    return replace(answers, replies=replies, reports=reports)
+
+
+def _without_training(report: Report) -> Report:
+    """Return the report of a node whose sum was skipped."""
+    return structs.replace(
+        report,
+        rounds=[],
+        unpublished=0,
+        returned=None,
+        form=None,
+        checksums={},
+        published=(0, 0),
+        omitted=[],
+    )
