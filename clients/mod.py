@@ -42,6 +42,7 @@ from ..server_free.messages import (
 )
 from ..server_free.peers.client.connect import check_relays
 from ..server_free.peers.client.connect import describe as describe_peer
+from ..server_free.peers.own_keys import fingerprint_of
 from ..server_free.peers.types import WIRE_VERSION
 from ..server_free.support.logs import log
 from ..server_free.support.repeats import without_repeats
@@ -176,7 +177,7 @@ def _identify(values: dict[str, Any], placement: Placement, ctxt: Context) -> Jo
     config, address, saves, ends, failure = ctxt.node_config, "", False, 0.0, ""
     closed = False
     certificate, tls = "", False
-    authority = ""
+    authority, fingerprint = "", ""
     min_group = 0
     numbers = {field: config.get(field, -1) for field in ("partition-id", "num-partitions")}
     try:
@@ -199,6 +200,8 @@ def _identify(values: dict[str, Any], placement: Placement, ctxt: Context) -> Jo
             ends = min(info.certificate_ends, MAX_SECONDS)  # some "end" in the year 9999
             certificate, tls = info.certificate, info.tls
             authority = info.authority
+            if authority and info.tls_files:
+                fingerprint = fingerprint_of(info.tls_files)
             if request.tickets:
                 check_relays(local, request.tickets)
     except GossipError as error:
@@ -220,6 +223,7 @@ def _identify(values: dict[str, Any], placement: Placement, ctxt: Context) -> Jo
         tls=tls,
         closed=closed,
         authority=authority,
+        fingerprint=fingerprint,
         min_group=min_group,
         failure=failure,
     )

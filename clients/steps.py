@@ -12,6 +12,7 @@ from ..server_free.arrays.layouts import ArrayLayout
 from ..server_free.arrays.models import Model
 from ..server_free.messages import OTHER_SHAPES, SITS_OUT, Findings
 from ..server_free.peers.types import SegmentEnded
+from ..server_free.secure.orders import SUM_SKIPPED
 from .exchange import HalfStep, Mixed
 from .instructions import Instructions
 from .local_training import LocalTrainer, Start, TrainedModel, half_step
@@ -157,7 +158,7 @@ def _why_no_model(told: Instructions, start: Start, training: TrainingOutcome) -
     if told.request.sits_out:
         return SITS_OUT
     if training.secure_sum and training.secure_sum.skipped:
-        return f"its secure sum was skipped: {training.secure_sum.skipped}"
+        return f"{SUM_SKIPPED}: {training.secure_sum.skipped}"
     if start.is_stand_in and training.metrics is None:
         return NO_START
     return ""

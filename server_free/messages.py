@@ -496,6 +496,7 @@ class JoinReply(Payload, frozen=True, kw_only=True):
     peer's certificate is valid, or 0. ``closed`` is True if the peer has no public port.
     ``certificate`` is the peer's self-made one, or "", and ``tls`` is False for plain text.
     ``authority`` is the certificate of the CA with which the ServerApp can check an issued one.
+    ``fingerprint`` identifies the key of that issued one.
     ``min_group`` is the smallest secure sum that the site joins, or 0 if it does not insist on any.
     """
 
@@ -515,6 +516,7 @@ class JoinReply(Payload, frozen=True, kw_only=True):
     tls: bool = False
     closed: bool = False
     authority: str = ""
+    fingerprint: str = ""
     min_group: Count = 0
     failure: str = ""
 

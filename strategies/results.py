@@ -93,6 +93,25 @@ class LateUpdate:
     examples: float
 
 
+@dataclass(frozen=True, slots=True)
+class SecureSum:
+    """The secure sum of one training or evaluation, as the nodes have reported it.
+
+    Attributes
+    ----------
+    members : tuple of int
+        The nodes whose updates or metrics are in it; none if it was skipped.
+    retries : int
+        The attempts that were given up, and repeated with fresh masks.
+    skipped : str
+        The reason why no node has opened it, or "".
+    """
+
+    members: tuple[int, ...]
+    retries: int = 0
+    skipped: str = ""
+
+
 @old_result_fields
 @dataclass(repr=False)
 class GossipResult(Result, OldResult):
@@ -126,6 +145,9 @@ class GossipResult(Result, OldResult):
         reader and its slot.
     late_updates : list of LateUpdate
         With the option ``wait_for``: each node that was late in a round, and what stood in for it.
+    secure_sums, secure_evaluations : dict of int to SecureSum
+        With the option ``secure``: round -> the sum of its training, and of its evaluation. A round
+        whose sum was skipped has no metrics, and leaves the model as it was.
     codecs : dict of int to str
         With ``codec="auto"``: round -> the codec of the models from this round on, for each change.
         The first models are not compressed.
@@ -179,6 +201,8 @@ class GossipResult(Result, OldResult):
     relayed: Counter[tuple[int, int]] = field(default_factory=Counter, kw_only=True)
     simulated_seconds: float | None = field(default=None, kw_only=True)
     late_updates: list[LateUpdate] = field(default_factory=list, kw_only=True)
+    secure_sums: dict[int, SecureSum] = field(default_factory=dict, kw_only=True)
+    secure_evaluations: dict[int, SecureSum] = field(default_factory=dict, kw_only=True)
 
     @property
     def epsilon(self) -> dict[str, dict[int, float]]:
@@ -196,7 +220,7 @@ class GossipResult(Result, OldResult):
         return vars(self) | {"plan": plan}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update({"late_updates": []} | state)
+        vars(self).update({"late_updates": [], "secure_sums": {}, "secure_evaluations": {}} | state)
         # What cloudpickle stored with an earlier release has the plan itself.
         if isinstance(state["plan"], tuple):
             self.plan = Plan.from_json(*state["plan"])

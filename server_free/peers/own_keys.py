@@ -84,6 +84,19 @@ def has_signed(pem: str, signature: bytes, text: bytes) -> bool:
     return True
 
 
+def fingerprint_of(files: TlsFiles) -> str:
+    """Return a digest of the key in a peer's certificate, or "" if that cannot be read.
+
+    A client that cannot read it cannot call any peer, and says so when it tries.
+    """
+    try:
+        key = x509.load_pem_x509_certificate(Path(files.certfile).read_bytes()).public_key()
+    except (OSError, ValueError, UnsupportedAlgorithm):
+        return ""
+    public = key.public_bytes(_PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
+    return hashlib.sha256(public).hexdigest()
+
+
 def name_of(pem: str) -> str:
     """Return the name in a self-made certificate, which may come from another machine.
 

@@ -17,9 +17,9 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import NamedTuple
+from typing import NamedTuple, get_args
 
-from ..runs.events import Event
+from ..runs.events import Event, OfSum
 from ..support.logs import counted, duration_text, listed, node_list, rounds_text
 from .faults import Failure, failures, link_ends, link_text
 from .reading import Reading, plain
@@ -35,6 +35,7 @@ LABELS = {
     "absence": "absent",
     "link": "lost link",
     "failure": "failed",
+    "skip": "skipped sum",
     "join": "join",
     "removal": "removal",
 }
@@ -74,6 +75,7 @@ class Episode:
             "absence": f"{nodes} {are} absent",
             "link": f"the {self.subject} lost models",
             "failure": f"{nodes} failed",
+            "skip": f"the secure sum of the {self.subject} was skipped",
             "join": f"{nodes} joined",
             "removal": f"{nodes} {are} removed",
         }[self.kind]
@@ -161,7 +163,7 @@ class Story:
         begin = max((one.began for one in own if one.kind == "join"), default=self.began)
         end = min((one.began for one in own if one.kind == "removal"), default=self.ended)
         shapes = [Shape("present", self._path([(begin, end)]))]
-        for kind in ("link", "failure", "absence", "outage", "resume", "pause", *_MEMBERS):
+        for kind in ("link", "skip", "failure", "absence", "outage", "resume", "pause", *_MEMBERS):
             if spans := [(one.began, one.ended) for one in own if one.kind == kind]:
                 shapes.append(Shape(kind, self._path(spans)))
         return shapes
@@ -193,6 +195,7 @@ def story_of(reading: Reading) -> Story | None:
     times = [*clock.times, *(at for one in events for at in (one.began, one.ended) if at)]
     episodes = list(_of_events(events, clock, max(times), run.last_round))
     episodes += _of_failures(failures(reading), clock)
+    episodes += _of_skips(events, clock)
     if not episodes:
         return None
     episodes.sort(key=lambda one: one.began)
@@ -210,7 +213,7 @@ def _of_events(
         elif event.kind in ("return", "removal"):
             over = {node: absent.pop(node) for node in event.nodes if node in absent}
             yield from _absences(over, clock, event.began, event.round - 1)
-        if event.kind in ("start", "absence", "return"):
+        if event.kind in ("start", "absence", "return", *get_args(OfSum)):
             continue
         ended = event.began if event.ended is None else event.ended
         if event.kind in ("outage", "pause") and event.ended is None:  # its run has died meanwhile
@@ -254,6 +257,15 @@ def _of_failures(found: Sequence[Failure], clock: WallClock) -> Iterator[Episode
         nodes = tuple(sorted(ends | others if len(others) <= len(ends) else ends))
         span = clock.start_of(first), clock.end_of(last + 1)  # they are read in the next round
         yield Episode("link", nodes, *span, first, last, group[0].cause, link_text(group))
+
+
+def _of_skips(events: Sequence[Event], clock: WallClock) -> Iterator[Episode]:
+    """Yield an episode for each stretch of rounds whose secure sums were skipped."""
+    for kind, subject in (("skip", "training"), ("evaluation skip", "evaluation")):
+        skipped = {event.round: event for event in events if event.kind == kind}
+        for first, last in _stretches(sorted(skipped)):
+            event, span = skipped[first], (clock.start_of(first), clock.end_of(last))
+            yield Episode("skip", event.nodes, *span, first, last, plain(event.cause, 200), subject)
 
 
 def _stretches(rounds: Sequence[int], most_apart: int = 1) -> list[tuple[int, int]]:

@@ -271,6 +271,13 @@ def _site_remark(readings: Sequence[Reading], reading: Reading, metric: str) -> 
     return " ".join(texts)
 
 
+def _secure_remark(reading: Reading, name: str) -> str:
+    text = f"The run{name} added the nodes' updates in secure sums"
+    if any(one.nodes for one in reading.evaluations) or not reading.evaluations:
+        return f"{text}."
+    return f"{text}, and their metrics too: there are no figures of single nodes."
+
+
 def remarks(readings: Sequence[Reading], metric: str) -> list[str]:
     """Return what else to know about the result, and what to do if nodes do not agree."""
     found = []
@@ -289,6 +296,8 @@ def remarks(readings: Sequence[Reading], metric: str) -> list[str]:
         if reading.run.config.status == "running":
             rounds = f"{reading.run.last_round} of {reading.run.config.num_rounds}"
             found.append(f"The run{name} is still going, or was killed, after round {rounds}.")
+        if reading.verdict.is_secure:
+            found.append(_secure_remark(reading, name))
     found += filter(None, (_site_remark(readings, reading, metric) for reading in readings))
     if apart := [reading for reading in readings if reading.distance > MAX_DISTANCE]:
         where = f" in {listed([reading.name for reading in apart], 3)}" if others else ""

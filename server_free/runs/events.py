@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable
-from typing import Literal
+from typing import Literal, get_args
 
 import msgspec
 
 from ..support.logs import brief
 
-Kind = Literal["start", "resume", "outage", "pause", "absence", "return", "join", "removal"]
+OfSum = Literal["group", "retry", "skip", "evaluation skip"]
+Kind = Literal["start", "resume", "outage", "pause", "absence", "return", "join", "removal"] | OfSum
 
 _MAX_CAUSE = 300
 
@@ -27,7 +28,9 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         "start": the training begins. "resume": a new run goes on with it; it ``began`` with the
         last entry of the run before. "outage": the ServerApp cannot reach the nodes. "pause": they
         wait for each other. "absence": the run goes on without them, until their "return". "join"
-        and "removal": they enter the run, or leave it for good.
+        and "removal": they enter the run, or leave it for good. "group": they are the members of
+        the secure sums from this round on. "retry": their sum took several attempts. "skip" and
+        "evaluation skip": no node has opened the sum of the training, or of its evaluation.
     round : int
         The first round that it affects.
     nodes : tuple of int
@@ -69,7 +72,12 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 def settled(events: Iterable[Event]) -> list[Event]:
     """Return the latest version of each event, in the order of their first versions."""
-    return list({(one.kind, one.nodes, one.began): one for one in events}.values())
+    latest = {}
+    for one in events:
+        # The sums of many rounds may be reported within one tick of the clock.
+        round = one.round if one.kind in get_args(OfSum) else None
+        latest[one.kind, one.nodes, one.began, round] = one
+    return list(latest.values())
 
 
 def still_absent(events: Iterable[Event]) -> set[int]:

@@ -22,7 +22,7 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from ..support.logs import counted, node_list
+from ..support.logs import counted, node_list, numbered
 
 FEW_ROUNDS = 3
 """So many rounds may lack a model without a word in the verdict, unless they are most of a run."""
@@ -60,12 +60,17 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     shares, intended_shares : tuple of float
         Each node's part of the training in the final model, and the part that it would have had
         without failures and with exact means. Each sums to 1. They are empty with ``robust`` or
-        ``max_staleness``, after a search, and in the vectorized simulation.
+        ``max_staleness``, after a search, in the vectorized simulation, and if secure sums hide
+        the nodes' weights.
     uneven_nodes : tuple of int
         The nodes whose share differs from the intended one by more than a tenth of it, and by more
         than three of their trainings. The largest difference comes first.
     rounds_apart : int
         The rounds in which two sides of the network both trained on, each without the other.
+    is_secure : bool
+        True if the updates were added in secure sums.
+    skipped_rounds : tuple of int
+        The rounds whose secure sum no node has opened.
     """
 
     no_exchange: bool = False
@@ -81,6 +86,8 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     intended_shares: tuple[float, ...] = ()
     uneven_nodes: tuple[int, ...] = ()
     rounds_apart: int = 0
+    is_secure: bool = False
+    skipped_rounds: tuple[int, ...] = ()
 
     @property
     def has_gaps(self) -> bool:
@@ -94,6 +101,8 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         if self.is_untrained:
             return "The final model is the untrained one."
         texts = [self._gaps_text()] if self.has_gaps else []
+        if self.skipped_rounds:
+            texts.append(self._skipped_text())
         if self.rounds_apart > FEW_ROUNDS:
             rounds = f"{self.rounds_apart:,} rounds"
             texts.append(f"The network was split, and its sides trained apart for {rounds}.")
@@ -108,6 +117,12 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             nodes = node_list(self.without_final_model).capitalize()
             texts.append(f"{nodes} did not get the final model.")
         return " ".join(texts)
+
+    def _skipped_text(self) -> str:
+        rounds = numbered("round", self.skipped_rounds)
+        if len(self.skipped_rounds) == 1:
+            return f"The secure sum of {rounds} was skipped, so the model lacks that training."
+        return f"The secure sums of {rounds} were skipped, so the model lacks that training."
 
     def _gaps_text(self) -> str:
         nodes, whose = self.missing_nodes, node_list(self.missing_nodes)

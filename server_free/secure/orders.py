@@ -22,6 +22,9 @@ MOST_WITHHELD = 20
 
 LEFT_OUT = "was not there for the secure sum"
 
+SUM_SKIPPED = "its secure sum was skipped"
+"""Begins the reason why a node that has not failed has no model or no metrics."""
+
 
 class Secure(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The options of a run with secure sums."""

@@ -51,6 +51,10 @@ Heard = Mapping[int, Message]
 """Sender -> its message of a step. Those that have not arrived, or are invalid, are left out."""
 
 
+SAME_MODEL = "has been in a sum from the same model"
+"""Part of the reason of a member that an earlier sum binds to other members."""
+
+
 class Step(IntEnum):
     """The steps of an attempt."""
 
@@ -339,7 +343,7 @@ class Member:
 
     def _other_members(self) -> str:
         return (
-            f"this node has been in a sum from the same model with "
+            f"this node {SAME_MODEL} with "
             f"{node_list(self.terms.bound_to or ())}; one with other members would show a "
             "single node's share"
         )

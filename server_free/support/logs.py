@@ -68,12 +68,17 @@ def rounds_text(first: int, last: int) -> str:
 
 def node_list(nodes: Iterable[int]) -> str:
     """Return node indices as text: "node 3", "nodes 0 to 7", "nodes 0, 2 and 5 to 9"."""
-    indices = sorted(set(nodes))
+    return numbered("node", nodes)
+
+
+def numbered(noun: str, numbers: Iterable[int]) -> str:
+    """Return numbered things as text, as :func:`node_list` does for nodes."""
+    indices = sorted(set(numbers))
     texts: list[str] = []
     for _, group in groupby(enumerate(indices), lambda pair: pair[1] - pair[0]):
         run = [node for _, node in group]
         texts += [f"{run[0]} to {run[-1]}"] if len(run) > 2 else map(str, run)
-    return f"node{'s' if len(indices) > 1 else ''} {listed(texts, _MAX_RANGES)}"
+    return f"{noun}{'s' if len(indices) > 1 else ''} {listed(texts, _MAX_RANGES)}"
 
 
 def counted(count: int | str, noun: str) -> str:

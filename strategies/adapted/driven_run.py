@@ -32,6 +32,7 @@ from .ordered.ordered_rounds import OrderedRounds
 from .planned_rounds import PlannedRounds, policy_for
 from .refusals import Refusals
 from .rounds import Reply, Rounds, Sent
+from .secure_rounds import SecureRounds
 from .secure_sampling import SecureSampling
 from .server_steps import STEPS_AT_NODES, server_optimizer, without_steps
 
@@ -123,6 +124,8 @@ class DrivenRun:
             planned = self.rounds = PlannedRounds(strategy, loop, self.refusals)
             self._unevaluated = planned.unevaluated
             self._begin_own_state(lambda: None)
+        if strategy.settings.secure:
+            self.rounds = SecureRounds(self.rounds, run, traits, self.refusals)
         self.is_open = True
 
     def _begin_own_state(self, current: Callable[[], Any]) -> None:

@@ -141,6 +141,12 @@ class Traits:
         return self.samples_evaluators
 
     @property
+    def may_average(self) -> bool:
+        """True if code of the project may give the replies their weights."""
+        is_flowers = type(self.strategy) is self.base and self.extends_fedavg
+        return bool(self.overridden) or self.setting.has_own_server or not is_flowers
+
+    @property
     def may_discard(self) -> bool:
         """True if Flower's own code discards rounds with failures."""
         is_strict = not getattr(self.strategy, "accept_failures", True)

@@ -8,7 +8,9 @@ from dataclasses import dataclass, field, replace
 
 from ...server_free.arrays.layouts import Names
 from ...server_free.messages import MissingModel, Report
+from ...server_free.peers.types import FAILED
 from ...server_free.plans import Plan
+from ...server_free.secure.orders import SUM_SKIPPED
 from ..nodes.disks import DiskLog
 from ..nodes.large_records import warn_of_large_records
 from ..nodes.messenger import Answers
@@ -21,6 +23,7 @@ from ..run.participation import add_sums
 from ..run.spec import RunSpec
 from ..run.state import RunState
 from ..runtimes.runtime import Runtime
+from ..secure.sums import SumWatch, sums_in
 from .observed_arrays import ObservedArrays
 
 
@@ -35,6 +38,7 @@ class Accounting:
     """The warnings about arrays so far, also those of earlier runs of the same ``start``."""
     entered: set[MissingModel]
     """The missing models in the outcomes so far, as :func:`without_reason` returns them."""
+    sums: SumWatch
     _disks: DiskLog = field(default_factory=DiskLog)
 
     def outcome(self, spec: RunSpec, state: RunState, order: Order, answers: Answers) -> Outcome:
@@ -51,11 +55,17 @@ class Accounting:
         participation = add_sums(
             state.participation, reports.values(), trains, state.plan.num_nodes
         )
+        if trains:
+            summed = self.sums.trainings(state.result, sums_in(reports))
+        else:
+            summed = self.sums.evaluations(sums_in(reports))
         return Outcome(
             last=answers.last if trains else None,
             traffic=traffic,
             failures=failures,
-            events=events,
+            events=events + summed.events,
+            secure_sums=summed.secure_sums,
+            secure_evaluations=summed.secure_evaluations,
             privacy=self.ledger.add(set(answers.asked if trains else ()), answers.reports),
             participation=None if participation == state.participation else participation,
             names=self._new_names(spec, state, reports),
@@ -87,6 +97,8 @@ class Accounting:
     def _new_missing(self, reported: Iterable[MissingModel]) -> tuple[MissingModel, ...]:
         new = []
         for one in reported:
+            if one.kind == FAILED and SUM_SKIPPED in one.reason:  # no fault of its holder
+                continue
             key = without_reason(one)
             if key not in self.entered:
                 self.entered.add(key)

@@ -85,7 +85,9 @@ def add_evaluation(strategy: Strategy, run: TrainingRun, evaluated: Evaluated) -
     idle_rounds = {node: one.round for node, one in idle.items()}
     if not run.spec.settings.pools_metrics:
         run.apply(Outcome(node_metrics={round: by_node}, idle_rounds={round: idle_rounds}))
-    if strategy.aggregate_evaluate(round, list(evaluated.replies.values())) is None:
+    metrics = strategy.aggregate_evaluate(round, list(evaluated.replies.values()))
+    summed = run.state.result.secure_evaluations.get(round)
+    if metrics is None and not (summed and summed.skipped):  # the log has said that already
         run.evaluations.add_failure(round, run.answers.reasons)
 
 

@@ -33,10 +33,12 @@ from collections.abc import Mapping
 from copy import deepcopy
 from dataclasses import dataclass, field
 
-from flwr.app import ArrayRecord, ConfigRecord, MessageType, RecordDict
+from flwr.app import ArrayRecord, ConfigRecord, Message, MessageType, RecordDict
 
+from ...server_free.errors import PlanError
 from ...server_free.support.logs import warn_once
 from ..run.order import EvaluationOrder, SegmentOrder, UserRecords
+from ..secure.conduct import offence_in, unequal
 from .contract import SegmentStrategy, overrides, reads_trainings
 from .start_arguments import StartArguments
 from .training_run import TrainingRun
@@ -147,6 +149,7 @@ class Hooks:
         hook = getattr(self.strategy, name)
         with self.strategy._addressing(addressees):
             messages = list(hook(round, ArrayRecord(dict(given)), config, roster.grid))
+        self._check_summable(messages, round, evaluating=name == "configure_evaluate")
         written = {roster.node_of(one.metadata.dst_node_id): one.content for one in messages}
         key = self.strategy.settings.arrayrecord_key
         sent = {id(content[key]): content[key] for content in written.values() if key in content}
@@ -156,6 +159,26 @@ class Hooks:
                 "from each other. Change them in the ClientApp."
             )
         return written
+
+    def _check_summable(self, messages: list[Message], round: int, evaluating: bool) -> None:
+        """Raise ``PlanError`` if the nodes could not add up their results in a secure sum."""
+        settings = self.strategy.settings
+        if not (settings.pools_metrics if evaluating else settings.secure):
+            return
+        if evaluating:  # the others only save the model
+            messages = [one for one in messages if one.metadata.message_type != MessageType.TRAIN]
+        key = settings.arrayrecord_key
+        told = [
+            (one.metadata.dst_node_id, {k: v for k, v in one.content.items() if k != key})
+            for one in messages
+        ]
+        offence = offence_in(told, round, evaluating)
+        models = [one.content.get(key) for one in messages]
+        if any(model is not models[0] and model != models[0] for model in models):
+            offence = unequal("models", evaluating)
+        if offence:
+            name = type(self.strategy).__name__
+            raise PlanError(f"{name} {offence.deed} in round {round}. {offence.remedy}")
 
     def _warn(self, text: str) -> None:
         warn_once(self.strategy._warnings, text, text, type(self.strategy).__name__)

@@ -10,7 +10,7 @@ from itertools import islice
 from logging import DEBUG, INFO, WARNING
 
 from ...server_free.algorithms.registry import warn_of_bias
-from ...server_free.errors import CheckpointError, PeerUnreachable
+from ...server_free.errors import CheckpointError, NoNodesLeft, PeerUnreachable
 from ...server_free.messages import FROM_SCRATCH
 from ...server_free.runs.verdict import Verdict
 from ...server_free.support.logs import log, warn_once
@@ -23,6 +23,7 @@ from ..records.provenance import Provenance
 from ..results import METRICS
 from ..run.order import Policy, SegmentOrder, UserRecords
 from ..run.outcome import Outcome, SegmentEnd
+from ..secure.sums import why_stuck, why_untrained
 from .adoption import Adoption
 from .contract import SegmentStrategy
 from .evaluating import (
@@ -212,6 +213,8 @@ class SegmentLoop:
     def _add_rounds(self, metrics: SegmentMetrics, ended: EndedRounds) -> None:
         """Record and show rounds of the segment that is running."""
         self.run.apply(self._provenance.add_rounds(self.run.spec, ended))
+        if ended.sums:
+            self.run.apply(self.run.accounting.sums.trainings(self.run.state.result, ended.sums))
         if not takes_single_rounds(self.strategy):
             return
         metrics.add_rounds(ended)
@@ -263,6 +266,25 @@ class SegmentLoop:
             # The initial arrays must not pass for what such a node achieves by itself.
             run.roster.leave_out([node for node, one in state.failing.items() if one.since == 1])
         run.roster.check_alive()
+        if state.is_over:
+            self._check_summed()
+
+    def _check_summed(self) -> None:
+        """Raise ``NoNodesLeft`` if all secure sums were skipped, before any site saves a model."""
+        run = self.run
+        if reason := why_untrained(run.state.result):
+            run.apply(Outcome(verdict=Verdict(is_untrained=True, is_secure=True)))
+            if run.checkpoint:
+                run.checkpoint.abandon_order()
+            raise NoNodesLeft(reason)
+
+    def _is_stuck(self) -> bool:
+        """Return whether secure sums no longer open, and no absent node returns to change that."""
+        run = self.run
+        if run.state.is_over or not why_stuck(run.state.result, run.spec.resumed):
+            return False
+        nodes = range(len(run.roster.members))
+        return not run.planner.arrivals.wait_for(nodes, run.spec.settings.join_timeout)
 
     def check_exchange(self) -> None:
         """Raise ``PeerUnreachable`` if the run is over and has exchanged no model; warn before.
@@ -284,7 +306,7 @@ class SegmentLoop:
             warn_of_bias(state.plan.algorithm)
 
     def _must_end(self, is_done: bool) -> bool:
-        """Return whether the user, the clock or the privacy budgets end the run here."""
+        """Return whether the user, the clock, privacy budgets or skipped sums end the run here."""
         run, state, should_stop = self.run, self.run.state, self.arguments.should_stop
         is_asked = False
         if should_stop is not None:
@@ -296,11 +318,12 @@ class SegmentLoop:
         is_spent = not state.is_over and ends_run(run.roster.live, exhausted, quorum_of(run.spec))
         if is_done or is_asked or is_spent:
             return True
-        return run.runtime.time.is_out_of_time() or self.is_stop_requested()
+        return run.runtime.time.is_out_of_time() or self.is_stop_requested() or self._is_stuck()
 
     def _stop_early(self) -> None:
         """End the run with the current round: fetch and evaluate the models as after the last."""
         run, state = self.run, self.run.state
+        self._check_summed()
         # Without should_stop, a pause is only for the server's evaluation. Idle nodes have not
         # evaluated the models of this round in any case.
         is_evaluated = self.pauses and self.policy.waits_for_metrics and not run.evaluations.idle

@@ -9,6 +9,7 @@ from flwr.app import ConfigRecord
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result
 
+from ...server_free.secure.protocol import SMALLEST_GROUP
 from ..nodes.connections import Connections
 from ..nodes.joining import assemble
 from ..nodes.roster import Roster
@@ -65,5 +66,6 @@ class StartArguments:
         if self.checkpoint and self.saved:
             is_unattended = self.checkpoint.is_unattended
             return self.saved.restore_roster(grid, settings, self.timeout_s, is_unattended)
-        members = assemble(grid, settings.min_available_nodes, settings.join_timeout, least)
+        usual = SMALLEST_GROUP if settings.secure else 0
+        members = assemble(grid, settings.min_available_nodes, settings.join_timeout, least, usual)
         return Roster(grid, members, Connections(settings.unreachable))

@@ -34,6 +34,8 @@ from ..run.state import RunState
 from ..runtimes.runtime import Runtime
 from ..runtimes.selection import open_runtime
 from ..runtimes.simulated_time import ClockOptions
+from ..secure.admission import check_members, check_start, log_start
+from ..secure.sums import SumWatch, why_stuck
 from ..settings import Settings
 from ..supervised.progress import ProgressLog
 from ..supervised.release import release_sites
@@ -108,6 +110,7 @@ def open_run(
     else:
         state = RunState(plan, kind.result or GossipResult(arrays=spec.initial.whole))
         earlier = Outcome()
+    check_start(spec, plan, roster)
     store = checkpoint.folder / "peer" if checkpoint else None
     clock = ClockOptions(
         policy=policy,
@@ -126,6 +129,7 @@ def open_run(
         state.apply(beginning)
         earlier = merged([earlier, beginning])
         log(INFO, "%d nodes, runtime: %s", len(roster.members), runtime.kind)
+        log_start(spec.settings)
         evaluations = _evaluations(spec, plan, roster, policy, kind)
         config = run_config(description_of(strategy, kind), spec, plan, roster, runtime)
         recording = arguments.recording.record(
@@ -145,12 +149,13 @@ def open_run(
             messenger = Messenger(roster, spec.timeout_s, set(missing), arguments.given_timeout_s)
             ledger = _ledger(spec, state, roster, kind, arguments.warned)
             entered = set(map(without_reason, missing))
+            sums = SumWatch(arguments.warned)
             run = TrainingRun(
                 spec=spec,
                 state=state,
                 planner=_planner(spec, plan, roster, runtime, evaluations, kind, folder),
                 carrier=MessageCarrier(roster, runtime, messenger, type(strategy).__name__),
-                accounting=Accounting(roster, runtime, ledger, arguments.warned, entered),
+                accounting=Accounting(roster, runtime, ledger, arguments.warned, entered, sums),
                 records=[
                     arguments.log,
                     recorder,
@@ -163,6 +168,8 @@ def open_run(
                 with strategy._working_on(run), stamping(run):
                     yield run
                 run.record_outages(is_last=True)
+                if reason := why_stuck(state.result, spec.resumed):  # its model is saved by now
+                    raise NoNodesLeft(f"the run has ended after round {state.last}: {reason}")
             except NoNodesLeft as error:
                 if runtime.deployed and (checkpoint or run.planner.retries.has_trained):
                     error.args = (f"{error}\n{way_to_resume(checkpoint)}",)
@@ -229,9 +236,9 @@ def _planner(
     settings = spec.settings
     admits = _admits(settings, kind)
     relays = tuple(settings.relay or ()) if runtime.deployed else ()
-    arrivals = Arrivals(
-        roster, admits and not settings.rehearsal, settings.peer_timeout, relays, folder
-    )
+    admits = admits and not settings.rehearsal
+    check = partial(check_members, settings)
+    arrivals = Arrivals(roster, admits, settings.peer_timeout, relays, folder, check)
     scheduler = SegmentScheduler(plan.num_rounds, spec.timeout_s, spec.resumed)
     return OrderPlanner(roster, arrivals, runtime, scheduler, Retries(roster), evaluations)
 

@@ -29,6 +29,7 @@ from ..run.order import Order, SegmentOrder, Task, UserRecords
 from ..run.outcome import Outcome, RunObserver, ServedModel
 from ..run.spec import Reshaped, RunSpec, new_training_id
 from ..run.state import RunState
+from ..secure.sums import why_stuck
 from ..supervised.training import current_training
 from .accounting import Accounting
 from .carrier import Briefing, MessageCarrier
@@ -213,8 +214,8 @@ class TrainingRun:
         """Look for new nodes, and return whether the rest of a segment needs another order.
 
         That is so when the members change, when the others have left a late node behind, when
-        far more arrays travel than before, and when a renewal ``is_due``. Without leases, another
-        order would cost more than it gains.
+        far more arrays travel than before, when secure sums no longer open, and when a renewal
+        ``is_due``. Without leases, another order would cost more than it gains.
         """
         arrivals, leases = self.planner.arrivals, self.runtime.leases
         if leases and leases.contact.is_in_outage:  # no peer would hear of the change
@@ -225,7 +226,8 @@ class TrainingRun:
             arrivals.look()
             return False
         has_grown = self._growth.has_grown(self.state, underway.ended)
-        return arrivals.has_changes() or underway.has_late_node or has_grown or is_due
+        is_stuck = bool(underway.ended and why_stuck(self.state.result, self.spec.resumed))
+        return arrivals.has_changes() or underway.has_late_node or has_grown or is_stuck or is_due
 
     def _begin_again(self, shapes: Signature) -> None:
         """Go on as a new training with these shapes, of which the peers have no models yet."""

@@ -45,7 +45,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from logging import INFO
@@ -118,6 +118,8 @@ class Arrivals:
     """The addresses of the run's relays."""
     folder: Path | None = None
     """The run folder, into which ``flwr-gossip remove`` writes."""
+    check: Callable[[Mapping[int, Member]], None] = lambda members: None
+    """Raises ``GossipError`` if the options of the run rule out that these nodes are in it."""
     requests: PendingMessages = field(init=False)
     _asked_at: dict[int, float] = field(default_factory=dict)  # Flower node id -> last request
     _seen: set[int] = field(default_factory=set)  # Flower node ids that were waited for
@@ -306,6 +308,7 @@ class Arrivals:
             raise RosterError(f"Ignored {member.identity}, which has the key of a removed site.")
         together = {other: members[other] for other in sorted(self.roster.live)} | {node: member}
         try:
+            self.check(together)
             check_keys(together)
             check_routes(self.relays, together)
         except GossipError as error:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from flwr.app import Message
@@ -20,6 +20,7 @@ from ...server_free.errors import PlanError
 from ...server_free.messages import Report, WorkRequest
 from ...server_free.plans import Plan
 from ...server_free.quorum import PauseState
+from ...server_free.secure.orders import SumReport
 from .replies import Asked, ByRound, Reported, asked_in, read_reply, records_by_round
 
 T = TypeVar("T")
@@ -39,6 +40,8 @@ class EndedRounds:
     """By all nodes in this segment so far."""
     model_bytes: int = 0
     """The size of the largest model that a node has published in it."""
+    sums: Mapping[int, Mapping[int, SumReport]] = field(default_factory=dict)
+    """Round -> node -> its report on the secure sum."""
 
 
 class Interims:
@@ -76,6 +79,7 @@ class Interims:
         self._trained: ByRound = {}
         self._evaluated: ByRound = {}
         self._sketches: dict[int, dict[int, NDArray[Any]]] = {}
+        self._sums: dict[int, dict[int, SumReport]] = {}
 
     @property
     def has_begun(self) -> bool:
@@ -121,6 +125,8 @@ class Interims:
         for round, sketch in reported.sketches.items():
             self._sketches.setdefault(round, {})[node] = sketch
         report = reported.report
+        for round, summed in report.secure_sums.items():
+            self._sums.setdefault(round, {})[node] = summed
         self._reached[node] = report.reached
         self._replies[node] = reply
         self._bytes[node] = report.bytes_fetched
@@ -134,7 +140,9 @@ class Interims:
     def add_reply(self, node: int, report: Report | None) -> None:
         """Take note of a node's reply; ``report`` is None if that is an error."""
         self._end_pause(node)
-        told = [*report.rounds, *(t + 1 for t in report.evaluated)] if report else []
+        told = []
+        if report:
+            told = [*report.rounds, *report.secure_sums, *(t + 1 for t in report.evaluated)]
         if max(told, default=0) <= self._reached.get(node, 0):
             self._reached.pop(node, None)  # else later rounds lack its part until the end
         if told and len(self._rounds) > 1:
@@ -156,6 +164,7 @@ class Interims:
             replies=dict(self._replies),
             bytes_fetched=sum(self._bytes.values()),
             model_bytes=self._model_bytes,
+            sums=_popped(self._sums, rounds),
         )
 
     def deadline(self, timeout_s: float, last: int, silent: Collection[int]) -> float:
@@ -194,9 +203,10 @@ class Interims:
         if _is_about_pause(report):
             return reported
         turns = range(before + 1, min(report.reached + 1, request.last))
-        if report.reached not in turns or not all(round in turns for round in report.rounds):
+        rounds = [*report.rounds, *(t for t in report.secure_sums if t not in report.rounds)]
+        if report.reached not in turns or not all(round in turns for round in rounds):
             raise PlanError(
-                f"node {node} reports rounds {report.rounds!r:.100} up to {report.reached}, "
+                f"node {node} reports rounds {rounds!r:.100} up to {report.reached}, "
                 f"allowed are those after {before} and before {request.last}"
             )
         return reported

@@ -149,18 +149,21 @@ def _site(node: str, answer: Mapping[str, object]) -> str:
     return f"{node} (partition-id {partition})" if is_known else node
 
 
-def assemble(grid: Grid, minimum: int | None, timeout_s: float, least: int = 0) -> list[Member]:
+def assemble(
+    grid: Grid, minimum: int | None, timeout_s: float, least: int = 0, usual: int = 0
+) -> list[Member]:
     """Wait for enough nodes and return them in the order of their identities.
 
     Enough are ``minimum``, by default the larger of ``least`` and the nodes' ``num-partitions``,
-    else 2. Raises ``RosterError`` if there are too few nodes after ``timeout_s`` seconds, or
-    earlier if no more can connect, and if identities are missing, duplicate or not contiguous.
-    Raises ``ModError`` for a client without the mod.
+    else 2. ``usual`` stands in for a ``num-partitions`` that no node has. Raises ``RosterError`` if
+    there are too few nodes after ``timeout_s`` seconds, or earlier if no more can connect, and if
+    identities are missing, duplicate or not contiguous. Raises ``ModError`` for a client without
+    the mod.
     """
 
     def required(members: Collection[Member]) -> int:
         announced = max((m.join_reply.num_partitions for m in members), default=-1)
-        return minimum or max(announced, least, 0) or _DEFAULT_MINIMUM
+        return minimum or max(announced if announced > 0 else usual, least) or _DEFAULT_MINIMUM
 
     members, silent = _gather(grid, timeout_s, lambda found: required(found) - len(found))
     needed = required(members)

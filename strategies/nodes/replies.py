@@ -14,6 +14,7 @@ from typing import Any
 
 import numpy as np
 from flwr.app import Array, ArrayRecord, ConfigRecord, MetricRecord, RecordDict
+from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from ...server_free.arrays.layouts import check_names, check_shapes
@@ -25,6 +26,7 @@ from ...server_free.flower_internals import from_record
 from ...server_free.flower_internals.sent_records import SentRecords
 from ...server_free.messages import (
     EVALUATION_RECORD,
+    MAX_TEXT,
     RECORD,
     MissingModel,
     OddMetrics,
@@ -37,6 +39,7 @@ from ...server_free.messages import (
     missing_from_table,
     read,
 )
+from ...server_free.secure.orders import SumReport
 from ...server_free.support.logs import brief, log
 from ...server_free.support.platforms import machine_bytes
 
@@ -131,6 +134,8 @@ def read_reply(request: WorkRequest, content: RecordDict, asked: Asked | None = 
         for stale in report.stale_models:
             if not stale.fits(node, _rounds(request), num_nodes):
                 raise ValueError(f"{stale} is impossible in the rounds of its request")
+        name = "secure_sums"
+        report.secure_sums = {t: _sum(one, request.run) for t, one in report.secure_sums.items()}
         name = "returned"
         check_names(report.returned or (), request.run.signature)
         name = "form"
@@ -156,6 +161,16 @@ def read_reply(request: WorkRequest, content: RecordDict, asked: Asked | None = 
     return Reported(request, report, missing, sketches, model, trained, evaluated, sizes)
 
 
+def _sum(given: SumReport, run: RunSetup) -> SumReport:
+    """Return a report on a sum with texts that are fit for the log."""
+    _check_asked(list(given.members), range(run.plan_content.num_nodes))
+    skipped = brief(" ".join(given.skipped.split()), MAX_TEXT) if given.skipped.strip() else ""
+    is_pending = run.options.secure is not None and run.options.secure.in_turn
+    if bool(skipped) == bool(given.members) and not is_pending:
+        raise ValueError("a sum must have either members, or a reason why it was skipped")
+    return replace(given, skipped=skipped, withheld=tuple(map(brief, given.withheld)))
+
+
 def _sizes(content: RecordDict, key: str) -> tuple[object, ...]:
     metrics = content.metric_records.get("metrics")
     column = metrics.get(key) if metrics and key else None
@@ -175,9 +190,13 @@ def _rounds(request: WorkRequest) -> range:
 
 def asked_in(request: WorkRequest) -> Asked:
     """Return the rounds and slots on which a node may report."""
+    is_secure = request.run.options.secure is not None
     if not isinstance(request, SegmentRequest):
-        return dict.fromkeys(("rounds", "failed_rounds", "evaluated", "sketches", "averaged"), ())
+        names = ("rounds", "failed_rounds", "evaluated", "sketches", "averaged")
+        summed = (request.round,) if is_secure and request.evaluate else ()
+        return {**dict.fromkeys(names, ()), "secure_sums": summed}
     return {
+        "secure_sums": _rounds(request) if is_secure else (),
         "rounds": _rounds(request),
         "failed_rounds": _rounds(request),
         "evaluated": {*request.evaluate_after, *request.evaluate_idle},

@@ -25,7 +25,7 @@ from ...server_free.plans import Plan
 from ...server_free.runs.events import Event
 from ...server_free.runs.verdict import Verdict
 from ...server_free.schedules import Batches, Turns
-from ..results import METRICS, LateUpdate, NodeEvaluation, TrafficTotal, storable
+from ..results import METRICS, LateUpdate, NodeEvaluation, SecureSum, TrafficTotal, storable
 from ..run.order import SegmentOrder, Task
 from ..run.outcome import Contributions, HistoryEntry, Members, Outcome, SegmentEnd, ServedModel
 from ..run.participation import Participation
@@ -125,6 +125,8 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
     history: tuple[HistoryEntry, ...] = ()
     late_updates: tuple[LateUpdate, ...] = ()
     updates: dict[int, Update] = {}
+    secure_sums: dict[int, SecureSum] = {}
+    secure_evaluations: dict[int, SecureSum] = {}
 
     @staticmethod
     def of(last: int, outcome: Outcome, plan: str, turns: Turns = ()) -> SavedSegment:
@@ -169,6 +171,8 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
             history=outcome.history,
             late_updates=outcome.late_updates,
             updates=dict(outcome.updates or {}),
+            secure_sums=outcome.secure_sums,
+            secure_evaluations=outcome.secure_evaluations,
         )
 
     def outcome(self) -> Outcome:
@@ -210,6 +214,8 @@ class SavedSegment(msgspec.Struct, kw_only=True, omit_defaults=True, tag="segmen
             history=self.history,
             late_updates=self.late_updates,
             updates=self.updates,
+            secure_sums=self.secure_sums,
+            secure_evaluations=self.secure_evaluations,
         )
 
 
@@ -247,6 +253,10 @@ Entry = SavedOrder | SavedSegment | SavedEvents | Resumption | Members | Caller 
 """A line after the first one."""
 
 
+LATER_SETTINGS = {"secure": False, "site_metrics": False}
+"""The entries of :func:`run_identity` that older checkpoints lack, as their runs had them."""
+
+
 def run_identity(strategy: str, settings: Settings, plan: Plan) -> dict[str, Any]:
     """Return the settings that a resumed run must keep to get the same numbers."""
     rows, schedule = plan.topology.payload, plan.schedule
@@ -265,4 +275,6 @@ def run_identity(strategy: str, settings: Settings, plan: Plan) -> dict[str, Any
         "max_staleness": settings.max_staleness,  # it decides whether models are sent in parts
         "travelling": list(settings.travelling),
         "private": list(settings.private),
+        "secure": settings.secure,
+        "site_metrics": settings.secure and settings.site_metrics,
     }

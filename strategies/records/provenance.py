@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from itertools import pairwise
 
 import numpy as np
+from msgspec.structs import replace
 
 from ...server_free.arrays.models import content_digest
 from ...server_free.arrays.weighting import EXAMPLES, is_examples
@@ -144,6 +145,8 @@ class Provenance:
             )
             verdict = _with_shares(verdict, spec, state, history, shares)
         tally = _missing_rounds(state.plan, state.last, result.missing_models, failed)
+        skipped = tuple(round for round, one in result.secure_sums.items() if one.skipped)
+        verdict = replace(verdict, is_secure=spec.settings.secure, skipped_rounds=skipped)
         return tally.added_to(verdict, state.last)
 
     def _new_sizes(
@@ -193,6 +196,8 @@ def _with_shares(
     settings, intended = spec.settings, shares.intended.copy()
     # These mix by the models' values, by their times, or for several candidates at once.
     if settings.robust or settings.max_staleness or isinstance(state.result, SearchResult):
+        return verdict
+    if settings.weighting == EXAMPLES and settings.pools_metrics:  # the sizes are the group's mean
         return verdict
     if settings.weighting == EXAMPLES and not spec.orders_models:
         unknown = list(set(range(len(intended))) - {node for _, node, _ in history.sizes})

@@ -31,6 +31,7 @@ from ..run.state import RunState
 from ..settings import Settings
 from .earlier_order import ending_order
 from .journal import (
+    LATER_SETTINGS,
     Abandoned,
     Caller,
     Entry,
@@ -82,9 +83,10 @@ class SavedRun:
 
     def check(self, strategy: str, settings: Settings, plan: Plan, initial: ArrayRecord) -> None:
         """Raise ``CheckpointError`` for the first field in which the new run differs."""
-        for name, value in run_identity(strategy, settings, plan).items():
-            if self.head.run.get(name) != value:
-                raise self._misfit(name, value, f"a run with {self.head.run.get(name)!r}")
+        stored, given = LATER_SETTINGS | self.head.run, run_identity(strategy, settings, plan)
+        for name in [*LATER_SETTINGS, *given]:  # these first, since they change the default plan
+            if stored.get(name) != given[name]:
+                raise self._misfit(name, given[name], f"a run with {stored.get(name)!r}")
         if plan.num_rounds < self.state.last:
             raise self._misfit(
                 "num_rounds", plan.num_rounds, f"a run that has completed {self.state.last}"

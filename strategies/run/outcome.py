@@ -24,7 +24,7 @@ from ...server_free.reachability import Unreachable
 from ...server_free.runs.events import Event
 from ...server_free.runs.rows import DevicesRow, Metrics
 from ...server_free.runs.verdict import Verdict
-from ..results import GossipResult, LateUpdate, NodeEvaluation, TrafficTotal
+from ..results import GossipResult, LateUpdate, NodeEvaluation, SecureSum, TrafficTotal
 from .order import SegmentOrder
 from .participation import Participation
 from .spec import Reshaped
@@ -153,6 +153,8 @@ class Outcome:
     late_updates: tuple[LateUpdate, ...] = ()
     updates: Mapping[int, Update] | None = None
     """Node -> the update that stands in for it if it is late in the next round."""
+    secure_sums: dict[int, SecureSum] = field(default_factory=dict)
+    secure_evaluations: dict[int, SecureSum] = field(default_factory=dict)
     clipped: dict[int, int] = field(default_factory=dict)
     codecs: dict[int, str] = field(default_factory=dict)
     cuttings: dict[int, Cutting] = field(default_factory=dict)

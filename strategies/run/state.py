@@ -139,6 +139,8 @@ def _add_to_result(result: GossipResult, outcome: Outcome, plan: Plan) -> None:
     result.evaluate_metrics_clientapp.update(outcome.evaluate_metrics)
     result.evaluate_metrics_serverapp.update(outcome.server_metrics)
     result.consensus_distance.update(outcome.consensus_distance)
+    result.secure_sums.update(outcome.secure_sums)
+    result.secure_evaluations.update(outcome.secure_evaluations)
     result.cross_site.update(outcome.cross_site)
     result.codecs.update(outcome.codecs)
     result.privacy.update(outcome.privacy)

@@ -21,6 +21,7 @@ from ...ordered.ending import served_model
 from ...ordered.model_store import ModelRef
 from ...ordered.ordered_steps import OrderedSteps, Silent, Wave
 from ...run.outcome import Outcome
+from ...secure.conduct import unequal
 from ..arrays.sealed import TrainedModels, Weights, shares_of
 from ..facade import Serverless
 from ..refusals import Refusals
@@ -28,6 +29,7 @@ from ..rounds import Reply, Sent, records_of
 from ..server_steps import STEPS_AT_NODES, check_stepped
 from .held_model import HeldModel
 from .known_models import KnownModels
+from .summed_models import SummedModels
 
 _Means = WeakValueDictionary[Hashable, ModelRef]
 """The means of one round, by their shares."""
@@ -36,6 +38,10 @@ _ONE_MODEL = "With wait_for, all nodes of a round train the same model once: lea
 _UNCHANGED = (
     "wait_for adds a late node's update to several means, which a step or noise at the server "
     "would count each time: leave that option out."
+)
+_ONCE = (
+    "With secure=True, two sums from the same model could show a single update. Go on from each "
+    "round's mean, or leave secure out."
 )
 _BY_EXAMPLES = "wait_for cannot tell the weight of a node without a reply: leave that option out."
 
@@ -74,6 +80,7 @@ class OrderedRounds:
         self._stepped: list[ModelRef] = []  # the optimizer's results since the last training
         self._unchanged: WeakSet[ModelRef] = WeakSet()  # the first model, and all means
         self._has_begun = False
+        self._summed = SummedModels(self._store)
         self._held = HeldModel(initial)
         if run.state.current is not None:
             resumed = self._known.content(self._store.add(run.state.current), self._is_old)
@@ -114,6 +121,8 @@ class OrderedRounds:
         self._is_complete = False
         orders = [wave.order(sent, timeout_s, slots) for wave in waves]
         replied, silent = self._steps.train(round, nodes, orders)
+        if (summed := run.state.result.secure_sums.get(round)) and not summed.skipped:
+            self._summed.add(waves[0].model)
         forms = {slot: one.form for slot, one in replied.items() if one.form}
         trained = {slot: replied[slot].records for slot in forms}
         self._strategy.add_round(round, trained)
@@ -240,6 +249,9 @@ class OrderedRounds:
         refs = {key: self._ref_of(content, round) for key, content in contents.items()}
         if trains and refs and self._strategy.optimizer:
             self._check_steps(set(refs.values()), round)
+        settings = self._run.spec.settings
+        if settings.secure if trains else settings.pools_metrics:
+            self._check_summable(set(refs.values()), round, trains)
         waves: dict[Hashable, list[_Wave]] = {}
         for node, place in sorted((roster.node_of(one.node_id), p) for p, one in enumerate(sent)):
             if node in roster.live:
@@ -256,6 +268,14 @@ class OrderedRounds:
         is_followed = len(sent) == 1 and stepped in ([], list(sent))
         if not (is_followed and all(map(self._store.is_at_nodes, sent))):
             self._refusals.refuse("changes or replaces the averaged model", round, STEPS_AT_NODES)
+
+    def _check_summable(self, sent: set[ModelRef], round: int, trains: bool) -> None:
+        """Stop unless the nodes of a secure sum get one model, and for a training a new one."""
+        if len(sent) > 1:
+            deed, remedy = unequal("models", evaluating=not trains)
+            self._refusals.refuse(deed, round, remedy)
+        if trains and any(ref in self._summed for ref in sent):
+            self._refusals.refuse("lets the nodes train a model a second time", round, _ONCE)
 
     def _check_unchanged(self, sent: ModelRef, round: int) -> None:
         """Stop unless a training goes on from a mean, or from a model that was trained before."""

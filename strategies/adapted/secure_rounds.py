@@ -1,0 +1,226 @@
+"""Holds a project's strategy to what the nodes of a secure run have done already.
+
+They have added up their updates before the strategy gets their replies. So it must ask for that
+very mean, and go on from it or from a model that it has made of it.
+
+Unless ``site_metrics`` is set, all replies have the same count of examples. A strategy that
+averages equally would then look like one that averages by examples. So if code of the project may
+do the averaging, one reply gets a slightly higher count and another a lower one. Their total stays
+the same, unless the count is 1. Weights by other metrics cannot be seen, and have no effect.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from math import isclose
+from typing import Any
+
+from flwr.app import MetricRecord, RecordDict
+
+from ...server_free.arrays.weighting import EXAMPLES
+from ...server_free.flower_internals import metrics_of
+from ...server_free.messages import OLD_RESULT
+from ...server_free.secure.orders import SUM_SKIPPED
+from ..loop.training_run import TrainingRun
+from ..results import SecureSum
+from ..secure.conduct import offence_in
+from .arrays.sealed import TrainedModels, Weights
+from .refusals import Refusals
+from .rounds import Reply, Rounds, Sent
+from .traits import Traits
+
+_SUMMED = "With secure=True, the nodes have added up all their updates by then"
+_KEEP_ALL = f"{_SUMMED}: average all replies, or leave secure out."
+_BY_EXAMPLES = (
+    f"{_SUMMED}, each weighted by its examples. To let all count alike, write weighting='equal'; "
+    "for other weights, let the ClientApp report them as its number of examples."
+)
+_ALIKE = f"{_SUMMED}, with equal weights: give the replies no others."
+_NO_DISCARD = (
+    f"{_SUMMED}, and a second sum from the same model could show one of them. Accept each round: "
+    "use FedAvg with accept_failures=True, or leave secure out."
+)
+
+_TOLERANCE = 1e-5
+"""Weights may be computed in float32. The counts differ by at least fifty times as much."""
+
+
+@dataclass
+class SecureRounds:
+    """See :class:`.Rounds`; the ``inner`` ones do the work."""
+
+    inner: Rounds
+    run: TrainingRun
+    traits: Traits
+    refusals: Refusals
+    _trained: TrainedModels | None = None  # as the strategy has got them
+    _is_averaged: bool = False
+
+    @property
+    def fetched(self) -> set[int]:
+        """The rounds after which the ServerApp has got a model."""
+        return self.inner.fetched
+
+    def train(self, round: int, sent: Sequence[Sent], timeout_s: float) -> list[Reply | None]:
+        """Return the replies of a round, whose models can only be averaged as the nodes have."""
+        self._check(sent, round, evaluating=False)
+        self._close_models()
+        replies = self.inner.train(round, sent, timeout_s)
+        replies = self._explained(sent, replies, self.run.state.result.secure_sums.get(round))
+        return self._with_own_models(replies)
+
+    def evaluate(self, sent: Sequence[Sent], timeout_s: float) -> list[Reply | None]:
+        """Return the replies of an evaluation; one without the result of the sum is a failure."""
+        run = self.run
+        if not run.spec.settings.pools_metrics:
+            return self.inner.evaluate(sent, timeout_s)
+        self._check(sent, run.state.last, evaluating=True)
+        replies = self.inner.evaluate(sent, timeout_s)
+        reports = {node: one.report for node, one in run.answers.reports.items()}
+        for place, one in enumerate(sent):
+            report = reports.get(run.roster.node_of(one.node_id))
+            own = report.secure_sums.get(run.state.last) if report else None
+            if own and own.skipped:
+                replies[place] = Reply(failure=f"{SUM_SKIPPED}: {own.skipped}")
+        return replies
+
+    def aggregated(self, model: Any | None) -> Any | None:
+        """Return the loop's next model, unless the strategy has discarded a sum."""
+        # A strategy that has its mean may send it without the help of Flower's loop.
+        may_keep_it = self._is_averaged and self.run.spec.orders_models
+        if model is None and self._trained and not may_keep_it:
+            self.refusals.refuse("discards the replies", self._trained.round, _NO_DISCARD)
+        return self.inner.aggregated(model)
+
+    def for_project(self, model: Any) -> Any:
+        """Return the model for code of the project."""
+        return self.inner.for_project(model)
+
+    def for_loop(self, model: Any) -> Any:
+        """Return the model for Flower's loop."""
+        return self.inner.for_loop(model)
+
+    def complete(self, is_done: bool = False) -> None:
+        """Have the segment logged and saved."""
+        self.inner.complete(is_done)
+
+    def finish(self) -> None:
+        """Let the nodes save the final model."""
+        self.inner.finish()
+
+    def close(self, final: Any | None) -> None:
+        """End the run."""
+        self._close_models()
+        self.inner.close(final)
+
+    def rescue(self) -> None:
+        """Fetch the models that code of the project has kept."""
+        self._close_models()
+        self.inner.rescue()
+
+    def _check(self, sent: Sequence[Sent], round: int, evaluating: bool) -> None:
+        told = [(one.node_id, (one.records, one.keys, one.header.message_type)) for one in sent]
+        if offence := offence_in(told, round, evaluating):
+            self.refusals.refuse(offence.deed, round, offence.remedy)
+
+    def _close_models(self) -> None:
+        trained, self._trained, self._is_averaged = self._trained, None, False
+        if trained:
+            trained.close()
+
+    def _explained(
+        self, sent: Sequence[Sent], replies: list[Reply | None], summed: SecureSum | None
+    ) -> list[Reply | None]:
+        """Return the replies with the true reason for nodes that have only lacked the sum."""
+        if summed is None:
+            return replies
+        roster, explained = self.run.roster, list(replies)
+        for place, (one, reply) in enumerate(zip(sent, replies, strict=True)):
+            node = roster.node_of(one.node_id)
+            if reply is None or reply.records is not None or node not in roster.live:
+                continue
+            if summed.skipped:
+                failure = f"{SUM_SKIPPED}: {summed.skipped}"
+                explained[place] = replace(reply, failure=failure)
+            elif node in summed.members:
+                failure = "its update is in the secure sum, but only other nodes could open that"
+                explained[place] = replace(reply, failure=failure)
+        return explained
+
+    def _with_own_models(self, replies: list[Reply | None]) -> list[Reply | None]:
+        """Return the replies with models whose means are checked, and perhaps other counts."""
+        valid = {
+            place: (reply.records, reply.trained)
+            for place, reply in enumerate(replies)
+            if reply and reply.records is not None and reply.trained
+        }
+        if not valid:
+            return replies
+        slots = {place: trained.tensors[0].place for place, (_, trained) in valid.items()}
+        records = {slots[place]: one for place, (one, _) in valid.items()}
+        counts = {slot: self._count(one) for slot, one in records.items()}
+        if self._tells_counts_apart and len(records) > 1:
+            high, low = sorted(records)[:2]
+            step = counts[high] / 1000
+            if isinstance(counts[high], int):
+                step = max(1, int(step))
+            records[high] = self._with_count(records[high], counts[high] + step)
+            if counts[low] > step:
+                records[low] = self._with_count(records[low], counts[low] - step)
+        shown = {slot: self._count(one) for slot, one in records.items()}
+
+        inner = next(iter(valid.values()))[1].tensors[0].models
+        mean = partial(self._checked_mean, inner, counts, shown)
+        models = self._trained = TrainedModels(inner.round, inner.forms, mean, self.refusals)
+        return [
+            Reply.of(records[slots[place]], models, slots[place]) if place in valid else reply
+            for place, reply in enumerate(replies)
+        ]
+
+    def _checked_mean(
+        self, models: TrainedModels, counts: Weights, shown: Weights, weights: Weights
+    ) -> Any:
+        """Return the nodes' mean if the strategy's ``weights`` are those that they have used."""
+        wanted = {slot: count for slot, count in shown.items() if count}
+        is_alike = not self._is_by_examples and _fits(weights, dict.fromkeys(shown, 1.0))
+        if not (is_alike or _fits(weights, wanted)):
+            if wanted.keys() - weights.keys():
+                deed = f"averages only {len(weights)} of {len(shown)} replies"
+                self.refusals.refuse(deed, models.round, _KEEP_ALL)
+            remedy = _BY_EXAMPLES if self._is_by_examples else _ALIKE
+            self.refusals.refuse("repeats replies or changes their weights", models.round, remedy)
+        self._is_averaged = True
+        return models.mean(counts)
+
+    @property
+    def _is_by_examples(self) -> bool:
+        return self.run.spec.settings.weighting == EXAMPLES
+
+    @property
+    def _tells_counts_apart(self) -> bool:
+        is_hidden = self._is_by_examples and self.run.spec.settings.pools_metrics
+        return is_hidden and self.traits.may_average
+
+    def _count(self, records: RecordDict) -> float:
+        count = metrics_of(records).get(self.run.spec.settings.weighted_by_key, 1.0)
+        return count if isinstance(count, int | float) else 1.0
+
+    def _with_count(self, records: RecordDict, count: float) -> RecordDict:
+        """Return the records with another number of examples, if they have any."""
+        changed = RecordDict(dict(records.items()))
+        for key, record in records.items():
+            name = "num_examples" if key == OLD_RESULT else self.run.spec.settings.weighted_by_key
+            if name in record and (key == OLD_RESULT or isinstance(record, MetricRecord)):
+                values: Any = {**record, name: count}
+                changed[key] = type(record)(values)
+        return changed
+
+
+def _fits(weights: Weights, wanted: Weights) -> bool:
+    """Return whether two sets of weights give the same mean."""
+    if weights.keys() != wanted.keys():
+        return False
+    scale = sum(wanted.values()) / sum(weights.values())
+    return all(isclose(scale * weights[slot], wanted[slot], rel_tol=_TOLERANCE) for slot in wanted)

@@ -1,0 +1,131 @@
+"""The checks before round 1 of a secure run, and of each node that enters it later."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Collection, Mapping
+from logging import INFO
+
+from ...server_free.arrays.weighting import EXAMPLES
+from ...server_free.errors import ModelError, PlanError, RosterError
+from ...server_free.messages import JoinReply
+from ...server_free.plans import Plan
+from ...server_free.secure.orders import MIN_GROUP_KEY, STANDARD_COUNT
+from ...server_free.secure.protocol import SMALLEST_GROUP
+from ...server_free.support.logs import counted, listed, log, node_list
+from ..nodes.joining import Member
+from ..nodes.roster import Roster
+from ..run.initial import InitialModel
+from ..run.spec import RunSpec
+from ..settings import Settings
+
+Members = Mapping[int, Member]
+
+
+def check_start(spec: RunSpec, plan: Plan, roster: Roster) -> None:
+    """Raise a ``GossipError`` if the options, the model or the nodes rule out what is asked for."""
+    members = {node: roster.members[node] for node in sorted(roster.live)}
+    check_members(spec.settings, members)
+    if spec.settings.secure and spec.resumed < plan.num_rounds:
+        _check_arrays(spec.initial)
+        _check_size(plan, members)
+
+
+def check_members(settings: Settings, members: Members) -> None:
+    """Raise ``RosterError`` if these nodes cannot be in one run with these options."""
+    if settings.secure:
+        _check_peers({node: one for node, one in members.items() if one.join_reply.peer})
+    if insisting := [node for node, one in members.items() if one.join_reply.min_group]:
+        rule = f"{MIN_GROUP_KEY} is set at {_named(insisting, members)}"
+        if not settings.secure:
+            raise RosterError(f"{rule}, which allows only secure sums: write secure=True.")
+        if settings.site_metrics:
+            raise RosterError(
+                f"{rule}, which allows no metrics of single nodes: leave site_metrics out."
+            )
+        if settings.weighting == EXAMPLES and settings.weighted_by_key != STANDARD_COUNT:
+            raise RosterError(
+                f"{rule}, which allows no weights by {settings.weighted_by_key!r}: name the number "
+                f"of examples {STANDARD_COUNT!r}."
+            )
+
+
+def log_start(settings: Settings) -> None:
+    """Say what the nodes report in a secure run."""
+    if not settings.secure:
+        return
+    weights = "by examples" if settings.weighting == EXAMPLES else "equally"
+    replies = "each node's own metrics and number of examples (site_metrics)"
+    if settings.pools_metrics:
+        replies = (
+            "the group's mean metrics and mean number of examples in each reply, so they cannot "
+            "rank or weight nodes by these"
+        )
+    text = "The updates are added in secure sums, weighted %s. The strategy's functions get %s."
+    log(INFO, text, weights, replies)
+
+
+def _check_arrays(initial: InitialModel) -> None:
+    if growing := [name for name in initial.roles.growing if name not in initial.private]:
+        raise ModelError(
+            f"secure is True, but the arrays {listed(growing)} get their lengths only in the first "
+            "training, and a secure sum needs fixed shapes. Run the model once before you take "
+            "the initial arrays from it."
+        )
+
+
+def _check_size(plan: Plan, members: Members) -> None:
+    size = min(plan.num_slots, len(members))
+    remedy = "Start more nodes, and set min_available_nodes so that the run waits for them."
+    if size < len(members):
+        remedy = "Let more nodes train in a round: raise num_active, or the strategy's fraction."
+    if size < SMALLEST_GROUP:
+        raise PlanError(
+            f"secure is True, but a round has only {counted(size, 'node')}, and a secure sum needs "
+            f"{SMALLEST_GROUP} or more. {remedy}"
+        )
+    minimums = {node: member.join_reply.min_group for node, member in members.items()}
+    if strict := [node for node, minimum in minimums.items() if minimum > size]:
+        raise RosterError(
+            f"a round has only {size} nodes, but {MIN_GROUP_KEY} is up to {max(minimums.values())} "
+            f"at {_named(strict, members)}. {remedy}"
+        )
+
+
+def _check_peers(members: Members) -> None:
+    """Raise unless TLS tells each peer which node it is talking to, and so whose keys it gets."""
+    replies = {node: member.join_reply for node, member in members.items()}
+    if plain := [node for node, reply in replies.items() if not reply.tls]:
+        raise RosterError(
+            f"secure is True, which needs mutual TLS, but --insecure is set at "
+            f"{_named(plain, members)}. Start the peers without it; they then make their own keys."
+        )
+    if one_way := [n for n, reply in replies.items() if not (reply.certificate or reply.authority)]:
+        raise RosterError(
+            f"secure is True, which needs mutual TLS, but there is no --ssl-ca-certfile at "
+            f"{_named(one_way, members)}. Add it, or start all peers without --ssl-..., so that "
+            "they make their own keys."
+        )
+    # The address of a peer without a public port means something on its own machine only.
+    if same := _sharing(replies, lambda reply: "" if reply.closed else reply.peer):
+        raise RosterError(
+            f"secure is True, but {_named(same, members)} have the same peer, at "
+            f"{replies[same[0]].peer}. Give each SuperNode a peer of its own."
+        )
+    if same := _sharing(replies, lambda reply: reply.certificate or reply.fingerprint):
+        raise RosterError(
+            f"secure is True, but the peers of {_named(same, members)} have the same certificate, "
+            "so each could pass for the other. Give each peer a key of its own."
+        )
+
+
+def _sharing(replies: Mapping[int, JoinReply], value_of: Callable[[JoinReply], str]) -> list[int]:
+    """Return the first group of nodes that have the same value, other than ""."""
+    nodes: defaultdict[str, list[int]] = defaultdict(list)
+    for node, reply in replies.items():
+        nodes[value_of(reply)].append(node)
+    return next((group for value, group in nodes.items() if value and len(group) > 1), [])
+
+
+def _named(nodes: Collection[int], members: Members) -> str:
+    return f"{node_list(nodes)} ({listed([members[node].identity for node in sorted(nodes)], 2)})"

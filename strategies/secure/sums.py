@@ -1,0 +1,149 @@
+"""Makes one record of the nodes' reports on each secure sum, and tells when to give up.
+
+A sum counts as opened if any node has opened it: the others fetch the mean from that one. It is
+skipped otherwise, and the model stays as it was.
+
+A run gives up after ten skipped trainings in a row, or after two that the sites have refused
+because of an earlier sum from the same model. It first waits for absent nodes whose SuperNodes are
+online. It then ends as if it were stopped, so that its model is saved, and raises ``NoNodesLeft``.
+A run in which no sum has opened raises that error too, and saves no model.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from itertools import islice, takewhile
+from logging import INFO, WARNING
+
+from ...server_free.messages import MAX_TEXT, Report
+from ...server_free.runs.events import Event
+from ...server_free.secure.orders import SumReport
+from ...server_free.secure.protocol import SAME_MODEL
+from ...server_free.support.logs import brief, counted, listed, log, warn_once
+from ..results import GossipResult, SecureSum
+from ..run.outcome import Outcome
+
+MOST_SKIPPED = 10
+MOST_REFUSED = 2
+
+_ALL_LOGGED = 3
+"""So many rounds of a streak are logged, and then only those at powers of two."""
+
+Reported = Mapping[int, Mapping[int, SumReport]]
+"""Round -> node -> its report on the sum."""
+
+
+def sums_in(reports: Mapping[int, Report]) -> Reported:
+    """Return the sums in the nodes' reports."""
+    found: dict[int, dict[int, SumReport]] = {}
+    for node, report in sorted(reports.items()):
+        for round, one in report.secure_sums.items():
+            found.setdefault(round, {})[node] = one
+    return found
+
+
+@dataclass(slots=True)
+class SumWatch:
+    """Records and logs the sums of one run; ``warned`` has the warnings so far."""
+
+    warned: set[str]
+    _streaks: Counter[str] = field(default_factory=Counter)
+    _members: tuple[int, ...] = ()  # of the latest training's sum that has opened
+
+    def trainings(self, result: GossipResult, reported: Reported) -> Outcome:
+        """Return the sums that the ``result`` lacks; it has those of interim reports already."""
+        new = [round for round in sorted(reported) if round not in result.secure_sums]
+        sums = {round: _combined(reported[round]) for round in new}
+        events = []
+        for round, one in sums.items():
+            self._log(f"round {round}", "training", one, reported[round])
+            if one.skipped:
+                events.append(Event.now("skip", round, reported[round], one.skipped))
+            elif one.members != self._members:
+                self._members = one.members
+                events.append(Event.now("group", round, one.members))
+            if one.retries and not one.skipped:
+                events.append(Event.now("retry", round, one.members, _times(one.retries)))
+        return Outcome(secure_sums=sums, events=tuple(events))
+
+    def evaluations(self, reported: Reported) -> Outcome:
+        """Return the sums of the metrics of an evaluation."""
+        sums = {round: _combined(by_node) for round, by_node in reported.items()}
+        events = []
+        for round, one in sums.items():
+            self._log(f"the evaluation after round {round}", "evaluation", one, reported[round])
+            if one.skipped:
+                events.append(Event.now("evaluation skip", round, reported[round], one.skipped))
+        return Outcome(secure_evaluations=sums, events=tuple(events))
+
+    def _log(
+        self, subject: str, kind: str, one: SecureSum, reports: Mapping[int, SumReport]
+    ) -> None:
+        if (streak := self._streak(f"skipped {kind}", bool(one.skipped))) is not None:
+            effect = "The model stays as it was" if kind == "training" else "There are no metrics"
+            text = "The secure sum of %s was skipped%s: %s. %s."
+            log(WARNING, text, subject, streak, one.skipped, effect)
+        is_retried = one.retries > 0 and not one.skipped
+        if (streak := self._streak(f"retried {kind}", is_retried)) is not None:
+            text = "The secure sum of %s was repeated %s%s, since a member's messages were missing."
+            log(INFO, text, subject, _times(one.retries), streak)
+        if withheld := sorted({name for report in reports.values() for name in report.withheld}):
+            text = (
+                "The %s returns %s, which stays at the nodes: a secure sum takes only numbers that "
+                "all of them report. With site_metrics=True, each node reports all its own values."
+            )
+            warn_once(self.warned, f"withheld {kind}", text, kind, listed([*map(repr, withheld)]))
+
+    def _streak(self, name: str, goes_on: bool) -> str | None:
+        """Count a round, and return a remark for its line in the log; None if it gets no line."""
+        count = self._streaks[name] = self._streaks[name] + 1 if goes_on else 0
+        if 0 < count <= _ALL_LOGGED:
+            return ""
+        return f" ({count} in a row)" if count.bit_count() == 1 else None
+
+
+def why_stuck(result: GossipResult, resumed: int) -> str:
+    """Return why further rounds are useless, by those after round ``resumed``; else ""."""
+    sums = result.secure_sums
+    latest = islice(reversed(sums), MOST_SKIPPED)
+    streak = [sums[t].skipped for t in takewhile(lambda t: t > resumed and sums[t].skipped, latest)]
+    if len(list(takewhile(lambda reason: SAME_MODEL in reason, streak))) >= MOST_REFUSED:
+        return (
+            f"the sites refuse all further rounds: {streak[0]}. Bring those nodes back, or start a "
+            "new run."
+        )
+    if len(streak) >= MOST_SKIPPED:
+        return f"the last {len(streak)} secure sums were skipped, the latest because {streak[0]}."
+    return ""
+
+
+def why_untrained(result: GossipResult) -> str:
+    """Return the error of a run that has had only skipped sums; else ""."""
+    sums = result.secure_sums
+    if not sums or not all(one.skipped for one in sums.values()):
+        return ""
+    first = min(sums)
+    hint = ""
+    if result.unreachable:
+        hint = " Some peers cannot connect to each other; the log names them."
+    return (
+        f"no secure sum has opened in {counted(len(sums), 'round')}, so there is no trained model. "
+        f"That of round {first} was skipped because {sums[first].skipped}.{hint}"
+    )
+
+
+def _combined(reports: Mapping[int, SumReport]) -> SecureSum:
+    retries = max(one.retries for one in reports.values())
+    if groups := Counter(one.members for one in reports.values() if not one.skipped):
+        return SecureSum(groups.most_common(1)[0][0], retries)
+    # A refusal is the cause, and the others then only find that members are lacking.
+    reasons = Counter(one.skipped for one in reports.values())
+    reason = max(reasons, key=lambda one: (SAME_MODEL in one, reasons[one]))
+    node = min(node for node, one in reports.items() if one.skipped == reason)
+    return SecureSum((), retries, brief(reason.replace("this node", f"node {node}"), MAX_TEXT))
+
+
+def _times(count: int) -> str:
+    return "once" if count == 1 else f"{count} times"
