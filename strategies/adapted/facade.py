@@ -21,13 +21,13 @@ from ...server_free.errors import PlanError
 from ...server_free.messages import ReplyForm
 from ...server_free.options import refuse
 from ...server_free.plans import Plan
-from ...server_free.schedules import Chosen
+from ...server_free.schedules import Chosen, Schedule
 from ...server_free.secure.protocol import SMALLEST_GROUP
 from ...server_free.support.logs import log
 from ...server_free.topologies import Topology, from_spec
 from ..gossip import Gossip
 from ..own_state.snapshots import OwnState
-from ..planning.batches import batch_size
+from ..planning.batches import batch_size, num_first_nodes
 from ..records.checkpoint import Checkpoint
 from ..run.initial import InitialModel
 from ..settings import Options, Settings
@@ -187,6 +187,12 @@ class Serverless(Decentralized):
             )
             saved = 100 * (1 - most / (count - 1))
             log(INFO, text, count - 1, _SPARSE, most, int(saved), self.traits.name)
+
+    def _secure_schedule(self, plan: Plan) -> Schedule:
+        if not isinstance(plan.schedule, Chosen):
+            return plan.schedule
+        count = num_first_nodes(plan)  # the strategy chooses what this schedule would
+        return self._inner(count).plan(count, plan.num_rounds).schedule
 
     def _evaluate_every(self, num_rounds: int) -> int:
         return self.settings.evaluate_every or 1

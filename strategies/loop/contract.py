@@ -16,6 +16,7 @@ from ...server_free.arrays.weighting import EXAMPLES, SizeCheck
 from ...server_free.errors import PlanError
 from ...server_free.flower_internals import metrics_of
 from ...server_free.plans import Plan
+from ...server_free.schedules import Schedule
 from ...server_free.support.logs import log, warn_once
 from ..nodes.replies import ByRound
 from ..run.outcome import Outcome
@@ -134,6 +135,10 @@ class SegmentStrategy(Strategy):
             "strategy=serverless(FedAvg(...)). Or write app = ServerApp() and @app.main() above "
             "def main(grid, context), which calls strategy.start(grid=grid, initial_arrays=...)."
         )
+
+    def _secure_schedule(self, plan: Plan) -> Schedule:
+        """Return the schedule that has the groups of a secure run with this plan."""
+        return plan.schedule
 
     def _add_train_metrics(self, trained: ByRound) -> MetricRecord | None:
         """Add the metrics of each round to the result, and return those of the last one."""

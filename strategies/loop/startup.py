@@ -110,7 +110,8 @@ def open_run(
     else:
         state = RunState(plan, kind.result or GossipResult(arrays=spec.initial.whole))
         earlier = Outcome()
-    check_start(spec, plan, roster)
+    has_sums = spec.settings.secure and spec.resumed < plan.num_rounds
+    check_start(spec, roster, strategy._secure_schedule(plan) if has_sums else None)
     store = checkpoint.folder / "peer" if checkpoint else None
     clock = ClockOptions(
         policy=policy,

@@ -9,7 +9,7 @@ from logging import INFO
 from ...server_free.arrays.weighting import EXAMPLES
 from ...server_free.errors import ModelError, PlanError, RosterError
 from ...server_free.messages import JoinReply
-from ...server_free.plans import Plan
+from ...server_free.schedules import Batches, Schedule
 from ...server_free.secure.orders import MIN_GROUP_KEY, STANDARD_COUNT
 from ...server_free.secure.protocol import SMALLEST_GROUP
 from ...server_free.support.logs import counted, listed, log, node_list
@@ -22,13 +22,16 @@ from ..settings import Settings
 Members = Mapping[int, Member]
 
 
-def check_start(spec: RunSpec, plan: Plan, roster: Roster) -> None:
-    """Raise a ``GossipError`` if the options, the model or the nodes rule out what is asked for."""
+def check_start(spec: RunSpec, roster: Roster, schedule: Schedule | None) -> None:
+    """Raise a ``GossipError`` if the options, the model or the nodes rule out what is asked for.
+
+    ``schedule`` gives the groups of the secure sums, if the run is to have any.
+    """
     members = {node: roster.members[node] for node in sorted(roster.live)}
     check_members(spec.settings, members)
-    if spec.settings.secure and spec.resumed < plan.num_rounds:
+    if schedule is not None:
         _check_arrays(spec.initial)
-        _check_size(plan, members)
+        _check_sizes(schedule, members)
 
 
 def check_members(settings: Settings, members: Members) -> None:
@@ -74,22 +77,28 @@ def _check_arrays(initial: InitialModel) -> None:
         )
 
 
-def _check_size(plan: Plan, members: Members) -> None:
-    size = min(plan.num_slots, len(members))
+def _check_sizes(schedule: Schedule, members: Members) -> None:
+    """Raise if the sums in which the nodes take part are too small for all, or for some sites."""
+    sizes = dict.fromkeys(members, min(schedule.num_slots, len(members)))
+    if isinstance(schedule, Batches):
+        sizes = {
+            n: min(len(one), sizes[n]) for one in schedule.batches(1) for n in one if n in sizes
+        }
+    smallest = min(sizes.values(), default=len(members))
     remedy = "Start more nodes, and set min_available_nodes so that the run waits for them."
-    if size < len(members):
+    if smallest < len(members):
         remedy = "Let more nodes train in a round: raise num_active, or the strategy's fraction."
-    if size < SMALLEST_GROUP:
+    if smallest < SMALLEST_GROUP:
         raise PlanError(
-            f"secure is True, but a round has only {counted(size, 'node')}, and a secure sum needs "
-            f"{SMALLEST_GROUP} or more. {remedy}"
+            f"secure is True, but a round has only {counted(smallest, 'node')}, and a secure sum "
+            f"needs {SMALLEST_GROUP} or more. {remedy}"
         )
-    minimums = {node: member.join_reply.min_group for node, member in members.items()}
-    if strict := [node for node, minimum in minimums.items() if minimum > size]:
-        raise RosterError(
-            f"a round has only {size} nodes, but {MIN_GROUP_KEY} is up to {max(minimums.values())} "
-            f"at {_named(strict, members)}. {remedy}"
-        )
+    for node, size in sorted(sizes.items()):
+        if size < (minimum := members[node].join_reply.min_group):
+            raise RosterError(
+                f"{MIN_GROUP_KEY} is {minimum} at {_named([node], members)}, but its rounds have "
+                f"only {size} nodes. {remedy}"
+            )
 
 
 def _check_peers(members: Members) -> None:

@@ -43,7 +43,7 @@ from flwr_gossip.server_free.report.reading import read_all
 from flwr_gossip.server_free.runs import read_run
 from flwr_gossip.server_free.secure.orders import SumReport
 from flwr_gossip.server_free.simulation import InProcessGrid
-from flwr_gossip.strategies import Gossip, serverless
+from flwr_gossip.strategies import Gossip, Teleportation, serverless
 from flwr_gossip.strategies.runtimes.deployment import Deployment
 from secure_sites import fedavg, tls_peers
 
@@ -141,7 +141,7 @@ def test_arrays_that_grow_are_refused():
     [
         ({}, 3, r"gossip-min-group is set at node 2 \(partition-id 2\).*write secure=True"),
         ({"secure": True, "site_metrics": True}, 3, "leave site_metrics out"),
-        ({"secure": True}, 5, "only 4 nodes, but gossip-min-group is up to 5 at node 2"),
+        ({"secure": True}, 5, "gossip-min-group is 5 at node 2 .* only 4 nodes. Start more"),
     ],
 )
 def test_a_run_that_a_site_would_refuse_does_not_begin(hosts, options, minimum, text):
@@ -150,6 +150,13 @@ def test_a_run_that_a_site_would_refuse_does_not_begin(hosts, options, minimum, 
         return {"gossip-peer": hosts[node].local_address, **own}
 
     assert_refused(serverless(FedAvg(), **options), hosts, RosterError, text, node_config=config)
+
+
+def test_batches_must_be_as_large_as_a_site_wants():
+    grid = {"node_config": lambda node: {"gossip-min-group": 4}}
+    for strategy in (secure(Own(fraction_train=0.3)), Teleportation(3, secure=True)):
+        with pytest.raises(RosterError, match=r"only 3 nodes\. Let more nodes train"):
+            play(strategy, quadratic_app(), 6, 1, grid=grid)
 
 
 # ----- records
