@@ -26,7 +26,7 @@ from ...server_free.peers.types import FAILED, FetchTimeouts, Missing, ModelId, 
 from ...server_free.plans import Plan, Source, in_turn
 from ...server_free.secure.masks import Vector, added_up
 from ...server_free.secure.metrics import Reply
-from ...server_free.secure.orders import LEFT_OUT, Secure, quorum_of
+from ...server_free.secure.orders import LEFT_OUT, SUM_SKIPPED, Secure, quorum_of
 from ...server_free.secure.pooling import NO_MODEL, Bodies, Heads, Input, group_of
 from ...server_free.secure.protocol import Terms
 from ...server_free.secure.updates import Base
@@ -207,6 +207,6 @@ def _skipped(
     found: NotArrived = []
     for source in row:
         id = ModelId(round, source.slot, source.node)
-        text = not_trained(id.node, f"its secure sum was skipped: {reason}")
+        text = not_trained(id.node, f"{SUM_SKIPPED}: {reason}")
         found.append((source, lacking.get(source) or Missing(id, FAILED, text)))
     return found

@@ -22,7 +22,7 @@ from ...server_free.secure.masks import Vector, added_up
 from ...server_free.secure.metrics import Reply
 from ...server_free.secure.orders import LEFT_OUT, Secure, SumReport, Unsummed, quorum_of
 from ...server_free.secure.pooling import NO_MODEL, Heads, Input, group_of
-from ...server_free.secure.protocol import SMALLEST_GROUP, Terms
+from ...server_free.secure.protocol import SAME_MODEL, SMALLEST_GROUP, Terms
 from ..nodes.messenger import Answers
 from ..nodes.replies import Reported, read_reply
 
@@ -81,7 +81,7 @@ class UnmaskedSums:
         return _with_results(answers, results)
 
 
-_OTHER_MEMBERS = "a sum from the same model has had other members"
+_OTHER_MEMBERS = f"this node or another {SAME_MODEL} with other members"
 
 
 def _terms_of(request: WorkRequest) -> Terms:
