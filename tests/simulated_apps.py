@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 from flwr_gossip.clients.cli.app import app
 
 
-def run_app_in_process(folder: Path, num_nodes: int, run_config: str) -> str:
+def run_app_in_process(folder: Path, num_nodes: int, run_config: str, *flags: str) -> str:
     """Run an app, and return the output of ``flwr-gossip simulate``.
 
     The modules of the app are unloaded afterwards, because examples may share package names.
@@ -19,7 +19,7 @@ def run_app_in_process(folder: Path, num_nodes: int, run_config: str) -> str:
     modules, paths = set(sys.modules), list(sys.path)
     log = logging.getLogger("flwr")
     level = log.level  # --quiet changes it for the whole process
-    options = ["--nodes", str(num_nodes), "--run-config", run_config, "--quiet"]
+    options = ["--nodes", str(num_nodes), "--run-config", run_config, "--quiet", *flags]
     try:
         return run_command(["simulate", str(folder), *options])
     finally:

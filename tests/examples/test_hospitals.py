@@ -6,23 +6,27 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from safetensors.numpy import load_file
 
 from flwr_gossip.server_free.report import read_all
 from flwr_gossip.server_free.report.sites import GAINED, overall, sites
 from flwr_gossip.server_free.report.verdicts import remarks, verdict
+from hospitals import task
 from simulated_apps import run_app_in_process
 from source_tree import ROOT
 
 pytestmark = pytest.mark.timeout(900)  # the runs take minutes on a busy machine
 
+EXAMPLE = ROOT / "examples" / "hospitals"
+
 
 @pytest.fixture(scope="module")
 def runs(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The folder with the runs of the example, which are as long as those in its README."""
+    """The folder with the runs of the comparison, which are as long as those in the README."""
     folder = tmp_path_factory.mktemp("hospitals")
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("FLWR_GOSSIP_RUNS", str(folder))
-        run_app_in_process(ROOT / "examples" / "hospitals", 18, "num-server-rounds=200")
+        run_app_in_process(EXAMPLE, 18, "secure=false")
     return folder
 
 
@@ -43,24 +47,46 @@ def test_the_hospitals_gain_on_average(runs: Path) -> None:
     ]
 
 
+def mean_of_steps(rounds: int) -> np.ndarray:
+    """Return the model if all hospitals average exactly, as a secure run does."""
+    model = np.zeros((task.FOLDS + 1, len(task.FEATURES)))
+    for _ in range(rounds):
+        model = np.mean([task.train(model, task.load_patients(n), 0.02)[0] for n in range(18)], 0)
+    return model
+
+
+def saved_model(runs: Path) -> np.ndarray:
+    (model,) = load_file(next(runs.glob("*/model.safetensors"))).values()
+    return model
+
+
+@pytest.mark.slow
+def test_hospitals_that_insist_on_secure_sums_get_the_exact_mean(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("FLWR_GOSSIP_RUNS", str(tmp_path))
+    run_app_in_process(EXAMPLE, 18, "num-server-rounds=4", "--node-config", "gossip-min-group=5")
+    np.testing.assert_allclose(saved_model(tmp_path), mean_of_steps(4), atol=1e-8)
+
+
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Starting with pandas version 4:Warning:lifelines")
 def test_the_common_model_is_that_of_a_cox_regression(runs: Path) -> None:
     """The reference has all patients in one table, and the hospitals as strata."""
     import pandas as pd
-    from hospitals.task import FEATURES, PENALTY, load_patients
     from lifelines import CoxPHFitter
-    from safetensors.numpy import load_file
-
-    (model,) = load_file(next(runs.glob("*/model.safetensors"))).values()
 
     tables = []
     for hospital in range(18):
-        patients = load_patients(hospital)
-        table = pd.DataFrame(patients.features, columns=list(FEATURES))
+        patients = task.load_patients(hospital)
+        table = pd.DataFrame(patients.features, columns=list(task.FEATURES))
         tables.append(table.assign(days=patients.days, died=patients.died, hospital=hospital))
     data = pd.concat(tables)
     # lifelines divides the likelihood by the number of patients.
-    reference = CoxPHFitter(penalizer=18 * PENALTY / len(data))
+    reference = CoxPHFitter(penalizer=18 * task.PENALTY / len(data))
     reference.fit(data, "days", "died", strata=["hospital"])
-    np.testing.assert_allclose(model[-1], reference.params_, atol=0.01)
+    secure = mean_of_steps(200)
+    for model in (secure, saved_model(runs)):
+        np.testing.assert_allclose(model[-1], reference.params_, atol=0.01)
+    indices = [task.test(secure, task.load_patients(n))["c-index"] for n in range(18)]
+    assert np.mean(indices) == pytest.approx(0.665, abs=0.001)

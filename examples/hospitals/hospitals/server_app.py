@@ -1,4 +1,4 @@
-"""The ServerApp: forecasts the run, trains, and compares the result with each hospital alone."""
+"""The ServerApp: forecasts the run and trains, with secure aggregation or with a comparison."""
 
 import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord, Context
@@ -15,8 +15,11 @@ def main(grid: Grid, context: Context) -> None:
     """Train, and print the coefficients of the final model."""
     settings = context.run_config
     for rehearsal in (True, False):
-        # Hospitals differ in size and patients. Plain averaging would keep their models apart.
-        strategy = Gossip(algorithm="exact-diffusion", compare="alone", rehearsal=rehearsal)
+        if settings["secure"]:
+            strategy = Gossip(secure=True, rehearsal=rehearsal)
+        else:
+            # Hospitals differ in size and patients. Plain gossip would keep their models apart.
+            strategy = Gossip(algorithm="exact-diffusion", compare="alone", rehearsal=rehearsal)
         result = strategy.start(
             grid=grid,
             initial_arrays=ArrayRecord([np.zeros((FOLDS + 1, len(FEATURES)))]),
