@@ -39,13 +39,19 @@ def public_key(secret: bytes) -> bytes:
     return X25519PrivateKey.from_private_bytes(secret).public_key().public_bytes_raw()
 
 
-def shared_secret(secret: bytes, public: bytes) -> bytes | None:
-    """Return the secret of a pair; None for one of the public keys that would make it zero."""
+def shared_secret(secret: bytes, public: bytes) -> bytes:
+    """Return the secret of a pair; raises ``ValueError`` unless :func:`is_public_key` holds."""
+    theirs = X25519PublicKey.from_public_bytes(public)
+    return X25519PrivateKey.from_private_bytes(secret).exchange(theirs)
+
+
+def is_public_key(public: bytes) -> bool:
+    """Return False for the few keys with which every pair's secret would be zero."""
     try:
-        theirs = X25519PublicKey.from_public_bytes(public)
-        return X25519PrivateKey.from_private_bytes(secret).exchange(theirs)
+        shared_secret(bytes(SECRET_BYTES), public)
     except ValueError:
-        return None
+        return False
+    return True
 
 
 def derive(material: bytes, purpose: str, context: bytes) -> bytes:

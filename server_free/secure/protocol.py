@@ -21,6 +21,10 @@ death of one member never loses it. The masks of the pairs are never revealed.
 with members of its last roster only. That attempt needs three or more members, so two honest ones
 have not released the earlier sum, and the opener of their pair stays secret for good. This holds
 if at most ``minimum - 2`` members collude. With more, they can subtract their inputs in any case.
+If the members' minimums differ, the smallest counts: a member whose input the colluders can read in
+a retry no longer hides those of the others.
+
+``benchmarks/secure_states.py`` searches the states of this class for a breach of these promises.
 """
 
 from __future__ import annotations
@@ -164,7 +168,7 @@ class Member:
     _candidates: frozenset[int] = frozenset()  # those with whom it would try again
     _hellos: Mapping[int, Hello] = field(default_factory=dict)  # of the latest roster
     _context: bytes = b""
-    _shared: Mapping[int, bytes] = field(default_factory=dict, repr=False)
+    _pairs: Mapping[int, bytes] = field(default_factory=dict, repr=False)  # a secret with each
     _sizes: tuple[int, ...] = ()  # of the arrays of the whole body
     _held: Vector = field(default=Vector(()), repr=False)  # its part, then its sum, then all sums
     _releases: Mapping[int, Release] = field(default_factory=dict, repr=False)
@@ -214,11 +218,8 @@ class Member:
     def _send_parts(self, group: Group) -> Turn:
         own = self.input_for(group)
         others = [node for node in group.members if node != self.node]
-        self._shared = {
-            node: masks.shared_secret(self._derived("key"), self._hellos[node].key) or b""
-            for node in others
-        }
-        keys = {node: masks.derive(self._shared[node], "mask", self._context) for node in others}
+        self._pairs = {node: self._pair_secret(node) for node in others}
+        keys = {node: masks.derive(self._pairs[node], "mask", self._context) for node in others}
         own_key = self._mask_key(self._token(), self._openers())
         vector = masks.masked(
             Vector((1, *own.head), own.body),  # the ones show whether the masks have come off
@@ -242,7 +243,7 @@ class Member:
             for node, note in self._notes(Part, heard).items()
             if len(note.head) == head_bytes and self._is_part(heard[node].body, self.node)
         ]
-        if len(parts) < len(self._shared):
+        if len(parts) < len(self._pairs):
             return self._retry(heard)
         self._held = masks.added_up([self._held, *parts])
         if not self._held.body:
@@ -253,7 +254,7 @@ class Member:
         sums = {
             n: heard[n].body for n in self._notes(Sum, heard) if self._is_part(heard[n].body, n)
         }
-        if len(sums) < len(self._shared):
+        if len(sums) < len(self._pairs):
             return self._retry(heard)
         sums[self.node] = self._held.body
         columns = zip(*(sums[node] for node in self._hellos), strict=True)
@@ -266,8 +267,7 @@ class Member:
 
     def _after_acks(self, heard: Heard) -> Next:
         tokens = {node: note.token for node, note in self._notes(Ack, heard).items()}
-        if len(tokens) < len(self._shared):
-            self._drop_silent(heard)
+        if len(tokens) < len(self._pairs):
             return self._turn(Step.RELEASE, self._hellos)
         return self._release(Step.RELEASE, {**tokens, self.node: self._token()}, self._hellos)
 
@@ -311,7 +311,8 @@ class Member:
 
     def _retry(self, heard: Heard) -> Next:
         """Give up an attempt that this member has not released, and never will."""
-        self._drop_silent(heard)
+        self._candidates &= {self.node, *heard}
+        self._held = Vector(())  # it may be as large as a model
         if self.attempt + 1 == ATTEMPTS:
             return Skipped(f"messages were missing in all {ATTEMPTS} attempts")
         self.attempt += 1
@@ -329,8 +330,7 @@ class Member:
             # A restarted member has another key, and has forgotten whether it has released.
             before = self._hellos[node]
             return hello == msgspec.structs.replace(before, excluded=hello.excluded)
-        is_valid = masks.shared_secret(self._derived("key"), hello.key) is not None
-        return is_valid and hello.label == self.terms.label
+        return hello.label == self.terms.label and masks.is_public_key(hello.key)
 
     def _objection(self, members: frozenset[int], hiding: frozenset[int]) -> str:
         """Return why this member joins no sum of at most these members, or ""."""
@@ -352,9 +352,6 @@ class Member:
         hiding = frozenset(node for node, hello in self._hellos.items() if hello.hides)
         return Group(tuple(self._hellos), hiding, {n: h.about for n, h in self._hellos.items()})
 
-    def _drop_silent(self, heard: Heard) -> None:
-        self._candidates &= {self.node, *heard}
-
     # ----- messages
 
     def _turn(
@@ -370,7 +367,7 @@ class Member:
 
     def _notes(self, kind: type[N], heard: Heard) -> dict[int, N]:
         """Return the notes of this kind that other members have sent for this very roster."""
-        notes = {node: heard[node].note for node in self._shared if node in heard}
+        notes = {node: heard[node].note for node in self._pairs if node in heard}
         return {
             node: note
             for node, note in notes.items()
@@ -404,11 +401,18 @@ class Member:
     def _derived(self, purpose: str, context: bytes = b"") -> bytes:
         return masks.derive(self.secret, purpose, context)
 
+    def _pair_secret(self, node: int) -> bytes:
+        # Without the numbers, a member that sends another's public key as its own would make this
+        # one add and subtract the same mask.
+        shared = masks.shared_secret(self._derived("key"), self._hellos[node].key)
+        low, high = sorted((self.node, node))
+        return masks.derive(shared, f"pair {low} {high}", self._context)
+
     def _token(self) -> bytes:
         return self._derived("token", self._context)
 
     def _openers(self) -> dict[int, bytes]:
-        return {n: masks.derive(one, "opener", self._context) for n, one in self._shared.items()}
+        return {n: masks.derive(one, "opener", self._context) for n, one in self._pairs.items()}
 
     def _mask_key(self, token: bytes, openers: Mapping[int, bytes]) -> bytes:
         material = b"".join([token, *(openers[node] for node in sorted(openers))])
