@@ -2,16 +2,18 @@
 
 Each number becomes its mean over the members, with the weights of their models. A count of examples
 becomes its plain mean, rounded if it is an integer, so that the counts in all replies add up to
-about the true total. A metric that is NaN or infinite at any member becomes NaN.
+about the true total. A metric that is NaN, infinite or, times its weight, above 1e42 at any member
+becomes NaN.
 
-The members see the names of each other's metrics, and the lengths of lists. Only those that all
-have are summed. The others stay at their node, as do texts and arrays.
+The members see the names of each other's metrics, the lengths of lists, and which values are
+integers. Only metrics that all have are summed. The others stay at their node, as do texts and
+arrays.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from fractions import Fraction
 from typing import Annotated, Any, Literal, NamedTuple
@@ -27,7 +29,10 @@ MOST_NUMBERS = MOST_WORDS // 2 - 8
 """Each takes two words of a head. Further metrics stay at their node."""
 
 _SCALAR = -1
-_MOST_TEXT = MOST_ABOUT_BYTES // 2
+_MOST_TEXT = MOST_ABOUT_BYTES // 4
+"""For the records of a layout. Its entries get twice as much."""
+_EXACT = 2**53
+"""Larger means stay floats: their last digits are unknown, and Flower's integers have 64 bits."""
 
 
 class Reply(NamedTuple):
@@ -58,13 +63,15 @@ class Layout(msgspec.Struct, frozen=True, array_like=True):
     floats: frozenset[Entry] = frozenset()
     """The entries that are no integers."""
 
+    def __post_init__(self) -> None:
+        if (size := sum(entry.size for entry in self.entries)) > MOST_NUMBERS:
+            raise ValueError(f"a layout has {size} numbers, allowed are {MOST_NUMBERS}")
+
     @staticmethod
     def of(reply: Reply) -> Layout:
         """Return the layout of the numbers in a reply, as far as they fit into a sum."""
-        records = tuple((key, kind) for key, (kind, _) in reply.records.items() if kind != "arrays")
         entries, floats = [], set()
-        num_numbers = 0
-        text = sum(len(key.encode(errors="ignore")) + 16 for key, _ in records)
+        num_numbers = text = 0
         for (record, name), value in _values(reply).items():
             numbers = value if isinstance(value, list) else [value]
             if not all(type(one) is not bool and isinstance(one, int | float) for one in numbers):
@@ -72,14 +79,14 @@ class Layout(msgspec.Struct, frozen=True, array_like=True):
             entry = Entry(record, name, len(value) if isinstance(value, list) else _SCALAR)
             written = f"{record}{name}"
             length = 2 * len(written.encode(errors="ignore")) + 32
-            fits = num_numbers + entry.size <= MOST_NUMBERS and text + length <= _MOST_TEXT
+            fits = num_numbers + entry.size <= MOST_NUMBERS and text + length <= 2 * _MOST_TEXT
             if fits and written.isprintable():
                 num_numbers += entry.size
                 text += length
                 entries.append(entry)
                 if not all(isinstance(one, int) for one in numbers):
                     floats.add(entry)
-        return Layout(records, tuple(entries), frozenset(floats))
+        return Layout(tuple(_records(reply)), tuple(entries), frozenset(floats))
 
     @staticmethod
     def common(layouts: Sequence[Layout]) -> Layout:
@@ -149,7 +156,7 @@ class MetricSum:
 
     def _typed(self, entry: Entry, means: list[float]) -> Sequence[float]:
         """Return means of integers as integers, if that loses nothing or they are counts."""
-        if entry in self.layout.floats or not all(map(math.isfinite, means)):
+        if entry in self.layout.floats or not all(abs(mean) < _EXACT for mean in means):
             return means
         if self._is_count(entry):
             return [max(round(mean), int(mean > 0)) for mean in means]
@@ -157,6 +164,15 @@ class MetricSum:
 
 
 _OLD_COUNT = (OLD_RESULT, "num_examples")
+
+
+def _records(reply: Reply) -> Iterator[tuple[str, Literal["metrics", "config"]]]:
+    text = 0
+    for key, (kind, _) in reply.records.items():
+        length = len(key.encode(errors="ignore")) + 16
+        if kind != "arrays" and key.isprintable() and text + length <= _MOST_TEXT:
+            text += length
+            yield key, kind
 
 
 def _values(reply: Reply) -> dict[tuple[str | None, str], Any]:

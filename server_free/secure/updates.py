@@ -137,8 +137,9 @@ class Base:
         lengths, slices = scale.places(self.model)
         rings = {bits: np.zeros(length, f"i{bits // 8}") for bits, length in lengths.items()}
         seed, round, node = dither
-        stream = random_words(seed, round, f"secure rounding {node}")
         for name, (step, bits) in scale.codings.items() if weight else ():
+            # Arrays of one shape are rounded alike: they may be tied without being known as twins.
+            stream = random_words(seed, round, f"secure rounding {node} {self.model[name].shape}")
             integers = rings[bits][slices[name]]
             for cut, block in _changes(trained[name], self.model[name]):
                 block *= weight / step
