@@ -2,6 +2,7 @@
 
 import logging
 from collections import Counter
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -10,11 +11,15 @@ from flwr.serverapp.strategy import FedAdam, FedAvg, FedProx
 
 from common.apps import Calls, initial, over_grpc, play, quadratic_app, to_vector
 from flower_projects import SIZES, Project
-from flwr_gossip.server_free.errors import PlanError
+from flwr_gossip.server_free.errors import CheckpointError, PlanError
 from flwr_gossip.server_free.messages import Report
+from flwr_gossip.server_free.peers.server import training_state
+from flwr_gossip.server_free.peers.server.mailbox import Mailbox
+from flwr_gossip.server_free.peers.types import Kind
 from flwr_gossip.server_free.plans import VACANT, Plan
 from flwr_gossip.server_free.schedules import Batches
 from flwr_gossip.server_free.secure.orders import SumReport
+from flwr_gossip.server_free.simulation import InProcessGrid, Network, OnlineTrace
 from flwr_gossip.strategies import Teleportation, serverless
 from flwr_gossip.strategies.run.participation import Participation, add_sums
 from secure_sites import fedavg, tls_peers
@@ -114,7 +119,7 @@ def test_a_site_stands_out_also_if_no_two_sums_differ_by_it_alone(caplog):
     assert "node 6 stand out" in line
 
 
-# ----- runs over peers
+# ----- runs
 
 
 @pytest.fixture(scope="module")
@@ -123,8 +128,9 @@ def hosts(tmp_path_factory):
         yield started
 
 
-def run(strategy, hosts, app, rounds=ROUNDS, **start):
-    grid = over_grpc(hosts) if hosts else None
+def run(strategy, hosts, app, rounds=ROUNDS, network=None, **start):
+    """Run over these peers, or without any with clients that run in turn."""
+    grid = over_grpc(hosts) if hosts else {"network": network}
     return play(strategy, app, NODES, rounds, initial("float64"), grid=grid, **start)
 
 
@@ -132,9 +138,14 @@ def assert_model(result, expected):
     np.testing.assert_allclose(to_vector(result.arrays), expected, atol=1e-7)
 
 
-@pytest.mark.slow
-def test_teleportation_trains_batches_and_all_nodes_evaluate_the_latest_mean(hosts, caplog):
+EVERYWHERE = pytest.mark.parametrize("over_peers", [False, True], ids=["in turn", "peers"])
+
+
+@pytest.mark.slow_but_first
+@EVERYWHERE
+def test_teleportation_trains_batches_and_all_evaluate_the_latest_mean(request, over_peers, caplog):
     caplog.set_level(logging.INFO)
+    hosts = request.getfixturevalue("hosts") if over_peers else None
     calls = Calls()
     found = run(Teleportation(3, secure=True, evaluate_every=2), hosts, quadratic_app(calls))
     assert by_round(calls.trained) == turns()
@@ -149,16 +160,17 @@ def test_teleportation_trains_batches_and_all_nodes_evaluate_the_latest_mean(hos
 
 
 @pytest.mark.slow
-def test_teleportation_samples_its_evaluators_in_batches(hosts):
+def test_teleportation_samples_its_evaluators_in_batches():
     calls = Calls()
     strategy = Teleportation(3, secure=True, evaluate_every=1, fraction_evaluate=0.1)
-    found = run(strategy, hosts, quadratic_app(calls), 2)
+    found = run(strategy, None, quadratic_app(calls), 2)
     assert by_round(calls.evaluated) == turns(rounds=2)
     assert found.evaluate_metrics_clientapp.keys() == {1, 2}
 
 
 @pytest.mark.slow
-def test_a_skipped_round_leaves_the_next_batch_the_model_before_it(hosts):
+@EVERYWHERE
+def test_a_skipped_round_leaves_the_next_batch_the_model_before_it(hosts, over_peers):
     expected = turns()
     skipped = expected.index(SMALL, 1) + 1
     expected[skipped - 1] = ()
@@ -168,7 +180,7 @@ def test_a_skipped_round_leaves_the_next_batch_the_model_before_it(hosts):
             raise RuntimeError("no data")
 
     strategy = Teleportation(3, secure=True, fraction_evaluate=0)
-    found = run(strategy, hosts, quadratic_app(before_train=fail))
+    found = run(strategy, hosts if over_peers else None, quadratic_app(before_train=fail))
     assert_model(found, fedavg(expected, lambda node: 1))
 
 
@@ -198,11 +210,11 @@ class WithRate(FedAvg):
 
 
 SAMPLING = {
-    "planned": (FedAvg, 1.0, {}),
-    "planned optimizer with a seed": (FedAdam, 1.0, {"seed": 3}),
-    "sampled evaluations": (FedProx, 0.3, {}),
-    "ordered optimizer": (FedAdam, 0.3, {}),
-    "own config with a seed": (WithRate, 1.0, {"seed": 3}),
+    "planned": (FedAvg, 1.0, {}, False),
+    "planned optimizer with a seed, over peers": (FedAdam, 1.0, {"seed": 3}, True),
+    "sampled evaluations, over peers": (FedProx, 0.3, {}, True),
+    "ordered optimizer": (FedAdam, 0.3, {}, False),
+    "own config with a seed": (WithRate, 1.0, {"seed": 3}, False),
 }
 
 
@@ -210,7 +222,8 @@ SAMPLING = {
 @pytest.mark.parametrize("case", SAMPLING)
 def test_sampling_gives_flowers_numbers_for_the_batches(hosts, caplog, case):
     caplog.set_level(logging.INFO)
-    kind, evaluating, options = SAMPLING[case]
+    kind, evaluating, options, over_peers = SAMPLING[case]
+    hosts = hosts if over_peers else None
     calls, trainers = Calls(), turns(Batches(NODES, 3, options.get("seed", 0)), 3)
     evaluators = trainers if evaluating < 1 else [tuple(range(NODES))] * 3
     sampling = kind(fraction_train=0.3, fraction_evaluate=evaluating)
@@ -228,10 +241,10 @@ def test_sampling_gives_flowers_numbers_for_the_batches(hosts, caplog, case):
 
 
 @pytest.mark.slow
-def test_a_subclass_may_change_the_config_in_planned_rounds(hosts):
+def test_a_subclass_may_change_the_config_in_planned_rounds():
     calls = Calls()
     strategy = serverless(WithRate(0.3, 0.0), secure=True, weighting="equal")
-    found = run(strategy, hosts, quadratic_app(calls), 3)
+    found = run(strategy, None, quadratic_app(calls), 3)
     assert_model(found, fedavg(turns(rounds=3), lambda node: 1))
     assert all(one["rate"] == 0.1 * one["server-round"] for one in calls.configs)
 
@@ -239,7 +252,7 @@ def test_a_subclass_may_change_the_config_in_planned_rounds(hosts):
 @pytest.mark.slow
 @pytest.mark.parametrize("evaluating", [0.0, 0.3], ids=["planned", "ordered"])
 def test_the_old_api_samples_batches(hosts, evaluating):
-    project = Project(NODES, rounds=2, hosts=hosts)
+    project = Project(NODES, rounds=2, hosts=hosts if evaluating else None)
     strategy = old.FedAvg(fraction_fit=0.3, fraction_evaluate=evaluating)
     arrays, history = project.serve(serverless(strategy, secure=True))
     expected = project.initial
@@ -282,10 +295,10 @@ REFUSED = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", REFUSED)
-def test_a_strategys_own_selection_is_refused(hosts, case):
+def test_a_strategys_own_selection_is_refused(case):
     make, reason = REFUSED[case]
     with pytest.raises(PlanError, match=reason):
-        run(serverless(make(), secure=True), hosts, quadratic_app())
+        run(serverless(make(), secure=True), None, quadratic_app())
 
 
 RESUMED = {
@@ -309,9 +322,72 @@ def test_a_resumed_run_keeps_its_batches_and_knows_the_earlier_sums(hosts, tmp_p
             raise RuntimeError("no data")
 
     app, make = quadratic_app(before_train=fail), RESUMED[case]
+    hosts = None if case == "Teleportation" else hosts
     run(make(secure=True, checkpoint=tmp_path / "saved"), hosts, app, 2)
     assert not lines(caplog, "stand out")
     found = run(make(secure=True, resume=tmp_path / "saved"), hosts, app)
     assert_model(found, fedavg(expected))
     (line,) = lines(caplog, "stand out")
     assert f"node {LARGE[0]} stand out, since the training of round {failing}" in line
+
+
+@pytest.mark.slow
+def test_a_resumed_run_refuses_other_batches(tmp_path):
+    """Both sizes give batches of at most four of these nodes."""
+    options = {"secure": True, "fraction_evaluate": 0}
+    play(Teleportation(3, checkpoint=tmp_path / "saved", **options), quadratic_app(), 16, 1)
+    with pytest.raises(CheckpointError, match="num_active"):
+        play(Teleportation(4, resume=tmp_path / "saved", **options), quadratic_app(), 16, 2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", [FedAvg, WithRate], ids=["planned", "ordered"])
+def test_on_a_simulated_network_a_batch_trains_without_its_offline_node(kind):
+    online = {node: [] if node == LARGE[0] else [(0.0, 1e6)] for node in range(NODES)}
+    calls, network = Calls(), Network(availability=OnlineTrace(online))
+    found = run(
+        serverless(kind(0.3, 0.0), secure=True), None, quadratic_app(calls), network=network
+    )
+    expected = [LARGE[1:] if one == LARGE else one for one in turns()]
+    assert by_round(calls.trained) == expected
+    assert_model(found, fedavg(expected))
+
+
+@pytest.mark.slow
+def test_a_new_holder_fetches_one_mean(hosts):
+    fetched, delivered = Counter(), Mailbox.delivered
+
+    def note(mailbox, training, id, reader, *args):
+        if id.kind != Kind.MASKED and reader != id.node and 0 < id.round < ROUNDS:
+            fetched[id.round + 1, reader] += 1
+        delivered(mailbox, training, id, reader, *args)
+
+    with patch.object(Mailbox, "delivered", note):
+        run(Teleportation(3, secure=True, fraction_evaluate=0), hosts, quadratic_app())
+    changes = [t for t in range(2, ROUNDS + 1) if turns()[t - 1] != turns()[t - 2]]
+    assert fetched == {(t, node): 1 for t in changes for node in turns()[t - 1]}
+
+
+@pytest.mark.slow
+def test_a_new_node_waits_for_a_batch_and_no_peers_memory_grows(hosts, caplog):
+    """That node evaluates in each round, but never publishes a model."""
+    calls, held, put = Calls(), {}, Mailbox.put
+
+    def note(mailbox, training, id, *args, **options):
+        put(mailbox, training, id, *args, **options)
+        held[id.node] = {one.round for one in mailbox.held(training)} - {0}
+
+    class Joining(InProcessGrid):
+        def get_node_ids(self):
+            return list(super().get_node_ids())[: 4 if calls.trained else 3]
+
+    def config(node):
+        return {"gossip-peer": hosts[node].local_address, "num-partitions": max(3, node + 1)}
+
+    grid, strategy = {"max_workers": 4, "node_config": config}, serverless(FedAvg(0.3), secure=True)
+    with patch.object(Mailbox, "put", note), patch.object(training_state, "RETRY_ROUNDS", 3):
+        play(strategy, quadratic_app(calls), 4, 8, grid=grid, grid_type=Joining)
+    assert set(by_round(calls.trained)) == {(0, 1, 2)}
+    assert len(lines(caplog, "there is no batch for node 3")) == 1
+    assert len(lines(caplog, "node 3 stand out, since the evaluation")) == 1
+    assert all(held[node] and min(held[node]) >= 5 for node in range(4)), held

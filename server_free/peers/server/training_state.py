@@ -484,6 +484,9 @@ class TrainingState:
         }
         kept = sorted({*begun, incoming} if incoming else begun)[-KEPT_ROUNDS:]
         rounds = [round for round in self._rounds if round < min(kept, default=0)]
+        # A node that only evaluates begins no round, and would keep its secure sums for good.
+        older = sorted(self._rounds)[: -KEPT_ROUNDS - 1]
+        rounds += [t for t in older if all(id.kind == Kind.MASKED for id in self._rounds[t])]
         # A node may need any part of a round until it publishes or requests one of the next round.
         # The id of their average has that next round.
         finished = min(self._in_parts.values(), default=0)
