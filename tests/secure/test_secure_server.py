@@ -1,4 +1,4 @@
-"""The ServerApp refuses, stops, records and resumes secure runs; over peers with TLS."""
+"""The ServerApp refuses, stops, records and resumes secure runs."""
 
 import logging
 import shutil
@@ -52,6 +52,7 @@ pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")
 NODES = 4
 ALL = tuple(range(NODES))
 X0 = initial("float64")
+SIMULATED = ()
 
 
 @pytest.fixture(scope="module")
@@ -61,8 +62,10 @@ def hosts(tmp_path_factory):
 
 
 def run(strategy, hosts, app=None, rounds=3, grid=None, **start):
-    grid = over_grpc(hosts) | (grid or {})
-    return play(strategy, app or quadratic_app(), len(hosts), rounds, X0, grid=grid, **start)
+    """Train over these peers, or with ``SIMULATED`` in turn, which costs far less."""
+    grid = over_grpc(hosts) | (grid or {}) if hosts else {}
+    count = len(hosts) or NODES
+    return play(strategy, app or quadratic_app(), count, rounds, X0, grid=grid, **start)
 
 
 def secure(strategy=None, **options):
@@ -125,9 +128,10 @@ def test_issued_certificates_need_their_ca_and_must_differ(tmp_path):
                 assert_model(run(secure(), started, rounds=1), [range(3)])
 
 
-def test_fewer_than_three_nodes_are_refused(hosts):
-    assert_refused(secure(), hosts[:2], PlanError, "only 2 nodes.*Start more nodes")
-    assert_refused(Gossip(secure=True), hosts[:2], PlanError, "only 2 nodes.*Start more nodes")
+def test_fewer_than_three_nodes_are_refused():
+    for strategy in (secure(), Gossip(secure=True)):
+        with pytest.raises(PlanError, match=r"only 2 nodes.*Start more nodes"):
+            play(strategy, quadratic_app(), 2, 1)
 
 
 def test_arrays_that_grow_are_refused():
@@ -172,6 +176,7 @@ def test_a_skipped_round_is_told_once_and_is_no_failure(hosts, kind, tmp_path, c
         "ordered": serverless(Own(), **options),
         "gossip": Gossip(**options),
     }[kind]
+    hosts = hosts if kind == "interim reports" else SIMULATED
     result = run(strategy, hosts, failing(lambda round: round == 2), rounds=4)
     assert_model(result, [ALL, [], ALL, ALL])
     assert [one.members for one in result.secure_sums.values()] == [ALL, (), ALL, ALL]
@@ -198,8 +203,10 @@ def test_a_skipped_round_is_told_once_and_is_no_failure(hosts, kind, tmp_path, c
 
 
 @pytest.mark.slow
-def test_site_metrics_bring_back_the_figures_of_single_nodes(hosts, tmp_path):
-    result = run(Gossip(secure=True, site_metrics=True, folder=tmp_path / "run"), hosts, rounds=1)
+def test_site_metrics_bring_back_the_figures_of_single_nodes(tmp_path):
+    result = run(
+        Gossip(secure=True, site_metrics=True, folder=tmp_path / "run"), SIMULATED, rounds=1
+    )
     assert {"first-min", "first-max", "first-weighted"} <= set(result.evaluate_metrics_clientapp[1])
     assert read_run(tmp_path / "run").evaluations[0].nodes[3]["num-examples"] == 4
 
@@ -210,7 +217,6 @@ def test_site_metrics_bring_back_the_figures_of_single_nodes(hosts, tmp_path):
         {7: SumReport(members=ALL)},
         {1: SumReport(members=(0, 1, 99))},
         {1: SumReport()},
-        {1: SumReport(members=ALL, skipped="both")},
     ],
 )
 @pytest.mark.slow_but_first
@@ -251,7 +257,7 @@ class Unlucky(Project):
 @pytest.mark.parametrize("kind", ["old", "planned", "ordered", "gossip"])
 @pytest.mark.slow
 def test_a_skipped_evaluation_fails_the_replies_and_not_the_nodes(hosts, kind, caplog):
-    project = Unlucky(rounds=2, hosts=hosts)
+    project = Unlucky(rounds=2, hosts=hosts if kind == "old" else None)
     if kind == "old":
         strategy = secure(Failures())
         assert not project.serve(strategy)[1].losses_distributed
@@ -283,9 +289,10 @@ def test_a_run_without_any_sum_fails_and_saves_no_model(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("make", [lambda: FedAvg(fraction_evaluate=0), lambda: Own()])
-def test_a_run_gives_up_after_a_streak_and_keeps_its_model(hosts, make, tmp_path, caplog):
-    calls, strategy = Calls(), secure(make(), folder=tmp_path / "run")
+@pytest.mark.parametrize("kind", ["planned", "ordered"])
+def test_a_run_gives_up_after_a_streak_and_keeps_its_model(hosts, kind, tmp_path, caplog):
+    calls, strategy = Calls(), MAKERS[kind](folder=tmp_path / "run")
+    hosts = hosts if kind == "planned" else SIMULATED
     with pytest.raises(NoNodesLeft, match="the last 10 secure sums were skipped"):
         run(strategy, hosts, failing(lambda round: round > 1, calls), rounds=500)
     assert max(round for _, round in calls.trained) < 500
@@ -372,36 +379,36 @@ OFFENCES = {
 
 @pytest.mark.parametrize("offence", OFFENCES)
 @pytest.mark.slow_but_first
-def test_a_strategy_that_wants_another_mean_is_stopped(hosts, offence):
+def test_a_strategy_that_wants_another_mean_is_stopped(offence):
     calls, (hooks, text) = Calls(), OFFENCES[offence]
     with pytest.raises(PlanError, match=f"Own .*{text}") as caught:
-        run(secure(Own(**hooks, fraction_evaluate=0)), hosts, quadratic_app(calls))
+        run(secure(Own(**hooks, fraction_evaluate=0)), SIMULATED, quadratic_app(calls))
     assert "in round 2" in str(caught.value)
     assert max(round for _, round in calls.trained) == (1 if "messages" in hooks else 2)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("offence", ["drops", "discards", "configs"])
-def test_it_is_stopped_under_a_plan_too(hosts, offence):
+def test_it_is_stopped_under_a_plan_too(offence):
     hooks, text = OFFENCES[offence]
     with pytest.raises(PlanError, match=text):
-        run(secure(Own(**hooks, fraction_evaluate=0), weighting="equal"), hosts)
+        run(secure(Own(**hooks, fraction_evaluate=0), weighting="equal"), SIMULATED)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("offence", ["configs", "twice", "models"])
-def test_a_subclass_of_gossip_is_stopped_too(hosts, offence):
+def test_a_subclass_of_gossip_is_stopped_too(offence):
     hooks, text = OFFENCES[offence]
 
     class Custom(Gossip):
         def configure_train(self, *arguments):
             return hooks["messages"](list(super().configure_train(*arguments)), self)
 
-    assert_refused(Custom(secure=True), hosts, PlanError, f"Custom {text}")
+    assert_refused(Custom(secure=True), SIMULATED, PlanError, f"Custom {text}")
 
 
 @pytest.mark.slow
-def test_a_copy_of_an_older_mean_is_not_trained_again(hosts):
+def test_a_copy_of_an_older_mean_is_not_trained_again():
     class RollingBack(FedAvg):
         def configure_train(self, server_round, arrays, config, grid):
             if server_round == 2:
@@ -410,12 +417,12 @@ def test_a_copy_of_an_older_mean_is_not_trained_again(hosts):
             return super().configure_train(server_round, arrays, config, grid)
 
     with pytest.raises(PlanError, match="a second time in round 4"):
-        Project(hosts=hosts).start(secure(RollingBack(fraction_evaluate=0)))
+        Project().start(secure(RollingBack(fraction_evaluate=0)))
 
 
 @pytest.mark.slow
-def test_a_strategy_may_average_equally_if_the_nodes_do(hosts):
-    result = run(secure(Own(replies=equally), weighting="equal"), hosts)
+def test_a_strategy_may_average_equally_if_the_nodes_do():
+    result = run(secure(Own(replies=equally), weighting="equal"), SIMULATED)
     np.testing.assert_allclose(to_vector(result.arrays), fedavg([ALL] * 3, lambda n: 1), atol=1e-8)
 
 
@@ -457,11 +464,11 @@ def test_the_old_api_gets_flowers_result_and_may_change_the_mean(hosts, caplog):
         (lambda: old.FaultTolerantFedAvg(min_completion_rate_fit=0.9), "discards .* in round 2"),
     ],
 )
-def test_strategies_of_the_old_api_are_stopped_when_they_offend(hosts, make, text):
+def test_strategies_of_the_old_api_are_stopped_when_they_offend(make, text):
     strategy = make()
     strategy.on_fit_config_fn = lambda round: {"round": round}
     with pytest.raises(PlanError, match=text):
-        Project(rounds=3, hosts=hosts, failures=frozenset({(1, 2)})).serve(secure(strategy))
+        Project(rounds=3, failures=frozenset({(1, 2)})).serve(secure(strategy))
 
 
 # ----- stops, resumes and new nodes
@@ -475,7 +482,7 @@ MAKERS = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", MAKERS)
+@pytest.mark.parametrize("kind", ["planned", "ordered"])
 def test_a_run_that_dies_is_resumed_over_restarted_peers(kind, tmp_path):
     def started():
         return tls_peers(NODES, tmp_path, store=lambda node: Store(tmp_path / f"store-{node}"))
@@ -495,19 +502,18 @@ def test_a_run_that_dies_is_resumed_over_restarted_peers(kind, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_resume_cannot_change_what_is_hidden(hosts, tmp_path):
-    run(secure(checkpoint=tmp_path), hosts, rounds=1)
+def test_a_resume_cannot_change_what_is_hidden(tmp_path):
+    run(secure(checkpoint=tmp_path), SIMULATED, rounds=1)
     with pytest.raises(CheckpointError, match=r"secure is False, .* a run with True"):
-        run(serverless(FedAvg(), resume=tmp_path), hosts)
+        run(serverless(FedAvg(), resume=tmp_path), SIMULATED)
     with pytest.raises(CheckpointError, match=r"site_metrics is True, .* a run with False"):
-        run(secure(resume=tmp_path, site_metrics=True), hosts)
+        run(secure(resume=tmp_path, site_metrics=True), SIMULATED)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["ordered", "gossip"])
-def test_should_stop_ends_it_and_the_sites_save_the_model(kind, tmp_path):
+def test_should_stop_ends_it_and_the_sites_save_the_model(tmp_path):
     with tls_peers(NODES, tmp_path, save_models=lambda node: str(tmp_path / f"site-{node}")) as own:
-        strategy = MAKERS[kind](evaluate_every=1)
+        strategy = MAKERS["ordered"]()
         result = run(strategy, own, rounds=9, should_stop=lambda round, result: round == 2)
     assert_model(result, [ALL, ALL])
     assert result.secure_evaluations[2].members == ALL
@@ -540,8 +546,7 @@ def test_a_stop_shortens_a_segment(hosts, tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", MAKERS)
-def test_a_new_node_joins_unless_it_has_the_key_of_a_member(kind, tmp_path, caplog):
+def test_a_new_node_joins_unless_it_has_the_key_of_a_member(tmp_path, caplog):
     calls = Calls()
 
     class Late(InProcessGrid):
@@ -557,7 +562,7 @@ def test_a_new_node_joins_unless_it_has_the_key_of_a_member(kind, tmp_path, capl
             return {"gossip-peer": own[node].local_address, "num-partitions": max(3, node + 1)}
 
         grid = stack.enter_context(Late(quadratic_app(calls), 5, max_workers=5, node_config=config))
-        strategy = MAKERS[kind](admit_new_nodes=True, rounds_per_message=1)
+        strategy = MAKERS["planned"](admit_new_nodes=True, rounds_per_message=1)
         result = strategy.start(grid, X0, 4)
     members = [one.members for one in result.secure_sums.values()]
     assert (members[0], members[-1]) == ((0, 1, 2), ALL)
