@@ -68,6 +68,12 @@ def serverless(
     codecs. Your strategy then still chooses nodes and configs. The run stops if it drops or
     reweights replies or changes the mean, and warns that a discarded round counts.
 
+    With ``secure``, the nodes have summed their updates before your strategy gets the replies. It
+    may change the mean, but the run stops if it drops, repeats or reweights replies, discards a
+    round, sends a model a second time, asks a node twice, or gives the nodes of a round different
+    models or configs. If a subclass gets mean counts of examples, two of them differ slightly, so
+    that its weights show. After a skipped sum, all replies are failures.
+
     These differ from a run with a server:
 
     - The run starts with ``num-partitions`` nodes, or the strategy's minimum if that is larger.

@@ -46,6 +46,7 @@ from flwr_gossip.server_free.simulation import InProcessGrid
 from flwr_gossip.strategies import Gossip, Teleportation, serverless
 from flwr_gossip.strategies.runtimes.deployment import Deployment
 from secure_sites import fedavg, tls_peers
+from stateful_sites import Killed, mortal
 
 pytestmark = pytest.mark.usefixtures("running_clock", "patient_probes")
 
@@ -482,8 +483,7 @@ MAKERS = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["planned", "ordered"])
-def test_a_run_that_dies_is_resumed_over_restarted_peers(kind, tmp_path):
+def test_a_run_that_dies_is_resumed_over_restarted_peers(tmp_path):
     def started():
         return tls_peers(NODES, tmp_path, store=lambda node: Store(tmp_path / f"store-{node}"))
 
@@ -493,12 +493,31 @@ def test_a_run_that_dies_is_resumed_over_restarted_peers(kind, tmp_path):
 
     saved, app = tmp_path / "saved", failing(lambda round: round == 2)
     with started() as first, pytest.raises(KeyboardInterrupt):
-        run(MAKERS[kind](checkpoint=saved, rounds_per_message=1), first, app, 5, on_round=die)
+        run(MAKERS["ordered"](checkpoint=saved), first, app, 5, on_round=die)
     with started() as second:
-        result = run(MAKERS[kind](resume=saved), second, app, 5)
+        result = run(MAKERS["ordered"](resume=saved), second, app, 5)
     assert_model(result, [ALL, [], ALL, ALL, ALL])
     assert [one.members for one in result.secure_sums.values()] == [ALL, (), ALL, ALL, ALL]
     assert result.verdict.skipped_rounds == (2,)
+
+
+@pytest.mark.slow
+def test_the_sums_of_adopted_rounds_are_recorded(tmp_path):
+    def started():
+        return tls_peers(NODES, tmp_path, store=lambda node: Store(tmp_path / f"store-{node}"))
+
+    calls, saved = Calls(), tmp_path / "saved"
+    with (
+        started() as first,
+        mortal(lambda step: step == "after training 1"),
+        pytest.raises(Killed),
+    ):
+        run(MAKERS["planned"](checkpoint=saved, rounds_per_message=2), first, rounds=3)
+    with started() as second:
+        result = run(MAKERS["planned"](resume=saved), second, quadratic_app(calls), 3)
+    assert {round for _, round in calls.trained} == {3}
+    assert_model(result, [ALL] * 3)
+    assert [one.members for one in result.secure_sums.values()] == [ALL] * 3
 
 
 @pytest.mark.slow
