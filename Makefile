@@ -19,8 +19,8 @@ ARGS ?=
 
 BENCHMARKS := codecs deployment edge_crossover edge_scale exact_average faults fuzz_peer \
     fuzz_relay hospitals hostile import_time in_process late_updates peer_throughput relay robust \
-    segment_round simulator site_memory slow_site soak stragglers topology_scale typical_app \
-    typical_simulation
+    segment_round shared_noise simulator site_memory slow_site soak stragglers topology_scale \
+    typical_app typical_simulation
 
 # More processes than two cores, since many tests wait. tests/conftest.py groups and orders them.
 PYTEST := -m pytest -q --durations=10 -n 4 --dist loadgroup --no-loadscope-reorder

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 import numpy as np
-from flwr.app import ArrayRecord, MessageType, RecordDict
+from flwr.app import ArrayRecord, ConfigRecord, MessageType, RecordDict
 
 from ..server_free.algorithms.weights_only import ClientAlgorithm
 from ..server_free.arrays.layouts import ArrayLayout
@@ -17,6 +17,8 @@ from ..server_free.arrays.weighting import examples_in, is_examples
 from ..server_free.errors import ModelError
 from ..server_free.flower_internals import from_record
 from ..server_free.messages import Findings
+from ..server_free.secure.metrics import Reply
+from ..server_free.secure.orders import Secure
 from .exchange import HalfStep, frozen_arrays
 from .instructions import Instructions
 from .noise import NoisyTraining
@@ -113,11 +115,13 @@ class LocalTrainer:
             del reply, earlier  # a reply may have the records of the message, which are freed next
         if trained and not self.budget.charge(outcome.metrics or {}, noise):
             return None, TrainingOutcome(call_s=outcome.call_s, travelled=outcome.travelled)
-        return trained, outcome
+        return trained, _within_epsilon(outcome, self.code.run.options.secure)
 
     def _content(self, told: Instructions, start: Start) -> RecordDict:
         kind, round = MessageType.TRAIN, start.round
-        config = told.config
+        config, shared = told.config, self.budget.shared
+        if shared and shared.tells_norm:
+            config = ConfigRecord({**config, "clipping_norm": shared.clipping_norm})
         if start.is_stand_in and told.given is not None:
             given = from_record(told.given)
             content = self.code.content(kind, round, config, given, ArrayLayout(), {})
@@ -172,7 +176,9 @@ class LocalTrainer:
         adapter, run, content = self.code.adapter, self.code.run, reply.content
         metrics = adapter.metrics(content)
         key = run.options.weighted_by
-        if run.ordered and not is_examples(metrics.get(key)):
+        if self.budget.shared:
+            examples = 1.0  # also without any, since epsilon would not cover that difference
+        elif run.ordered and not is_examples(metrics.get(key)):
             examples = 1.0  # the weights come with the order, and may rest on any metric
         else:
             examples = examples_in(metrics, key) if key else 0.0
@@ -196,6 +202,19 @@ class LocalTrainer:
         if not start.may_change_shapes:
             return failed
         return replace(failed, reply=reply, shapes=error.shapes)
+
+
+def _within_epsilon(outcome: TrainingOutcome, secure: Secure | None) -> TrainingOutcome:
+    """Return an outcome with one example and no other metric, if its run has shared noise.
+
+    The noise does not cover metrics, so they leave the node only if the user has asked for them.
+    """
+    if not (secure and secure.noise) or secure.site_metrics or secure.noise.sums_metrics:
+        return outcome
+    if outcome.metrics is None:
+        return outcome
+    blank = Reply(outcome.metrics, outcome.records).blank(secure.count_key)
+    return replace(outcome, metrics=blank.metrics, records=blank.records)
 
 
 def _without_examples(outcome: TrainingOutcome, reply: TrainReply, start: Start) -> TrainingOutcome:

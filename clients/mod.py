@@ -24,7 +24,7 @@ from flwr.app import ConfigRecord, Context, Error, Message, MessageType, RecordD
 from ..server_free.errors import FlowerVersionError, GossipError, ModError, PlanMismatch
 from ..server_free.flower_internals import ClientAppCallable, Placement, find_placement
 from ..server_free.flower_internals.error_replies import ErrorCode
-from ..server_free.flower_strategies import why_unsupported
+from ..server_free.flower_strategies import CLIPPING_MOD, why_unsupported
 from ..server_free.leases.lease_messages import LeaseReply, LeaseRequest
 from ..server_free.messages import (
     MAX_SECONDS,
@@ -225,6 +225,7 @@ def _identify(values: dict[str, Any], placement: Placement, ctxt: Context) -> Jo
         authority=authority,
         fingerprint=fingerprint,
         min_group=min_group,
+        clips=CLIPPING_MOD in _mod_names(placement),
         failure=failure,
     )
 
@@ -243,11 +244,16 @@ def _check_outermost(placement: Placement) -> None:
         )
 
 
+def _mod_names(placement: Placement) -> set[str]:
+    return {getattr(mod, "__name__", "") for mod in placement.mods or ()}
+
+
 def _check_mods(placement: Placement) -> None:
     mods = placement.mods
     if mods is None:
         return
-    if unsupported := why_unsupported(" ".join(getattr(mod, "__name__", "") for mod in mods)):
+    # Only the ServerApp knows whether its strategy goes with fixedclipping_mod.
+    if unsupported := why_unsupported(" ".join(_mod_names(placement) - {CLIPPING_MOD})):
         raise ModError(unsupported)
     if gossip_mod not in mods:
         raise ModError(

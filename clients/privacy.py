@@ -3,6 +3,7 @@
 Every round in which a node trains releases one noisy model. Flower's ``LocalDpMod`` adds the noise
 to the model, which protects all data of the node together. Opacus adds it to the gradients, which
 protects each single example. So their epsilons mean different things and are never added.
+The shared noise of a secure sum is counted only when that sum may become readable.
 
 The count is stored in the node's own peer. There it survives a client that is killed in the middle
 of a segment and a run that is resumed, and the ServerApp cannot reset it during a training. A copy
@@ -25,10 +26,21 @@ from flwr.app import ArrayRecord, RecordDict
 from ..server_free.arrays.models import metadata_of, with_metadata
 from ..server_free.errors import ModError, PeerError
 from ..server_free.flower_internals import LOCAL_DP_MODS, Mod, from_record, to_record
-from ..server_free.messages import BUDGET_RECORD, LOCAL_DP, OPACUS, Mechanism, PrivacySpent
+from ..server_free.messages import (
+    ADD_OR_REMOVE,
+    BUDGET_RECORD,
+    LOCAL_DP,
+    MECHANISMS,
+    OPACUS,
+    REPLACE,
+    Mechanism,
+    PrivacySpent,
+)
 from ..server_free.migrations.formats import PRIVACY_COUNT
 from ..server_free.peers.client.connect import PeerClient
 from ..server_free.peers.types import FetchTimeouts, Missing, ModelId
+from ..server_free.secure.noise import epsilon_of, multipliers
+from ..server_free.secure.orders import DELTA, SharedNoise
 from ..server_free.support.logs import brief
 from ..server_free.support.validation import check_number
 from .noise import deviation_of
@@ -84,6 +96,8 @@ class PrivacyBudget:
         The mod that adds its noise last.
     key : str
         The key of the copy in ``state``.
+    shared : SharedNoise, optional
+        The noise inside the run's secure sums.
     spent : dict of Mechanism to Rounds, optional
         Mechanism -> the rounds so far; None until it is needed.
     is_exceeded : bool
@@ -100,6 +114,7 @@ class PrivacyBudget:
     max_epsilon: float | None
     mod: Any
     key: str = BUDGET_RECORD
+    shared: SharedNoise | None = None
     spent: dict[Mechanism, Rounds] | None = None
     is_exceeded: bool = False
     unbounded: set[Mechanism] = field(default_factory=set)
@@ -120,16 +135,11 @@ class PrivacyBudget:
         ``ModError`` if there is a maximum but no fresh noise.
         """
         releases = self._releases(metrics, noise)
-        has_noise = any(releases.values())
+        has_noise = any(releases.values()) or self.shared is not None
         # A round without noise is stored too, since the client may be killed before it reports.
         # Only apps that have shown no sign of noise are spared the requests to the peer.
         is_stored = has_noise or self.key in self.state or local_noise([self.mod])
-        spent = dict(self._load()) if is_stored else {}
-        for name, release in releases.items():
-            if release is not None:
-                rounds = dict(spent.get(name, {}))
-                rounds[release] = rounds.pop(release, 0) + 1
-                spent[name] = rounds
+        spent = _with_round(self._load() if is_stored else {}, releases)
         if self.max_epsilon is not None:
             if not has_noise:
                 raise ModError(
@@ -137,7 +147,8 @@ class PrivacyBudget:
                     "be counted: write @app.train(mods=[LocalDpMod(...)]), or return the train "
                     f"metrics {', '.join(_OPACUS_METRICS)} with Opacus."
                 )
-            if (epsilon := _largest_epsilon(spent)) > self.max_epsilon:
+            epsilon = _largest_epsilon(_with_round(spent, self._shared_releases()))
+            if epsilon > self.max_epsilon:
                 self.is_exceeded = True
                 if not self.spent:
                     self.warnings["cost"] = (
@@ -147,17 +158,33 @@ class PrivacyBudget:
                 return False
         self.unbounded |= {name for name, release in releases.items() if release is None}
         if is_stored:
-            arrays: dict[str, np.ndarray] = {
-                name: np.array([[*release, count] for release, count in rounds.items()])
-                for name, rounds in spent.items()
-            }
-            account = with_metadata(
-                arrays, format=str(PRIVACY_COUNT.number), unbounded=" ".join(sorted(self.unbounded))
-            )
-            self.link.publish(ModelId.account(self.link.context.node), account, ())
-            self.state[self.key] = to_record(arrays)
-            self.spent = spent
+            self._store(spent)
         return True
+
+    def charge_sum(self) -> None:
+        """Count the shared noise of a sum, before anything is sent that could make it readable.
+
+        :meth:`charge` has made sure that the training in it is within the maximum.
+        """
+        self._store(_with_round(self._load(), self._shared_releases()))
+
+    def _shared_releases(self) -> dict[Mechanism, Release]:
+        if self.shared is None:
+            return {}
+        by_relation = multipliers(self.shared).items()
+        return {name: Release(multiplier, 1.0, 1.0, DELTA) for name, multiplier in by_relation}
+
+    def _store(self, spent: dict[Mechanism, Rounds]) -> None:
+        arrays: dict[str, np.ndarray] = {
+            name: np.array([[*release, count] for release, count in rounds.items()])
+            for name, rounds in spent.items()
+        }
+        account = with_metadata(
+            arrays, format=str(PRIVACY_COUNT.number), unbounded=" ".join(sorted(self.unbounded))
+        )
+        self.link.publish(ModelId.account(self.link.context.node), account, ())
+        self.state[self.key] = to_record(arrays)
+        self.spent = spent
 
     def _releases(
         self, metrics: Mapping[str, Any], noise: Noise
@@ -238,7 +265,7 @@ class PrivacyBudget:
                 self.unbounded |= {name for name in _INSTALL if name in lacking}
             self.spent = {
                 name: {Release(*row[:-1]): int(row[-1]) for row in found[name].tolist()}
-                for name in _INSTALL
+                for name in MECHANISMS
                 if name in found
             }
         return self.spent
@@ -269,6 +296,19 @@ def _opacus_noise(metrics: Mapping[str, Any]) -> Release | None:
     return Release(*(float(found[name]) for name in _OPACUS_METRICS))
 
 
+def _with_round(
+    spent: Mapping[Mechanism, Rounds], releases: Mapping[Mechanism, Release | None]
+) -> dict[Mechanism, Rounds]:
+    """Return a count with one more round."""
+    added = dict(spent)
+    for name, release in releases.items():
+        if release is not None:
+            rounds = dict(spent.get(name, {}))
+            rounds[release] = rounds.pop(release, 0) + 1
+            added[name] = rounds
+    return added
+
+
 def _largest_epsilon(spent: Mapping[Mechanism, Rounds]) -> float:
     return max((total_epsilon(name, rounds) for name, rounds in spent.items()), default=0.0)
 
@@ -276,6 +316,8 @@ def _largest_epsilon(spent: Mapping[Mechanism, Rounds]) -> float:
 def total_epsilon(mechanism: Mechanism, rounds: Rounds) -> float:
     """Return the epsilon of all rounds together, at the delta of the last one."""
     delta = next(reversed(rounds)).delta
+    if mechanism in (ADD_OR_REMOVE, REPLACE):
+        return epsilon_of({one.noise_multiplier: count for one, count in rounds.items()})
     try:
         if mechanism == OPACUS:
             from opacus.accountants import RDPAccountant

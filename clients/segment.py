@@ -93,7 +93,7 @@ def participant(
 ) -> Participant:
     """Return the node that runs rounds in this session; a ``max_epsilon`` of 0 is no limit."""
     noisy = NoisyTraining(code.train, code.run)
-    state = code.ctxt.state
+    state, secure = code.ctxt.state, code.run.options.secure
     budget = PrivacyBudget(
         session.link,
         session.exchange.timeouts,
@@ -101,6 +101,7 @@ def participant(
         max_epsilon=max_epsilon or None,
         mod=noisy.mod,
         key=state_key(state, BUDGET_RECORD, code.run.training),
+        shared=secure.noise if secure else None,
     )
     trainer = LocalTrainer(code, noisy, budget, session.exchange.check, earlier)
     return Participant(session, code, trainer, node_group(session, code.ctxt.node_config))

@@ -115,7 +115,10 @@ def train_mixed(
         reason = _why_no_model(told, start, training)
         if node.group:
             own = None if reason else (trained or start.untrained()).model
-            pooled = node.group.pool_training(start.round, start.model, told.records, own, training)
+            charge = node.trainer.budget.charge_sum
+            pooled = node.group.pool_training(
+                start.round, start.model, told.records, own, training, charge
+            )
             del own, trained  # from here on, nothing is left of this node's own model
             training = pooled.training
             if pooled.mean is None:

@@ -23,15 +23,28 @@ _SECAGG_MOD = (
     f"The ClientApp has the mod of Flower's secure aggregation, which needs a server. {_SECURE}"
 )
 
+FIXED_CLIPPING = r"DifferentialPrivacy(Server|Client)SideFixedClipping"
+"""The wrappers of either API whose clipping and noise the nodes take over."""
+
+NOT_EXTENDED = (
+    "The nodes take over the clipping and the noise, so its methods would never run. Use Flower's "
+    "class itself, and move your code to the strategy inside it."
+)
+
+_FIXED = (
+    "Use serverless(DifferentialPrivacyServerSideFixedClipping(FedAvg(...), ...)), in which the "
+    "sites clip their updates and share the noise; see docs/privacy.md."
+)
+
 _ADVICE = {
     r"Bulyan|FedMedian|FedTrimmedAvg|(Multi)?Krum": (
         "compares the models of all nodes, which needs a server. serverless(FedAvg(...), robust=1) "
         "tolerates one false neighbour of each node."
     ),
-    r"DifferentialPrivacyServerSide\w+|DPFedAvg\w+": (
-        "is central differential privacy, which needs a server that sees all updates. Use the "
-        "strategy without it, and LocalDpMod in the ClientApp; see docs/privacy.md."
+    r"DifferentialPrivacy\w+AdaptiveClipping|DPFedAvgAdaptive": (
+        f"adapts its clipping norm to the single updates, which needs a server. {_FIXED}"
     ),
+    r"DPFedAvgFixed": f"is Flower's former central differential privacy. {_FIXED}",
     r"FedXgb\w+": "combines decision trees, which cannot be averaged. Keep this strategy for them.",
     r"QFedAvg": (
         "weights each update by its loss and its norm, which needs a server. Gossip() gives all "
@@ -41,16 +54,27 @@ _ADVICE = {
 }
 """Names of either API, as patterns -> why they need a server, and what to do."""
 
-_FEATURES = {
-    "fixedclipping_mod": "central differential privacy",
-    "adaptiveclipping_mod": "central differential privacy",
-}
-"""Part of a mod's name, which also occurs in its error messages -> name of the feature."""
+CLIPPING_MOD = "fixedclipping_mod"
+
+_CLIPPING_MOD = (
+    "The ClientApp uses central differential privacy, but its fixedclipping_mod gets no clipping "
+    "norm. Write serverless(DifferentialPrivacyClientSideFixedClipping(FedAvg(...), ...)), and "
+    "with the Message API @app.train(mods=[fixedclipping_mod]); see docs/privacy.md."
+)
+_ADAPTIVE_MOD = (
+    "The ClientApp uses central differential privacy with adaptive clipping, which needs a server. "
+    f"Remove adaptiveclipping_mod. {_FIXED}"
+)
 
 
-def base_advice(name: str) -> str:
-    """Return what to do instead of Flower's class ``name``, or "" if it may need no server."""
+def base_advice(name: str, is_extended: bool = False) -> str:
+    """Return what to do instead of Flower's class ``name``, or "" if it may need no server.
+
+    With ``is_extended``, the advice is for a subclass of it.
+    """
     name = name.rpartition(".")[2]
+    if is_extended and re.fullmatch(FIXED_CLIPPING, name):
+        return NOT_EXTENDED
     for pattern, advice in _ADVICE.items():
         if re.fullmatch(pattern, name):
             return f"{name} {advice}"
@@ -64,11 +88,9 @@ def why_unsupported(text: str) -> str:
     """
     if re.search(r"\bsecagg(plus)?_(mod|configs)\b", text):  # not a project's own "secagg_demo"
         return _SECAGG_MOD
-    for mark, feature in _FEATURES.items():
-        if mark in text:
-            return (
-                f"The ClientApp uses {feature}, which needs a server that sees all updates. Remove "
-                "its mod from ClientApp(mods=[...]), or use one of Flower's own strategies. "
-                "docs/when-not.md describes other ways to protect a model."
-            )
+    if "adaptiveclipping_mod" in text:
+        return _ADAPTIVE_MOD
+    # Its other errors are about the app's arrays, and speak for themselves.
+    if text == CLIPPING_MOD or (CLIPPING_MOD in text and "clipping_norm" in text):
+        return _CLIPPING_MOD
     return ""

@@ -518,6 +518,7 @@ class JoinReply(Payload, frozen=True, kw_only=True):
     authority: str = ""
     fingerprint: str = ""
     min_group: Count = 0
+    clips: bool = False  # the app has fixedclipping_mod
     failure: str = ""
 
 
@@ -611,11 +612,15 @@ class Measured(msgspec.Struct, frozen=True, kw_only=True):
     peer_memory: Count = 0
 
 
-Mechanism = Literal["LocalDpMod", "Opacus"]
+Mechanism = Literal["LocalDpMod", "Opacus", "adding or removing a site", "replacing a site's data"]
 """A source of noise: Flower's mod for the model of a round, or Opacus for the gradients."""
 
 LOCAL_DP: Final = "LocalDpMod"
 OPACUS: Final = "Opacus"
+# The shared noise of a central DP strategy has an epsilon for each neighbouring relation.
+ADD_OR_REMOVE: Final = "adding or removing a site"
+REPLACE: Final = "replacing a site's data"
+MECHANISMS: tuple[Mechanism, ...] = (LOCAL_DP, OPACUS, ADD_OR_REMOVE, REPLACE)
 
 
 class PrivacySpent(msgspec.Struct, frozen=True):
@@ -625,8 +630,10 @@ class PrivacySpent(msgspec.Struct, frozen=True):
     ----------
     epsilon, delta : dict of str to float
         "LocalDpMod" or "Opacus" -> the guarantee of this mechanism. The first protects all data of
-        the node together and the second each single example, so they cannot be added. Epsilon is
-        infinite if something has left the node that no count covers.
+        the node together and the second each single example, so they cannot be added. The noise of
+        a central DP strategy has two entries: "adding or removing a site", which Flower counts, and
+        "replacing a site's data", as for "LocalDpMod". Epsilon is infinite if something has left
+        the node that no count covers.
     rounds_left : int, optional
         How many of the remaining rounds the node can train before it reaches ``max_epsilon``; None
         without a maximum.

@@ -206,7 +206,7 @@ class GossipResult(Result, OldResult):
 
     @property
     def epsilon(self) -> dict[str, dict[int, float]]:
-        """``"LocalDpMod"`` or ``"Opacus"`` -> node -> its epsilon over all its rounds."""
+        """Mechanism -> node -> its epsilon over all its rounds; see :class:`.PrivacySpent`."""
         return epsilon_by_mechanism(self.privacy)
 
     @property

@@ -274,7 +274,7 @@ class Decentralized(SegmentStrategy):
         if saved is None:
             return None
         plan = self.plan(len(saved.head.roster), rounds)
-        saved.check(type(self).__name__, self.settings, plan, arguments.initial.whole)
+        saved.check(type(self).__name__, self.settings, plan, arguments.initial.whole, self._noise)
         state = saved.state
         # The plan of a run that should_stop ended was cut to the rounds that it completed.
         live = set(state.plan.live_in(state.last) or range(len(saved.head.roster)))

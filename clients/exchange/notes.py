@@ -5,6 +5,7 @@ Peers store the metadata with the models, so its keys and texts must stay as the
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
@@ -30,6 +31,7 @@ LATE = "late"
 MINORITY = "minority"
 MISSING = "missing"
 NAMES = "names"
+NOISE = "noise"
 RECORDS = "records"
 ROUND = "round"
 TIED = "tied"
@@ -80,6 +82,8 @@ class Notes:
     """In the sum of a part: some slots whose models are in it, and have its names and its start."""
     is_minority: bool = False
     """In a mean: whether it lacks at least half of the models that it was to have."""
+    noise_key: bytes = b""
+    """In a simulated sum without masks: the key of the holder's share of the noise."""
 
     def attached_to(self, message: Model, signature: Signature) -> Model:
         """Return the message with these notes; ``signature`` is that of the run's models."""
@@ -119,6 +123,8 @@ class Notes:
             texts[WITNESSES] = ",".join(map(str, self.witnesses))
         if self.is_minority:
             texts[MINORITY] = "1"
+        if self.noise_key:
+            texts[NOISE] = self.noise_key.hex()
         return with_metadata(message, **texts) if texts else message
 
     @staticmethod
@@ -148,6 +154,7 @@ class Notes:
             failed_slots=_slots(texts.get(FAILURES, "")) or (),
             witnesses=_slots(texts.get(WITNESSES, "")) or (),
             is_minority=MINORITY in texts,
+            noise_key=_key(texts.get(NOISE, "")),
         )
 
 
@@ -220,6 +227,10 @@ def _examples(text: str) -> float | None:
 
 def _whole_number(text: str) -> int | None:
     return int(text) if text.isdecimal() and len(text) < 16 else None
+
+
+def _key(text: str) -> bytes:
+    return bytes.fromhex(text) if re.fullmatch("[0-9a-f]{64}", text) else b""
 
 
 def _slots(text: str) -> tuple[int, ...] | None:

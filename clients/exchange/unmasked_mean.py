@@ -26,6 +26,7 @@ from ...server_free.peers.types import FAILED, FetchTimeouts, Missing, ModelId, 
 from ...server_free.plans import Plan, Source, in_turn
 from ...server_free.secure.masks import Vector, added_up
 from ...server_free.secure.metrics import Reply
+from ...server_free.secure.noise import NoisyBodies, noise_key
 from ...server_free.secure.orders import LEFT_OUT, SUM_SKIPPED, Secure, quorum_of
 from ...server_free.secure.pooling import NO_MODEL, Bodies, Heads, Input, group_of
 from ...server_free.secure.protocol import Terms
@@ -73,6 +74,8 @@ class UnmaskedMean:
 
     def publish(self, slot: int, round: int, h: Model, private: Model, notes: Notes) -> SentModel:
         """Publish a trained model; ``private`` is the model with which its training began."""
+        if self.secure.noise:  # drawn here, so that all who compute the mean get the same noise
+            notes = replace(notes, noise_key=noise_key())
         return self.publisher.publish(slot, round, h, private, notes, self._encode)
 
     def publish_failure(self, slot: int, round: int, untrained: Model, notes: Notes) -> None:
@@ -134,19 +137,38 @@ class UnmaskedMean:
         total = added_up([Vector(heads.head(own)) for own in inputs.values()])
         weight = heads.weight(total.head)
         trainers = [source for source in row if source.node in heads.with_model]
-        mean = self._mean(round, trainers, len(members), weight)
+        base = self._base(round, trainers[0])
+        if self.secure.noise:
+            bodies = NoisyBodies(base, self.secure.noise, len(group.hiding))
+            mean = self._noisy_mean(round, [s for s in trainers if s.node in group.hiding], bodies)
+        else:
+            mean = self._mean(round, base, trainers, len(members), weight)
         examples = weight / len(trainers)
         for id, one in notes.items():
             if id.node in heads.with_model and one.examples is not None:
                 notes[id] = replace(one, examples=examples)
         return _Sum(mean, lacking, Heard(notes), members)
 
-    def _mean(self, round: int, trainers: list[Source], size: int, weight: float) -> Model:
-        """Return the mean for a group of ``size`` members whose weights add up to ``weight``."""
-        start = self.fetcher.untrained(trainers[0].slot, round)
+    def _base(self, round: int, trainer: Source) -> Base:
+        start = self.fetcher.untrained(trainer.slot, round)
         if start is None:
             raise PeerError(f"the model from which round {round} began is gone.")
-        base = Base(split(start.model, ())[0])
+        return Base(split(start.model, ())[0])
+
+    def _noisy_mean(self, round: int, trainers: list[Source], bodies: NoisyBodies) -> Model:
+        """Return the mean of the clipped updates, with each member's share of the noise."""
+        total = None
+        for source, answer, _ in self._read(trainers, round):
+            if isinstance(answer, Missing) or not answer.notes.noise_key:
+                raise PeerError(f"the model of node {source.node} from round {round} is gone.")
+            own = Vector((), bodies.body(answer.model, answer.notes.noise_key))
+            total = own if total is None else added_up([total, own])
+        return bodies.mean(total.body if total else ())
+
+    def _mean(
+        self, round: int, base: Base, trainers: list[Source], size: int, weight: float
+    ) -> Model:
+        """Return the mean for a group of ``size`` members whose weights add up to ``weight``."""
         surveys = [Vector(base.survey(h, n)) for _, h, n in self._models(trainers, round)]
         bodies = Bodies.after_survey(base, added_up(surveys).head, size, self.options, round)
         total = None

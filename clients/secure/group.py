@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
+from functools import cache, partial
 from typing import Any, NamedTuple
 
 import msgspec
@@ -15,9 +16,10 @@ from ...server_free.errors import ModelError
 from ...server_free.plans import VACANT
 from ...server_free.secure.masks import Vector
 from ...server_free.secure.metrics import Reply
+from ...server_free.secure.noise import NoisyBodies, noise_key
 from ...server_free.secure.orders import Secure, SumReport, quorum_of
 from ...server_free.secure.pooling import NO_MODEL, Bodies, Heads, Input
-from ...server_free.secure.protocol import SMALLEST_GROUP, Group, Member, Skipped, Terms
+from ...server_free.secure.protocol import SMALLEST_GROUP, Group, Member, Opened, Skipped, Terms
 from ...server_free.secure.updates import Base
 from ...server_free.support.logs import RateLimitedLog, brief
 from ..outcomes import EvaluationOutcome, Fault, TrainingOutcome
@@ -39,6 +41,14 @@ class Pooled(NamedTuple):
     """Those of them whose nodes were there, but had no model."""
 
 
+class _Summed(NamedTuple):
+    """The end of the sum of the updates, with the mean if this node has a model."""
+
+    end: Opened | Skipped
+    retries: int
+    mean: Model | None = None
+
+
 @dataclass(frozen=True, slots=True)
 class SecureGroup:
     """The sums of one node during one message; ``minimum`` is the smallest group that it joins."""
@@ -56,11 +66,12 @@ class SecureGroup:
         records: RecordDict,
         trained: Model | None,
         training: TrainingOutcome,
+        charge: Callable[[], None],
     ) -> Pooled:
         """Return the group's mean of a training from ``start``, which has got these ``records``.
 
         A node without a ``trained`` model adds zeros: it counts toward the majority, and does its
-        share of the work.
+        share of the work. ``charge`` counts the privacy that a sum with shared noise costs.
         """
         options, active = self.session.run.options, self.session.plan.active(round)
         base = Base(start)
@@ -68,47 +79,28 @@ class SecureGroup:
         if trained is None:
             own = NO_MODEL
         trained = trained or start
-        try:
-            survey = base.survey(trained, own.weight)
-        except ModelError as error:
-            training = TrainingOutcome(training.call_s, Fault(str(error), is_invalid=True))
-            own = NO_MODEL
-            survey = base.survey(start, 0.0)
-
         key = _digest("train", content_digest(start))
         planned = frozenset(active) - {VACANT}
         terms = self._terms(key, round, records, planned, quorum_of(len(planned)))
-        first = self._member(terms, own, lambda group: Vector(survey))
-        surveyed = self._transport(round, Purpose.SURVEY).run(first, lambda: None)
-        transport = self._transport(round, Purpose.UPDATE)
-        if isinstance(surveyed, Skipped):
-            transport.decline()
-            return Pooled(None, _without_result(training, surveyed, first.attempt))
-
-        members, bounds = surveyed.group.members, surveyed.total.head
-        bodies = Bodies.after_survey(base, bounds, len(members), options, round)
-
-        def input_for(group: Group) -> Vector:
-            body = bodies.body(self.session.link.context.node, trained, own.weight)
-            return Vector(Heads(self.secure, group).head(own), body)
-
-        label = _digest(terms.label, members, [hex(word) for word in bounds])
-        second = self._member(
-            replace(terms, label=label, planned=frozenset(members)), own, input_for
-        )
-        # If no member has changed anything, the model stays, and must not bind the next round.
-        binds = bool(bodies.scale.codings)
-        end = transport.run(second, lambda: self._note(key, second) if binds else None)
-        retries = first.attempt + second.attempt
+        if self.secure.noise:
+            bodies = partial(NoisyBodies, base, self.secure.noise)
+            end, retries, mean = self._noisy_sum(round, key, terms, own, trained, bodies, charge)
+        else:
+            try:
+                survey = base.survey(trained, own.weight)
+            except ModelError as error:
+                training = TrainingOutcome(training.call_s, Fault(str(error), is_invalid=True))
+                own = NO_MODEL
+                survey = base.survey(start, 0.0)
+            end, retries, mean = self._surveyed_sum(round, key, terms, own, trained, base, survey)
         if isinstance(end, Skipped):
             return Pooled(None, _without_result(training, end, retries))
 
         heads = Heads(self.secure, end.group)
         pooled, report = heads.result(own, end.total.head, retries)
-        if not own.has_model:
+        if mean is None:
             return Pooled(None, replace(training, secure_sum=report))
         total_weight, with_model = heads.weight(end.total.head), heads.with_model
-        mean = bodies.mean(end.total.body, total_weight)
         training = replace(
             training,
             metrics=pooled and pooled.metrics,
@@ -149,6 +141,73 @@ class SecureGroup:
         return EvaluationOutcome(
             round, own.seconds, means.metrics, means.records, secure_sum=report
         )
+
+    def _surveyed_sum(
+        self,
+        round: int,
+        key: bytes,
+        terms: Terms,
+        own: Input,
+        trained: Model,
+        base: Base,
+        survey: tuple[int, ...],
+    ) -> _Summed:
+        """Add up the bounds of the updates, and then the updates."""
+        first = self._member(terms, own, lambda group: Vector(survey))
+        surveyed = self._transport(round, Purpose.SURVEY).run(first, lambda: None)
+        transport = self._transport(round, Purpose.UPDATE)
+        if isinstance(surveyed, Skipped):
+            transport.decline()
+            return _Summed(surveyed, first.attempt)
+
+        members, bounds = surveyed.group.members, surveyed.total.head
+        bodies = Bodies.after_survey(base, bounds, len(members), self.session.run.options, round)
+
+        def input_for(group: Group) -> Vector:
+            body = bodies.body(self.session.link.context.node, trained, own.weight)
+            return Vector(Heads(self.secure, group).head(own), body)
+
+        label = _digest(terms.label, members, [hex(word) for word in bounds])
+        second = self._member(
+            replace(terms, label=label, planned=frozenset(members)), own, input_for
+        )
+        # If no member has changed anything, the model stays, and must not bind the next round.
+        binds = bool(bodies.scale.codings)
+        end = transport.run(second, lambda: self._note(key, second) if binds else None)
+        retries = first.attempt + second.attempt
+        if isinstance(end, Skipped) or not own.has_model:
+            return _Summed(end, retries)
+        total_weight = Heads(self.secure, end.group).weight(end.total.head)
+        return _Summed(end, retries, bodies.mean(end.total.body, total_weight))
+
+    def _noisy_sum(
+        self,
+        round: int,
+        key: bytes,
+        terms: Terms,
+        own: Input,
+        trained: Model,
+        bodies: Callable[[int], NoisyBodies],
+        charge: Callable[[], None],
+    ) -> _Summed:
+        """Add up clipped updates with noise; ``bodies`` takes the number of members that add it."""
+
+        def input_for(group: Group) -> Vector:
+            body = bodies(len(group.hiding)).body(trained if own.hides else None, noise_key())
+            return Vector(Heads(self.secure, group).head(own), body)
+
+        member = self._member(terms, own, input_for)
+        charge_once = cache(charge)  # of all its attempts, at most one can be read
+
+        def before_sending() -> None:
+            if member.hides and member.exposed_with:
+                charge_once()
+            self._note(key, member)
+
+        end = self._transport(round, Purpose.UPDATE).run(member, before_sending)
+        if isinstance(end, Skipped) or not own.has_model:
+            return _Summed(end, member.attempt)
+        return _Summed(end, member.attempt, bodies(len(end.group.hiding)).mean(end.total.body))
 
     def _terms(
         self, key: bytes, round: int, records: RecordDict, planned: frozenset[int], quorum: int

@@ -7,7 +7,7 @@ computes the mean, and reports its own metrics, which the ServerApp replaces by 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
 from flwr.app import RecordDict
@@ -37,12 +37,20 @@ class InTurnGroup:
         records: RecordDict,
         trained: Model | None,
         training: TrainingOutcome,
+        charge: Callable[[], None],
     ) -> Pooled:
-        """Return the node's own model, and its outcome with what the ServerApp needs to know."""
+        """Return the node's own model, and its outcome with what the ServerApp needs to know.
+
+        Shared noise is counted at once, since the node does not learn if its sum is skipped.
+        """
         weighted_by = self.session.run.options.weighted_by
         weight = Input.of_training(None, training.examples, weighted_by).weight
         own = Unsummed(content_digest(start), _config_of(records))
-        if trained is not None:
+        if trained is not None and self.secure.noise:
+            own = Unsummed(own.model, own.config, weight, binds=True)
+            if training.metrics is not None:
+                charge()
+        elif trained is not None:
             try:
                 bounds = Base(start).survey(trained, weight)[: len(start)]
                 own = Unsummed(own.model, own.config, weight, binds=any(bounds))

@@ -75,7 +75,7 @@ class SegmentRow(msgspec.Struct, OldSegmentRow, frozen=True, tag_field="kind", t
     node_seconds : dict of int to float
         Node -> wall time of its rounds in this segment.
     epsilon : dict of str to dict
-        "LocalDpMod" or "Opacus" -> node -> its epsilon since the start of the run.
+        Mechanism, such as "LocalDpMod" -> node -> its epsilon since the start of the run.
     outliers : dict of int to (int, int)
         Node -> its models (clipped, sent) since the start, if robust mixing clipped most of them.
     relayed : list of (int, int, int)

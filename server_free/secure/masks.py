@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
-from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
+from cryptography.hazmat.primitives.ciphers import Cipher, CipherContext, algorithms, modes
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from numpy.typing import NDArray
@@ -60,16 +60,18 @@ def derive(material: bytes, purpose: str, context: bytes) -> bytes:
     return HKDF(SHA256(), SECRET_BYTES, None, info).derive(material)
 
 
-def masked(vector: Vector, added: Iterable[bytes], subtracted: Iterable[bytes]) -> Vector:
-    """Return a vector with the AES-256-CTR streams of these keys; its body is changed in place.
+def stream_of(key: bytes) -> CipherContext:
+    """Return AES-256-CTR for a key that has no other use, so that the counter can start at zero."""
+    return Cipher(algorithms.AES256(key), modes.CTR(bytes(16))).encryptor()
 
-    A key has only this one stream, so the counter can start at zero.
-    """
+
+def masked(vector: Vector, added: Iterable[bytes], subtracted: Iterable[bytes]) -> Vector:
+    """Return a vector with the streams of these keys; its body is changed in place."""
     head = vector.head
     buffer = bytearray(len(_ZEROS) + 16)  # update_into wants room for one more block
     for sign, operation, keys in ((1, np.add, added), (-1, np.subtract, subtracted)):
         for key in keys:
-            stream = Cipher(algorithms.AES256(key), modes.CTR(bytes(16))).encryptor()
+            stream = stream_of(key)
             words = head_from(stream.update(bytes(WORD_BYTES * len(head))))
             head = tuple((a + sign * b) % MODULUS for a, b in zip(head, words, strict=True))
             for array in vector.body:

@@ -41,6 +41,16 @@ class Reply(NamedTuple):
     metrics: dict[str, Any]
     records: PlainRecords
 
+    def blank(self, count_key: str) -> Reply:
+        """Return a reply with the same records, in which there is only a count of 1."""
+        records: PlainRecords = {}
+        for key, (kind, _) in self.records.items():
+            if kind == "metrics":
+                records[key] = kind, {count_key: 1}
+            elif kind == "config":
+                records[key] = kind, {_OLD_COUNT[1]: 1} if key == OLD_RESULT else {}
+        return Reply({count_key: 1}, records)
+
 
 class Entry(NamedTuple):
     """A metric in a ``record``, or with None in ``Reply.metrics``; ``length`` -1 is no list."""

@@ -25,6 +25,24 @@ LEFT_OUT = "was not there for the secure sum"
 SUM_SKIPPED = "its secure sum was skipped"
 """Begins the reason why a node that has not failed has no model or no metrics."""
 
+DELTA = 1e-5
+"""The delta at which the epsilon of shared noise is reported."""
+
+
+class SharedNoise(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The clipping and the noise inside the sums of a training; see :mod:`.noise`."""
+
+    multiplier: Annotated[float, msgspec.Meta(ge=0, le=1e6)]
+    clipping_norm: Annotated[float, msgspec.Meta(ge=1e-30, le=1e30)]
+    tells_norm: bool = False
+    """True if the train function's config has the clipping norm, for ``fixedclipping_mod``."""
+    sums_metrics: bool = False
+    """True if the user wants the means of the train metrics, which get no noise."""
+    unchanged: tuple[str, ...] = ()
+    """The arrays that keep their initial values, so that nothing of them leaves a node."""
+    variances: tuple[str, ...] = ()
+    """The arrays in which a number keeps its value if the noise would leave it at zero or below."""
+
 
 class Secure(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The options of a run with secure sums."""
@@ -37,6 +55,7 @@ class Secure(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The precision of a node's update, if it is compressed."""
     in_turn: bool = False
     """True in a simulation whose clients cannot wait for each other, and so use no masks."""
+    noise: SharedNoise | None = None
 
 
 class Unsummed(msgspec.Struct, frozen=True):

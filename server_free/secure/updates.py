@@ -104,8 +104,8 @@ class Base:
         """Return a member's input to the survey; raises ``ModelError`` if it has diverged."""
         words = []
         for name, array in self.model.items():
-            changes = _changes(trained[name], array) if weight else ()
-            bound = weight * np.max([0.0, *(np.abs(block).max() for _, block in changes)])
+            blocks = changes(trained[name], array) if weight else ()
+            bound = weight * np.max([0.0, *(np.abs(block).max() for _, block in blocks)])
             if not bound < LARGEST:  # also NaN
                 raise ModelError(
                     f"its training has changed {name!r} by more than a secure sum can take. Lower "
@@ -141,7 +141,7 @@ class Base:
             # Arrays of one shape are rounded alike: they may be tied without being known as twins.
             stream = random_words(seed, round, f"secure rounding {node} {self.model[name].shape}")
             integers = rings[bits][slices[name]]
-            for cut, block in _changes(trained[name], self.model[name]):
+            for cut, block in changes(trained[name], self.model[name]):
                 block *= weight / step
                 if bits == WIDE:
                     integers[cut] = np.rint(block, out=block)
@@ -186,7 +186,7 @@ def _has_negative(array: NDArray[Any]) -> bool:
     return bool(array.flat[:_FIRST].min(initial=0) < 0 or array.min(initial=0) < 0)
 
 
-def _changes(trained: NDArray[Any], base: NDArray[Any]) -> Iterator[tuple[slice, Floats]]:
+def changes(trained: NDArray[Any], base: NDArray[Any]) -> Iterator[tuple[slice, Floats]]:
     """Yield ``trained - base`` in blocks that fit into the processor's cache."""
     after, before = _flat(trained), _flat(base)
     for start in range(0, before.size, BLOCK):

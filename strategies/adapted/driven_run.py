@@ -299,6 +299,9 @@ class DrivenRun:
         optimizer = self.strategy.optimizer
         if optimizer and server_optimizer(self.strategy.traits) != optimizer:
             self.refusals.refuse("changes the settings of its optimizer", round, STEPS_AT_NODES)
+        if self.strategy.central_dp and self.strategy.central_dp.has_changed:
+            remedy = "The nodes keep the noise multiplier and the clipping norm for a whole run."
+            self.refusals.refuse("has its differential privacy changed", round, remedy)
         if secure := self._secure.get(False):
             secure.check(round, sent, self._offered)
         return self.rounds.train(round, sent, timeout_s)

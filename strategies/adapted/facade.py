@@ -33,6 +33,7 @@ from ..run.initial import InitialModel
 from ..settings import Options, Settings
 from ..strategy import Decentralized
 from ..teleportation import Teleportation
+from .central_dp import CentralDp, is_central_dp, unwrapped
 from .server_steps import check_no_moments, server_optimizer
 from .traits import Setting, Traits
 
@@ -59,6 +60,8 @@ class Serverless(Decentralized):
     ----------
     optimizer : Algorithm, optional
         The strategy's server optimizer, if the nodes take its steps.
+    central_dp : CentralDp, optional
+        Flower's wrapper around that strategy, if the nodes take over its clipping and its noise.
     planned_by : str
         What decides on the mixing instead of the strategy; "" if it can order any mean.
     """
@@ -66,8 +69,15 @@ class Serverless(Decentralized):
     _reports_as_sent = True
     _replaces_server = True
 
-    def __init__(self, traits: Traits, topology: str | Topology, options: Options) -> None:
+    def __init__(
+        self, project: Any, setting: Setting, topology: str | Topology, options: Options
+    ) -> None:
+        traits = Traits.of(unwrapped(project), setting)
         strategy = traits.strategy
+        self.central_dp = CentralDp.of(project, traits) if is_central_dp(project) else None
+        if self.central_dp:
+            options = self.central_dp.options(options)
+            self._noise = self.central_dp.noise
         for name in options.keys() & _OF_THE_STRATEGY:
             raise PlanError(
                 f"serverless(...) got {name}, but the strategy decides that: leave it out, and set "
@@ -162,7 +172,10 @@ class Serverless(Decentralized):
 
     def describe(self) -> str:
         """Return one line about the strategy and the topology."""
-        return f"{self.traits.name} without a server, topology: {self._gossip.topology}"
+        name = self.traits.name
+        if noise := self._noise:
+            name += f" with noise {noise.multiplier:g} and clipping {noise.clipping_norm:g}"
+        return f"{name} without a server, topology: {self._gossip.topology}"
 
     def log_plan(self, plan: Plan) -> None:
         """Say how the nodes work, and with many of them what a sparser topology would save."""
@@ -175,8 +188,10 @@ class Serverless(Decentralized):
             if plan.has_idle_nodes and self.traits.setting.has_network and not self.is_seeded:
                 text = "With %s on a simulated network, a seed draws the nodes instead of %s."
                 log(INFO, text, self.planned_by, self.traits.name)
+        if self.central_dp:
+            self.central_dp.log(plan.num_slots, self.settings)
         is_dense = plan.topology.spec == _COMPLETE and not plan.has_idle_nodes
-        if is_dense and count > _MANY_NODES and not self.optimizer:
+        if is_dense and count > _MANY_NODES and not (self.optimizer or self.settings.secure):
             sparse = from_spec(_SPARSE, count)
             rounds = range(1, (sparse.period or 1) + 1)
             most = max(len(sparse.weights(node, t)) - 1 for t in rounds for node in range(count))
@@ -292,19 +307,19 @@ class Facade:
 
     def __init__(self, strategy: Any, topology: str | Topology, options: Options) -> None:
         vars(self).update(_strategy=strategy, _arguments=(topology, options))
-        Serverless(Traits.of(strategy, Setting()), topology, options)  # reports mistakes at once
+        Serverless(strategy, Setting(), topology, options)  # reports mistakes at once
 
     def _next_run(self, setting: Setting) -> Serverless:
         """Return the strategy for one run; the project may have changed attributes before it."""
-        run = Serverless(Traits.of(self._strategy, setting), *self._arguments)
-        if run.optimizer and self._strategy in _TRAINED:
+        run = Serverless(self._strategy, setting, *self._arguments)
+        if run.optimizer and run.traits.strategy in _TRAINED:
             text = (
                 "%s is started again, but the state of its optimizer ended with the previous run, "
                 "unlike at a server. To keep it, train all rounds in one run."
             )
             log(WARNING, text, run.traits.name)
         if run.optimizer and not run.settings.rehearsal:
-            _TRAINED.add(self._strategy)
+            _TRAINED.add(run.traits.strategy)
         return run
 
     def __getattr__(self, name: str) -> Any:

@@ -27,7 +27,9 @@ def serverless(
     Parameters
     ----------
     strategy : Strategy
-        Any strategy of either of Flower's APIs that does not need the numbers in a node's model.
+        Any strategy of either of Flower's APIs that does not need the numbers in a node's model,
+        also inside Flower's ``DifferentialPrivacy...FixedClipping``. That implies ``secure``: the
+        sites clip and add the noise, with equal weights. The log says what differs from Flower.
     topology : str or Topology (default: "complete")
         A sparser topology needs fewer connections, but the nodes' models then differ.
     **options

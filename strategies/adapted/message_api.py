@@ -22,6 +22,7 @@ from ..loop.start_arguments import OnRound, ShouldStop
 from ..results import METRICS, GossipResult
 from ..run.outcome import Outcome
 from .arrays.stand_ins import Method
+from .central_dp import unwrapped
 from .driven_run import DrivenRun
 from .earlier_rounds import earlier_metrics
 from .facade import Facade
@@ -52,7 +53,7 @@ class MessageApiStrategy(Facade):
         ``should_stop`` and ``on_round`` are as in :meth:`.Gossip.start`. Returns a
         :class:`.GossipResult` with the metrics that the strategy has aggregated.
         """
-        strategy = self._strategy
+        strategy = unwrapped(self._strategy)
         if should_stop and _has_own_should_stop(strategy):
             kwargs, should_stop = {**kwargs, "should_stop": should_stop}, None
         given = _arguments(strategy, args, kwargs)

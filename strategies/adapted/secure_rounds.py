@@ -196,7 +196,7 @@ class SecureRounds:
 
     @property
     def _is_by_examples(self) -> bool:
-        return self.run.spec.settings.weighting == EXAMPLES
+        return self.run.spec.settings.weighting == EXAMPLES and not self.run.spec.noise
 
     @property
     def _tells_counts_apart(self) -> bool:

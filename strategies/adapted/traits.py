@@ -19,7 +19,8 @@ _OPTIMIZERS = {"FedAvgM", "FedAdam", "FedYogi", "FedAdagrad"}
 
 _SAMPLING = {"configure_train", "_construct_messages", "configure_fit", "num_fit_clients"}
 
-_TRAIN_CALLBACKS = ("train_metrics_aggr_fn", "fit_metrics_aggregation_fn", "on_fit_config_fn")
+_TRAIN_METRICS = ("train_metrics_aggr_fn", "fit_metrics_aggregation_fn")
+_TRAIN_CALLBACKS = (*_TRAIN_METRICS, "on_fit_config_fn")
 _EVALUATE_CALLBACKS = (
     "evaluate_metrics_aggr_fn",
     "evaluate_metrics_aggregation_fn",
@@ -63,7 +64,7 @@ class Traits:
         """Return the traits; raise ``PlanError`` for Flower's classes that need a server."""
         kind = type(strategy)
         for one in filter(_is_flowers, kind.__mro__):
-            if advice := base_advice(one.__name__):
+            if advice := base_advice(one.__name__, is_extended=kind is not one):
                 prefix = "" if kind is one else f"{kind.__name__} extends {one.__name__}. "
                 raise PlanError(prefix + advice)
         base = next(filter(_is_flowers, kind.__mro__), None) or old.Strategy
@@ -145,6 +146,17 @@ class Traits:
         """True if code of the project may give the replies their weights."""
         is_flowers = type(self.strategy) is self.base and self.extends_fedavg
         return bool(self.overridden) or self.setting.has_own_server or not is_flowers
+
+    @property
+    def aggregates_train_metrics(self) -> bool:
+        """True if the project has given the strategy a function for the train metrics."""
+        return self._has_any(_TRAIN_METRICS)
+
+    @property
+    def may_change_mean(self) -> bool:
+        """True if the strategy's next model may be another one than the mean of the replies."""
+        has_own = self.overridden & {"aggregate_train", "aggregate_fit"}
+        return bool(has_own) or self.base.__name__ not in _AVERAGING
 
     @property
     def may_discard(self) -> bool:

@@ -48,7 +48,8 @@ class Accounting:
         events = absences(self.roster, failures, answers.missing, state.last + 1)
         if answers.shapes:  # the segment begins again
             return Outcome(traffic=traffic, failures=failures, events=events)
-        trains = isinstance(order, SegmentOrder) and order.has_rounds
+        num_rounds = order.last - order.first + 1 if isinstance(order, SegmentOrder) else 0
+        trains = num_rounds > 0
         reports = {node: one.report for node, one in answers.reports.items()}
         self._disks.read(reports, self.roster.members)
         warn_of_large_records(answers, spec.model_bytes, self.warned)
@@ -66,7 +67,9 @@ class Accounting:
             events=events + summed.events,
             secure_sums=summed.secure_sums,
             secure_evaluations=summed.secure_evaluations,
-            privacy=self.ledger.add(set(answers.asked if trains else ()), answers.reports),
+            privacy=self.ledger.add(
+                set(answers.asked if trains else ()), num_rounds, answers.reports
+            ),
             participation=None if participation == state.participation else participation,
             names=self._new_names(spec, state, reports),
             unreachable=self.roster.connections.unreachable(self.roster.live),

@@ -17,6 +17,7 @@ from ...server_free.errors import PlanError
 from ...server_free.flower_internals import metrics_of
 from ...server_free.plans import Plan
 from ...server_free.schedules import Schedule
+from ...server_free.secure.orders import SharedNoise
 from ...server_free.support.logs import log, warn_once
 from ..nodes.replies import ByRound
 from ..run.outcome import Outcome
@@ -40,6 +41,9 @@ class SegmentStrategy(Strategy):
 
     _orders_each_step = False
     """If true, a run that is no rehearsal has an order for each training and each evaluation."""
+
+    _noise: SharedNoise | None = None
+    """The noise that the nodes add inside their secure sums."""
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings

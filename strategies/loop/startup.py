@@ -19,6 +19,7 @@ from ..nodes.retries import Retries
 from ..nodes.roster import Roster
 from ..planning.budgets import PrivacyLedger
 from ..planning.evaluations import Evaluations, Evaluators, IdleNodes
+from ..planning.noise import check_clipping_mods, with_arrays
 from ..planning.planner import OrderPlanner
 from ..planning.scheduler import SegmentScheduler
 from ..records.chronicle import opening
@@ -105,6 +106,7 @@ def open_run(
     """
     checkpoint, saved, grid = arguments.checkpoint, arguments.saved, roster.grid
     spec = _specification(strategy, arguments, kind)
+    check_clipping_mods(roster, spec.noise)
     if saved:
         state, earlier = saved.state, saved.outcome
     else:
@@ -196,6 +198,7 @@ def _specification(strategy: SegmentStrategy, arguments: StartArguments, kind: R
         wants_evaluate_records=_reads_evaluations(strategy),
         as_sent=strategy._reports_as_sent,
         orders_models=kind.orders_models,
+        noise=strategy._noise and with_arrays(strategy._noise, arguments.initial, settings),
     )
     if checkpoint is None or saved is None:
         return spec
@@ -250,7 +253,9 @@ def _ledger(
     settings = spec.settings
     is_compared = settings.compare == "cross-site" and not settings.rehearsal
     is_partial = is_compared or isinstance(state.result, SearchResult)
-    ledger = PrivacyLedger(settings, dict(state.result.privacy), is_partial, kind.is_alone, warned)
+    noise = None if spec.run_no else spec.noise
+    bounds = dict(state.result.privacy)
+    ledger = PrivacyLedger(settings, bounds, is_partial, kind.is_alone, warned, noise)
     if spec.resumed:
         ledger.resume(len(roster.members), roster.live | roster.removed, spec.resumed)
     return ledger

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import re
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Set
 from dataclasses import dataclass, field
 from logging import INFO
@@ -15,13 +16,15 @@ from logging import INFO
 from msgspec.structs import replace
 
 from ...server_free.messages import (
-    LOCAL_DP,
     MAX_TEXT,
+    MECHANISMS,
     OPACUS,
     Mechanism,
     PrivacySpent,
 )
 from ...server_free.plans import VACANT, Plan
+from ...server_free.secure.noise import epsilon_of, multipliers
+from ...server_free.secure.orders import SharedNoise
 from ...server_free.support.logs import brief, log, node_list, warn_once
 from ..nodes.replies import Reported
 from ..results import GossipResult, rounds_left, without_budget
@@ -35,7 +38,6 @@ A model forgets the data of nodes that no longer train. With this share, no othe
 than 4/3 of an equal weight.
 """
 
-_MECHANISMS: tuple[Mechanism, ...] = (LOCAL_DP, OPACUS)
 _NOTHING = PrivacySpent({}, {})
 _LOST_COUNT = "a peer has lost count of its privacy budget. Start it with --store DIR"
 
@@ -58,6 +60,10 @@ class PrivacyLedger:
     """True if the nodes train alone, so that there is no common model."""
     logged: set[str]
     """The warnings so far, without their numbers."""
+    noise: SharedNoise | None = None
+    """The shared noise; None in a resumed run, which does not know all earlier orders."""
+    unreported: Counter[int] = field(default_factory=Counter)
+    """Node -> the rounds that it was asked to train since its newest count."""
     counts: dict[int, PrivacySpent] = field(default_factory=dict)
     """Node -> its newest count."""
     gaps: dict[tuple[int, Mechanism], str] = field(default_factory=dict)
@@ -90,8 +96,9 @@ class PrivacyLedger:
         """Enter nodes whose peers may have lost a count that the checkpoint does not have."""
         self._add_gap(nodes, _LOST_COUNT)
 
-    def add(self, asked: Set[int], replies: Mapping[int, Reported]) -> Bounds:
+    def add(self, asked: Set[int], num_rounds: int, replies: Mapping[int, Reported]) -> Bounds:
         """Return the bounds after an order, in which the nodes ``asked`` were to train."""
+        self.unreported.update(dict.fromkeys(asked, num_rounds))
         had_none = without_budget(self.bounds)
         self.silent |= asked - replies.keys()
         if self.settings.max_epsilon is None:
@@ -103,7 +110,7 @@ class PrivacyLedger:
             count = report.privacy or _NOTHING
             published = len(report.rounds) - report.unpublished
             if published > 0:
-                lacking = [m for m in _MECHANISMS if count.epsilon.get(m, math.inf) == math.inf]
+                lacking = [m for m in MECHANISMS if count.epsilon.get(m, math.inf) == math.inf]
                 reason = "models were published without fresh noise that could be counted"
                 self._add_gap([node], reason, lacking)
             if report.privacy is None:
@@ -113,6 +120,7 @@ class PrivacyLedger:
             for warning in count.warnings:
                 self._warn(f"node {node}", brief(warning, MAX_TEXT))
             self.counts[node] = count
+            del self.unreported[node]
             self.silent.discard(node)
             self.heard.add(node)
         self._enter()
@@ -148,7 +156,7 @@ class PrivacyLedger:
         return dict(self.bounds)
 
     def _add_gap(
-        self, nodes: Iterable[int], reason: str, mechanisms: Collection[Mechanism] = _MECHANISMS
+        self, nodes: Iterable[int], reason: str, mechanisms: Collection[Mechanism] = MECHANISMS
     ) -> None:
         for node in nodes:
             for mechanism in mechanisms:
@@ -158,7 +166,7 @@ class PrivacyLedger:
         """Compute the upper bounds, and warn of those that are infinite."""
         if not self.counts:
             return
-        used = [m for m in _MECHANISMS if any(m in one.epsilon for one in self.counts.values())]
+        used = [m for m in MECHANISMS if any(m in one.epsilon for one in self.counts.values())]
         if used and self.settings.rehearsal:
             self._warn("The rehearsal", "its epsilon is not part of the real run's; add the two")
         elif used and self.settings.compare == "cross-site":
@@ -170,8 +178,9 @@ class PrivacyLedger:
             epsilon = dict(count.epsilon)
             gaps = {m: self.gaps[node, m] for m in used if (node, m) in self.gaps}
             if node in self.silent:  # it keeps to the maximum, also if nobody hears of it
-                epsilon = dict.fromkeys(used, self.settings.max_epsilon or math.inf)
-                if used and self.settings.max_epsilon is None:
+                most = self.settings.max_epsilon or math.inf
+                epsilon = {m: min(most, self._if_all_were_summed(node, m)) for m in used}
+                if math.inf in epsilon.values():
                     reason = "models may have been published after the last report"
                     unbounded.setdefault(f"{reason}. A new one may correct this", set()).add(node)
             for reason in gaps.values():
@@ -181,6 +190,14 @@ class PrivacyLedger:
             self.bounds[node] = replace(count, epsilon=epsilon, warnings=(), is_silent=is_silent)
         for reason, nodes in unbounded.items():
             self._warn(node_list(nodes), f"no finite epsilon, since {reason}")
+
+    def _if_all_were_summed(self, node: int, mechanism: Mechanism) -> float:
+        """Return a silent node's epsilon if it has done all its orders; only for shared noise."""
+        multiplier = multipliers(self.noise).get(mechanism) if self.noise else None
+        if multiplier is None:
+            return math.inf
+        sums = self.counts.get(node, _NOTHING).rounds + self.unreported[node]
+        return epsilon_of({multiplier: sums})
 
     def _warn(self, who: str, text: str) -> None:
         """Log a warning, unless there was one that differs only in its numbers."""

@@ -118,7 +118,7 @@ class Checkpoint:
         head = RunHead(
             version=plugin_version(),
             training=spec.training,
-            run=run_identity(strategy, spec.settings, plan),
+            run=run_identity(strategy, spec.settings, plan, spec.noise),
             roster=tuple(member.join_reply for member in members),
             plan=plan.to_json(),
             whole_models=spec.whole_models,

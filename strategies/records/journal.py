@@ -25,6 +25,7 @@ from ...server_free.plans import Plan
 from ...server_free.runs.events import Event
 from ...server_free.runs.verdict import Verdict
 from ...server_free.schedules import Batches, Turns
+from ...server_free.secure.orders import SharedNoise
 from ..results import METRICS, LateUpdate, NodeEvaluation, SecureSum, TrafficTotal, storable
 from ..run.order import SegmentOrder, Task
 from ..run.outcome import Contributions, HistoryEntry, Members, Outcome, SegmentEnd, ServedModel
@@ -257,7 +258,9 @@ LATER_SETTINGS = {"secure": False, "site_metrics": False}
 """The entries of :func:`run_identity` that older checkpoints lack, as their runs had them."""
 
 
-def run_identity(strategy: str, settings: Settings, plan: Plan) -> dict[str, Any]:
+def run_identity(
+    strategy: str, settings: Settings, plan: Plan, noise: SharedNoise | None
+) -> dict[str, Any]:
     """Return the settings that a resumed run must keep to get the same numbers."""
     rows, schedule = plan.topology.payload, plan.schedule
     return {
@@ -275,6 +278,7 @@ def run_identity(strategy: str, settings: Settings, plan: Plan) -> dict[str, Any
         "max_staleness": settings.max_staleness,  # it decides whether models are sent in parts
         "travelling": list(settings.travelling),
         "private": list(settings.private),
+        "[noise_multiplier, clipping_norm]": noise and [noise.multiplier, noise.clipping_norm],
         "secure": settings.secure,
         "site_metrics": settings.secure and settings.site_metrics,
     }

@@ -20,6 +20,7 @@ from ...server_free.errors import CheckpointError, ModelError, PeerError, WireEr
 from ...server_free.files import Record
 from ...server_free.flower_internals import from_record, to_record
 from ...server_free.plans import Plan, with_turns
+from ...server_free.secure.orders import SharedNoise
 from ...server_free.support.logs import log
 from ..nodes.connections import Connections
 from ..nodes.joining import Member, reassemble
@@ -81,9 +82,19 @@ class SavedRun:
         """Node -> the weight of its latest training; empty unless the run weights by examples."""
         return {node: size for part in self.outcome.contributions for _, node, size in part.sizes}
 
-    def check(self, strategy: str, settings: Settings, plan: Plan, initial: ArrayRecord) -> None:
+    def check(
+        self,
+        strategy: str,
+        settings: Settings,
+        plan: Plan,
+        initial: ArrayRecord,
+        noise: SharedNoise | None,
+    ) -> None:
         """Raise ``CheckpointError`` for the first field in which the new run differs."""
-        stored, given = LATER_SETTINGS | self.head.run, run_identity(strategy, settings, plan)
+        stored, given = (
+            LATER_SETTINGS | self.head.run,
+            run_identity(strategy, settings, plan, noise),
+        )
         for name in [*LATER_SETTINGS, *given]:  # these first, since they change the default plan
             if stored.get(name) != given[name]:
                 raise self._misfit(name, given[name], f"a run with {stored.get(name)!r}")

@@ -15,7 +15,7 @@ from ...server_free.compression import Codec, coded_sizes
 from ...server_free.compression.codec import NONE
 from ...server_free.flower_internals import from_record
 from ...server_free.peers.own_keys import make_key
-from ...server_free.secure.orders import UPDATE_BITS, Secure
+from ...server_free.secure.orders import UPDATE_BITS, Secure, SharedNoise
 from ..settings import Settings
 from .initial import InitialModel
 
@@ -71,6 +71,8 @@ class RunSpec:
     """As in :class:`.RunSetup`."""
     orders_models: bool = False
     """True if a project's strategy decides who trains which model, and which mean is computed."""
+    noise: SharedNoise | None = None
+    """The noise that the nodes add inside their secure sums."""
 
     key: bytes = field(default_factory=new_key, repr=False)
     """The key from which clients make the tokens for models. It is new for every run."""
@@ -116,6 +118,7 @@ class RunSpec:
             site_metrics=settings.site_metrics,
             update_bits=UPDATE_BITS[settings.codec],
             in_turn=in_turn,
+            noise=self.noise,
         )
 
     def reshaped(self, reshaped: Reshaped) -> RunSpec:

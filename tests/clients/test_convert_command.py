@@ -485,14 +485,34 @@ def test_line_ends_of_windows_are_kept(tmp_path: Path) -> None:
     assert changed.count(b"\n") == changed.count(b"\r\n") == SERVER.count("\n") + 1
 
 
+@pytest.mark.parametrize("side", ["Server", "Client"])
+def test_central_dp_with_fixed_clipping_is_converted(side: str, tmp_path: Path) -> None:
+    line = f"s = flower.DifferentialPrivacy{side}SideFixedClipping(flower.FedAvg(), 1)\ns.start(g)"
+    client = f"from flwr.clientapp.mod import fixedclipping_mod\n{CLIENT}"
+    client = client.replace("@app.train()", "@app.train(mods=[fixedclipping_mod])")
+    assert client.count("fixedclipping_mod") == 2
+    done = convert(make_app(tmp_path, f"{FLOWER}{line}\n", client), "--apply")
+    assert done.exit_code == 0, done.output
+    assert "serverless(s).start(g)" in (tmp_path / "sums" / "server_app.py").read_text()
+
+
 @pytest.mark.parametrize(
     ("line", "says"),
     [
         ("flower.FedXgbBagging().start(g)", "decision trees"),
         (
-            "s = flower.FedAvg()\ns = flower.DifferentialPrivacyServerSideFixedClipping(s, 1)\n"
+            "s = flower.FedAvg()\ns = flower.DifferentialPrivacyServerSideAdaptiveClipping(s, 1)\n"
             "s.start(g)",
-            "LocalDpMod",
+            "FixedClipping",
+        ),
+        (
+            "class Mine(flower.DifferentialPrivacyServerSideFixedClipping): ...\n"
+            "Mine(flower.FedAvg(), 1).start(g)",
+            "Use Flower's class itself",
+        ),
+        (
+            "s = flower.DifferentialPrivacyClientSideFixedClipping(flower.Krum(), 1)\ns.start(g)",
+            "robust=1",
         ),
         ("fl.server.ServerApp(strategy=fl.server.strategy.FedMedian())", "robust=1"),
         ("class Mine(flower.Krum): ...\nMine().start(g)", "Mine extends Krum"),

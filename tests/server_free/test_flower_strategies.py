@@ -10,7 +10,7 @@ READ_NO_SINGLE_MODEL = {
     *("Strategy", "FedAvg", "FedProx", "FaultTolerantFedAvg"),
     *("FedOpt", "FedAvgM", "FedAdam", "FedYogi", "FedAdagrad"),
     "DifferentialPrivacyClientSideFixedClipping",
-    "DifferentialPrivacyClientSideAdaptiveClipping",
+    "DifferentialPrivacyServerSideFixedClipping",
 }
 
 
@@ -26,4 +26,4 @@ def test_flowers_strategies_run_or_get_advice(api):
 
 def test_the_advice_names_the_nearest_option():
     assert "robust=1" in base_advice("Krum")
-    assert "LocalDpMod" in base_advice("DifferentialPrivacyServerSideFixedClipping")
+    assert "FixedClipping" in base_advice("DifferentialPrivacyServerSideAdaptiveClipping")

@@ -31,7 +31,7 @@ COMPONENTS = r"flwr\.(\w+\.)+ServerApp(Components)?"
 SCRIPTS = r"flwr\.(\w+\.)+start_(server|simulation)"
 
 _MODS = {
-    r"(fixed|adaptive)clipping_mod": why_unsupported("fixedclipping_mod"),
+    r"adaptiveclipping_mod": why_unsupported("adaptiveclipping_mod"),
 }
 """Names in Flower that need a server, as patterns -> advice."""
 
@@ -286,7 +286,8 @@ def _unwrapped(
     for kind, node in waiting:  # grows meanwhile
         inside = [_given_strategies(code, call) for call in calls if kind in called[call]]
         inner = {one: named.get(one, node) for given in inside for one in given if one != kind}
-        if inner and all(inside) and not base_advice(code.base(kind, STRATEGY)):
+        is_refused = base_advice(code.base(kind, STRATEGY), isinstance(kind, ast.ClassDef))
+        if inner and all(inside) and not is_refused:
             waiting += [item for item in inner.items() if item[0] not in dict(waiting)]
         else:
             found[kind] = node
@@ -316,7 +317,7 @@ def _objections(line: list[Value], node: ast.AST) -> list[tuple[ast.AST, str]]:
     """Return the reasons why a class with these bases needs a server, with their places."""
     kind = line[0]
     for base in _bases(line):
-        advice = base_advice(base)
+        advice = base_advice(base, is_extended=isinstance(kind, ast.ClassDef))
         if advice and isinstance(kind, ast.ClassDef):
             return [(kind, f"{kind.name} extends {base.rpartition('.')[2]}. {advice}")]
         if advice:

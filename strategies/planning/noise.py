@@ -1,0 +1,57 @@
+"""Prepares a run with shared noise: the arrays that need a rule, and the mods of its ClientApps."""
+
+from __future__ import annotations
+
+from logging import INFO
+
+from msgspec.structs import replace
+
+from ...server_free.arrays.roles import Role, find_roles
+from ...server_free.errors import ModError
+from ...server_free.flower_internals import from_record
+from ...server_free.flower_strategies import CLIPPING_MOD, why_unsupported
+from ...server_free.secure.orders import SharedNoise
+from ...server_free.support.logs import listed, log, node_list
+from ..nodes.roster import Roster
+from ..run.initial import InitialModel
+from ..settings import Settings
+
+
+def with_arrays(noise: SharedNoise, initial: InitialModel, settings: Settings) -> SharedNoise:
+    """Return the noise with the rules for single arrays, and log them.
+
+    They follow from the initial arrays and the option ``roles`` alone, so they reveal no data.
+
+    - Integers and bools, constants such as masks, and the growing vectors of quantization-aware
+      training cannot take noise. They keep their initial values.
+    - Statistics that begin above zero, such as BatchNorm's variances, stay above zero.
+    """
+    model = from_record(initial.whole)
+    roles = find_roles(model, settings.roles or {})
+    unchanged, variances = [], []
+    for name, array in model.items():
+        role = roles.found[name]
+        if name in initial.private:
+            continue
+        is_fixed = role == Role.CONSTANTS or name in roles.infinities or name in roles.growing
+        if is_fixed or array.dtype.kind not in "fc":
+            unchanged.append(name)
+        elif role == Role.STATISTICS and array.dtype.kind == "f" and array.min(initial=1) > 0:
+            variances.append(name)
+    if unchanged:
+        text = "These arrays get no noise, and so keep their initial values: %s."
+        log(INFO, text, listed(unchanged))
+    if variances:
+        text = (
+            "These arrays look like variances, so a number keeps its value if the noise would take "
+            "it to zero or below, unlike with Flower: %s. For weights, write roles={%r: 'weights'}."
+        )
+        log(INFO, text, listed(variances), variances[0])
+    return replace(noise, unchanged=tuple(unchanged), variances=tuple(variances))
+
+
+def check_clipping_mods(roster: Roster, noise: SharedNoise | None) -> None:
+    """Raise ``ModError`` for a ``fixedclipping_mod`` to which the run would give no norm."""
+    nodes = [node for node, member in enumerate(roster.members) if member.join_reply.clips]
+    if nodes and not (noise and noise.tells_norm):
+        raise ModError(f"{node_list(nodes)}: {why_unsupported(CLIPPING_MOD)}")
