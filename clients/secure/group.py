@@ -14,7 +14,7 @@ from flwr.app import ArrayRecord, RecordDict
 from ...server_free.arrays.models import Model, content_digest
 from ...server_free.errors import ModelError
 from ...server_free.plans import VACANT
-from ...server_free.secure.masks import Vector
+from ...server_free.secure.masks import Body, Vector
 from ...server_free.secure.metrics import Reply
 from ...server_free.secure.noise import NoisyBodies, noise_key
 from ...server_free.secure.orders import Secure, SumReport, quorum_of
@@ -177,8 +177,7 @@ class SecureGroup:
         retries = first.attempt + second.attempt
         if isinstance(end, Skipped) or not own.has_model:
             return _Summed(end, retries)
-        total_weight = Heads(self.secure, end.group).weight(end.total.head)
-        return _Summed(end, retries, bodies.mean(end.total.body, total_weight))
+        return self._with_mean(end, retries, bodies.mean)
 
     def _noisy_sum(
         self,
@@ -207,7 +206,18 @@ class SecureGroup:
         end = self._transport(round, Purpose.UPDATE).run(member, before_sending)
         if isinstance(end, Skipped) or not own.has_model:
             return _Summed(end, member.attempt)
-        return _Summed(end, member.attempt, bodies(len(end.group.hiding)).mean(end.total.body))
+        noisy = bodies(len(end.group.hiding))
+        return self._with_mean(end, member.attempt, lambda total, weight: noisy.mean(total))
+
+    def _with_mean(
+        self, end: Opened, retries: int, mean_of: Callable[[Body, float], Model]
+    ) -> _Summed:
+        """Return a sum with its mean, or a skip if a member's false input has left it none."""
+        try:
+            weight = Heads(self.secure, end.group).weight(end.total.head)
+            return _Summed(end, retries, mean_of(end.total.body, weight))
+        except ModelError as error:
+            return _Summed(Skipped(f"{error}, so a member may have sent false numbers"), retries)
 
     def _terms(
         self, key: bytes, round: int, records: RecordDict, planned: frozenset[int], quorum: int

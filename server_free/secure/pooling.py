@@ -14,7 +14,8 @@ from typing import NamedTuple
 import msgspec
 
 from ..arrays.models import Model
-from ..arrays.weighting import is_examples
+from ..arrays.weighting import MAX_EXAMPLES, is_examples
+from ..errors import ModelError
 from ..messages import ExchangeOptions
 from ..support.logs import brief
 from .masks import Body
@@ -89,8 +90,11 @@ class Heads:
         return self._metrics.words(own.reply, own.weight, own.hides)
 
     def weight(self, total: Sequence[int]) -> float:
-        """Return the sum of the members' weights, from the sum of the heads."""
-        return self._metrics.weight(total)
+        """Return the sum of the members' weights; raises ``ModelError`` if it is impossible."""
+        weight = self._metrics.weight(total)
+        if not 0 < weight <= len(self.with_model) * MAX_EXAMPLES:
+            raise ModelError(f"the members' numbers of examples add up to {weight:g}")
+        return weight
 
     def result(
         self, own: Input, total: Sequence[int], retries: int = 0

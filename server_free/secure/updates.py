@@ -150,14 +150,22 @@ class Base:
         return tuple(ring.view(f"u{ring.itemsize}") for ring in rings.values())
 
     def mean(self, total: Body, weight: float, scale: Scale) -> dict[str, NDArray[Any]]:
-        """Return the mean model from the sums of the bodies and of the weights."""
+        """Return the mean model from the sums of the bodies and of the weights.
+
+        Raises ``ModelError`` if it does not fit the dtypes, as after a member's false input.
+        """
         lengths, slices = scale.places(self.model)
         rings = {
             bits: ring.view(f"i{bits // 8}") for bits, ring in zip(lengths, total, strict=True)
         }
         mean: dict[str, NDArray[Any]] = dict(self.model)
         for name, (step, bits) in scale.codings.items():
-            moved = _moved(self.model[name], rings[bits][slices[name]], step / weight)
+            try:
+                with np.errstate(over="raise", invalid="raise"):
+                    moved = _moved(self.model[name], rings[bits][slices[name]], step / weight)
+            except FloatingPointError:
+                dtype = self.model[name].dtype
+                raise ModelError(f"the mean of {name!r} is too large for {dtype}") from None
             mean[name] = np.maximum(moved, 0, out=moved) if name in scale.non_negative else moved
         return mean | {name: mean[other] for name, other in scale.tied.items()}
 

@@ -1,4 +1,4 @@
-"""The parts of a secure sum, in memory: its states, false messages, and its numbers."""
+"""The parts of a secure sum: its states, false messages, and its numbers."""
 
 import math
 import random
@@ -9,7 +9,9 @@ import msgspec
 import numpy as np
 import pytest
 from flwr.app import MetricRecord
+from flwr.serverapp.strategy import FedAvg
 
+from common.apps import initial, over_grpc, play, quadratic_app, to_vector
 from common.secure_members import Violation
 from flwr_gossip.server_free.arrays.roles import Roles
 from flwr_gossip.server_free.errors import ModelError, WireError
@@ -29,7 +31,9 @@ from flwr_gossip.server_free.secure.protocol import (
     Terms,
     Turn,
 )
-from flwr_gossip.server_free.secure.updates import Base, ring_bits
+from flwr_gossip.server_free.secure.updates import ONE, Base, ring_bits
+from flwr_gossip.strategies import serverless
+from secure_sites import fedavg, tls_peers
 from secure_states import Privacy, Progress, RetriesAfterRelease
 
 # ----- the search over all states; benchmarks/secure_states.py has the larger ones
@@ -511,6 +515,36 @@ def test_a_diverged_model_is_refused_unless_it_has_no_weight(value):
         Base(start).survey(diverged, 1.0)
     mean, _ = mean_of(start, [diverged, *[{"w": np.ones(2)}] * 3], [0, 1, 1, 1])
     np.testing.assert_allclose(mean["w"], 1.0)
+
+
+@pytest.mark.parametrize("dtype", ["float16", "float32", "complex64", "int64"])
+def test_a_false_survey_puts_no_infinity_into_the_mean(dtype):
+    base = Base({"w": np.full(2, -1, dtype)})
+    scale = base.scale([MODULUS - 1], 3, 0, Roles())
+    total = np.ones(scale.places(base.model)[0][32], "u4") * 2**30
+    with pytest.raises(ModelError, match=f"'w' is too large for {dtype}"):
+        base.mean((total,), 1.0, scale)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("running_clock", "patient_probes")
+@pytest.mark.parametrize("examples", [0, -1])
+def test_a_round_with_a_false_sum_of_examples_is_skipped(examples, tmp_path, monkeypatch):
+    true_head, rounds = Heads.head, []
+
+    def head(self, own):
+        words = true_head(self, own)
+        if own.weight == 3 and rounds[-1] == 2:  # the others have 1 and 2 examples
+            return ((examples - 3) * ONE % MODULUS, *words[1:])
+        return words
+
+    monkeypatch.setattr(Heads, "head", head)
+    app = quadratic_app(before_train=lambda node, round: rounds.append(round))
+    strategy = serverless(FedAvg(fraction_evaluate=0.0), secure=True)
+    with tls_peers(3, tmp_path) as hosts:
+        found = play(strategy, app, 3, 3, initial("float64"), grid=over_grpc(hosts))
+    np.testing.assert_allclose(to_vector(found.arrays), fedavg([range(3), [], range(3)]), atol=1e-8)
+    assert 2 not in found.train_metrics_clientapp
 
 
 @pytest.mark.parametrize("update_bits", [0, 4, 8])
