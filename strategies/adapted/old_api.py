@@ -158,6 +158,8 @@ def _check_workflow(caller: WorkflowCaller, facade: OldApiStrategy) -> None:
             f"through the server. With serverless(...), leave {name} out of DefaultWorkflow(...). "
             "If that step does secure aggregation, write serverless(strategy, secure=True)."
         )
+    if caller.config.num_rounds < 1:  # only a step of the workflow can end the run
+        raise PlanError(f"num_rounds is {caller.config.num_rounds}, allowed is 1 or more.")
     if caller.server.strategy is not facade:
         raise PlanError(
             f"the strategy of the LegacyContext is a {type(caller.server.strategy).__name__} "

@@ -244,7 +244,7 @@ def test_scripts_with_the_mod_are_refused(tmp_path):
 def test_the_command_says_what_becomes_of_the_arguments_and_what_a_run_needs(tmp_path):
     make(tmp_path, server=SERVER.replace("FedAvg(", "FedAvg(min_available_clients=2, "))
     first, second = (CliRunner().invoke(app, ["convert", str(tmp_path), "--apply"]) for _ in "12")
-    dropped = re.findall(r"No more ([\w, ]+):", first.output)
+    dropped = re.findall(r"\n    ([\w, ]+): .*\.(?=\n)", first.output.partition("are dropped:")[2])
     assert dropped == ["num_shares, reconstruction_threshold", "max_weight", "timeout"]
     for done in (first, second):
         assert done.exit_code == 0
@@ -365,6 +365,12 @@ def test_a_workflow_with_other_steps_stops_before_any_client_is_called(workflow,
 def test_a_workflow_refuses_a_wrapper_around_serverless():
     with pytest.raises(PlanError, match="around the outermost strategy"):
         run_workflow(Wrapper(serverless(FedAvg())))
+
+
+def test_a_workflow_without_rounds_is_refused():
+    context = LegacyContext(new_context(), ServerConfig(0), serverless(FedAvg()))
+    with InProcessGrid(ClientApp(), 2) as grid, pytest.raises(PlanError, match="num_rounds is 0"):
+        DefaultWorkflow()(grid, context)
 
 
 @pytest.mark.parametrize("mod", [secaggplus_mod, secagg_mod])

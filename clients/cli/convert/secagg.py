@@ -44,7 +44,8 @@ _ARGUMENTS = {
 
 _REPLACED = (
     "secure=True replaces Flower's secure aggregation. The strategy now gets the group's mean "
-    "metrics and mean number of examples in each reply; site_metrics=True gives it each node's own."
+    "metrics and mean number of examples in each reply; site_metrics=True gives it each node's "
+    "own. The workflow's arguments are dropped:"
 )
 _SCRIPTS = (
     "scripts start it. Their app, serverless_app.py, will need serverless(strategy, secure=True) "
@@ -103,7 +104,7 @@ class SecAgg:
         module.replace(start, end, "()")
         if self.assignment:
             module.remove_statement(self.assignment)
-        conversion.notes[f"{_REPLACED} {_dropped(self.step)}"].append(
+        conversion.notes[f"{_REPLACED}{_dropped(self.step)}"].append(
             conversion.place(module, self.step)
         )
         for listed, mod in self.mods.items():
@@ -273,7 +274,7 @@ def _arguments(call: ast.Call) -> list[ast.expr]:
 
 
 def _dropped(step: ast.Call) -> str:
-    """Return sentences on what becomes of the arguments of a workflow."""
+    """Return lines on what becomes of the arguments of a workflow."""
     given = {item.arg for item in step.keywords}
     if step.args:
         given |= {"num_shares", "reconstruction_threshold"}
@@ -281,7 +282,7 @@ def _dropped(step: ast.Call) -> str:
     for name, reason in _ARGUMENTS.items():
         if name in given or None in given:  # ** may pass any
             by_reason.setdefault(reason, []).append(name)
-    return " ".join(f"No more {', '.join(names)}: {why}." for why, names in by_reason.items())
+    return "".join(f"\n    {', '.join(names)}: {why}." for why, names in by_reason.items())
 
 
 def _replace_mod(module: Module, listed: ast.List, mod: ast.expr) -> None:
