@@ -270,6 +270,34 @@ def test_the_converted_project_gives_the_unmasked_mean(tmp_path):
     assert dict(context.history.losses_distributed) == pytest.approx({1: step, 2: 2 * step})
 
 
+CLIPPED = "strategy = fl.server.strategy.DifferentialPrivacy{}SideFixedClipping(strategy, 0, 2, 3)"
+
+
+def with_clipping(side):
+    wrapping = f"    import flwr as fl\n    {CLIPPED.format(side)}\n    context = "
+    return SERVER.replace("    context = ", wrapping)
+
+
+@pytest.mark.slow
+def test_central_privacy_inside_the_workflow_still_clips(tmp_path):
+    before = "from flwr.client.mod import fixedclipping_mod\n"
+    client = with_mods("[secaggplus_mod, fixedclipping_mod]", before)
+    client = client.replace("* self.number]", "* self.number - 50]")  # Flower cannot clip zero
+    body = f"{USUAL}\nmain.context = context"
+    _, client = converted(make(tmp_path, body, client, with_clipping("Client")))
+    assert "mods=[gossip_mod, fixedclipping_mod]" in client
+    server, client = (runpy.run_path(tmp_path / name) for name in ("server.py", "client.py"))
+    with InProcessGrid(client["app"], 3) as grid:
+        server["app"](grid, new_context())
+    step = np.mean([-2, 2, 2]) / np.sqrt(2)  # the updates' norms, with equal weights
+    np.testing.assert_allclose(model_in(server["main"].context), [[2 * step] * 2], rtol=1e-5)
+
+
+def test_central_privacy_alone_gets_the_advice_for_secure_runs(tmp_path):
+    conversion = plan_conversion(make(tmp_path, PLAIN, with_mods("[]"), with_clipping("Server")))
+    assert conversion.is_secure and not conversion.obstacles
+
+
 def run_workflow(strategy, workflow=None, mods=(gossip_mod,), project=None):
     """Return the context after three rounds."""
     context = LegacyContext(new_context(), ServerConfig(3), strategy)

@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
 
-from ....server_free.flower_strategies import base_advice, why_unsupported
+from ....server_free.flower_strategies import FIXED_CLIPPING, base_advice, why_unsupported
 from .conversion import Conversion
 from .old_flower import old_calls, refused_arguments, removed
 from .secagg import Doubt, find_secagg
@@ -81,7 +81,7 @@ def judge(
             conversion.obstacles[advice].append(place(node))
     judge_workflows(code, configured, conversion)
     secagg = find_secagg(code, strategy_places(code), is_app)
-    conversion.is_secure = secagg is not None or _is_secure_already(code)
+    conversion.is_secure = secagg is not None or _has_secure_strategy(configured)
     if isinstance(secagg, Doubt):
         for node, advice in secagg.advice():
             conversion.obstacles[advice].append(place(node))
@@ -109,8 +109,10 @@ def judge(
     return code
 
 
-def _is_secure_already(code: Code) -> bool:
-    """Return True if a strategy of this package gets ``secure=True``."""
+def _has_secure_strategy(code: Code) -> bool:
+    """Return True if a strategy gets ``secure=True``, or has noise that implies it."""
+    if code.calls(rf"flwr\.(\w+\.)+{FIXED_CLIPPING}"):
+        return True
     calls = code.calls(r"flwr_gossip\.strategies\..*")
     return any(ast.unparse(item) == "secure=True" for call in calls for item in call.keywords)
 

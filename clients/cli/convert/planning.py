@@ -74,8 +74,8 @@ _INSTEAD = (
     "then replace the components in [tool.flwr.app]."
 )
 _TOO_FEW = (
-    "secure=True refuses {} nodes, since each could subtract its own update from their sum. Divide "
-    "the data for three or more."
+    "Secure aggregation refuses {} nodes, since each could subtract its own update from the sum. "
+    "Divide the data for three or more."
 )
 _HIDDEN = "The source does not show the argument {0}. Write {0}=... in this call."
 
@@ -84,6 +84,15 @@ def plan_conversion(
     folder: Path, server: str | None = None, clients: Sequence[str] = ()
 ) -> Conversion:
     """Return the changes for the project at or below ``folder`` without making them."""
+    conversion = _plan_project(folder, server, clients)
+    count = conversion.num_nodes
+    if conversion.is_secure and count and count < SMALLEST_GROUP:
+        conversion.notes[_TOO_FEW.format(count)].append("number of nodes")
+        conversion.num_nodes = SMALLEST_GROUP
+    return conversion
+
+
+def _plan_project(folder: Path, server: str | None, clients: Sequence[str]) -> Conversion:
     file = folder / "pyproject.toml"
     if _components(file) is None:
         files = [f for f in project_files(folder, file.name) if b"flwr" in f.read_bytes()]
@@ -200,9 +209,6 @@ def _plan_app(file: Path, stated: dict[str, Any]) -> Conversion:
     else:
         conversion.num_nodes, note = settle_count(configured, conversion, counts, 8)
         conversion.notes[note].append("number of nodes")
-    if conversion.is_secure and conversion.num_nodes < SMALLEST_GROUP:
-        conversion.notes[_TOO_FEW.format(conversion.num_nodes)].append("number of nodes")
-        conversion.num_nodes = SMALLEST_GROUP
     _change_apps(code, conversion, components["serverapp"], components["clientapp"])
     conversion.write_project(tomlkit.dumps(document))
     return conversion

@@ -27,7 +27,7 @@ _WORKFLOW_NAME = r"([\w.]+[.:])?SecAgg(Plus)?Workflow"
 _CONDITIONS = (ast.If, ast.IfExp, ast.BoolOp, ast.Match, ast.ExceptHandler)
 
 _SHARES = "a sum survives the loss of a node without them, and needs most of the round's nodes"
-_RANGES = "nothing is clipped, and no sum can overflow"
+_RANGES = "the range follows the updates, so the sum neither cuts them off nor overflows"
 _ARGUMENTS = {
     "num_shares": _SHARES,
     "reconstruction_threshold": _SHARES,
