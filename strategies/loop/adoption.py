@@ -54,8 +54,7 @@ class Adoption:
         found: FinishedWork | str = ""
         if order:
             plan = run.state.plan.with_live(order.first, order.live)
-            may_be_stale = run.spec.settings.max_staleness > 0
-            found = finished_work(plan, order, survey, saved.examples, may_be_stale)
+            found = finished_work(plan, order, survey, saved.examples, run.spec.settings)
         if isinstance(found, FinishedWork):
             self._check_models(saved, found)
             self.work = found

@@ -14,6 +14,7 @@ from ...server_free.site_progress import SiteProgress
 from ...server_free.support.logs import node_list
 from ..records.weights import Weights, lacks_most, weights_of
 from ..run.order import SegmentOrder, UserRecords
+from ..settings import Settings
 
 Survey = Mapping[int, SiteProgress]
 """Node -> its progress, for the nodes that have answered."""
@@ -31,13 +32,15 @@ class FinishedWork:
 
 
 def finished_work(
-    plan: Plan, order: SegmentOrder, survey: Survey, examples: Weights, may_be_stale: bool
+    plan: Plan, order: SegmentOrder, survey: Survey, examples: Weights, settings: Settings
 ) -> FinishedWork | str:
     """Return the work that can be adopted, or else why not; "" if nothing was finished.
 
-    ``plan`` has the live nodes of the order. If models ``may_be_stale``, no node needs a certain
-    one, and a slow node catches up by itself.
+    ``plan`` has the live nodes of the order. If models may be stale, no node needs a certain one,
+    and a slow node catches up by itself. With secure sums none can: it would wait for the messages
+    of nodes that only replay the round.
     """
+    may_be_stale = settings.max_staleness > 0
     if any(one.first >= order.first and one.order != order.id for one in survey.values()):
         return "the checkpoint lacks the order for some of them"
     present = {node: survey[node] for node in order.tasks if node in survey}
@@ -59,6 +62,8 @@ def finished_work(
     done = {node: round for node, round in done.items() if node not in behind}
     if lacks_most(weights_of(order.tasks, examples), order.tasks.keys() - done.keys()):
         return f"{node_list(order.tasks.keys() - done.keys())} cannot go on from there"
+    if settings.secure and (lagging := list(_lagging(plan, order, done, last))):
+        return f"the others have finished a secure sum, and {node_list(lagging)} cannot do so alone"
     has_ended = all(node in begun and begun[node].is_at_end for node in done)
     if order.first < order.last and any(one.needs_all for one in begun.values()) and not has_ended:
         return "the state of the codec was lost with the ClientApps"
@@ -66,6 +71,14 @@ def finished_work(
         if round not in survey[node].trained:
             return f"the peer of node {node} no longer has its model of round {round}"
     return FinishedWork(order, last, behind)
+
+
+def _lagging(plan: Plan, order: SegmentOrder, done: Mapping[int, int], last: int) -> Iterator[int]:
+    """Yield the nodes that have not finished all their turns up to round ``last``."""
+    is_one_round = order.first == order.last  # the plan may not know yet who trains in it
+    for node, own in done.items():
+        if any(is_one_round or plan.slot(node, t) is not None for t in range(own + 1, last + 1)):
+            yield node
 
 
 def _left_behind(plan: Plan, done: Mapping[int, int]) -> Iterator[int]:

@@ -144,8 +144,8 @@ class Provenance:
                 rounds_apart=apart,
             )
             verdict = _with_shares(verdict, spec, state, history, shares)
-        tally = _missing_rounds(state.plan, state.last, result.missing_models, failed)
         skipped = tuple(round for round, one in result.secure_sums.items() if one.skipped)
+        tally = _missing_rounds(state.plan, state.last, result.missing_models, failed, set(skipped))
         verdict = replace(verdict, is_secure=spec.settings.secure, skipped_rounds=skipped)
         return tally.added_to(verdict, state.last)
 
@@ -217,19 +217,20 @@ def reopened(state: RunState) -> Outcome:
 
 
 def _missing_rounds(
-    plan: Plan, last: int, missing: Iterable[MissingModel], failed: set[int]
+    plan: Plan, last: int, missing: Iterable[MissingModel], failed: set[int], skipped: set[int]
 ) -> MissingTally:
     """Count the rounds up to ``last`` that lacked models.
 
     Once the plan goes on without a node that has ``failed``, nobody reports its models as missing
-    any more. These rounds lack them all the same.
+    any more. These rounds lack them all the same. A node that has only ``skipped`` the secure sum
+    of a round does not count.
     """
     holders: defaultdict[int, set[int]] = defaultdict(set)
     for one in missing:
         if not one.reason.endswith(SITS_OUT):
             holders[one.round].add(one.holder)
             # If all trainings have failed, the slot that stands in for them has no entry.
-            slot = one.untrained_slot
+            slot = None if one.round in skipped else one.untrained_slot
             if slot is not None and 0 < one.round <= last and slot < plan.num_slots:
                 holders[one.round] |= {plan.active(one.round)[slot]} - {VACANT}
     firsts = [first for first, _ in plan.live if first <= last] or [1]

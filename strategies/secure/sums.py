@@ -13,9 +13,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from itertools import islice, takewhile
-from logging import INFO, WARNING
+from logging import WARNING
 
 from ...server_free.messages import MAX_TEXT, Report
 from ...server_free.runs.events import Event
@@ -27,9 +27,6 @@ from ..run.outcome import Outcome
 
 MOST_SKIPPED = 10
 MOST_REFUSED = 2
-
-_ALL_LOGGED = 3
-"""So many rounds of a streak are logged, and then only those at powers of two."""
 
 Reported = Mapping[int, Mapping[int, SumReport]]
 """Round -> node -> its report on the sum."""
@@ -49,7 +46,6 @@ class SumWatch:
     """Records and logs the sums of one run; ``warned`` has the warnings so far."""
 
     warned: set[str]
-    _streaks: Counter[str] = field(default_factory=Counter)
     _members: tuple[int, ...] = ()  # of the latest training's sum that has opened
 
     def trainings(self, result: GossipResult, reported: Reported) -> Outcome:
@@ -81,27 +77,19 @@ class SumWatch:
     def _log(
         self, subject: str, kind: str, one: SecureSum, reports: Mapping[int, SumReport]
     ) -> None:
-        if (streak := self._streak(f"skipped {kind}", bool(one.skipped))) is not None:
+        # As warnings, these go through the log's filter of repeats, which thins out a streak.
+        if one.skipped:
             effect = "The model stays as it was" if kind == "training" else "There are no metrics"
-            text = "The secure sum of %s was skipped%s: %s. %s."
-            log(WARNING, text, subject, streak, one.skipped, effect)
-        is_retried = one.retries > 0 and not one.skipped
-        if (streak := self._streak(f"retried {kind}", is_retried)) is not None:
-            text = "The secure sum of %s was repeated %s%s, since a member's messages were missing."
-            log(INFO, text, subject, _times(one.retries), streak)
+            log(WARNING, "The secure sum of %s was skipped: %s. %s.", subject, one.skipped, effect)
+        elif one.retries:
+            text = "The secure sum of %s was repeated %s, since a member's messages were missing."
+            log(WARNING, text, subject, _times(one.retries))
         if withheld := sorted({name for report in reports.values() for name in report.withheld}):
             text = (
                 "The %s returns %s, which stays at the nodes: a secure sum takes only numbers that "
                 "all of them report. With site_metrics=True, each node reports all its own values."
             )
             warn_once(self.warned, f"withheld {kind}", text, kind, listed([*map(repr, withheld)]))
-
-    def _streak(self, name: str, goes_on: bool) -> str | None:
-        """Count a round, and return a remark for its line in the log; None if it gets no line."""
-        count = self._streaks[name] = self._streaks[name] + 1 if goes_on else 0
-        if 0 < count <= _ALL_LOGGED:
-            return ""
-        return f" ({count} in a row)" if count.bit_count() == 1 else None
 
 
 def why_stuck(result: GossipResult, resumed: int) -> str:

@@ -4,6 +4,7 @@ import logging
 import shutil
 from contextlib import ExitStack
 from threading import Event
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -16,6 +17,7 @@ from msgspec.structs import replace
 
 from common.apps import (
     Calls,
+    Crash,
     by_flower,
     initial,
     over_grpc,
@@ -26,6 +28,7 @@ from common.apps import (
 )
 from common.offices import Office
 from flower_projects import Project
+from flwr_gossip.clients.exchange import Exchange
 from flwr_gossip.clients.secure.ledger import Ledger
 from flwr_gossip.server_free.errors import (
     CheckpointError,
@@ -186,6 +189,7 @@ def test_a_skipped_round_is_told_once_and_is_no_failure(hosts, kind, tmp_path, c
     assert len(logged(caplog, "The updates are added in secure sums, weighted by examples")) == 1
     assert result.failures.keys() == {0, 1}
     assert {one.holder for one in result.missing_models} <= {0, 1}
+    assert set(result.verdict.missing_nodes) <= {0, 1}
     assert result.verdict.is_secure
     assert str(result.verdict).startswith("The secure sum of round 2 was skipped")
     assert not result.verdict.shares
@@ -518,6 +522,28 @@ def test_the_sums_of_adopted_rounds_are_recorded(tmp_path):
     assert {round for _, round in calls.trained} == {3}
     assert_model(result, [ALL] * 3)
     assert [one.members for one in result.secure_sums.values()] == [ALL] * 3
+
+
+@pytest.mark.slow
+def test_a_sum_that_only_some_sites_have_finished_is_repeated(hosts, tmp_path, caplog):
+    caplog.set_level(logging.INFO)
+    publish = Exchange.publish
+
+    def publish_or_die(exchange, slot, round, *rest):
+        if round == 2 and slot > 0:
+            raise Crash("the machine is off")
+        return publish(exchange, slot, round, *rest)
+
+    with (
+        patch.object(Exchange, "publish", publish_or_die),
+        mortal(lambda step: step == "after training 1"),
+        pytest.raises(Killed),
+    ):
+        run(MAKERS["planned"](checkpoint=tmp_path, rounds_per_message=2), hosts)
+    result = run(MAKERS["planned"](resume=tmp_path), hosts)
+    assert logged(caplog, "nodes 1 to 3 cannot do so alone")
+    assert_model(result, [ALL] * 3)
+    assert not (result.failures or result.missing_models)
 
 
 @pytest.mark.slow
